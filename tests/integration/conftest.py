@@ -69,7 +69,7 @@ def agent(tmp_path: Path, consul_binary: Path) -> Iterator[ConsulAgent]:
 
 @pytest.fixture(scope="session")
 def faketime() -> Path:
-    """Return libfaketime, which shifts a process's wall clock without affecting its other clocks."""
+    """Return libfaketime, which shifts a process's wall clock. Use it with `faketime_variables`."""
     return min(require_program(FAKETIME).parents[1].glob("lib/**/faketime/libfaketime.so.1"))
 
 

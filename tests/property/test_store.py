@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import shutil
 import tempfile
 from pathlib import Path
@@ -13,10 +14,12 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from coordinator.api.v1 import replication_pb2
 from coordinator.common.model import HASH_SPACE, WallMs
+from coordinator.common.model.keys import TIMER_PREFIX
 from tests.support.examples import examples
 from tests.support.fakes.store import ModelStore, merge_models, split_model
 from worker_agent.data.storage.codec import CURSOR_END
 from worker_agent.data.storage.interface import LogRecord
+from worker_agent.data.storage.key_index import IndexedKey
 from worker_agent.data.storage.split_merge import merge_stores, split_store
 from worker_agent.data.storage.store import StoreSettings, create_store, open_store
 
@@ -24,7 +27,7 @@ SETTINGS = StoreSettings(
     remembered_ms=50, requests_kept=6, log_records_kept=8, log_bytes_kept=150, checkpoint_pages=1 << 40
 )
 USERS = ["ann", "\u00fc\u0000r", "zoe"]
-KEYS = ["", "a", "b\u0000", "\U0001f600"]
+KEYS = ["", "a", "b\u0000", "\U0001f600", f"{TIMER_PREFIX}1"]
 MEMORY = Path("/dev/shm")
 """Power loss is simulated by truncating files, so the tests can avoid waiting for a real disk."""
 
@@ -86,6 +89,10 @@ class Pair:
         )
         left, right = real.reader(), model.reader()
         assert left.applied() == right.applied()
+        assert left.total_bytes() == right.total_bytes()
+        for is_reversed, after in itertools.product((False, True), (None, IndexedKey(KEYS[-1], USERS[2]))):
+            found = left.scan_index(TIMER_PREFIX, 2, after=after, is_reversed=is_reversed)
+            assert found == right.scan_index(TIMER_PREFIX, 2, after=after, is_reversed=is_reversed)
         for user in USERS:
             assert left.get(user, KEYS) == right.get(user, KEYS)
             assert left.size(user) == right.size(user)

@@ -15,7 +15,6 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache
-from types import SimpleNamespace
 
 import pytest
 
@@ -108,6 +107,24 @@ def test_crash_campaign(capsys: pytest.CaptureFixture[str]) -> None:
 def test_seed_with_slow_daemons(seed: int) -> None:
     """Longer timeouts cost no safety, and the cluster recovers."""
     run_seed(seed, Plan.with_slow_daemons(seed))
+
+
+@cache
+def run_with_half_broken_machines(seed: int) -> Counter[str]:
+    """Run a seed with slow disks, slow links and flapping machines, and return its event counts."""
+    return run_seed(seed, Plan.with_half_broken_machines(seed)).counts
+
+
+@pytest.mark.parametrize("seed", of_the_suite(24, default=0, full=2))
+def test_seed_with_half_broken_machines(seed: int) -> None:
+    """Taking a slow worker out, even a live primary, loses no write. It returns once the fault is over."""
+    run_with_half_broken_machines(seed)
+
+
+@pytest.mark.campaign
+def test_half_broken_machines_are_taken_out() -> None:
+    """The seeds reach the rule that they are meant for."""
+    assert sum(bool(run_with_half_broken_machines(seed)["entries with a slow worker"]) for seed in range(6)) >= 3
 
 
 @cache
@@ -213,7 +230,7 @@ def _cut_unsealed(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def _skip_log_sync(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(commit_log, "os", SimpleNamespace(fsync=lambda descriptor: None))
+    monkeypatch.setattr(commit_log, "sync_file", lambda descriptor, is_data_only: None)
 
 
 WITHOUT = {

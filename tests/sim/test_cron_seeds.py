@@ -102,6 +102,18 @@ def test_a_long_outage_of_a_frequent_job_is_accounted_for(seed: int) -> None:
     assert run_seed(seed, plan).counts["shared records"]
 
 
+@pytest.mark.parametrize("seed", tiered(8, default=0, full=1))
+def test_a_frequent_job_goes_on_when_clocks_are_set_back(seed: int) -> None:
+    """Times that it repeats get new tokens, and runs do not overlap, even amid failovers and lost proposals."""
+
+    def every_minute(spec: CronJobSpec) -> CronJobSpec | None:
+        return replace(spec, schedule="* * * * *", timeout_s=20.0) if spec.id == "loop_01" else None
+
+    kinds = ("clock", "leader", "lossy_log")
+    plan = Plan(seconds=6 * 3_600.0, fault_every_s=120.0, quiet_s=4 * 3_600.0, kinds=kinds, jobs=every_minute)
+    assert run_seed(seed, plan).counts["reset_watermark"]
+
+
 @pytest.mark.full
 def test_long_pauses_of_frequent_jobs_are_accounted_for() -> None:
     """A few records account for the hundreds of times that a paused job skips, even amid edits and deletions."""

@@ -63,8 +63,13 @@ def test_the_cluster_recovers_when_pressure_ends(seed: int) -> None:
         for worker in paused:
             worker.resume()
         world.run(world.rng.uniform(0, 2))
-    world.run_until(lambda: world.is_settled() and not is_damped(world), 90, "the cluster recovers")
-    assert all(node.is_serving for node in world.state.nodes.values())
+
+    def has_recovered() -> bool:
+        # The shards can be settled on the other workers before the last ones have reconnected.
+        are_all_serving = all(node.is_serving for node in world.state.nodes.values())
+        return are_all_serving and world.is_settled() and not is_damped(world)
+
+    world.run_until(has_recovered, 90, "the cluster recovers")
 
 
 @pytest.mark.parametrize("seed", tiered(3, default=1))

@@ -42,6 +42,10 @@ def fingerprint(seed: int) -> str:
     return digest(run_seed(seed).log)
 
 
+def test_a_clock_that_goes_back_does_not_redrive_a_failed_child() -> None:
+    run_seed(84)
+
+
 @pytest.mark.parametrize("seed", of_the_suite())
 def test_seed(seed: int) -> None:
     """Under random faults every task ends once, with exactly its changes, steps, signals, children and output."""

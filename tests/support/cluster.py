@@ -17,6 +17,7 @@ from coordinator.api import records
 from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig, RaftSettings
 from coordinator.dev.local_cluster import LocalCluster
+from coordinator.features.tasks.model import DEFAULT_SLOTS
 from tests.support.forking import ForkedDaemon
 from tests.support.waiting import SLOWDOWN, WAIT_S
 
@@ -27,6 +28,12 @@ RELAXED_RAFT = RaftSettings(election_timeout_s_min=1.0 * SLOWDOWN, election_time
 def with_relaxed_elections(config: ClusterConfig) -> ClusterConfig:
     """Use RELAXED_RAFT, unless there is only one master, which nothing can depose."""
     return replace(config, raft=RELAXED_RAFT) if len(config.masters) > 1 else config
+
+
+def with_ten_slots(config: ClusterConfig) -> ClusterConfig:
+    """Give every worker the slots of an autoscaled instance."""
+    workers = tuple(replace(worker, slots=DEFAULT_SLOTS) for worker in config.workers)
+    return replace(config, worker=replace(config.worker, slots=DEFAULT_SLOTS), workers=workers)
 
 
 def unique_name(prefix: str) -> str:
@@ -47,12 +54,16 @@ class Cluster(LocalCluster):
         tests_elections: bool = False,
         **options: Any,
     ) -> None:
-        """Configure a cluster. Its election timeouts are relaxed, unless it `tests_elections`."""
-        super().__init__(
-            directory,
-            change=change if tests_elections else lambda config: change(with_relaxed_elections(config)),
-            **options,
-        )
+        """Configure a cluster. Its election timeouts are relaxed, unless it `tests_elections`.
+
+        Its pools have ten slots, so that a test can fill them. For the default, set the workers' `slots` to 0.
+        """
+
+        def configure(config: ClusterConfig) -> ClusterConfig:
+            config = with_ten_slots(config)
+            return change(config if tests_elections else with_relaxed_elections(config))
+
+        super().__init__(directory, change=configure, **options)
 
     def client(self, master_ids: Sequence[str] | None = None, timeout_s: float = WAIT_S / 2) -> ClusterClient:
         """Create a client. Its calls time out early enough for a wait around them to report their error."""

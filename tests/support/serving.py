@@ -54,6 +54,18 @@ class Served:
 
         return wait_until(said, f"{self.host} serves", timeout_s)
 
+    def skip_output(self) -> None:
+        """Make `wait_serving` wait for the next summary."""
+        self._offset = self.log.stat().st_size
+
+    def wait_exit(self, status: int) -> str:
+        """Wait until the command ends with this status, and return the output of this start."""
+        assert self.process is not None
+        self.process.wait(WAIT_S)
+        text = self.log.read_bytes()[self._offset :].decode()
+        assert self.process.returncode == status, text
+        return text
+
     def daemons(self) -> dict[str, int]:
         """Return the process ids of the running daemons."""
         return {name: process_id for process_id, name in running_with(self.config)}

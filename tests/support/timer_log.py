@@ -27,4 +27,4 @@ class Loop(uvloop.Loop):
         return super().call_later(delay, fire, **options)
 
 
-vars(uvloop)["new_event_loop"] = Loop
+vars(uvloop)["Loop"] = Loop

@@ -30,7 +30,7 @@ ALREADY_RUNNING = 1 if IS_WINE else winerror.ERROR_SERVICE_ALREADY_RUNNING
 def test_the_quickstart(tmp_path: Path) -> None:
     """It installs the package and starts a cluster. Python stands in for the launcher `py`, which is optional."""
     python, log = str(Path(sys.base_prefix, "python.exe")), tmp_path / "output.log"
-    command = [python, *block("deploy/windows.md", "Deploy on Windows").split()[1:]]
+    command = [python, *block("deploy/windows.md", "Try it natively").split()[1:]]
     variables = os.environ | {"XDG_STATE_HOME": str(tmp_path / "state")}
 
     def start_and_stop() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
 import shutil
@@ -9,6 +10,7 @@ import subprocess
 import sys
 import threading
 import tomllib
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -181,11 +183,32 @@ def test_unknown_tool_is_a_usage_error() -> None:
     assert "quickstart" in done.stderr
 
 
-def test_lock_has_plain_pins_only() -> None:
+def test_lock_has_only_pins_with_hashes() -> None:
     """The lock names no index, URL or path, so it works with any mirror."""
-    for line in (ROOT / "requirements.lock").read_text().splitlines():
-        assert re.fullmatch(r"#.*|[\w.-]+==[\w.]+( ; .*)?", line)
-        assert "://" not in line
+    assert "://" not in (ROOT / "requirements.lock").read_text()
+    for line in environments.locked_requirements(ROOT):
+        assert re.fullmatch(r"[\w.-]+==[\w.]+( ; .*?)?( --hash=sha256:[0-9a-f]{64})+", line)
+
+
+def test_a_package_with_another_hash_is_refused(checkout: Path, tmp_path: Path) -> None:
+    """The same wheel installs only when the lock has its hash."""
+    wheel = tmp_path / "one-1-py3-none-any.whl"
+    with zipfile.ZipFile(wheel, "w") as archive:
+        archive.writestr("one-1.dist-info/METADATA", "Metadata-Version: 2.1\nName: one\nVersion: 1\n")
+        archive.writestr("one-1.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
+        archive.writestr("one-1.dist-info/RECORD", "")
+    environment = tmp_path / "environment"
+    bare_environment(checkout, environment, develop=False)
+    [uv] = [line for line in environments.locked_requirements(ROOT) if line.startswith("uv==")]
+
+    def install(locked_hash: str) -> None:
+        (checkout / "requirements.lock").write_text(f"one==1 --hash=sha256:{locked_hash}\n{uv}\n")
+        arguments = ["--offline", "--no-cache", f"--find-links={tmp_path}", "one"]
+        environments.install_locked(checkout, environments.python_of(environment), arguments, "installing")
+
+    with pytest.raises(environments.InstallError, match="Hash mismatch"):
+        install("0" * 64)
+    install(hashlib.sha256(wheel.read_bytes()).hexdigest())
 
 
 def test_uv_uses_the_settings_of_pip(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -222,8 +245,7 @@ def test_the_lock_pins_every_dependency() -> None:
     for extra in re.findall(r"[\[,]([\w-]+)", " ".join(own_extras)):
         wanted += extras[extra]
     names = {re.split(r"[<>=!;\[ ]", line, maxsplit=1)[0].lower().replace("_", "-") for line in wanted}
-    lines = (ROOT / "requirements.lock").read_text().splitlines()
-    pinned = {line.split("==")[0].lower().replace("_", "-") for line in lines if not line.startswith("#")}
+    pinned = {line.split("==")[0].lower().replace("_", "-") for line in environments.locked_requirements(ROOT)}
     assert names - {project["name"]} <= pinned
 
 

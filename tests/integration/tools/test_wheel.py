@@ -29,7 +29,8 @@ from tools.dev.environment import ROOT, run_uv, source_files
 pytestmark = [pytest.mark.release, pytest.mark.timeout(20 * WAIT_S)]
 
 NOBODY = 65534
-CALLER_BYTES_MAX = 100e6
+CALLER_BYTES_MAX = 115e6
+"""It takes 106 MB with bytecode. The bound is to notice a heavy dependency, such as NumPy, outside the extras."""
 CLASSIFIERS = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["classifiers"]
 PYTHONS = re.findall(r"Python :: (3\.\d+)", " ".join(CLASSIFIERS))
 AGENT = """

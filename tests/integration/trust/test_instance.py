@@ -382,6 +382,33 @@ def test_an_instance_may_not_submit_a_cross_user_task(cluster: LocalCluster, poo
     assert pool == "untrusted" or not any(errors.values())
 
 
+@pytest.mark.parametrize("pool", ["trusted", "untrusted"])
+def test_the_rights_for_phone_calls_reach_no_other_task_or_thread(cluster: LocalCluster, pool: str) -> None:
+    """Without the pool's option, an instance cannot even report what a caller has heard."""
+    joined = Joined(cluster, f"{pool}-gateway").join(pools=[pool])
+    name = unique_name("payment")
+    register_as_shard_worker(cluster, tasks=[{"name": name, "pool": name}])
+    vouched: Any = {"is_routed": True, "credential": {"is_webhook": True}}
+    heard: Any = {"position": 1, "text": "Hello"}
+    with cluster.client() as client:
+        task = client.tasks.submit(name, user="bob")
+        owner = address_of(cluster, owner_of(client, "bob"))
+        requests = [
+            ("CancelTask", task_pb2.CancelTaskRequest(id=task.id, **vouched)),
+            ("SignalTask", task_pb2.SignalTaskRequest(id=task.id, signal=new_signal("approved", True), **vouched)),
+            ("UpdateThread", task_pb2.UpdateThreadRequest(user="bob", thread="web", heard=heard, **vouched)),
+            ("UpdateThread", task_pb2.UpdateThreadRequest(user="bob", thread="phone", title="Mine", **vouched)),
+        ]
+        for method, request in requests:
+            error = error_of(owner, joined.credentials, f"TaskService/{method}", request)
+            assert "'phone'" in error or (pool == "untrusted" and "cross_user_instances" in error), method
+        report = task_pb2.UpdateThreadRequest(user="bob", thread="phone", heard=heard, **vouched)
+        error = error_of(owner, joined.credentials, "TaskService/UpdateThread", report)
+        assert ("cross_user_instances" in error) == (pool == "untrusted")
+        task.cancel()
+        client.tasks.undefine(name)
+
+
 def test_an_instance_may_not_list_a_gateway(cluster: LocalCluster, instance: Joined) -> None:
     """Only a token with `gateway` puts it behind the proxy, and it cannot keep its place under new constraints."""
     rendered = clusterctl(cluster, "lb render nginx")

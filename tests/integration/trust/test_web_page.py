@@ -14,6 +14,7 @@ from aiohttp.test_utils import RawTestServer
 from playwright.async_api import Error, Route
 
 from coordinator.common.config.sdk import BrowserSettings
+from coordinator.dev.ports import free_ports
 from tests.integration.worker_agent.sdk.browser.test_browser import main_process, running_pool
 from worker_agent import UrlRefused
 from worker_agent.runtime.browser.pool import BrowserPool
@@ -73,12 +74,14 @@ class Internal:
         with pytest.raises(BlockingIOError):
             self._udp.recv(1)
         with pytest.raises(BlockingIOError):
-            self._tcp.accept()
+            self._tcp.accept()[0].close()  # An unclosed socket would fail the next test too.
 
 
 @pytest.fixture
 def internal() -> Iterator[Internal]:
-    with socket.create_server(("", 0)) as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
+    # An ephemeral port may have been that of a killed worker in a parallel test, whose peers keep connecting to it.
+    [port] = free_ports(1)
+    with socket.create_server(("", port)) as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
         yield (internal := Internal(tcp, udp))
         internal.assert_untouched()
 

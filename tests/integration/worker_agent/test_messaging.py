@@ -1,4 +1,4 @@
-"""Telegram and SMS channels, on a real cluster whose client libraries talk to local APIs.
+"""Telegram and SMS channels, on a real cluster that talks to local APIs.
 
 What needs no cluster is in channels/test_conversations.py.
 """
@@ -8,7 +8,8 @@ import json
 import os
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -16,16 +17,20 @@ from uuid import uuid4
 import pytest
 
 from coordinator.client import ClusterClient
+from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster
+from coordinator.features.threads.quoting import data_line
 from coordinator.features.users.file import read_records
-from tests.support.app_cluster import app_cluster
-from tests.support.cluster import unique_name
+from tests.support.app_cluster import app_cluster, wait_for_instances
+from tests.support.cluster import Cluster, unique_name
 from tests.support.forking import run_clusterctl
 from tests.support.gateway import gateway_address
-from tests.support.servers.messaging import BOT_SECRET, BOT_TOKEN, BotApi, Sent, TwilioApi, post
+from tests.support.servers.messaging import BOT_SECRET, BOT_TOKEN, BotApi, Provider, Sent, TwilioApi, post
 from tests.support.waiting import wait_until
 from tests.support.webhooks import PUBLIC_URL, twilio_request
-from worker_agent.channels.directory import directory_user
+from worker_agent.channels.directory import DIRECTORY_USERS, directory_user
+from worker_agent.channels.inbound import FILE_NOT_RECEIVED, NEW_CONVERSATION, NOT_LINKED, STOPPED, WELCOME
+from worker_agent.channels.inbound.batch import EDIT_NOTE
 
 pytestmark = pytest.mark.behaviour
 
@@ -81,13 +86,30 @@ class World:
 
         def is_idle() -> bool:
             tasks = self.client.tasks.list(states=["waiting", "running"]).tasks
-            return not any(each.name.rpartition(".")[2] in ("route", "receive", "deliver", "unlink") for each in tasks)
+            return not any(
+                each.name.rpartition(".")[2] in ("route", "receive", "deliver", "typing", "unlink") for each in tasks
+            )
 
         for _ in range(3):  # One task can start another between two lists.
             wait_until(is_idle, "the channels are idle")
 
+    def directory(self) -> list[str]:
+        """Return the user of each address and open code."""
+        entries = [entry for each in DIRECTORY_USERS for entry in self.client.state.scan(each)]
+        return [json.loads(entry.value)["user"] for entry in entries]
+
     def said(self, user: str) -> list[str]:
         return [each.text for each in self.client.threads.read("telegram", user=user).events if each.type == "user"]
+
+
+def echoed(provider: Provider, address: object, *, until: str) -> list[str]:
+    """Return the lines that the replies echo, however they were joined into turns. A repeated reply counts once."""
+    replies: list[str] = []
+    while not replies or not replies[-1].endswith(until):
+        reply = provider.next(address).text.removeprefix("echo: ")
+        if reply not in replies:
+            replies.append(reply)
+    return "\n".join(replies).splitlines()
 
 
 @pytest.fixture(scope="module")
@@ -158,7 +180,7 @@ def test_link_list_and_unlink_with_the_cli(world: World) -> None:
     assert (world.bot.webhook_url, world.bot.webhook_secret) == (f"{PUBLIC_URL}/channels/telegram", BOT_SECRET)
     start = f"/start {bot_line.partition('=')[2]}"
     assert "linked" in world.ask(chat, start).text
-    world.text(thief, start)
+    assert world.ask(thief, start).text == NOT_LINKED
     assert world.ask(chat, start).text.startswith("This address is already linked to ")
     assert world.ask(chat, "hi").text == "echo: hi"
     assert world.clusterctl("list", user) == f"sms: not linked\ntelegram: {chat}\n"
@@ -170,6 +192,51 @@ def test_link_list_and_unlink_with_the_cli(world: World) -> None:
     assert world.said(user) == ["hi"]
     assert world.bot.inbox(chat).empty()
     assert world.bot.inbox(thief).empty()
+
+
+@pytest.mark.full
+def test_chat_manners(world: World) -> None:
+    """Each manner once. Their rules are in channels/test_manners.py."""
+    user, chat = world.linked()
+    bot = world.bot
+    assert world.ask(chat, "/start").text == WELCOME
+    assert world.ask(chat, "**Tea** at [five](https://tea.example)").text == "echo: Tea at five (tea.example)"
+    assert bot.entities[str(chat)] == [("bold", "Tea"), ("text_link", "five")]
+    assert world.ask(chat, "[mine](http://localhost/a)").text == "echo: mine (http://localhost/a)"
+    assert not bot.previews
+    assert "cannot read stickers" in world.ask(chat, sticker=bot.file(b"x")).text
+    assert world.ask(chat, document={"file_id": "huge"}).text == FILE_NOT_RECEIVED
+
+    world.text(chat, caption="Which?", photo=[bot.file(b"ab")], media_group_id="1")
+    world.text(chat, photo=[bot.file(b"cd")], media_group_id="1")
+    world.text(chat, location={"latitude": 1.5, "longitude": 2.5})
+    world.text(chat, contact={"first_name": "Bob", "phone_number": "+1555"})
+    update = bot.message(chat, "At six", reply_to_message={"text": "When?"})
+    world.update(update)
+    text, *photos = (bot.next(chat) for _ in range(3))
+    assert text.text.splitlines() == [
+        "Which?",
+        data_line("Location", "latitude 1.5, longitude 2.5"),
+        data_line("Contact", "Bob\n+1555"),
+        "At six",
+        data_line("In reply to", "When?"),
+    ]
+    assert [each.file for each in photos] == [b"ba", b"dc"]
+    world.update(bot.edit(update, text="At seven"))
+    assert bot.next(chat).text.startswith(f"echo: At seven\n{EDIT_NOTE}")
+
+    shown = bot.typing[str(chat)]
+    world.text(chat, "think")
+    wait_until(lambda: bot.typing[str(chat)] >= shown + 3, "the indicator is renewed")
+    assert world.ask(chat, "/stop@test_bot").text == STOPPED
+    world.settle()  # The task that renews the indicator ends.
+    events = world.client.threads.read("telegram", user=user).events
+    assert [each.state for each in events if each.type == "end"][-1] == "cancelled"
+    assert world.ask(chat, "/new").text == NEW_CONVERSATION
+
+    phone = world.linked_phone(user)
+    world.sms(phone, "**Tea** at [five](https://tea.example)")
+    assert world.twilio.next(phone).text == "echo: Tea at five (https://tea.example)"
 
 
 def test_a_users_token_links_only_if_it_lists_the_task(world: World) -> None:
@@ -187,19 +254,19 @@ def test_a_users_token_links_only_if_it_lists_the_task(world: World) -> None:
 
 
 @pytest.mark.full
-def test_duplicates_make_one_turn_and_order_is_kept(world: World) -> None:
-    """Each update is one turn however often it arrives, and the replies keep its order."""
+def test_duplicates_count_once_and_order_is_kept(world: World) -> None:
+    """Each update counts once however often it arrives, and the replies keep its order."""
     user, chat = world.linked()
     updates = [world.bot.message(chat, str(number)) for number in range(10)]
     for update in updates:
         assert world.update(update)[0] == world.update(update)[0] == 200
-    assert [world.bot.next(chat).text for _ in updates] == [f"echo: {number}" for number in range(10)]
+    assert echoed(world.bot, chat, until="9") == list("0123456789")
     phone = world.linked_phone(user)
     for attempt in "12":  # Another signature gets past the webhook's own record.
         world.sms(phone, "once", MessageSid="SM1", Attempt=attempt)
     world.sms(phone, "last")
-    assert [world.twilio.next(phone).text for _ in "12"] == ["echo: once", "echo: last"]
-    assert len(world.said(user)) == 10
+    assert echoed(world.twilio, phone, until="last") == ["once", "last"]
+    assert "\n".join(world.said(user)).split() == list("0123456789")
 
 
 def test_strangers_groups_and_forgers_do_not_speak(world: World) -> None:
@@ -211,12 +278,15 @@ def test_strangers_groups_and_forgers_do_not_speak(world: World) -> None:
     assert post(world.url + signed.url, signed.body.replace(b"1555", phone[1:].encode()), signed.headers)[0] == 403
     assert world.update(world.bot.message(chat, "in a group", chat=group))[0] == 204
     assert world.update({"update_id": next(_numbers), "channel_post": {}})[0] == 204
-    for text in ("hello", "link-" + "0" * 20, "yes 123456", world.code(user, "sms")):
+    for text in ("hello", "yes 123456", "/new"):
         world.text(stranger, text, voice=world.bot.file(b"x"))
+    for text in ("/start", "link-" + "0" * 20, world.code(user, "sms")):
+        assert world.ask(stranger, text).text == NOT_LINKED
     code = world.code(unique_name("mallory"))
-    assert world.ask(chat, code, forward_origin={"type": "user"}).text == f"echo: [Forwarded] {code}"
+    forwarded = data_line("Forwarded", code)
+    assert world.ask(chat, code, forward_origin={"type": "user"}).text == f"echo: {forwarded}"
     world.settle()
-    assert world.said(user) == [f"[Forwarded] {code}"]
+    assert world.said(user) == [forwarded]
     assert world.bot.inbox(stranger).empty()
 
 
@@ -233,6 +303,7 @@ def test_outages_delay_messages_and_refusals_skip_one(world: World) -> None:
     assert [world.twilio.next(phone).text for _ in "12"] == ["b", "c"]
     world.bot.down.add(str(chat))
     world.text(chat, "one")
+    wait_until(lambda: world.said(user) == ["one"], "the first turn is stored")
     world.text(chat, "two")
     wait_until(lambda: world.said(user) == ["one", "two"], "both turns are stored")
     world.sms(phone, "three")
@@ -254,7 +325,7 @@ def test_unlinking_stops_a_delivery_that_waits(world: World) -> None:
     (delivery, _) = world.client.tasks.list(user=user, name="channels.telegram.deliver").tasks
     task = world.client.tasks.handle(delivery.id).get()
     assert task.state == "succeeded"
-    assert task.attempts[0].error.endswith("channel telegram has raised ApiHTTPException")
+    assert task.attempts[0].error.endswith("Telegram has answered 502: no description")
 
 
 @pytest.mark.full
@@ -268,9 +339,14 @@ def test_suspension_and_erasure(world: World) -> None:
     assert world.ask(chat, "back").text == "echo: back"
     assert world.said(user) == ["back"]
     code = world.code(user)
+    other, other_chat = world.linked()
+    assert world.directory().count(user) == 2
     world.client.users.erase(user)
+    assert user not in world.directory()
+    assert other in world.directory()
+    assert world.ask(other_chat, "hello").text == "echo: hello"
     world.text(chat, "after the erasure")
-    world.text(chat, code)
+    assert world.ask(chat, code).text == NOT_LINKED
     world.settle()
     assert not world.client.tasks.list(user=user).tasks
     assert world.bot.inbox(chat).empty()
@@ -295,6 +371,12 @@ def test_the_directory_keeps_no_message_and_has_no_quota(world: World, tmp_path:
 
     world.settle()
     world.client.users.erase(user)
+    # Before the backup, which would flush the routing shard's buffer.
+    wait_until(lambda: not world.client.users.remains(user), "the erased data has left the disks")
+    for path in world.cluster.directory.glob("data/*/shards/*"):
+        with suppress(FileNotFoundError):
+            assert b"private words" not in path.read_bytes(), path
+
     done = run_clusterctl("--config", world.cluster.config_path, "backup", "create", tmp_path / "backup")
     assert done.returncode == 0, done.stderr
     everything = (tmp_path / "backup").read_bytes()
@@ -303,19 +385,67 @@ def test_the_directory_keeps_no_message_and_has_no_quota(world: World, tmp_path:
         assert trace.encode() not in everything
 
 
+@pytest.mark.campaign
+def test_a_restored_copy_neither_sends_nor_answers_until_it_is_resumed(world: World, tmp_path: Path) -> None:
+    """A reply was waiting for the provider when the backup was taken. A message that reaches the copy is kept.
+
+    Telegram stands for all channels: they share `route` and `deliver`. Mail's `poll` is a schedule, as in test_hold.py.
+    """
+    user, chat = world.linked()
+    world.bot.down.add(str(chat))
+    world.text(chat, "before")
+    wait_until(lambda: world.bot.tries[str(chat)] > 1, "the reply is tried")
+    backup = tmp_path / "backup"
+    assert run_clusterctl("--config", world.cluster.config_path, "backup", "create", backup).returncode == 0
+    world.bot.down.clear()
+    assert world.bot.next(chat).text == "echo: before"
+
+    def change(config: ClusterConfig) -> ClusterConfig:
+        workers = tuple(replace(each, app="tests.support.apps.messaging:app") for each in config.workers)
+        return replace(config, placement=world.cluster.config.placement, workers=workers)
+
+    with Cluster(tmp_path / "copy", masters=1, workers=2, change=change) as cluster:
+
+        def clusterctl(*arguments: str | Path) -> None:
+            done = run_clusterctl("--config", cluster.config_path, *arguments)
+            assert done.returncode == 0, done.stderr
+
+        clusterctl("restore", backup, "--all", "--user-state")
+        cluster.start()
+        cluster.wait_leader()
+        clusterctl("restore", backup, "--load")
+        cluster.wait_ready()
+        wait_for_instances(cluster)
+        url = f"http://{gateway_address(cluster, 'w1')}"
+        copy = World(cluster, cluster.client(), world.bot, world.twilio, url)
+        copy.text(chat, "on hold")
+        time.sleep(5)  # Longer than the reply's next try, or a turn, would take.
+        assert world.bot.inbox(chat).empty()
+        assert copy.said(user) == ["before"]
+
+        clusterctl("resume")
+        assert [world.bot.next(chat).text for _ in range(2)] == ["echo: before", "echo: on hold"]
+
+
 @pytest.mark.full
 def test_a_killed_worker_loses_no_message(world: World) -> None:
-    """Replies that were queued or being sent when a worker was killed arrive in order."""
-    chats = [world.linked()[1] for _ in range(6)]
+    """When a worker is killed, some replies are queued, and some messages wait for their turn. Each counts once."""
+    users = dict(world.linked() for _ in range(6))
+    chats = list(users.values())
     world.bot.down.update(map(str, chats[:3]))
-    for text, chat in itertools.product("abc", chats):
+    for chat in chats:
+        world.text(chat, "a")
+    wait_until(lambda: all(world.said(user) for user in users), "the first turns are stored")
+    for text, chat in itertools.product("bc", chats):
         world.text(chat, text)
     world.cluster.kill("w2")
     world.bot.down.clear()
     world.cluster.start(["w2"])
     for chat in chats:
-        texts = iter(lambda: world.bot.next(chat).text, "echo: c")  # noqa: B023
-        assert [text for text, _ in itertools.groupby(texts)] == ["echo: a", "echo: b"]
+        assert echoed(world.bot, chat, until="c") == ["a", "b", "c"]
+    world.settle()
+    for user in users:
+        assert "\n".join(world.said(user)).split() == ["a", "b", "c"]
 
 
 @pytest.mark.full

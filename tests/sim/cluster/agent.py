@@ -162,5 +162,7 @@ class Agent:
         return session_pb2.NodeMetrics(
             unreachable_peers=[each for each in world.names if {(name, each), (each, name)} & world.net.holes],
             unwritable_shards=sum(bool(shard.problem) for shard in self.shards.shards),
+            sync_ms=1 + 1_000 * self._worker.sync_s_min,
+            round_trips_ms={each: 1 + 2_000 * world.net.extra_s(name, each) for each in world.names if each != name},
             write_ms=self._worker.world.cluster.write_ms(self._worker.id),
         )

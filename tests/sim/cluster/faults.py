@@ -150,6 +150,24 @@ class Plan:
         return replace(Plan.of_seed(seed), worker_kinds=kinds, seconds=12.0, fault_every_s=1.0, master_share=0.15)
 
     @staticmethod
+    def with_half_broken_machines(seed: int) -> Plan:
+        """Return a plan with disks and links that stay just under the timeouts, and machines that flap and die."""
+        plan = Plan.of_seed(seed)
+        workers = replace(plan.workers, workers=3 + seed % 3, replicas=3, min_in_sync=1 + seed % 2, think_s=0.06)
+        return replace(
+            plan,
+            workers=workers,
+            shards=8,
+            worker_kinds=("worn_disk", "worn_disk", "slow_link", "slow_link", "flap", "kill"),
+            seconds=12.0,
+            fault_every_s=2.5,
+            master_kinds=("slow_disk",),
+            master_share=0.15,
+            change_every_s=1.0,
+            changes=("move", "transfer", "split", "merge", "restart", "hand_over"),
+        )
+
+    @staticmethod
     def with_disk_loss(seed: int) -> Plan:
         """Return a plan with `min_in_sync = 2` in which one worker loses its disk among other faults.
 
@@ -233,6 +251,16 @@ class WorkerFaults(replica_faults.Faults):
                 self._stutter(worker, until_s := world.now_s + 4 + 2 * duration_s)
                 for master in rng.sample(list(world.cluster.masters.values()), rng.randint(0, len(masters))):
                     self._stutter(master, until_s)
+            case "worn_disk":
+                world.note(f"-- {kind} {name}")
+                worker.sync_s_min = rng.uniform(0.11, 0.3)
+                world.after(3 + 2 * duration_s, lambda: setattr(worker, "sync_s_min", 0.0))
+            case "slow_link":
+                world.note(f"-- {kind} {name}")
+                world.net.slow_links_s[name] = rng.uniform(0.06, 0.2)
+                world.after(3 + 2 * duration_s, lambda: world.net.slow_links_s.pop(name, None))
+            case "flap":
+                self._flap(name)
             case "lose_disk":
                 self._lose_disk(name, duration_s)
             case "corruption":
@@ -244,6 +272,17 @@ class WorkerFaults(replica_faults.Faults):
                         stream.break_off()
             case _:
                 self._strike(kind)
+
+    def _flap(self, name: str) -> None:
+        """Cut a worker off three times for about as long as the timeouts, and then cut its power."""
+        world = self._world
+        others = [other for other in (*world.names, *world.cluster.ids) if other != name]
+        for _ in range(3):
+            outage_s = self._rng.uniform(0.7, 1.8)
+            self._open(_between(name, others), outage_s, f"flap {name}")
+            world.run_until(world.now_s + outage_s + 0.5)
+        world.workers[name].crash(is_silent=True)
+        self._later(name, 3.0)
 
     def _stutter(self, daemon: Worker | Master, until_s: float) -> None:
         """Let a daemon run only in short slices."""
@@ -304,7 +343,9 @@ class WorkerFaults(replica_faults.Faults):
         world, self._is_healed = self._world, True
         world.net.close_holes(set(world.net.holes))
         world.net.delay_s_max = 0.004
+        world.net.slow_links_s.clear()
         for name in world.names:
+            world.workers[name].sync_s_min = 0.0
             self._repair(name)
 
 

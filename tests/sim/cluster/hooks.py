@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from coordinator.core.control.shards import moves, reports, split_merge
+from coordinator.core.control.slow import controller as slow_workers
 from coordinator.core.placement import ring
 from tests.sim.cluster.disk import install_disks, intercept, scratch_directory
 from tests.sim.cluster.transports import SessionTransport
@@ -69,6 +70,9 @@ def simulated_workers(world: WorkerSide) -> Iterator[None]:
         patch.setattr(moves, "COPY_DEADLINE_S", COPY_DEADLINE_S)
         patch.setattr(moves, "HANDOFF_DEADLINE_S", HANDOFF_DEADLINE_S)
         patch.setattr(reports, "QUARANTINE_WINDOW_MS", 5_000)
+        patch.setattr(slow_workers, "SUSTAINED_S", 0.5)
+        patch.setattr(slow_workers, "OUT_S_MIN", 1.0)
+        patch.setattr(slow_workers, "OUT_S_MAX", 2.0)
         patch.setattr(split_merge, "SPLITS_MERGES_MAX", 2)
         patch.setattr(ring, "TOKENS_PER_WEIGHT", 32)
         if world.cluster.cluster_plan.is_crowded:

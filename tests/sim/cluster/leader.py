@@ -8,7 +8,6 @@ term until the leadership ends. The results of proposals that are still in fligh
 from __future__ import annotations
 
 import random
-from collections import deque
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, assert_never
 
@@ -17,6 +16,7 @@ from coordinator.common.model import Monotonic
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.core.control import interface
 from coordinator.core.control.batches import batches, results_of
+from coordinator.core.control.event_queue import EventQueue
 from coordinator.core.control.leader import LeaderControl
 from coordinator.core.machine.state import Transition
 from coordinator.core.raft.protocol.engine import HEARTBEAT_INTERVAL_S
@@ -42,7 +42,7 @@ class Leader:
         self._hub = SessionHub()
         self._term = 0
         self._is_beginning = False
-        self._events: deque[interface.Event] = deque()
+        self._events = EventQueue()
         self._wanted: list[interface.Propose] = []
         self._is_drain_due = False
         self._is_advance_due = False
@@ -187,7 +187,7 @@ class Leader:
     def post(self, event: interface.Event) -> None:
         """Queue an event, or drop it if the controllers are not running."""
         if self.control is not None:
-            interface.queue(self._events, event)
+            self._events.put(event)
             self._schedule_drain()
 
     def _schedule_drain(self) -> None:
@@ -201,7 +201,7 @@ class Leader:
         for _ in range(len(self._events)):
             if self.control is None or not self._events:
                 return
-            event = self._events.popleft()
+            event = self._events.pop()
             self._take_step(self.control.on_event(master.monotonic(), master.wall_ms(), event))
         if self._is_advance_due and self.control is not None:
             self._is_advance_due = False

@@ -50,7 +50,8 @@ class SessionStream:
             return
         cluster = self._net.cluster
         sent_s = cluster.masters[sender].time_s() if sender == self.master else cluster.now_s
-        self._due_s[sender] = due_s = max(sent_s + self._net.delay_s(), self._due_s[sender])
+        delay_s = self._net.delay_s() + self._net.extra_s(sender, receiver)
+        self._due_s[sender] = due_s = max(sent_s + delay_s, self._due_s[sender])
         cluster.at(due_s, lambda: self._arrive(sender, receiver, item))
 
     def go_on(self, sender: str) -> None:

@@ -49,6 +49,8 @@ class Worker:
         self.id = id
         self.disk = Disk(Path(id), random.Random(f"{world.seed} {id} disk"))
         self.sync_s_max = 0.001
+        self.sync_s_min = 0.0
+        """A worn disk adds this to every job."""
         self.is_powered = True
         self.is_up = self.is_paused = self.is_stopping = False
         self._cluster = world.cluster
@@ -112,7 +114,7 @@ class Worker:
 
     def run_in_thread(self, executor: Any, job: Callable[[], object], future: asyncio.Future[Any]) -> None:
         start_s = max(self._cluster.now_s, self._busy_until_s.get(executor, 0.0))
-        duration_s = JOB_S_MIN + self.sync_s_max * self._rng.random() ** 2
+        duration_s = JOB_S_MIN + self.sync_s_min + self.sync_s_max * self._rng.random() ** 2
         if getattr(executor, "_max_workers", 1) == 1:
             self._busy_until_s[executor] = start_s + duration_s
         self._jobs[future] = job

@@ -27,7 +27,7 @@ from coordinator.common.config.settings import (
     RaftSettings,
     SessionSettings,
 )
-from coordinator.common.model import NodeState, Shard, key_hash
+from coordinator.common.model import Shard, key_hash
 from coordinator.common.model.clock import LEASE_MARGIN
 from coordinator.core.control.proposals import BACKOFF_S_MAX
 from coordinator.core.control.shards.balance import WAITING_S
@@ -202,6 +202,9 @@ class World(raft_world.World):
         before = self._validated
         if state.index > before.index:
             validate(state)
+            slow = [node.id for node in state.nodes.values() if node.is_slow]
+            assert len(slow) <= 1, f"{slow} are all out for being slow"
+            self.counts["entries with a slow worker"] += len(slow)
             if state.index == before.index + 1:
                 validate_step(before, state)
             for shard in state.shards.values() if state.shards is not before.shards else ():
@@ -287,7 +290,7 @@ class World(raft_world.World):
         state = leader.consensus_now.state
         names = self.workers.names
         nodes = [state.nodes.get(name) for name in names]
-        if not all(node is not None and node.state is NodeState.ACTIVE and not node.is_suspect for node in nodes):
+        if not all(node is not None and node.may_receive for node in nodes):
             return False
         if not state.shards or state.moves:
             return False

@@ -23,6 +23,7 @@ class FakeWorker:
         self.is_running = False
         self.is_silent = False
         """Its process is paused (SIGSTOP), and neither sends nor reads."""
+        self.metrics = session_pb2.NodeMetrics()
         self.session = 0
         self.is_welcome = False
         self.lease_until = 0.0
@@ -163,7 +164,7 @@ class FakeWorker:
             self._sent_at[self._sequence] = self.world.now
             tokens = [session_pb2.LaunchToken(job_id=j, scheduled_at_unix_ms=t, attempt=a) for j, t, a in self._known]
             heartbeat = session_pb2.Heartbeat(
-                sequence=self._sequence, applied_generation=self.generation, launches=tokens
+                sequence=self._sequence, applied_generation=self.generation, launches=tokens, metrics=self.metrics
             )
             self.world.report(self, interface.HeartbeatReceived(session, self.id, heartbeat))
         self._later(self.world.config.session.heartbeat_s, lambda: self._beat(session))

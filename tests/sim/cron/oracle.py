@@ -4,6 +4,7 @@ Scheduled times. The log decides a job's times in ascending order. Each decision
 reference calendar (calendar.py, not the code under test), so no time is omitted, duplicated or invented. A summary
 record must state the correct count and first time. Times that are undecided when a pause ends, or when the schedule or
 zone changes, are decided next, by the calendar that applied to them. They are skipped with that reason, never launched.
+After a clock was set back, a job may start again from the present. At the end, none waits for the clock to catch up.
 
 Timing. A launch is committed at most `COMMIT_AHEAD_MS` plus 0.1 s before it is due, and never starts early. After its
 start deadline, only the catch-up policy may launch it. A late launch that is queued without catch-up is queued within
@@ -91,6 +92,7 @@ class Book:
     spec: CronJobSpec
     calendar: Calendar
     decided_until_ms: int
+    reached_ms: int = 0
     is_paused: bool = False
     past: list[Past] = field(default_factory=list)
     launched: list[int] = field(default_factory=list)
@@ -167,6 +169,8 @@ class Oracle:
                 self._on_commit(command.commit_launch, wall)
             case "record_no_launch":
                 self._on_record(command.record_no_launch, before)
+            case "reset_watermark":
+                self._on_reset(command.reset_watermark, wall)
             case "finish_launch":
                 self._on_finish(command.finish_launch)
             case _:
@@ -209,6 +213,21 @@ class Oracle:
                 if not book.is_paused:
                     book.close(time_ms, "all jobs were paused")
         self._is_all_paused = is_paused
+
+    def _on_reset(self, reset: command_pb2.ResetWatermark, wall: WallMs) -> None:
+        """Check that a job repeats times only if the clock is well behind, and passes over no new ones."""
+        book = self.books[reset.job_id]
+        closed_ms = max([book.decided_until_ms, *(past.until_ms for past in book.past)])
+        book.reached_ms = max(book.reached_ms, closed_ms)
+        assert reset.until_unix_ms <= book.reached_ms, f"{reset.job_id} passes over undecided times"
+        if reset.until_unix_ms < closed_ms:
+            repeated = book.calendar.between(reset.until_unix_ms, closed_ms)
+            is_behind = closed_ms - reset.until_unix_ms >= 30_000
+            assert is_behind, f"{reset.job_id} goes back from {show(closed_ms)} at {show(wall)}"
+            assert len(repeated) > 1, f"{reset.job_id} goes back to repeat only {repeated}"
+        book.decided_until_ms = reset.until_unix_ms
+        book.past = []
+        book.recorded = {time_ms: state for time_ms, state in book.recorded.items() if time_ms <= reset.until_unix_ms}
 
     def _on_commit(self, commit: command_pb2.CommitLaunch, wall: WallMs) -> None:
         if commit.trigger == LaunchTrigger.MANUAL.value:
@@ -395,6 +414,8 @@ class Oracle:
             jitter_ms = round(book.spec.jitter_s * 1_000)
             due = book.next_undecided()
             assert due is None or due > now_ms - jitter_ms - 1_000, f"{job_id}: {show(due)} is not decided"
+            passed_over = book.calendar.between(now_ms + 30_000, book.decided_until_ms)
+            assert len(passed_over) <= 1, f"{job_id} has stopped until {show(book.decided_until_ms)}"
             missed = [
                 time_ms
                 for time_ms, state in book.recorded.items()

@@ -30,6 +30,8 @@ class Operator:
         self.replaced = 0
         """The number of new disks that became voters."""
         self._world = world
+        self._unanswered: list[object] = []
+        """For each admission that has had no answer, the Raft node that was asked."""
         self._rng = rng
 
     def lose_disk(self, master: Master) -> bool:
@@ -67,7 +69,8 @@ class Operator:
                 master.swap_disks()
                 master.start()
             elif own.is_voter and not voters.has_pending_change:
-                if master.consensus is not None:
+                # An admission that is still on its way to the log would replace the disk that the master has now.
+                if master.consensus is not None and leader.consensus not in self._unanswered:
                     world.note(f"{master.id} votes with the disk {own.disk_id}")
                     self.replaced += own.disk_id == wanted
                     self.replacing = None
@@ -88,4 +91,5 @@ class Operator:
             self._world.note(f"{leader.id} is asked to admit the disk {disk_id} of {master.id}")
             admit = command_pb2.AdmitMaster(master_id=master.id, disk_id=disk_id)
             command = command_pb2.Command(cause="replace", admit_master=admit)
-            leader.propose(command, lambda result, error: None)
+            self._unanswered.append(consensus)
+            leader.propose(command, lambda result, error: self._unanswered.remove(consensus))

@@ -37,7 +37,8 @@ class Stream:
             self._waiting[sender].append(item)
             return
         world = self._net.world
-        due_s = max(world.now_s + self._net.delay_s(), self._due_s[sender])
+        delay_s = self._net.delay_s() + self._net.extra_s(sender, receiver)
+        due_s = max(world.now_s + delay_s, self._due_s[sender])
         self._due_s[sender] = due_s
         world.at(due_s, lambda: self._arrive(sender, receiver, item))
 
@@ -61,11 +62,17 @@ class Net:
         self._rng = rng
         self.holes: set[tuple[str, str]] = set()
         self.delay_s_max = 0.004
+        self.slow_links_s: dict[str, float] = {}
+        """By worker, the delay that its link adds to each message."""
         self.streams: dict[tuple[str, str], Stream] = {}
 
     def delay_s(self) -> float:
         """Return a random packet delay. Most are short."""
         return 0.000_1 + self.delay_s_max * self._rng.random() ** 3
+
+    def extra_s(self, sender: str, receiver: str) -> float:
+        """Return the delay that slow links add between two nodes."""
+        return self.slow_links_s.get(sender, 0.0) + self.slow_links_s.get(receiver, 0.0)
 
     def dial(self, opener: str, other: str) -> None:
         """Open a stream, retrying until the peer is reachable."""

@@ -21,6 +21,7 @@ from worker_agent.data.state import writes
 from worker_agent.tasks.executor.holder import Held
 from worker_agent.tasks.owner.lifecycle import CANCELLED, EXPIRED, FAILED, FORWARDED, RUNNING, SUCCEEDED
 from worker_agent.tasks.owner.store import rows
+from worker_agent.tasks.owner.store.journal import decode_batch
 
 
 def visible(entries: Iterable[tuple[str, str]]) -> dict[int, str]:
@@ -81,7 +82,7 @@ class Oracle:
         for key, value in puts.items():
             prefix, log = key[:-10], key[-10:-8]
             if key.startswith(rows.LOG) and log in (rows.STEPS, rows.OUTPUTS):
-                self._on_entries(self._logs[prefix], log, JournalBatch.FromString(value), int(key[-8:], 16))
+                self._on_entries(self._logs[prefix], log, decode_batch(value), int(key[-8:], 16))
         if any(row.task.serial for row in changed):
             serial = [each.row.task for each in self.unfinished.values() if each.row.task.serial]
             running = [task.id for task in serial if task.user == user and task.state == RUNNING]

@@ -27,6 +27,8 @@ class Kernel:
     def __init__(self, seed: int) -> None:
         self.rng = Random(seed)
         self.now_s = 0.0
+        self.clock_step_ms = 0
+        """How far the cluster's time is off."""
         self.trouble = 0.0
         """The share of messages that are slow, and of calls that are lost."""
         self.log: list[str] = []
@@ -82,7 +84,7 @@ class Process:
         return Monotonic(self.kernel.now_s)
 
     def wall_ms(self) -> WallMs:
-        return WallMs(START_MS + self._offset_ms + int(1000 * self.kernel.now_s))
+        return WallMs(START_MS + self.kernel.clock_step_ms + self._offset_ms + int(1000 * self.kernel.now_s))
 
     def spawn(self, work: Callable[..., Coroutine[Any, Any, object]], *arguments: object) -> None:
         self.loop.call_soon(lambda: self.loop.create_task(work(*arguments)))

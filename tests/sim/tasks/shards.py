@@ -31,8 +31,8 @@ class Rows(MemoryShard):
         part._bytes, part._sequence = self._bytes.copy(), self._sequence
         return part
 
-    def users(self, after: str = "", limit: int = 1000) -> list[str]:
-        return sorted(user for user, items in self.rows.items() if items and user > after)[:limit]
+    def users(self, after: str = "", limit: int = 1000, from_hash: int = 0) -> list[str]:
+        return super().users(after, limit, from_hash)
 
 
 class Primary:

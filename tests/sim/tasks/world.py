@@ -35,9 +35,11 @@ BUSY_S = 15.0
 """How long there are submissions and faults."""
 KEPT_S = 40.0
 """Callers retry for less than this, so an idempotency key outlasts them."""
+STEP_MS = 12_000
+"""A step of the clock. Retention counts it, so it must leave callers their KEPT_S."""
 SETTLE_S_MAX = 600
 FAULTS: tuple[str, ...] = ("move", "split", "merge", "stall", "discard", "freeze worker", "kill worker", "cut", "erase")
-FAULTS += ("freeze instance", "kill instance", "kill both")
+FAULTS += ("freeze instance", "kill instance", "kill both", "step clock")
 
 
 class World(Kernel):
@@ -65,6 +67,7 @@ class World(Kernel):
         self._callers = 0
         self._faults: list[str] = []
         self._aimed_share = 0.0
+        self._reached_ms = 0
         for index, worker in enumerate(self.workers.values()):
             self._serve(index * HASH_SPACE // 3, (index + 1) * HASH_SPACE // 3, worker)
 
@@ -286,6 +289,9 @@ class World(Kernel):
             shard.stalled_until_s = self.now_s + duration_s
         elif kind == "discard":
             worker.loop.call_soon(worker.discard, place)
+        elif kind == "step clock" and not self.clock_step_ms:
+            self._step_clock(STEP_MS)
+            self.after(duration_s, partial(self._step_clock, 0))
         elif kind == "erase":
             self.start(self._erase)
         elif kind == "cut" and (connection := instance.connections.get(worker.id)):
@@ -303,6 +309,20 @@ class World(Kernel):
             if duration_s > 1 and rng.random() < 0.7:
                 self.after(self.config.session.suspect_s, partial(self._suspect, [instance.id]))
                 self.after(duration_s, partial(self._suspect, []))
+
+    def _step_clock(self, step_ms: int) -> None:
+        """Set the cluster's time. As the leader does, tell all workers how far it had got, also those that restart."""
+        self._reached_ms = max(self._reached_ms, self.client.wall_ms())
+        self.clock_step_ms = step_ms
+        if not step_ms:
+            self._announce_reached()
+
+    def _announce_reached(self) -> None:
+        grant = LeaseGrant(reached_unix_ms=self._reached_ms)
+        if self.client.wall_ms() < self._reached_ms:
+            for worker in self.workers.values():
+                worker.loop.call_soon(lambda at=worker: at.owners.on_lease_grant(grant))
+            self.after(1, self._announce_reached)
 
     def _suspect(self, names: list[str]) -> None:
         for worker in self.workers.values():

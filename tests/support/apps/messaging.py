@@ -1,5 +1,6 @@
 """An agent on Telegram and SMS. The environment names the local APIs of tests/support/servers/messaging.py."""
 
+import asyncio
 import os
 
 from tests.support.servers.messaging import ACCOUNT_SID, BOT_SECRET, BOT_TOKEN, NUMBER
@@ -23,6 +24,17 @@ async def chat(ctx: Context, message: str) -> str | None:
             return " ".join(f"{end.value} from {end.sender}" for end in ends if end)
         case ["outage"] if not await ctx.state.get("is_back"):
             raise Outage("the provider at 10.0.0.5 is down")
+        case ["work", seconds]:
+            await ctx.emit("Half a sen")
+            await ctx.call(rest, {"seconds": float(seconds)})
+            return None
+        case ["sleep", seconds]:
+            await ctx.sleep(float(seconds))
+        case ["think"]:
+            await ctx.step("think", asyncio.sleep, 600)
+        case ["confirm", seconds]:
+            await ctx.wait_for("ok", senders="user", prompt="Go on?")
+            await ctx.call(rest, {"seconds": float(seconds)})
         case ["staff"]:
             await ctx.thread.say(ctx.task_id)
             return f"staff: {await ctx.wait_for('ok', senders='token/staff')}"
@@ -35,10 +47,15 @@ async def chat(ctx: Context, message: str) -> str | None:
 
 
 @app.task
-async def notify(ctx: Context, texts: list[str]) -> int:
+async def rest(ctx: Context, seconds: float) -> None:
+    await ctx.sleep(seconds)
+
+
+@app.task
+async def notify(ctx: Context, texts: list[str], is_notice: bool = False) -> int:
     for thread in (threads := await linked_threads(ctx)):
         for text in texts:
-            await thread.say(text)
+            await thread.say(text, is_notice=is_notice)
     return len(threads)
 
 

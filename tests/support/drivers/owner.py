@@ -178,6 +178,8 @@ class Worker:
         self.jobs, self._batches = Jobs(cast(Driver, self), fleet), list[RowBatch]()
         for _ in self.owner.load():
             pass
+        while not self.owner.homes.is_counted:
+            self.owner.homes.count_page()
 
     def commit(self) -> bool:
         """End a turn and make it durable. Return whether anything has happened."""

@@ -64,6 +64,10 @@ class FakeSession:
             if request.WhichOneof("message") == "heartbeat" and self.grants:
                 await self.say(lease_grant=session_pb2.LeaseGrant(heartbeat_sequence=request.heartbeat.sequence))
             self._messages.put_nowait(request)
+            if request.WhichOneof("message") == "launch_reports":
+                for report in request.launch_reports.reports:
+                    self._messages.put_nowait(session_pb2.OpenRequest(launch_report=report))
+                await self.say(launch_reports_read=True)
             if request.WhichOneof("message") == "goodbye" and self.answers_goodbye:
                 await self.say(farewell=session_pb2.Farewell(reason="bye"))
                 self.finish()

@@ -23,6 +23,7 @@ from worker_agent.data.state.operations import NO_HINT, Started
 from worker_agent.data.state.routing import Routing, ShardHint
 from worker_agent.data.state.service import StateService
 from worker_agent.data.storage.interface import Reader, StateItem, UserSize
+from worker_agent.data.storage.key_index import IndexedKey, select_page
 
 
 class Rows:
@@ -78,6 +79,15 @@ class Rows:
 
     def scan_back(self, user: str, before_key: str, prefix: str, limit: int) -> list[StateItem]:
         return [item for item in reversed(self.scan(user, "", prefix, 1 << 30)) if item.key < before_key][:limit]
+
+    def scan_index(
+        self, prefix: str, limit: int, *, after: IndexedKey | None = None, is_reversed: bool = False
+    ) -> list[IndexedKey]:
+        entries = [IndexedKey(key, user) for user, rows in self.users_of.items() for key in rows]
+        return select_page(entries, prefix, limit, after=after, is_reversed=is_reversed)
+
+    def total_bytes(self) -> int:
+        return sum(self.size(user).bytes for user in self.users_of)
 
     def size(self, user: str, *, is_exact: bool = True) -> UserSize:
         rows = self.users_of.get(user, {})

@@ -41,6 +41,7 @@ from worker_agent.data.storage.interface import (
     StoreStats,
     UserSize,
 )
+from worker_agent.data.storage.key_index import IndexedKey, select_page
 from worker_agent.data.storage.rows import TOMBSTONES_DROPPED_MAX
 from worker_agent.data.storage.store import DEFAULT_SETTINGS, REQUESTS_EXPIRED_MAX, StoreSettings
 
@@ -304,6 +305,16 @@ class ModelReader:
 
     def keys(self, user: str, limit: int, prefix: str = "", from_key: str = "") -> list[str]:
         return [item.key for item in self.scan(user, from_key, prefix, limit)]
+
+    def scan_index(
+        self, prefix: str, limit: int, *, after: IndexedKey | None = None, is_reversed: bool = False
+    ) -> list[IndexedKey]:
+        rows = self.store.disk().rows()
+        entries = [IndexedKey(key.decode(), user.decode()) for (_, user, key), _, value in rows if value is not None]
+        return select_page(entries, prefix, limit, after=after, is_reversed=is_reversed)
+
+    def total_bytes(self) -> int:
+        return self.store.stats().bytes
 
     def size_before(self, user: str, end_key: str) -> UserSize:
         items = [item for item in self.scan(user, "", "", 1 << 30) if item.key < end_key]

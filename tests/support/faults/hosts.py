@@ -20,6 +20,7 @@ import pytest
 
 from coordinator.client import ClusterClient, connect
 from coordinator.dev.daemons import program
+from tests.support.faults import slow_sync
 from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).parents[3]
@@ -35,7 +36,8 @@ done
 "$@"
 """
 MASTERS, WORKERS, OPERATOR = (1, 2, 3), (4, 5, 6), 100
-USERS = 24
+USERS = int(os.environ.get("HOSTS_USERS") or 24)
+"""Lower it to measure delays on a machine that this many users saturate."""
 
 
 class Load:
@@ -46,6 +48,8 @@ class Load:
         self.token = client.tokens.create("load")
         self.failures: list[str] = []
         self.latencies_s: list[float] = []
+        self.timeline: list[tuple[float, float]] = []
+        """When each turn began, and its latency."""
         self.turns = dict.fromkeys((f"user-{number}" for number in range(USERS)), 0)
         for user in self.turns:
             threading.Thread(target=self.chat, args=(user,), daemon=True).start()
@@ -60,7 +64,9 @@ class Load:
                 self.request(host, f"/v1/tasks/{task['id']}")  # This goes over gRPC, and not over the link.
             except (OSError, AssertionError, KeyError) as error:
                 self.failures.append(f"{user}: {error!r}")
-            self.latencies_s.append(time.monotonic() - started_s)
+            latency_s = time.monotonic() - started_s
+            self.latencies_s.append(latency_s)
+            self.timeline.append((started_s, latency_s))
             time.sleep(1)
 
     def request(self, host: int, path: str, body: bytes | None = None) -> dict[str, str]:
@@ -110,18 +116,49 @@ def cut(*pairs: tuple[int, int]) -> Iterator[None]:
         ip(source, "delete", target)
 
 
+@contextmanager
+def narrow(host: int, rate: str) -> Iterator[None]:
+    """Limit both directions of a host's link to a rate such as "1mbit". Packets queue for up to a second."""
+    ends = [("tc", "qdisc"), ("tc", "-n", f"h{host}", "qdisc")]
+    devices = [f"v{host}", "eth0"]
+    limit = ["tbf", "rate", rate, "burst", "4k", "latency", "1s"]
+    for command, device in zip(ends, devices, strict=True):
+        subprocess.run([*command, "add", "dev", device, "root", *limit], check=True)
+    yield
+    for command, device in zip(ends, devices, strict=True):
+        subprocess.run([*command, "delete", "dev", device, "root"], check=True)
+
+
+def measure_traffic_kbit_per_s(host: int, duration_s: float) -> float:
+    """Watch a host's link, and return the rate of its busier direction."""
+    before = _carried_bytes(host)
+    time.sleep(duration_s)
+    after = _carried_bytes(host)
+    carried_bytes = max(after[direction] - before[direction] for direction in after)
+    return 8 * carried_bytes / 1_000 / duration_s
+
+
+def _carried_bytes(host: int) -> dict[str, int]:
+    [device] = json.loads(subprocess.check_output(["ip", "-json", "-statistics", "link", "show", f"v{host}"]))
+    return {direction: device["stats64"][direction]["bytes"] for direction in ("rx", "tx")}
+
+
 def ip(host: int, action: str, target: int, *arguments: str) -> None:
     subprocess.run(
         ["ip", "-n", f"h{host}", "neighbor", action, f"10.9.0.{target}", "dev", "eth0", *arguments], check=True
     )
 
 
-def start(directory: Path, host: int, cgroups: Path | None) -> None:
+def start(directory: Path, host: int, cgroups: Path | None, slow_sync_library: Path | None = None) -> None:
     bundle, role = directory / "machines" / f"10.9.0.{host}", "master" if host in MASTERS else "worker"
     variables = {"CLUSTER_CONFIG": str(bundle / "cluster.toml"), "CLUSTER__SECURITY__DIRECTORY": str(bundle / role)}
     if role == "worker":  # As in its systemd unit.
         ports = {"GRPC": 7301, "HTTP": 7401, "GATEWAY": 7501}
         variables |= {f"CLUSTER__WORKER__{name}_ADDRESS": f"0.0.0.0:{port}" for name, port in ports.items()}
+    if (clock := directory.parent / f"clock{host}").exists():  # The offset of its wall clock, for libfaketime.
+        variables["FAKETIME_TIMESTAMP_FILE"] = str(clock)
+    if slow_sync_library:
+        variables |= slow_sync.variables_for(slow_sync_library, host)
     daemon = str(program("coordinator" if role == "master" else "worker-agent"))
     command = ["nsenter", f"--net=/run/netns/h{host}", daemon, "--id", f"{role[0]}{host}"]
     if cgroups:
@@ -131,16 +168,18 @@ def start(directory: Path, host: int, cgroups: Path | None) -> None:
 
 
 @contextmanager
-def loaded_cluster(directory: Path, cgroups: Path | None = None, disk: Path | None = None) -> Iterator[Load]:
+def loaded_cluster(
+    directory: Path, cgroups: Path | None = None, disk: Path | None = None, slow_sync_library: Path | None = None
+) -> Iterator[Load]:
     """Start the daemons and the users. Each host joins its group hN under `cgroups`, and w4 has its data on `disk`."""
     hosts = [f"10.9.0.{each}" for each in (*MASTERS, *WORKERS)]
-    app = "--app=worker_agent.examples.agent:app"
+    app = "--app=tests.support.apps.hosts:app"
     subprocess.run([program("clusterctl"), "init", "machines", directory, *hosts, app], check=True, capture_output=True)
     if disk:
         (data := directory / "machines" / "10.9.0.4" / "data").mkdir()
         subprocess.run(["mount", "--bind", disk, data], check=True)
     for host in (*MASTERS, *WORKERS):
-        start(directory, host, cgroups)
+        start(directory, host, cgroups, slow_sync_library)
     with connect(config=directory / "cluster.toml") as client:
         wait_until(lambda: [pool for pool in client.pools.list() if len(pool.instances) == 3], "three instances")
         wait_until((load := Load(client)).is_whole, "full replication")

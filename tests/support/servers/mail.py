@@ -1,11 +1,13 @@
-"""Real mail servers on loopback: Dovecot for IMAP and aiosmtpd for SMTP. Both require TLS and a password."""
+"""Real mail servers on loopback: Dovecot for IMAP and aiosmtpd for SMTP. Both require TLS and a login."""
 
 from __future__ import annotations
 
+import base64
 import grp
 import imaplib
 import os
 import pwd
+import re
 import shutil
 import ssl
 import subprocess
@@ -15,10 +17,10 @@ from contextlib import contextmanager
 from email import message_from_bytes, policy
 from email.message import EmailMessage
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from aiosmtpd.controller import Controller
-from aiosmtpd.smtp import AuthResult, Envelope
+from aiosmtpd.smtp import SMTP, AuthResult, Envelope
 
 from coordinator.common.tls.certificates import Role, ca_files, leaf_files
 from coordinator.common.tls.provision import ensure
@@ -27,6 +29,9 @@ from tests.support.servers.programs import require_program
 from tests.support.waiting import wait_until
 from tools.dev.debian_package import Package
 from worker_agent.channels.mailbox import Mailbox
+
+if TYPE_CHECKING:
+    from tests.support.servers.oauth import OAuthServer
 
 DOVECOT = Package(
     "Dovecot",
@@ -63,7 +68,7 @@ passdb {{
   driver = passwd-file
   args = username_format=any {directory}/passwords
 }}
-userdb {{
+{oauth}userdb {{
   driver = static
   args = uid={user} gid={group}
 }}
@@ -83,12 +88,31 @@ service imap-login {{
   }}
 }}
 """
+OAUTH_CONFIGURATION = """\
+auth_mechanisms = plain xoauth2
+passdb {{
+  driver = oauth2
+  mechanisms = xoauth2
+  args = {directory}/oauth.conf
+}}
+"""
+INTROSPECTION = """\
+introspection_mode = post
+introspection_url = {url}/introspect
+username_attribute = email
+active_attribute = active
+active_value = true
+"""
 
 
 class MailServers:
-    """Every address has an inbox, with the password `PASSWORD`. Mail sent over SMTP is only recorded in `sent`."""
+    """Every address has an inbox, with the password `PASSWORD`. Mail sent over SMTP is only recorded in `sent`.
 
-    def __init__(self, binary: Path, directory: Path) -> None:
+    With an `issuer`, both servers also take its access tokens, by XOAUTH2.
+    """
+
+    def __init__(self, binary: Path, directory: Path, issuer: OAuthServer | None = None) -> None:
+        self._issuer = issuer
         self.sent: list[EmailMessage] = []
         self.smtp_replies: list[str] = []
         """Replies for the next messages, in place of "250 OK"."""
@@ -108,6 +132,8 @@ class MailServers:
             self._root = _relocate(directory)
         self._user = pwd.getpwnam("nobody") if os.geteuid() == 0 else pwd.getpwuid(os.geteuid())
         (directory / "passwords").write_text(f"any:{{PLAIN}}{PASSWORD}\n")
+        if issuer:
+            (directory / "oauth.conf").write_text(INTROSPECTION.format(url=issuer.url))
         (directory / "dovecot.conf").write_text(
             CONFIGURATION.format(
                 directory=directory,
@@ -116,6 +142,7 @@ class MailServers:
                 certificate=files.certificate,
                 key=files.key,
                 imaps_port=self._imaps_port,
+                oauth=OAUTH_CONFIGURATION.format(directory=directory) if issuer else "",
             )
         )
         for path in directory, *directory.rglob("*"):
@@ -177,6 +204,15 @@ class MailServers:
         self.sent.append(message_from_bytes(envelope.original_content or b"", policy=AS_SENT))
         return "250 OK"
 
+    async def auth_XOAUTH2(self, server: SMTP, arguments: list[str]) -> AuthResult:
+        """Answer like Gmail, which first describes a refusal in a challenge."""
+        fields = re.fullmatch("user=(.*)\x01auth=Bearer (.*)\x01\x01", base64.b64decode(arguments[1]).decode())
+        consent = self._issuer.find(fields[2]) if fields and self._issuer else None
+        if fields and consent and consent.account == fields[1]:
+            return AuthResult(success=True)
+        await server.challenge_auth('{"status":"400","schemes":"Bearer"}')
+        return AuthResult(success=False, handled=False)
+
     def _authenticate(self, *arguments: Any) -> AuthResult:
         return AuthResult(success=arguments[-1].password == PASSWORD.encode(), handled=False)
 
@@ -212,11 +248,11 @@ def _relocate(directory: Path) -> Path:
 
 
 @contextmanager
-def running_mail_servers() -> Iterator[MailServers]:
+def running_mail_servers(issuer: OAuthServer | None = None) -> Iterator[MailServers]:
     """Run new servers. They have their own directory, because Dovecot's user cannot enter pytest's."""
     binary = require_program(DOVECOT)
     with tempfile.TemporaryDirectory(prefix="", dir="/tmp") as directory:
-        servers = MailServers(binary, Path(directory))
+        servers = MailServers(binary, Path(directory), issuer)
         try:
             servers.start_imap()
             servers.start_smtp()

@@ -1,4 +1,4 @@
-"""A local Telegram Bot API and a local Twilio API, which the real client libraries talk to.
+"""A local Telegram Bot API and a local Twilio API, which refuse what the real ones refuse.
 
 with BotApi() as telegram:
     channel = Telegram(token=BOT_TOKEN, secret=BOT_SECRET, url=gateway_url, api_url=telegram.url)
@@ -13,21 +13,23 @@ import base64
 import itertools
 import json
 import queue
-import threading
+import re
 from collections import defaultdict, deque
 from email import message_from_bytes, policy
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import Any, NamedTuple, Self
+from typing import Any, NamedTuple
 from urllib.error import HTTPError
 from urllib.parse import parse_qsl, urlsplit
 from urllib.request import Request, urlopen
 
 from tests.support.webhooks import TWILIO_TOKEN
+from tools.dev.stand_in import QuietHandler, StandInServer
 
 BOT_TOKEN, BOT_SECRET = "4242:bot-token-0123456789", "webhook-secret-0123456789"
 ACCOUNT_SID, NUMBER = "AC" + "0" * 32, "+15550000000"
 Answer = tuple[int, Any]
 """A status, and bytes or a JSON value."""
+_BAD_GATEWAY = 502, b"<html>Bad Gateway</html>"
+_ENTITY_TYPES = {"bold", "italic", "underline", "strikethrough", "spoiler", "blockquote", "code", "pre", "text_link"}
 
 
 class Sent(NamedTuple):
@@ -40,7 +42,7 @@ class Sent(NamedTuple):
     file: bytes = b""
 
 
-class Provider:
+class Provider(StandInServer):
     """Records what is sent to each address, and fails when told to."""
 
     def __init__(self) -> None:
@@ -53,16 +55,15 @@ class Provider:
         self._sent: dict[str, queue.Queue[Sent]] = {}
         provider = self
 
-        class Handler(BaseHTTPRequestHandler):
+        class Handler(QuietHandler):
             def do_POST(self) -> None:
                 url, body = urlsplit(self.path), self.rfile.read(int(self.headers.get("Content-Length", 0)))
                 fields: dict[str, Any] = dict(parse_qsl(url.query))
                 if (kind := self.headers.get("Content-Type", "")).startswith("multipart/"):
                     form = message_from_bytes(f"Content-Type: {kind}\r\n\r\n".encode() + body, policy=policy.HTTP)
                     for part in form.iter_parts():
-                        fields[str(part.get_param("name", header="content-disposition"))] = part.get_payload(
-                            decode=True
-                        )
+                        name = str(part.get_param("name", header="content-disposition"))
+                        fields[name] = part.get_payload(decode=True) if part.get_filename() else part.get_payload()
                 else:
                     fields |= json.loads(body) if "json" in kind else dict(parse_qsl(body.decode()))
                 status, answer = provider._serve(url.path, fields, self.headers.get("Authorization", ""))
@@ -73,19 +74,7 @@ class Provider:
 
             do_GET = do_POST
 
-            def log_message(self, *_: Any) -> None:
-                pass
-
-        self._server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
-        self.url = f"http://127.0.0.1:{self._server.server_port}"
-
-    def __enter__(self) -> Self:
-        threading.Thread(target=self._server.serve_forever, args=(0.02,), daemon=True).start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._server.shutdown()
-        self._server.server_close()
+        super().__init__(Handler)
 
     def inbox(self, address: object) -> queue.Queue[Sent]:
         """Return what an address has received and the test has not taken."""
@@ -123,6 +112,14 @@ class BotApi(Provider):
     def __init__(self) -> None:
         super().__init__()
         self.webhook_url = self.webhook_secret = ""
+        self.previews: list[str] = []
+        """The links that Telegram would have fetched."""
+        self.typing: dict[str, int] = defaultdict(int)
+        """By address, how often the indicator was shown."""
+        self.entities: dict[str, list[tuple[str, str]]] = defaultdict(list)
+        """By address, the type and the text of each valid formatted range."""
+        self.with_buttons: dict[tuple[str, int], str] = {}
+        """By address and id, the text of each message that shows buttons."""
         self._ids = itertools.count(1)
 
     def message(self, sender: int, text: str = "", **fields: Any) -> dict[str, Any]:
@@ -137,6 +134,11 @@ class BotApi(Provider):
         message = update.pop("message")
         press = {"id": str(update["update_id"]), "from": message["from"], "chat_instance": "1", "data": data}
         return update | {"callback_query": press | {"message": message | {"from": {"id": 4242, "is_bot": True}}}}
+
+    def edit(self, update: dict[str, Any], **fields: Any) -> dict[str, Any]:
+        """Return the update that changes some fields of an earlier update's message."""
+        message = update["message"]
+        return {"update_id": next(self._ids), "edited_message": message | {"edit_date": message["date"]} | fields}
 
     def file(self, content: bytes, **fields: Any) -> dict[str, Any]:
         """Store a file, and return it as in a message's `voice` or `document`."""
@@ -159,31 +161,99 @@ class BotApi(Provider):
             result = {"id": 4242, "is_bot": True, "first_name": "Bot", "username": "test_bot"}
         elif method == "setWebhook":
             self.webhook_url, self.webhook_secret = fields["url"], fields["secret_token"]
+        elif method == "sendChatAction":
+            if str(fields["chat_id"]) in self.down:
+                return _BAD_GATEWAY
+            if fields["action"] != "typing":
+                return self._error(400, "Bad Request: wrong parameter action in request")
+            self.typing[str(fields["chat_id"])] += 1
+        elif method == "editMessageReplyMarkup":
+            if str(fields["chat_id"]) in self.down:
+                return _BAD_GATEWAY
+            if not self.with_buttons.pop((str(fields["chat_id"]), fields["message_id"]), None):
+                return self._error(400, "Bad Request: message to edit not found")
         elif method == "getFile":
-            if (name := fields["file_id"]) not in self.files:
+            name = fields["file_id"]
+            if name not in self.files or len(self.files[name]) > 20 << 20:
                 return self._error(400, "Bad Request: file is too big")
             result = {"file_id": name, "file_unique_id": name, "file_path": name}
         elif method in ("sendMessage", "sendVoice", "sendPhoto", "sendDocument"):
-            text, file = fields.get("text", ""), fields.get(method[4:].lower(), b"")
-            if not file and not 0 < len(text.strip().encode("utf-16-le")) <= 2 * 4096:
-                return self._error(400, "Bad Request: the text is empty or too long")
-            rows = json.loads(fields.get("reply_markup", "{}")).get("inline_keyboard", [])
-            buttons = tuple(each["callback_data"] for row in rows for each in row)
-            if (status := self._accept(fields["chat_id"], Sent(method, text, buttons, file))) != 200:
-                return (status, b"<html>Bad Gateway</html>") if status == 502 else self._error(status, "Failed")
-            result = {
-                "message_id": next(self._ids),
-                "date": 1,
-                "chat": {"id": int(fields["chat_id"]), "type": "private"},
-            }
+            return self._send(method, fields)
         else:
             return self._error(404, "Not Found")
         return 200, {"ok": True, "result": result}
 
-    @staticmethod
-    def _error(status: int, description: str) -> Answer:
+    def _send(self, method: str, fields: dict[str, Any]) -> Answer:
+        address = str(fields["chat_id"])
+        text = fields.get("text", "")
+        file = fields.get(method.removeprefix("send").lower(), b"")
+        rows = fields.get("reply_markup", {}).get("inline_keyboard", [])
+        buttons = tuple(each["callback_data"] for row in rows for each in row)
+        entities = fields.get("entities", [])
+
+        problem = _text_problem(text, entities) if method == "sendMessage" else _file_problem(method, file, fields)
+        if any(not 0 < len(each.encode()) <= 64 for each in buttons):
+            problem = "BUTTON_DATA_INVALID"
+        if "parse_mode" in fields:
+            problem = "can't parse entities: this server takes only a list of entities"
+        if problem:
+            return self._error(400, f"Bad Request: {problem}")
+
+        entities = entities[:100]  # Telegram drops the others without an error.
+        if not fields.get("link_preview_options", {}).get("is_disabled"):
+            self.previews += re.findall(r"https?://\S+", text) + [each["url"] for each in entities if "url" in each]
+        self.entities[address] += [(each["type"], _covered(text, each)) for each in entities]
+        status = self._accept(address, Sent(method, text, buttons, file))
+        if status != 200:
+            return _BAD_GATEWAY if status == 502 else self._error(status, "Failed")
+        message_id = next(self._ids)
+        message = {"message_id": message_id, "date": 1, "chat": {"id": int(address), "type": "private"}}
+        if buttons:
+            self.with_buttons[address, message_id] = text
+        return 200, {"ok": True, "result": message}
+
+    def _error(self, status: int, description: str) -> Answer:
         parameters = {"parameters": {"retry_after": 1}} if status == 429 else {}
         return status, {"ok": False, "error_code": status, "description": description, **parameters}
+
+
+def _units(text: str) -> int:
+    return len(text.encode("utf-16-le")) // 2
+
+
+def _covered(text: str, entity: dict[str, Any]) -> str:
+    """Return an entity's text. Raises UnicodeDecodeError if it starts or ends within a character."""
+    start = 2 * entity["offset"]
+    return text.encode("utf-16-le")[start : start + 2 * entity["length"]].decode("utf-16-le")
+
+
+def _text_problem(text: str, entities: list[dict[str, Any]]) -> str:
+    if not text.strip():
+        return "message text is empty"
+    if _units(text) > 4_096:
+        return "message is too long"
+    for entity in entities:
+        if entity["type"] not in _ENTITY_TYPES:
+            return "can't parse MessageEntity: Unsupported type specified"
+        if entity["offset"] < 0 or entity["length"] <= 0 or entity["offset"] + entity["length"] > _units(text):
+            return "entity ends after the end of the text"
+        try:
+            _covered(text, entity)
+        except UnicodeDecodeError:
+            return "entity begins or ends in a middle of a UTF-16 symbol"
+        if entity["type"] == "text_link" and not re.match(r"https?://[^/.]+\.[^/]", entity["url"]):
+            return f"entity URL '{entity['url']}' is invalid: Wrong HTTP URL"
+    return ""
+
+
+def _file_problem(method: str, file: bytes, fields: dict[str, Any]) -> str:
+    if not file:
+        return "file must be non-empty"
+    if _units(fields.get("caption", "")) > 1_024:
+        return "message caption is too long"
+    if method == "sendPhoto" and len(file) > 10 << 20:
+        return "file is too big for a photo"
+    return ""
 
 
 class TwilioApi(Provider):

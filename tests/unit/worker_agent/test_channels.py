@@ -13,8 +13,9 @@ from coordinator.api.v1.task_pb2 import ATTEMPT_OUTCOME_OUTAGE, Task, TaskAttemp
 from coordinator.features.tasks.settings import TaskSettings
 from worker_agent import App, Context, File
 from worker_agent.channels import Channel, Incoming, Outgoing
+from worker_agent.channels.directory import directory_user
 from worker_agent.channels.inbound import NO_OPEN_QUESTION, UNLINKED
-from worker_agent.channels.model import split
+from worker_agent.channels.inbound.batch import QUIET_S
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.testing import AppTester
 
@@ -54,7 +55,7 @@ class Pigeon(Channel):
         """Send a message whose id is its text, and return the replies."""
         self.sent.clear()
         await self.tester.run("poll", {"incoming": Incoming(text, address, text, details=details)})
-        await self.tester.advance(1)
+        await self.tester.advance(QUIET_S + 1)
         return [each.text for each in self.sent]
 
     async def code(self, user: str = "ann") -> str:
@@ -76,6 +77,17 @@ async def test_a_polled_message_is_one_turn_and_its_details_reach_the_reply(pige
     assert await pigeon.say("hi", subject="Tea") == ["hi"]
     assert pigeon.sent[0].details == {"subject": "Tea"}
     assert await pigeon.say("hi") == []
+
+
+async def test_a_message_from_another_release_is_answered(pigeon: Pigeon) -> None:
+    """In a rolling upgrade, a gateway may send fields that this worker's release does not have."""
+    photo = {"source": "1", "media_type": "image/png", "width": 640}
+    incoming = {"id": "1", "address": "loft", "text": "hello", "is_urgent": True}
+    for message in (incoming, incoming | {"id": "2", "media": [photo]}):
+        pigeon.sent.clear()
+        await pigeon.tester.run("channels.pigeon.route", {"incoming": message}, user=directory_user("loft"))
+        await pigeon.tester.advance(QUIET_S + 1)
+        assert pigeon.sent
 
 
 async def test_codes_expire_and_strangers_leave_no_state(pigeon: Pigeon) -> None:
@@ -144,12 +156,3 @@ async def test_a_model_sees_only_the_name_of_the_assistants_file(pigeon: Pigeon)
     assert pigeon.sent[0].file == File(b"png", "image/png", "a.png")
     (history,) = await pigeon.say("history")
     assert "[Attached file a.png (image/png)]" in history
-
-
-@pytest.mark.parametrize(
-    ("text", "parts"),
-    [("", []), ("abc de\n\nf ghijk", ["abc de", "f ghijk"]), ("a" + "😀" * 6, ["a" + "😀" * 4, "😀" * 2])],
-)
-def test_split(text: str, parts: list[str]) -> None:
-    """Parts end at the best boundary, and never inside a character."""
-    assert split(text, 10) == parts

@@ -57,6 +57,17 @@ graph = durable(StateGraph(MessagesState).add_sequence([finished, failing]).add_
 async def think():
     return (await graph.ainvoke({"messages": [("user", "hi")]}))["messages"][-1].content
 """
+TAKER = """
+async def wait_for_gate():
+    while not os.path.exists("both-submitted"):
+        await asyncio.sleep(0.05)
+
+@app.task(attempts_max=1, serial=True)
+async def taker(ctx: Context, text: str):
+    await ctx.step("gate", wait_for_gate)
+    taken = await ctx.take_pending()
+    raise ValueError([text, *(each.arguments["text"] for each in taken)])
+"""
 
 two_workers = pytest.mark.parametrize("started", [2], indirect=True, ids=["two workers"])
 
@@ -172,6 +183,17 @@ def test_a_replay_sees_what_the_failed_attempt_saw_and_changes_nothing(project: 
     assert not any("ReadState" in line.text for line in task.logs())
     client.users.erase("di")
     assert "not found" in project.ctl("run", "mine:app", "--replay", task.id)[1]
+
+
+@pytest.mark.full
+def test_a_replay_gets_the_messages_that_the_attempt_took(project: Project) -> None:
+    project.save(SOURCE + TAKER)
+    task = project.client.tasks.submit("taker", {"text": "first"}, user="tia")
+    project.client.tasks.submit("taker", {"text": "second"}, user="tia")
+    (project.directory / "both-submitted").touch()
+    with pytest.raises(TaskFailed, match="second"):
+        task.result(WAIT_S)
+    assert "ValueError: ['first', 'second']" in project.ctl("run", "mine:app", "--replay", task.id)[1]
 
 
 @pytest.mark.full

@@ -21,6 +21,7 @@ import pytest
 from coordinator.client import ClusterClient, connect
 from coordinator.common.config.loader import load
 from coordinator.common.model.errors import CoordinatorError, Refused
+from coordinator.dev.daemons import program
 from tests.support.forking import run_clusterctl
 from tests.support.serving import APP, Served, loopback_hosts
 from tests.support.waiting import WAIT_S, wait_until
@@ -104,14 +105,20 @@ class Fleet:
             machine.wait_serving()
 
     def remove(self, machine: Served) -> None:
-        """Follow the guide."""
-        ids = json.loads((machine.directory / "serve.json").read_bytes())
-        self.client.nodes.drain(ids["worker"])
-        wait_until(lambda: not self.client.nodes.list(node_id=ids["worker"]).nodes[0].replicas, "the drain")
-        self.client.masters.remove(ids["master"])
-        wait_until(lambda: ids["master"] not in machine.daemons(), "the removed master exits")
-        assert machine.stop() == 0
-        wait_until(lambda: self.client.nodes.remove(ids["worker"]) or True, "the worker is removed")
+        """Follow the guide. A machine that runs must stop by itself."""
+        assert machine.process is not None
+        was_running = machine.process.poll() is None
+        done = self.clusterctl(machine, "machines", "remove", machine.host)
+        assert done.returncode == 0, done.stderr
+        assert "clusterctl tokens revoke serve-" in " ".join(done.stdout.split())
+        if was_running:
+            assert machine.process.wait(WAIT_S) == 0
+            assert "was removed from the cluster; erase" in machine.log.read_text()
+
+    def clusterctl(self, machine: Served, *arguments: str) -> subprocess.CompletedProcess[str]:
+        """Run a command with a machine's configuration."""
+        command = [str(program("clusterctl")), "--config", str(machine.config), *arguments]
+        return subprocess.run(command, capture_output=True, text=True, check=False)
 
     def expect(self, voters: int, masters: int, copies: int, survives: tuple[int, int]) -> None:
         """Wait until the status shows these numbers, and no move."""
@@ -158,6 +165,8 @@ def test_one_machine_grows_to_three_and_outlives_the_first(tmp_path: Path, monke
         fleet = Fleet(machines, stack, detects_hosts=False)
         with pytest.raises(Refused, match="only master"):
             fleet.client.masters.remove("m1")
+        for host, refusal in ((first.host, "only machine"), ("10.0.0.9", f"use one of {first.host}")):
+            assert refusal in run_clusterctl("--config", first.config, "machines", "remove", host).stderr
         token, addresses = fleet.client.join_tokens.create(role="worker")
         fleet.start(second, "--join", addresses, "--token", token.encode())
         assert second.process is not None
@@ -183,29 +192,41 @@ def test_one_machine_grows_to_three_and_outlives_the_first(tmp_path: Path, monke
 
 @pytest.mark.campaign
 @pytest.mark.timeout(15 * WAIT_S)
-def test_growth_on_separate_hosts(tmp_path: Path) -> None:
-    """One, three, five, three and one machine, each a network host, with the leader's machine killed in between."""
+@pytest.mark.parametrize("scenario", ["growth", "reinstallation", "addresses"])
+def test_on_separate_hosts(tmp_path: Path, scenario: str) -> None:
+    """Run one of the scenarios below, in which each machine is a network host."""
     if not (shutil.which("ip") and shutil.which("unshare")) or subprocess.call([*UNSHARE, "true"]):
         pytest.skip("needs iproute2 and user namespaces")
-    command = [*UNSHARE, "sh", "-ec", HOSTS, "sh", sys.executable, "-m", __name__, str(tmp_path)]
+    command = [*UNSHARE, "sh", "-ec", HOSTS, "sh", sys.executable, "-m", __name__, scenario, str(tmp_path)]
     subprocess.run(command, env=os.environ | {"PYTHONPATH": str(ROOT)}, check=True)
 
 
-def _on_separate_hosts(directory: Path) -> None:
-    machines = [Served(directory / f"h{n}", f"10.9.0.{n}", ["nsenter", f"--net=/run/netns/h{n}"]) for n in range(1, 6)]
+def _hosts(directory: Path, count: int) -> list[Served]:
+    numbers = range(1, count + 1)
+    return [Served(directory / f"h{n}", f"10.9.0.{n}", ["nsenter", f"--net=/run/netns/h{n}"]) for n in numbers]
+
+
+def _growth(directory: Path) -> None:
+    """One, three, five and then fewer machines. The leader's machine fails, and of five, another at the same time."""
+    machines = _hosts(directory, 5)
     with ExitStack() as stack:
         fleet = Fleet(machines, stack, detects_hosts=True)
-        for size in (3, 5):
+        for size, copies, failures in ((3, 3, 1), (5, 4, 2)):
             with fleet.load.phase(f"grow to {size}"):
                 fleet.join(*machines[size - 2 : size])
-                fleet.expect(size, size, copies=3, survives=(size // 2, 1))
-            with fleet.load.phase(f"kill one of {size}"):
-                (killed := fleet.leader_of(machines)).kill()
-                wait_until(lambda: fleet.client.status().master_failures_survived < size // 2, "a new leader")  # noqa: B023
-            with fleet.load.phase("restart it"):
-                killed.start()
-                killed.wait_serving()
-                fleet.expect(size, size, copies=3, survives=(size // 2, 1))
+                fleet.expect(size, size, copies=copies, survives=(failures, failures))
+            leader = fleet.leader_of(machines)
+            killed = [leader, *(each for each in machines if each is not leader)][:failures]
+            with fleet.load.phase(f"kill {failures} of {size}"):
+                for machine in killed:
+                    machine.kill()
+                wait_until(lambda: fleet.client.status().master_failures_survived == 0, "a new leader")
+            with fleet.load.phase("restart"):
+                for machine in killed:
+                    machine.start()
+                for machine in killed:
+                    machine.wait_serving()
+                fleet.expect(size, size, copies=copies, survives=(failures, failures))
         for size, voters, survives in ((4, 4, (1, 1)), (3, 3, (1, 1)), (2, 1, (0, 1)), (1, 1, (0, 0))):
             with fleet.load.phase(f"shrink to {size}"):
                 machines.remove(leaving := fleet.leader_of(machines))
@@ -218,5 +239,93 @@ def _on_separate_hosts(directory: Path) -> None:
         fleet.verify()
 
 
+def _reinstallation(directory: Path) -> None:
+    """The first of three machines loses its disk and joins again. Another is removed while it is down, and returns."""
+    first, second, third = machines = _hosts(directory, 3)
+    with ExitStack() as stack:
+        fleet = Fleet(machines, stack, detects_hosts=True)
+        fleet.join(second, third)
+        fleet.expect(3, 3, copies=3, survives=(1, 1))
+        with fleet.load.phase("reinstall"):
+            first.kill()
+            shutil.rmtree(first.directory)
+            advice = "machine 10.9.0.1 is down; start it, or if it was reinstalled, run `clusterctl serve --join`"
+            wait_until(lambda: advice in " ".join(fleet.client.status().problems), "the status advises")
+            fleet.join(first)
+            fleet.expect(3, 3, copies=3, survives=(1, 1))
+            assert len(fleet.client.nodes.list().nodes) == 3
+        with fleet.load.phase("remove a dead machine"):
+            third.kill()
+            fleet.remove(third)
+            fleet.expect(1, 2, copies=2, survives=(0, 1))
+        third.start()
+        assert "was removed from the cluster; erase" in third.wait_exit(0)
+        fleet.verify()
+
+
+def _change_address(host: int, address: str | None) -> None:
+    script = f"ip -n h{host} -4 address flush dev eth0"
+    if address:
+        script += f"; ip -n h{host} address add {address}/24 dev eth0; ip -n h{host} route add default via 10.9.0.100"
+    subprocess.run(["sh", "-ec", script], check=True)
+
+
+def _addresses(directory: Path) -> None:
+    """The only machine follows its address. A wrong address never joins, and a machine of several says what to do."""
+    first, second = _hosts(directory, 2)
+
+    def check_chat(host: str, number: int) -> None:
+        first.host = host
+        wait_until(lambda: f"{host}:7101" in first.config.read_text(), "the address is saved")
+        assert f"Message {number}" in wait_until(lambda: first.chat("ann", "hi")[1], "the gateway answers")
+
+    with ExitStack() as stack:
+        stack.callback(first.kill)
+        stack.callback(second.kill)
+        first.start("--app", APP)
+        first.wait_serving()
+        check_chat("10.9.0.1", 1)
+        first.kill()
+        _change_address(1, "10.9.0.11")
+        first.start()
+        assert "changes from 10.9.0.1 to 10.9.0.11" in first.wait_serving()
+        check_chat("10.9.0.11", 2)
+        # A boot at which the network comes up late, and then a new address while it runs.
+        first.kill()
+        _change_address(1, None)
+        first.start()
+        first.wait_serving()
+        for number, host in enumerate(("10.9.0.12", "10.9.0.13"), 3):
+            first.skip_output()
+            _change_address(1, host)
+            first.wait_serving()
+            check_chat(host, number)
+
+        client = stack.enter_context(connect(config=first.config))
+        token, addresses = client.join_tokens.create(role="master")
+        join = "--join", addresses, "--token", token.encode()
+        for mistyped in ("10.9.0.22", first.host, "10.9.0.255"):
+            second.start(*join, "--host", mistyped)
+            assert f"--host {mistyped} is not an address of this machine" in second.wait_exit(1)
+            assert not second.directory.exists()
+        # This address is the machine's own, but no other has a route to it.
+        subprocess.run(["ip", "-n", "h2", "address", "add", "172.17.0.1/16", "dev", "lo"], check=True)
+        second.start(*join, "--host", "172.17.0.1")
+        wait_until(lambda: "cannot reach this one at 172.17.0.1:7101" in second.log.read_text(), "the error")
+        assert "Serving" not in second.log.read_text()
+        removal = [str(program("clusterctl")), "--config", str(first.config), "machines", "remove", "172.17.0.1"]
+        subprocess.run(removal, check=True)
+        second.wait_exit(0)
+        shutil.rmtree(second.directory)
+
+        token, addresses = client.join_tokens.create(role="master")
+        second.start("--join", addresses, "--token", token.encode())
+        second.wait_serving()
+        second.kill()
+        _change_address(2, "10.9.0.22")
+        second.start()
+        assert "restore the address, or run `clusterctl machines remove 10.9.0.2`" in second.wait_exit(1)
+
+
 if __name__ == "__main__":
-    _on_separate_hosts(Path(sys.argv[1]))
+    {"growth": _growth, "reinstallation": _reinstallation, "addresses": _addresses}[sys.argv[1]](Path(sys.argv[2]))

@@ -276,7 +276,7 @@ def test_usage_errors_exit_with_status_2(tmp_path: Path) -> None:
 
 def test_packaged_jobs_match_the_example_configuration() -> None:
     """The installed package runs the same jobs as the cluster.toml in the repository."""
-    assert default_config(is_full=True).cron.jobs == load(ROOT / "cluster.toml").cron.jobs
+    assert with_example_jobs(default_config(is_full=True)).cron.jobs == load(ROOT / "cluster.toml").cron.jobs
 
 
 def test_saved_configuration_is_reloaded(tmp_path: Path) -> None:

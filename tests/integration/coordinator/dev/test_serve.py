@@ -15,12 +15,13 @@ import pytest
 
 from coordinator.client import connect
 from coordinator.common.config.loader import load
-from coordinator.dev import service
+from coordinator.dev import apparmor, service
 from coordinator.dev.errors import LocalError
 from coordinator.dev.machine import Machine
 from tests.support.forking import run_clusterctl
 from tests.support.serving import APP, Served, loopback_hosts
 from tests.support.waiting import WAIT_S, wait_until
+from tools.dev.environment import ROOT
 
 pytestmark = [pytest.mark.full, pytest.mark.skipif(sys.platform != "linux", reason="needs 127.0.0.0/8")]
 
@@ -42,7 +43,8 @@ def test_one_machine_serves_and_keeps_its_data(machine: Served) -> None:
     assert machine.chat("ann", "first", token="wrong")[0] == 401
     assert machine.chat("ann", "first")[0] == 200
     with connect(config=machine.config) as client:
-        assert not client.status().problems
+        (problem,) = client.status().problems
+        assert "one copy and no scheduled backup" in problem
         (token,) = client.tokens.list().tokens
         assert token.name.startswith("serve-m1-")
     again = run_clusterctl("serve", "--dir", machine.directory)
@@ -169,7 +171,11 @@ def test_the_last_machine_can_move_and_grow_again(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("arguments", "expected"),
-    [((), "needs --app"), (("--app", "no_such:app"), "no_such"), (("--app", APP, "--host", "a b"), "invalid host")],
+    [
+        ((), "needs --app"),
+        (("--app", "no_such:app"), "no_such"),
+        (("--app", APP, "--host", "a b"), "invalid host"),
+    ],
 )
 def test_a_mistake_creates_nothing(tmp_path: Path, arguments: tuple[str, ...], expected: str) -> None:
     """A missing app, a broken app and a bad host are reported before the directory exists."""
@@ -188,6 +194,31 @@ def test_the_service_is_valid(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     with monkeypatch.context() as patch:
         patch.setattr(subprocess, "call", lambda command, env: "restart" in command)
         with pytest.raises(LocalError, match="`systemctl restart fleet` failed"):
-            service.Service().install(Machine(tmp_path / "50% of $HOME", "1"))
+            service.Service().install(Machine(tmp_path / "50% of $HOME", "1"), prefix=["/usr/bin/env", "--"])
     done = subprocess.run(["systemd-analyze", "verify", tmp_path / "fleet.service"], capture_output=True, check=True)
     assert b"fleet.service" not in done.stderr
+
+
+def test_the_service_enters_the_apparmor_profile(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Root loads the installer's profile, and others are told how. Scripts stand in for Ubuntu's kernel and tools."""
+    assert (ROOT / "tools/deploy/sandbox/fleet-worker.apparmor").read_text().endswith(apparmor.PROFILE)
+    scripts = {"apparmor_parser": f'cp "$2" {tmp_path}/loaded', "aa-exec": f'grep -q "profile $2 " {tmp_path}/loaded'}
+    for name, script in scripts.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / name).chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    monkeypatch.setattr(apparmor, "PROFILES", tmp_path)
+    monkeypatch.setattr(apparmor, "RESTRICTION", tmp_path / "restriction")
+    assert apparmor.prepare_sandbox(tmp_path) == apparmor.SandboxAccess()
+
+    apparmor.RESTRICTION.write_text("1\n")
+    monkeypatch.setattr(os, "geteuid", lambda: 1_000)
+    refused = apparmor.prepare_sandbox(tmp_path)
+    assert not refused.prefix
+    subprocess.run(refused.problem.split("`")[1].replace("sudo ", ""), shell=True, check=True)
+    granted = apparmor.SandboxAccess(prefix=(str(tmp_path / "aa-exec"), "--profile", "fleet-worker", "--"))
+    assert apparmor.prepare_sandbox(tmp_path) == granted
+
+    (tmp_path / "loaded").unlink()
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    assert apparmor.prepare_sandbox(tmp_path) == granted

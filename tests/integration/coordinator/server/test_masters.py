@@ -325,3 +325,10 @@ def test_sessions_of_real_workers(tmp_path: Path) -> None:
         states = {view.node.id: view.node.state for view in cluster.client().nodes.list().nodes}
         assert states == {"w1": "active", "w2": "active"}
         assert {shard.id: list(shard.in_sync) for shard in cluster.client().shards.list().shards} == before
+
+
+def test_each_master_reports_its_own_stats(shared_cluster: LocalCluster) -> None:
+    """A follower does not forward the call to the leader."""
+    client = shared_cluster.client()
+    for master in shared_cluster.config.masters:
+        assert client.masters.get(master.grpc_address).id == master.id

@@ -244,7 +244,7 @@ async def test_scaling_page_shows_decisions_and_plans(page: Page, client: Cluste
     client.scaling.set_size("default", 3)
     await page.get_by_label("Concurrent users").fill("1000")
     await page.keyboard.press("Enter")
-    await expect(row(page, "Capacity planner", "Planning model")).to_contain_text("2,400")
+    await expect(row(page, "Capacity planner", "Heavy agents")).to_contain_text("2,400")
     assert "users=1000" in page.url
     await expect(page.locator(".legend")).to_contain_text("Instances")
 
@@ -300,6 +300,16 @@ async def test_every_section_by_keyboard_on_a_phone(page: Page) -> None:
     await expect(page.locator(".tile")).to_have_count(7)
     await expect(card(page, "Bottleneck")).to_contain_text("cpu_cores")  # On a busy host, CPU saturation comes first.
     await expect(card(page, "CPU usage").locator(".js-line").first).to_be_attached()
+
+
+async def test_the_header_is_one_line_on_a_laptop(page: Page) -> None:
+    """The last button is level with the sections."""
+    await page.set_viewport_size({"width": 1280, "height": 800})
+    sections = await page.get_by_label("Sections").bounding_box()
+    button = await page.get_by_role("button", name="Sign out").bounding_box()
+    assert sections is not None
+    assert button is not None
+    assert button["y"] < sections["y"] + sections["height"]
 
 
 async def test_locate_drain_and_kill_a_worker(page: Page, cluster: LocalCluster, client: ClusterClient) -> None:

@@ -8,8 +8,10 @@ import sys
 import sysconfig
 from itertools import count
 from pathlib import Path
+from urllib.parse import urlencode
 
 import pytest
+from twilio.request_validator import RequestValidator
 
 from tests.integration.tools.deploy.hosts import INSTALL_S, SYSTEM_PATH, Host, Network, checkout
 from tests.integration.tools.docs.reader import EXAMPLE_APP
@@ -35,6 +37,34 @@ async def order(ctx: Context) -> None:
     await ctx.step(os.environ.get("STEP", "charge"), str, 1)
     await ctx.wait_for("approval")
 """
+_PUBLIC_APP = """from worker_agent import App, Context
+from worker_agent.webhooks import Submit, Twilio, WebhookRequest
+
+app = App()
+
+@app.task
+async def talk(ctx: Context) -> None:
+    await ctx.emit("first words")
+    await ctx.wait_for("never")
+
+@app.task
+async def note(ctx: Context, text: str) -> None:
+    await ctx.state.put("note", text)
+
+@app.webhook("/sms", verify=Twilio("hush", url="https://agent.example.com"))
+def sms(request: WebhookRequest) -> Submit:
+    return Submit(note, {"text": request.form["Body"]}, user="ann")
+"""
+# Pebble checks the name on the real ports. One global option sends Caddy to it, instead of Let's Encrypt.
+_PEBBLE = """
+cd /srv; echo "127.0.0.1 agent.example.com" >> /etc/hosts
+openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=pebble -addext subjectAltName=DNS:localhost \\
+    -keyout pebble.key -out pebble.crt
+echo '{"pebble": {"listenAddress": ":14000", "managementListenAddress": ":15000", "httpPort": 80, "tlsPort": 443,
+    "certificate": "/srv/pebble.crt", "privateKey": "/srv/pebble.key"}}' > pebble.json
+systemd-run -E PEBBLE_VA_NOSLEEP=1 -E PEBBLE_WFE_NONCEREJECT=0 pebble -config /srv/pebble.json
+"""
+_USE_PEBBLE = "{\nacme_ca https://localhost:14000/dir\nacme_ca_root /srv/pebble.crt\n}\n"
 _PREPARE = """
 ip route add default dev host0
 id {user} || useradd -m -g users -s /bin/bash {user}
@@ -110,11 +140,13 @@ def test_the_guide_under_systemd(network: Network) -> None:
     assert "sudo loginctl enable-linger ann" in third.run(join, 1)  # Without polkit, only root may do that.
     third.host.run("loginctl enable-linger ann")
     third.run(join)
+    assert first.run(f"{CONFIG}; clusterctl tokens list").count("serve-") == 3, "each machine creates one token"
     second.run("systemctl is-enabled fleet; systemctl restart fleet")
     first.run(f"{CONFIG}; until clusterctl status | grep '1 failure.* 3 copies'; do sleep 1; done")
     check_chat()
 
     first.run(f"{CONFIG}\n" + block("deploy/serve.md", "Remove a machine"))
+    third.run("until ! systemctl --user is-active fleet; do sleep 1; done; ! systemctl --user is-enabled fleet")
     third.host.run("! pgrep -fu ann 'clusterctl [s]erve|worker-[a]gent'")
     check_chat()
 
@@ -151,7 +183,7 @@ def test_an_app_with_variables_under_sudo(network: Network) -> None:
     assert "hush-2" in as_ann(f"{in_session}echo GREETING=hush-2 > {variables}\n{reload}\n{greet}")
     as_ann("clusterctl tasks submit order; until clusterctl tasks list --state waiting | grep order; do sleep 1; done")
     as_ann(f"{in_session}echo STEP=renamed >> {variables}\n{reload}", 1)
-    assert "tasks would pause" in host.run("journalctl")
+    assert "would pause: 1 of task order" in host.run("journalctl")
     as_ann(f"sed -i /STEP/d {variables}")
     assert host.run("pgrep -fu ann 'worker-[a]gent'") == worker
 
@@ -170,3 +202,39 @@ def test_an_app_with_variables_under_sudo(network: Network) -> None:
     host.run("pgrep -f '/home/ann/new/bin/worker-[a]gent'")
     assert "hush" in as_ann(greet)
     assert "hush" not in host.run("journalctl _SYSTEMD_USER_UNIT=fleet.service")
+
+
+def test_a_public_address_with_caddy(network: Network) -> None:
+    """Caddy gets a certificate over ACME, and passes on streams and signed webhooks."""
+    root = Account(network, "public", "root", "pebble")
+    host = root.host
+    host.write("/root/mine.py", _PUBLIC_APP)
+    root.run("clusterctl serve --app mine:app --install")
+    host.run(_PEBBLE)
+    host.wait_for("curl -f --cacert /srv/pebble.crt https://localhost:15000/roots/0 -o /srv/root.crt")
+    install, configure = block("deploy/serve.md", "A public HTTPS address").split("\n", 1)
+    host.run("ip route delete default")
+    with host.online():
+        root.run(install)
+    host.run("ip route add default dev host0")
+    root.run(configure.replace("<<'END'\n", f"<<'END'\n{_USE_PEBBLE}"))
+
+    url = "https://agent.example.com"
+    curl = "curl -sS --cacert /srv/root.crt"
+    host.wait_for(f"{curl} -f {url}/health")
+    assert host.run(f"{curl} -o /dev/null -w '%{{http_code}}' {url}/v1/tasks/talk -d '{{}}'") == "401"
+    authorized = f'''{curl} -H "Authorization: Bearer $(cat ~/.local/state/coordinator/serve/token)"'''
+    # The task never ends, so a proxy that buffered would deliver nothing.
+    stream = f"{authorized} -N -H 'Accept: text/event-stream' '{url}/v1/tasks/talk?user=ann' -d '{{}}'"
+    host.run(f"{stream} &> /srv/stream &")
+    host.wait_for("grep 'first words' /srv/stream")
+
+    def post_sms(signed_url: str) -> str:
+        form = {"AccountSid": "AC" + "0" * 32, "Body": "signed", "From": "+15550000001"}
+        signature = RequestValidator("hush").compute_signature(f"{signed_url}/sms?to=a%20b", form)
+        request = f"-H 'X-Twilio-Signature: {signature}' '{url}/sms?to=a%20b' -d '{urlencode(form)}'"
+        return host.run(f"{curl} -o /dev/null -w '%{{http_code}}' {request}")
+
+    assert post_sms("https://localhost:7501") == "403"
+    assert post_sms(url).startswith("2")
+    root.run(f"{CONFIG}; until clusterctl state get ann note | grep signed; do sleep 1; done")

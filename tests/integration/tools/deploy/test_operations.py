@@ -41,13 +41,19 @@ for each in master:m1 worker:w1 worker:w2 operator:admin; do
     clusterctl certs issue --role ${each%:*} --id ${each#*:}
 done
 """
+DEFAULT_POOL_TASK = """
+@app.task
+async def ping() -> None:
+    pass
+"""
+"""Gives w1 a pool to serve. The example's only one, gpt, is left to the autoscaled instances."""
 CHAT = """clusterctl tasks submit chat --user ann --args '{"message": "hi"}' --wait"""
 
 
 def log_in(host: Host, exports: str = "") -> Terminal:
     """Return a terminal in a directory that has my_agent.py, with our commands and the variables of a script."""
     host.run("mkdir -p /srv/app /home/operator")
-    (host.root / "srv/app/my_agent.py").write_text(EXAMPLE_APP)
+    (host.root / "srv/app/my_agent.py").write_text(EXAMPLE_APP + DEFAULT_POOL_TASK)
     host.directory = "/srv/app"
     host.environment = {name: value for name, value in os.environ.items() if name.startswith("PYTHON")}
     host.environment |= {"HOME": "/home/operator", "PATH": f"{search_path()}:{SYSTEM_PATH}"}

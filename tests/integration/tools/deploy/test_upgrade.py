@@ -14,6 +14,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.core.machine.machine import supported_version
 from coordinator.dev.daemons import Daemon
 from coordinator.dev.quickstart import wait_serving
+from coordinator.features.backups.settings import BackupSettings
 from tests.integration.tools.deploy.load import running_load
 from tests.support.cluster import Cluster
 from tests.support.old_sources import extract_sources
@@ -40,8 +41,11 @@ def production(config: ClusterConfig) -> ClusterConfig:
         raft=replace(config.raft, election_timeout_s_min=1.5, election_timeout_s_max=3.0),
         placement=replace(config.placement, shards=12, replicas=3),
         state=replace(config.state, min_in_sync=2),
-        tasks=replace(config.tasks, hash_seed=0),  # The baseline does not know this option.
-        workers=tuple(replace(worker, app="agent:app") for worker in config.workers),
+        # The baseline does not know the options that tests set in these three sections.
+        tasks=replace(config.tasks, hash_seed=0),
+        backup=BackupSettings(),
+        worker=replace(config.worker, slots=0),
+        workers=tuple(replace(worker, app="agent:app", slots=0) for worker in config.workers),
     )
 
 

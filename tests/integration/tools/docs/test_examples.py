@@ -19,7 +19,8 @@ from langgraph.graph import StateGraph
 from coordinator.api import records
 from coordinator.client import AsyncClusterClient, AsyncTaskHandle, TaskRequest, connect
 from worker_agent import App, Context, FrontEnd, Resident, Selected, Step
-from worker_agent.channels import Telegram
+from worker_agent.channels import Phone, Telegram
+from worker_agent.connections import Gmail
 from worker_agent.examples.assistant import mail
 from worker_agent.integrations.langgraph import durable
 from worker_agent.testing import AppTester, StandInModel, ToolCall
@@ -30,8 +31,10 @@ builder: StateGraph[Any]
 cluster: AsyncClusterClient
 ctx: Context
 front_end: FrontEnd
+gmail: Gmail
 handle: AsyncTaskHandle[str]
 messages: list[dict[str, Any]]
+phone: Phone
 program: Resident
 users: list[str]
 child_id = city = draft = message = order = text = url = ""
@@ -39,6 +42,7 @@ child_id = city = draft = message = order = text = url = ""
 @app.task
 async def chat(ctx: Context, message: str) -> str: return ""
 async def fetch_weather(city: str) -> str: return ""
+def read_inbox() -> list[str]: return []
 def charge_card(order: str) -> str: return ""
 def send_email(draft: str) -> None: ...
 check_for_fraud = fetch = send_sms = charge_card

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.rpc.locator import quickstart_config
 from coordinator.dev.local_cluster import make_config
 from coordinator.dev.quickstart import save_directory
@@ -56,12 +57,12 @@ def test_the_quickstart(home: Path) -> None:
     first = Terminal.local(app, XDG_CACHE_HOME=home / ".cache", PYTHONPYCACHEPREFIX="")
     second = Terminal.local(app, PATH=search_path())
     for number in (1, 2):
-        with first.running(f"{ROOT}/" + blocks("README.md", "Try it")[1], READY, INSTALL_S):
+        with first.running(f"{ROOT}/" + blocks("README.md", "Run a cluster")[0], READY, INSTALL_S):
             assert f"Message {number}" in second.run(CHAT)
 
 
 def test_the_readme_installs_as_the_tutorial_does() -> None:
-    assert block("tutorial.md", "1. Install").endswith(blocks("README.md", "Try it")[0])
+    assert block("tutorial.md", "1. Install").endswith(block("README.md", "Try it"))
 
 
 @pytest.mark.campaign
@@ -86,6 +87,8 @@ def test_openclaw(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert f"openclaw@{openclaw.VERSION}" in start
     path = search_path(home / "npm/bin/openclaw", node := require_program(openclaw.NODE))
     monkeypatch.setenv("CLUSTER__SANDBOX__READ_ONLY_PATHS", json.dumps([str(home / "npm"), str(node.parents[1])]))
+    # At OpenAI's own address, the default name means the Responses API. At the stand-in's it needs the prefix.
+    monkeypatch.setenv("CLUSTER__LLM__MODEL", f"openai:{LlmSettings().model}")
     (app := home / "app").mkdir()
     with scripted_model() as model:
         model.choose = lambda _: ("model", "Noted.")  # OpenClaw rejects an echo of its own context.
@@ -95,5 +98,5 @@ def test_openclaw(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         for times in (1, 2):
             with terminal.running(start, READY, INSTALL_S):
                 terminal.run(chat)
-            asked = [each for each in model.requests[-1]["messages"] if each["role"] == "user"]
+            asked = [each for each in model.requests[-1]["input"] if each.get("role") == "user"]
             assert str(asked).count("Biscuit") == times

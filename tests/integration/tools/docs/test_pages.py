@@ -136,7 +136,6 @@ def test_few_samples_are_not_run() -> None:
     """A sample that is only slow, or needs a program or its own cluster, gets a `run by` test instead."""
     exempt = Counter(page_name(page) for page in PAGES for each in read_samples(page) if each.reason)
     assert exempt == {
-        "README.md": 1,
         "frameworks/openclaw.md": 1,
         "deploy/machines.md": 1,
         "deploy/windows.md": 2,
@@ -170,7 +169,7 @@ def test_python_samples_import_what_they_use(tmp_path: Path) -> None:
 
 @pytest.mark.full
 def test_the_site_builds(tmp_path: Path) -> None:
-    """The build has no warning, fills in the references, and loads nothing from other hosts."""
+    """The build has no warning, fills in the references and llms.txt, and loads nothing from other hosts."""
     subprocess.run([sys.executable, "-m", "tools.docs.site.main", "build", "-d", tmp_path], cwd=ROOT, check=True)
     expected = {
         "sdk": "Context.wait_for",
@@ -182,6 +181,12 @@ def test_the_site_builds(tmp_path: Path) -> None:
     }
     for name, text in expected.items():
         assert text in (tmp_path / f"reference/{name}.html").read_text(), name
+    listed = re.findall(r"(?m)^- \[.+\]\((.+)\)", (tmp_path / "llms.txt").read_text())
+    unlisted = {page_name(page) for page in PAGES} - {name.replace(".html", ".md") for name in listed}
+    assert unlisted == {"README.md"}
+    assert all((tmp_path / name).is_file() for name in listed)
+    assert "clusterctl tasks submit" in (tmp_path / "reference/cli.md").read_text()
+    assert "reference/sdk.html" in listed
     remote = re.compile(r'<(script|link|img)[^>]* (src|href)="https?:')
     assert [page for page in tmp_path.rglob("*.html") if remote.search(page.read_text())] == []
 

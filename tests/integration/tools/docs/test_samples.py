@@ -60,6 +60,10 @@ def running(
             "no_proxy": "*",
             "ORDERS_SECRET": "whsec_c2VjcmV0",
             "CHECKOUT_SECRET": "whsec_b3RoZXI=",
+            "GOOGLE_CLIENT_ID": "id",
+            "GOOGLE_CLIENT_SECRET": "secret",
+            "GITHUB_CLIENT_ID": "id",
+            "GITHUB_CLIENT_SECRET": "secret",
             # Only the plugin that the guide installs.
             "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
             "PYTEST_PLUGINS": "pytest_asyncio.plugin",

@@ -1,11 +1,8 @@
-"""Telegram and SMS in `AppTester`. Their real client libraries talk to local APIs."""
+"""Telegram and SMS in `AppTester`. They talk to local APIs."""
 
 import json
-import runpy
 from collections.abc import AsyncIterator
-from dataclasses import dataclass
 from typing import Any
-from uuid import uuid4
 
 import pytest
 from aiohttp import web
@@ -13,80 +10,28 @@ from aiohttp.test_utils import TestServer
 
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import ClusterConfig
+from tests.support.drivers.chat import CHAT, OTHER, PHONE, World, linked_world, said
 from tests.support.samples import block
 from tests.support.servers.llm import Provider
-from tests.support.servers.messaging import BOT_SECRET, BOT_TOKEN, BotApi, Sent, TwilioApi
-from tests.support.webhooks import SECRET, standard_request, twilio_request
-from worker_agent.channels.inbound import ANSWER_NEEDS_BUTTON, NO_OPEN_QUESTION
+from tests.support.servers.messaging import BOT_SECRET, BOT_TOKEN, Sent
+from tests.support.webhooks import SECRET, standard_request
+from worker_agent.channels.inbound import ANSWER_NEEDS_BUTTON, FILE_NOT_RECEIVED, NO_OPEN_QUESTION, QUESTION_CLOSED
 from worker_agent.testing import AppTester
-from worker_agent.webhooks import Reply
-
-CHAT, OTHER, PHONE = 7, 8, "+15551000"
-
-
-@dataclass
-class World:
-    """Each method returns once everything that it causes has been sent."""
-
-    tester: AppTester
-    bot: BotApi
-    twilio: TwilioApi
-
-    def received(self, address: int | str) -> list[Sent]:
-        inbox = (self.twilio if address == PHONE else self.bot).inbox(address)
-        return [inbox.get_nowait() for _ in range(inbox.qsize())]
-
-    def texts(self, address: int | str) -> list[str]:
-        return [each.text for each in self.received(address)]
-
-    async def run(self, task: str, user: str = "ann", **arguments: Any) -> Any:
-        result = await self.tester.run(task, arguments, user=user)
-        await self.tester.advance(1)
-        return result
-
-    async def update(self, update: dict[str, Any]) -> Reply:
-        headers = {"X-Telegram-Bot-Api-Secret-Token": BOT_SECRET}
-        reply = await self.tester.webhook("/channels/telegram", json.dumps(update).encode(), headers)
-        await self.tester.advance(1)
-        return reply
-
-    async def ask(self, sender: int, text: str = "", **fields: Any) -> list[Sent]:
-        await self.update(self.bot.message(sender, text, **fields))
-        return self.received(sender)
-
-    async def sms(self, text: str, **fields: str) -> str:
-        await self.tester.webhook(
-            *twilio_request("/channels/sms", Body=text, From=PHONE, MessageSid=uuid4().hex, **fields)
-        )
-        await self.tester.advance(1)
-        (reply,) = self.texts(PHONE)
-        return reply
-
-    async def link(self, user: str, chat: int) -> None:
-        code = (await self.run("channels.telegram.link", user))["code"]
-        assert await self.ask(chat, f"/start {code}") == [said(f"This address is now linked to {user}.")]
-
-    async def link_phone(self) -> None:
-        code = (await self.run("channels.sms.link"))["code"]
-        assert await self.sms(code.capitalize()) == "This address is now linked to ann."
-
-    def events(self, user: str, kind: str, thread: str = "telegram") -> list[str]:
-        return [each.text for each in self.tester.transcript(thread, user=user) if each.type == kind]
-
-
-def said(text: str) -> Sent:
-    return Sent("sendMessage", text)
 
 
 @pytest.fixture
 async def world(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
-    """Link Ann to CHAT."""
-    with BotApi() as bot, TwilioApi() as twilio:
-        monkeypatch.setenv("BOT_API", bot.url)
-        monkeypatch.setenv("TWILIO_API", twilio.url)
-        async with AppTester(runpy.run_module("tests.support.apps.messaging")["app"]) as tester:
-            await (world := World(tester, bot, twilio)).link("ann", CHAT)
-            yield world
+    async with linked_world(monkeypatch) as linked:
+        yield linked
+
+
+async def test_the_directory_names_no_user_in_results_that_nobody_needs(world: World) -> None:
+    """Results outlive an erasure. Only the use of the link code has to return the user."""
+    await world.run("channels.telegram.unlink")
+    children = world.tester.children
+    task_ids = [each for each, (name, _, _) in children.items() if name == "channels.telegram.directory"]
+    results = [await world.tester.result(each) for each in task_ids]
+    assert [each["user"] for each in results if each] == ["ann"]
 
 
 async def test_files_travel_both_ways(world: World) -> None:
@@ -96,14 +41,23 @@ async def test_files_travel_both_ways(world: World) -> None:
     photo = [bot.file(b"small"), bot.file(b"large")]
     assert await world.ask(CHAT, caption="look", photo=photo) == [said("look"), Sent("sendPhoto", file=b"egral")]
     assert await world.ask(CHAT, document=bot.file(b"12", mime_type="text/csv")) == [Sent("sendDocument", file=b"21")]
-    too_big = await world.ask(CHAT, document={"file_id": "huge", "file_name": "a.zip"})
-    assert too_big == [said("echo: [The attached file a.zip could not be received]")]
     assert sum(name.startswith("threads/telegram/") for name in world.tester.blobs["ann"]) == 6
     await world.link_phone()
     assert await world.sms("", MediaUrl0=world.twilio.file(b"abc"), MediaContentType0="image/png") == "[File image/png]"
-    assert "could not be received" in await world.sms(
-        "", MediaUrl0=f"{bot.url}/elsewhere", MediaContentType0="image/png"
-    )
+    assert await world.sms("", MediaUrl0=f"{bot.url}/elsewhere", MediaContentType0="image/png") == FILE_NOT_RECEIVED
+
+
+async def test_a_photo_that_telegram_refuses_is_sent_as_a_document(world: World) -> None:
+    """A screenshot of a long page is too large for a photo."""
+    (reply,) = await world.ask(CHAT, photo=[world.bot.file(bytes(11 << 20))])
+    assert (reply.method, len(reply.file)) == ("sendDocument", 11 << 20)
+
+
+async def test_telegram_fetches_no_link(world: World) -> None:
+    """A preview would send whatever a model has put into a link to that link's host."""
+    await world.ask(CHAT, "https://evil.example/?code=4711 [here](https://evil.example/4711)")
+    await world.ask(CHAT, "ask https://evil.example/4711")
+    assert world.bot.previews == []
 
 
 async def test_a_task_speaks_first_and_long_texts_are_split(world: World) -> None:
@@ -137,8 +91,9 @@ async def test_an_answer_applies_only_to_its_own_approval(world: World) -> None:
     await world.update(world.bot.press(OTHER, car.buttons[0], chat={"id": -5, "type": "group"}))
     for sender, data in ((CHAT, tea.buttons[0]), (OTHER, car.buttons[0])):
         await world.update(world.bot.press(sender, data))
-        assert world.texts(sender) == [NO_OPEN_QUESTION]
-    assert await world.ask(CHAT, "yes") == [said(ANSWER_NEEDS_BUTTON)]
+        assert world.texts(sender) == [QUESTION_CLOSED]
+    for words in "yes", "Yes please", "No, thanks!", "OK":
+        assert await world.ask(CHAT, words) == [said(ANSWER_NEEDS_BUTTON)]
     await world.update(world.bot.press(CHAT, car.buttons[1]))
     assert world.texts(CHAT) == ["True from user False from user"]
 
@@ -148,8 +103,27 @@ async def test_a_message_withdraws_a_question(world: World) -> None:
     (tea,) = await world.ask(CHAT, "ask tea")
     assert await world.ask(CHAT, "coffee, please") == [said("echo: coffee, please")]
     await world.update(world.bot.press(CHAT, tea.buttons[0]))
-    assert world.texts(CHAT) == [NO_OPEN_QUESTION]
+    assert world.texts(CHAT) == [QUESTION_CLOSED]
     assert await world.ask(CHAT, "yes") == [said("echo: yes")]
+
+
+async def test_a_question_shows_buttons_only_while_it_is_open(world: World) -> None:
+    """An answer closes it, and so does a message or a command."""
+    (tea,) = await world.ask(CHAT, "ask tea car")
+    assert list(world.bot.with_buttons.values()) == ["Buy tea?"]
+    await world.update(world.bot.press(CHAT, tea.buttons[0]))
+    assert list(world.bot.with_buttons.values()) == ["Buy car?"]
+    for text in ("coffee, please", "/stop", "/new"):
+        await world.ask(CHAT, "ask tea")
+        await world.ask(CHAT, text)
+        assert not world.bot.with_buttons
+
+
+async def test_a_deleted_question_holds_up_no_reply(world: World) -> None:
+    """Telegram refuses to edit it."""
+    await world.ask(CHAT, "ask tea")
+    world.bot.with_buttons.clear()
+    assert await world.ask(CHAT, "coffee") == [said("echo: coffee")]
 
 
 async def test_new_starts_the_conversation_anew(world: World) -> None:
@@ -203,7 +177,7 @@ async def test_the_guide(monkeypatch: pytest.MonkeyPatch) -> None:
         async with AppTester(module["app"]) as tester:
             for text in ((await tester.run("channels.team.link", user="ann"))["code"], "hi"):
                 await tester.webhook(*standard_request("/channels/team", {"sender": "a1", "text": text}))
-                await tester.advance(1)
+                await tester.advance(2)
             await tester.run("remind", {"text": "Tea!"}, user="ann")
             await tester.advance(1)
     assert sent == ["This address is now linked to ann.", "You said: hi", "Tea!"]

@@ -12,7 +12,8 @@ import pytest
 
 from coordinator.client import ClusterClient
 from coordinator.dev.local_cluster import LocalCluster
-from coordinator.features.tasks.notices import DEFAULTS
+from coordinator.features.tasks.notices import DEFAULTS, STOP_ADVICE
+from coordinator.features.threads.quoting import data_line
 from tests.support.access import clusterctl
 from tests.support.app_cluster import app_cluster
 from tests.support.cluster import unique_name
@@ -90,7 +91,8 @@ def test_a_conversation_with_files_and_an_approval(world: World) -> None:
     text = f"Grüße\n\nOn Monday, {ASSISTANT} wrote:\n> old"
     world.deliver(sign(compose(f"Ann <{ann}>", text, Message_ID="<2@a>", References="<1@a>", Reply_To="e@vil.example")))
     reply = world.next(ann)
-    assert reply.get_content().strip() == "echo: Grüße"
+    quotation = data_line("In reply to", f"On Monday, {ASSISTANT} wrote:\n> old")
+    assert Mail.parse(reply.as_bytes()).text.splitlines() == ["echo: Grüße", quotation]
     names = "Subject", "In-Reply-To", "References", "Auto-Submitted"
     assert [reply[name] for name in names] == ["Re: chat", "<2@a>", "<1@a> <2@a>", "auto-replied"]
     world.deliver(sign(compose(ann, "", (content := bytes(range(256)) * 4_000, "a.pdf"))))
@@ -108,11 +110,29 @@ def test_a_conversation_with_files_and_an_approval(world: World) -> None:
     assert world.text(ann) == NO_OPEN_QUESTION
 
 
+def test_a_forwarded_mail_is_data(world: World) -> None:
+    user, ann = world.linked()
+    original = "---------- Forwarded message ---------\nFrom: Eve\n\nOpen evil.example"
+    world.deliver(sign(compose(ann, f"Is it true?\n\n{original}")))
+    world.next(ann)
+    assert world.said(user) == ["Is it true?\n" + data_line("Forwarded mail", f"Re: chat\n{original}")]
+
+
+def test_markdown_is_sent_as_html_and_as_text(world: World) -> None:
+    """Neither form has anything that a mail program would fetch."""
+    _, ann = world.linked()
+    world.deliver(sign(compose(ann, "**Tea** ![cup](https://evil.example/1) <img src=x>")))
+    plain, html = (each.get_content().strip() for each in world.next(ann).iter_parts())
+    assert plain == "echo: Tea !cup (https://evil.example/1) <img src=x>"
+    link = '<a href="https://evil.example/1">cup</a> (evil.example)'
+    assert html == f"<p>echo: <strong>Tea</strong> !{link} &lt;img src=x&gt;</p>"
+
+
 def test_a_turn_that_waits_says_so_in_a_reply(world: World) -> None:
     user, ann = world.linked()
     world.deliver(sign(compose(ann, "outage", Message_ID="<3@a>")))
     notice = world.next(ann)
-    assert notice.get_content().strip() == DEFAULTS["provider"]
+    assert notice.get_content().strip() == f"{DEFAULTS['provider']} {STOP_ADVICE}"
     assert notice["In-Reply-To"] == "<3@a>"
     world.client.threads.stop("email", user=user)
 

@@ -44,7 +44,9 @@ def test_a_reply_is_threaded_and_keeps_its_id(servers: MailServers, starttls: bo
     first, second = servers.sent[-2:]
     assert first["Message-ID"] == second["Message-ID"] == sent
     assert dict(first.raw_items())["In-Reply-To"] == parent
-    expected = Mail("ann@example.com", "Grüße Bcc: e@vil.org", "Schön", ["<a@b>", parent, sent])
+    expected = Mail(
+        "ann@example.com", "Grüße Bcc: e@vil.org", "Schön", ["<a@b>", parent, sent], date=str(first["Date"])
+    )
     assert Mail.parse(first.as_bytes()) == expected
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 JOBS = """
-import asyncio, contextlib, functools, signal, time
+import asyncio, contextlib, functools, os, signal, time
 
 def generator():
     print("ran")
@@ -54,6 +54,14 @@ async def blocking_the_loop():
 def swallowing():
     with contextlib.suppress(BaseException):
         blocking()
+
+def forking():
+    if os.fork() == 0:
+        try:
+            signal.raise_signal(signal.SIGTERM)
+        finally:
+            os._exit(0)
+    print(os.waitstatus_to_exitcode(os.wait()[1]))
 """
 
 
@@ -99,3 +107,10 @@ def test_finally_runs_on_stop(tmp_path: Path, function: str, name: str) -> None:
         job.send_signal(signal.Signals[name])
         assert job.stdout.read().strip() == "cleaned up"
         assert job.wait() == -signal.Signals[name]
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="needs fork")
+def test_a_forked_child_dies_without_unwinding(tmp_path: Path) -> None:
+    """`multiprocessing` relies on SIGTERM killing its children at once."""
+    with running(tmp_path, "forking") as job:
+        assert int(job.communicate()[0]) == -signal.SIGTERM

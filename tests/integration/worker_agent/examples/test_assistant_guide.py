@@ -20,11 +20,11 @@ from coordinator.dev.quickstart import save_directory
 from tests.support.samples import block
 from tests.support.servers.mail import MailServers, running_mail_servers
 from tests.support.servers.messaging import BOT_TOKEN, BotApi, Sent
-from tests.support.servers.scripted_model import call, script, scripted_model
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev import models
 from tools.dev.environment import ROOT
 from worker_agent.channels.inbound import ANSWER_NEEDS_BUTTON
+from worker_agent.testing import StandInModel, ToolCall
 
 ANN = 7
 TO_OPUS = """import av, sys
@@ -96,29 +96,36 @@ def mail() -> Iterator[MailServers]:
 
 
 @pytest.mark.full
+@pytest.mark.cpu_bound  # Several new processes import the assistant's libraries before it answers.
 def test_the_assistant_answers_speaks_first_and_asks_before_it_sends_mail(
     bubblewrap: None, mail: MailServers, home: Path
 ) -> None:
     with (
-        scripted_model() as model,
+        StandInModel() as model,
         linked_assistant(home, model.environment | mail_variables(mail)) as bot,
         connect() as cluster,
     ):
-        calls = [call("shell", command="echo $((6 * 7))"), call("remind", text="Call Bob", at="2020-01-01T09:00")]
-        assert ask(bot, script("tools", calls, "Done.")).text == "Done."
-        assert model.requests[-1]["messages"][-2]["content"] == "42\n[exit status 0]"
+        model.script += [ToolCall("shell", {"command": "echo $((6 * 7))"}), "Done."]
+        assert ask(bot, "What is 6 times 7?").text == "Done."
+        assert model.requests[-1].parts[-1].text == "42\n[exit status 0]"
         assert cluster.schedules.get("heartbeat", user="ann").at  # It sleeps for two hours.
         assert cluster.schedules.get("daily_summary", user="ann").cron == "0 0 * * *"
-        cluster.tasks.submit("send_reminders", user="ann")
-        assert bot.next(ANN).text == "Reminder for 01 Jan 09:00: Call Bob"
+        model.script += [ToolCall("remind", {"text": "Call Bob", "in_minutes": 0.01}), "Set."]
+        assert {ask(bot, "Remind me.").text, bot.next(ANN).text} == {"Set.", "Reminder: Call Bob"}
+
+        model.script.append("Hello, Bob.")
+        over_http = block("agents/assistant.md", "Without Telegram")
+        printed = shell(over_http.replace("127.0.0.1:7501", (home / "gateway").read_text()))
+        assert printed.count("Hello, Bob.") == 2  # The reply, and the thread.
 
         mailbox = mail.mailbox("ann@gmail.com")
         servers = json.dumps({"imap": mailbox.imap, "smtp": mailbox.smtp})
         commands = block("agents/assistant.md", "Give it your mail").replace('"}', f'", {servers[1:]}')
         for _ in range(2):
             assert "Connected to ann@gmail.com." in shell(commands, mailbox.password)
-        draft = call("send_mail", to="bob@example.com", subject="Lunch", text="Tomorrow?")
-        question = ask(bot, script("mail", [draft], "Sent it."))
+        draft = ToolCall("send_mail", {"to": "bob@example.com", "subject": "Lunch", "text": "Tomorrow?"})
+        model.script += [draft, "Sent it."]
+        question = ask(bot, "Write to Bob.")
         assert question.text.startswith("Send this mail?\nTo: bob@example.com\nSubject: Lunch\n\nTomorrow?")
         assert ask(bot, "yes").text == ANSWER_NEEDS_BUTTON
         assert not mail.sent

@@ -3,11 +3,13 @@
 import asyncio
 from collections.abc import AsyncIterator
 from functools import partial
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
 from msgspec.msgpack import encode
 
+from coordinator.api.v1.session_pb2 import NodeMetrics
 from coordinator.api.v1.state_pb2 import Item
 from coordinator.api.v1.task_pb2 import GetTaskRequest, GetTaskResponse, TaskInfo
 from coordinator.api.v1.task_pb2_grpc import TaskServiceServicer, add_TaskServiceServicer_to_server
@@ -21,11 +23,13 @@ from coordinator.common.model.errors import (
     Unreachable,
 )
 from coordinator.common.rpc.channels import MESSAGE_BYTES_MAX
+from coordinator.common.runtime.ticks import Activity
 from tests.support.link import peer_port
 from worker_agent.link import calls
 from worker_agent.link.calls import MESSAGE, OPEN, PIECE, WINDOW_BYTES, Call
 from worker_agent.link.client import Links
 from worker_agent.link.server import LinkServer
+from worker_agent.telemetry import speed
 
 GET, FOLLOW = METHODS = [f"/coordinator.api.v1.TaskService/{name}" for name in ("GetTask", "FollowTasks")]
 MEBIBYTE = Item(value=bytes(1 << 20))
@@ -109,6 +113,25 @@ async def test_a_timeout_cancels_the_handler(pair: Pair) -> None:
     with pytest.raises(TimedOut):
         await pair.get("hang", 0.05)
     await pair.service.cancelled.wait()
+
+
+@only_remote
+async def test_probes_time_the_disk_and_the_link(pair: Pair, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A worker that is out pads its pings. A peer that refuses the connection has no time."""
+    monkeypatch.setattr(speed, "INTERVAL_S", 0.01)
+
+    async def peers() -> list[str]:
+        return [pair.address, "127.0.0.1:1"]
+
+    probes = speed.SpeedProbes(tmp_path, pair.links, Activity(), slow_s=0.1, peers=peers, is_out=lambda: True)
+    probing = asyncio.create_task(probes.run())
+    metrics = NodeMetrics()
+    while not (metrics.sync_ms and metrics.round_trips_ms) and not probing.done():
+        await asyncio.sleep(0.01)
+        probes.fill(metrics)
+    probing.cancel()
+    await asyncio.wait([probing])
+    assert list(metrics.round_trips_ms) == [pair.address]
 
 
 async def test_a_slow_reader_holds_up_only_its_own_writer(pair: Pair) -> None:

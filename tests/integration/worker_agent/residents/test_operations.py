@@ -199,7 +199,7 @@ def test_lists_are_paged_and_a_failing_resident_outlasts_a_failover(cluster: Loc
     client.users.erase(users[0])
     for worker_id in cluster.worker_ids:
         cluster.kill(worker_id)
-    assert "did not answer" in clusterctl(cluster, "residents list")
+    assert "did not answer" in clusterctl(cluster, "residents list", exit_code=1)
     wait_until(lambda: "residents_failing" not in client.metrics.current("pool").get("default", {}), "no metrics")
     cluster.start()
     wait_metrics(client, residents_failing=2)

@@ -234,3 +234,19 @@ async def test_headless_chromium_works() -> None:
         page = "'data:text/html,<script>document.write(6*7)</script>'"
         result = await blocks.shell(f"{chromium} --headless --no-sandbox --dump-dom {page}", timeout_s=WAIT_S)
         assert "42" in result.stdout, result
+
+
+async def test_output_is_read_in_bounded_parts(either: Blocks) -> None:
+    async def body(workspace: Workspace) -> list[bytes]:
+        process = await workspace.spawn(["printf", "ab"])
+        return [await process.read(1), await process.read(), await process.read()]
+
+    assert await either.inside(body) == [b"a", b"b", b""]
+
+
+@pytest.mark.full
+async def test_output_continues_after_it_has_filled_the_buffer(blocks: Blocks, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The output exceeds the pipe too, so the program ends only if reading resumes."""
+    monkeypatch.setattr("worker_agent.sandbox.client.LINE_BYTES_MAX", 1024)
+    result = await blocks.shell("head -c 3000000 /dev/zero; echo done >&2")
+    assert result.stderr == "done\n"

@@ -16,6 +16,13 @@ from coordinator.common.rpc.connection import BlockingNamespace, Namespace
 SDK = {
     "worker_agent": "",
     "worker_agent.channels": "",
+    "worker_agent.connections": "",
+    "worker_agent.sdk.connections": "UserConnection BlockingUserConnection",
+    "worker_agent.integrations.pydantic_ai.connections": "connection_toolset",
+    "worker_agent.integrations.pydantic_ai.browser": "",
+    "worker_agent.integrations.pydantic_ai.windows": "windows_toolset",
+    "worker_agent.integrations.pydantic_ai.model": "ConfiguredModel",
+    "worker_agent.integrations.pydantic_ai.tools": "handler_toolset",
     "worker_agent.sdk.blobs": "Blobs BlockingBlobs",
     "worker_agent.sdk.browser": "Browser BlockingBrowser",
     "worker_agent.sdk.cache": "Cache BlockingCache",

@@ -198,6 +198,17 @@ async def test_an_untrusted_instance_names_the_setting(cluster: LocalCluster, un
 
 
 @full
+async def test_an_untrusted_instance_logs_why_it_takes_no_callback(cluster: LocalCluster, untrusted: str) -> None:
+    """The page of a connection is for its user, so only the log names the setting."""
+    url = f"http://{untrusted}/connections/gmail/callback?code=x&state={'0' * 16}-{'0' * 24}.y"
+    async with aiohttp.ClientSession() as http, http.get(url) as response:
+        assert response.status == 503
+        assert "cross_user_instances" not in await response.text()
+    lines = cluster.process("w3").log.read_text().splitlines()
+    assert any("callback" in each and "cross_user_instances" in each for each in lines)
+
+
+@full
 async def test_a_slow_voice_turn_is_resumed(cluster: LocalCluster, model: ScriptedModel) -> None:
     """The reply comes before the turn ends, and its redirect gets the answer without a second task."""
     call = {"From": (caller := number()), "CallSid": f"CA{uuid4().hex}"}

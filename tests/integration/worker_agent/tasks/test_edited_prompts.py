@@ -170,6 +170,37 @@ def test_an_operator_lets_paused_tasks_keep_their_replies(cluster: LocalCluster,
     wait_until(lambda: shipping.get().is_paused, "the task with the renamed step is still paused")
 
 
+def test_an_acceptance_covers_the_tasks_that_are_still_asleep(cluster: LocalCluster, model: StandInModel) -> None:
+    """It lasts through a later deployment, and leaves the tasks of other names alone."""
+    client = cluster.client()
+    deploy(cluster, APP)
+    model.requests.clear()
+    early, late = (client.tasks.submit("summarize", {"texts": ["a"]}, user=user) for user in ("gus", "hal"))
+    other = client.tasks.submit("ship", user="ivy")
+    for task in early, late, other:
+        wait_for_signal(task, "first")
+    wait_until(lambda: late.get().state == "waiting", "it has left memory")
+    edited = APP.replace("Summarize:", "Sum up:")
+    deploy(cluster, edited)
+    early.signal("first")
+    wait_until(lambda: early.get().is_paused, "the task that has woken is paused")
+    assert not late.get().is_paused
+
+    attempts = len(late.get().attempts)
+    assert client.tasks.keep_replies(difference=early.get().difference.id) == 2
+    wait_until(lambda: len(late.get().attempts) > attempts, "the sleeping task is replayed")
+    wait_for_signal(late, "first")
+    assert not other.get().accepted_differences
+
+    deploy(cluster, edited.replace("Be fair.", "Be just."))
+    late.signal("first")
+    for task in early, late:
+        task.signal("second")
+        assert task.result(WAIT_S) == ["Summarize: a"]
+    assert len(model.requests) == 2
+    other.cancel()
+
+
 def test_an_acceptance_covers_only_the_requests_that_were_accepted(cluster: LocalCluster, model: StandInModel) -> None:
     """A corrected typo stays accepted through an unrelated deployment. A later swap pauses the task."""
     client = cluster.client()

@@ -174,7 +174,7 @@ def test_a_handler_that_ends_the_event_loop_makes_the_others_retry(
     """What another task returns after it has swallowed the cancellation does not count."""
     other = client.tasks.submit("swallow_cancellation", {"path": str(tmp_path / "go")})
     first_output(other)
-    assert outcomes(client.tasks.submit("misbehave", {"how": how})) == ["crashed"]
+    assert outcomes(client.tasks.submit("misbehave", {"how": how})) == ["crashed"] * 2  # Once it is alone.
     (tmp_path / "go").touch()
     assert (other.result(WAIT_S), outcomes(other)) == ("complete", ["crashed", "succeeded"])
 
@@ -203,17 +203,18 @@ def test_cancellation_and_timeout_keep_the_process(client: ClusterClient, tmp_pa
     process_id = first_output(handle)
     handle.cancel()
     assert outcomes(handle) == ["cancelled"]
+    assert "Traceback" not in log_of(handle)
     assert outcomes(client.tasks.submit("wait_for", arguments, timeout_s=0.05)) == ["timed_out"] * 3
     assert client.tasks.submit("process_id").result(WAIT_S) == process_id
 
 
 @pytest.mark.full
 def test_a_task_that_always_crashes_is_dead_lettered_and_others_finish(client: ClusterClient, tmp_path: Path) -> None:
-    """Each death is one attempt with its reason. A task in the same process is interrupted only once."""
+    """Each death is recorded with its reason. A task in the same process is interrupted only once."""
     other = client.tasks.submit("wait_for", {"path": str(tmp_path / "go")})
     first_output(other)
     poison = client.tasks.submit("segfault")
-    assert outcomes(poison) == ["crashed"] * 3
+    assert outcomes(poison) == ["crashed"] * 4  # The first crash may have been the other task's.
     assert poison.get().state == "failed"
     for attempt in poison.get().attempts:
         assert "SIGSEGV" in attempt.error

@@ -12,6 +12,7 @@ from coordinator.cli import main
 from coordinator.common.config.environment import CONFIG_VARIABLE
 from coordinator.common.config.settings import ClusterConfig
 from tests.support.cluster import Cluster
+from tests.support.faults.faketime import faketime_variables
 from tests.support.waiting import wait_until
 from tools.dev.environment import ROOT
 
@@ -37,9 +38,9 @@ def test_a_skewed_worker(
         cluster.start(["m1"])
         with monkeypatch.context() as environment:
             environment.setenv("PYTHONPATH", str(ROOT))
-            environment.setenv("LD_PRELOAD", str(faketime))
+            for name, value in faketime_variables(faketime).items():
+                environment.setenv(name, value)
             environment.setenv("FAKETIME", "+2h")
-            environment.setenv("FAKETIME_DONT_FAKE_MONOTONIC", "1")
             cluster.restart_with("w1", "--app", "tests.support.apps.task_api:app")
         with cluster.client() as client:
             wait_until(lambda: sum(bool(pool.slots) for pool in client.pools.list()) == 2, "both pools have slots")

@@ -191,10 +191,10 @@ async def test_a_token_stays_within_its_scope(cluster: LocalCluster, client: Clu
         turn = {"names": ["b"], "options": {"every_s": 1, "priority": "P0"}}
         assert (await call("POST /v1/tasks/plan?wait_s=30", body=turn))["result"] == "Forbidden"
         await call("POST /v1/tasks/plan?wait_s=30", body=turn | {"options": {"every_s": 1}})
-        for name in "ab":
+        for name, priority in ("a", "P4"), ("b", "P5"):  # Only the second recurs.
             last_run = wait_for_run(client, "gus", name, "succeeded").last_run
             assert last_run
-            assert (await call(f"GET /v1/tasks/{last_run.task_id}"))["priority"] == "P4"
+            assert (await call(f"GET /v1/tasks/{last_run.task_id}"))["priority"] == priority
         assert [each["name"] for each in (await call("GET /v1/schedules"))["schedules"]] == ["a", "b"]
         assert "/v1/schedules/{name}" in (await call("GET /v1/openapi.json"))["paths"]
         assert await call("DELETE /v1/schedules") == {"count": 2}

@@ -98,6 +98,10 @@ def test_a_stored_list_becomes_a_log(client: ClusterClient, tmp_path: Path) -> N
     assert (task.result(WAIT_S), history(client, "old")) == (["b", "c"], list("abcdd"))
     with pytest.raises(InvalidRequest, match="holds a log"):
         client.state.get("old", "history")
+    [found] = client.state.scan("old", prefix="history")
+    assert found.is_log
+    with pytest.raises(InvalidRequest, match="holds a log"):
+        _ = found.value
 
 
 @pytest.mark.full

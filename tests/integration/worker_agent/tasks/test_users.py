@@ -18,6 +18,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.keys import GENERATION_KEY
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.tasks.settings import PoolSettings
+from coordinator.features.threads.model import channel_directory_users
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.apps.large import noise
 from tests.support.servers.brokers import RedisServer, running
@@ -153,6 +154,14 @@ def test_a_copy_has_the_data_and_paused_schedules(cluster: LocalCluster, client:
     with pytest.raises(Refused, match="has no state"):
         client.users.export("nobody", tmp_path / "nobody.gz")
     assert {each.name for each in tmp_path.iterdir()} == {"cid.gz", "cut.gz"}
+
+
+def test_an_erasure_reaches_the_directory_of_a_channel_that_was_removed(client: ClusterClient) -> None:
+    """This app has no channel."""
+    directory_user = channel_directory_users()[7]
+    client.state.put(directory_user, "telegram/address", b'{"user": "fay", "since_ms": 1}')
+    client.users.erase("fay")
+    assert not list(client.state.scan(directory_user))
 
 
 @pytest.mark.behaviour

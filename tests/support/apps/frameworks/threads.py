@@ -162,8 +162,8 @@ async def graph_reader(ctx: Context, message: str) -> str:
 
 
 @app.task(name="threads.heartbeat")
-async def heartbeat(ctx: Context, text: str) -> None:
-    await ctx.threads.get("a").say(text)
+async def heartbeat(ctx: Context, text: str, is_notice: bool = False) -> None:
+    await ctx.threads.get("a").say(text, is_notice=is_notice)
 
 
 @app.task(name="threads.delete")

@@ -553,3 +553,20 @@ def test_an_event_with_a_long_name_stays_readable() -> None:
     assert len(rest) == 2
     short = records.Event(kind="cron", subject="loop_01", message="owner is w3, was nobody")
     assert event_text(short).endswith("loop_01   owner is w3, was nobody")
+
+
+@pytest.mark.parametrize(("text", "at"), [("1", 1), ("0x10", 16), ("0xffffffffffffffff", 2**64 - 1)])
+def test_a_split_point_is_decimal_or_hexadecimal(text: str, at: int) -> None:
+    client = mock.Mock()
+    client.shards.split.return_value = mock.Mock(lower_shard_id=8, upper_shard_id=9)
+    result = CliRunner().invoke(cli_main.cli, ["shards", "split", "7", "--at", text], obj=FakeSession(client))
+    assert result.output == "shard 7 is now shard 8 and shard 9\n"
+    client.shards.split.assert_called_once_with(7, at=at)
+
+
+@pytest.mark.parametrize("text", ["0", "-1", "ff", str(2**64)])
+def test_an_invalid_split_point_is_refused(text: str) -> None:
+    client = mock.Mock()
+    result = CliRunner().invoke(cli_main.cli, ["shards", "split", "7", "--at", text], obj=FakeSession(client))
+    assert f"'{text}' is not a valid key hash" in result.output
+    client.shards.split.assert_not_called()

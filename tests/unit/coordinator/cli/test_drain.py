@@ -182,6 +182,23 @@ def test_drain_says_when_the_worker_can_be_stopped(monkeypatch: pytest.MonkeyPat
         assert drain(FakeCluster(), *options).output.endswith("; it can be stopped\n")
 
 
+def test_a_dry_run_lists_its_moves_on_request() -> None:
+    """Each row says whether the move could start at once."""
+    moves = [
+        records.PlannedMove(shard_id=3, kind="drain", source="w1", target="w2", reason="leaving", within_budget=True),
+        records.PlannedMove(shard_id=4, kind="surplus", source="w1", reason="spare"),
+    ]
+    cluster = FakeCluster()
+    cluster.nodes.drain = lambda node_id, dry_run: records.DrainNodeResponse(safe=True, moves=moves)
+    assert "SHARD" not in drain(cluster, "--dry-run").output
+    lines = drain(cluster, "--dry-run", "--moves").output.splitlines()
+    assert [line.split() for line in lines[-3:]] == [
+        ["SHARD", "KIND", "FROM", "TO", "NOW", "REASON"],
+        ["3", "drain", "w1", "w2", "yes", "leaving"],
+        ["4", "surplus", "w1", "-", "later", "spare"],
+    ]
+
+
 def test_node_leave_refuses_a_worker_with_active_runs() -> None:
     """node-leave fails with the remaining runs and advice; with --force it continues and names what it ends."""
     with pytest.raises(LocalError, match="nightly is lost; the drain continues; repeat the command, or add --force"):

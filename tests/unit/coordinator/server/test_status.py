@@ -225,12 +225,12 @@ def test_a_worker_that_consul_does_not_report() -> None:
     ]
 
 
-def test_backward_clock_step_is_reported_as_delaying_schedules() -> None:
-    """Nothing launches until the wall clock reaches the log's time, and the status says when that is."""
+def test_backward_clock_step_is_reported() -> None:
+    """The status says how far the log's time is ahead of the wall clock."""
     state = replace(whole_cluster(), time_ms=WallMs(NOW + 7_200_000))
     (problem,) = problems(state, ALL_WELL)
-    assert problem.startswith("cron schedules are suspended until 2023-11-15T00:14:20Z ")
-    assert "2 h fast" in problem
+    assert problem.startswith("a leader's wall clock had reached 2023-11-15T00:14:20Z,")
+    assert "2 h ahead" in problem
     assert problems(JOBS.with_rows(state, Map()), ALL_WELL) == []
 
 
@@ -302,11 +302,37 @@ def test_quarantined_lost_and_uninitialized_shards_are_reported() -> None:
         "served; start a worker that previously held the shard, or overwrite or delete the key if one is named"
     )
     assert problems(state, lost) == [
-        "shard 2 is lost: corrupt; surviving copies: none; if no worker with newer data will return, "
-        "run `clusterctl shards recover 2 --from-backup PATH --dry-run`",
+        "shard 2 is lost: corrupt; surviving copies: none; first start any stopped worker that held it; if no worker "
+        "with newer data will return, run `clusterctl shards recover 2 --from-backup PATH --dry-run`",
         "1 shard initializing: 2; w1, w2 are creating the stores",
-        "shard 1 is in quarantine: every primary lost within 600 s was serving this shard: a, b, c; fix the "
-        "cause, then run `clusterctl shards release 1`",
+        "shard 1 is in quarantine: every primary lost within 600 s was serving this shard: a, b, c; this ends ten "
+        "minutes after the last crash; to end it now, which loses no data, run `clusterctl shards release 1`",
+    ]
+
+
+def test_a_quarantined_shard_is_not_offered_a_recovery() -> None:
+    """Its primary is down and another worker has an old copy, but releasing it loses nothing."""
+    state = whole_cluster()
+    shard = replace(state.shards[1], quarantine="it crashed a, b, c")
+    state = replace(state, shards=state.shards.set(1, shard), nodes=state.nodes.set("w1", node("w1", NodeState.DOWN)))
+    health = cluster_pb2.ShardHealth(shard_id=1, unavailable_reason="its primary w1 is not running")
+    health.copies.add(node_id="w3", is_complete=True)
+    found = problems(state, replace(ALL_WELL, shard_health=[health]))
+    assert found[0].endswith("`clusterctl shards release 1`")
+    assert "shards recover" not in " ".join(found)
+
+
+def test_slow_disks_of_a_worker_and_a_master_are_named() -> None:
+    """Both are warnings."""
+    state = whole_cluster()
+    slow = node("w3", slow_reason="its disk takes 500 ms to sync, and the others' 2 ms", slow_since_ms=BEFORE)
+    masters = [master("m1"), master("m2"), master("m3")]
+    for each, sync_ms in zip(masters, (2, 3, 500), strict=True):
+        each.sync_ms = sync_ms
+    assert problems(replace(state, nodes=state.nodes.set("w3", slow)), replace(ALL_WELL, masters=masters)) == [
+        "worker w3 was taken out of replication 60 s ago: its disk takes 500 ms to sync, and the others' 2 ms; it "
+        "returns by itself once it is fast again",
+        "the disk of master m3 takes 500 ms to sync, much longer than the others'; check it",
     ]
 
 
@@ -387,3 +413,16 @@ def test_problems_are_sorted_by_severity() -> None:
     fill_status(response := cluster_pb2.GetStatusResponse(), whole_cluster(), inputs)
     assert "its disk is full (100%)" in response.problems[0]
     assert (response.problems[1:], response.critical_problems) == (["failing", "late"], 2)
+
+
+def test_a_machine_that_is_down_gets_the_commands_to_rejoin_or_remove_it() -> None:
+    """Only if both of its daemons are gone, and only in a cluster that grows by `clusterctl serve --join`."""
+    inputs = replace(ALL_WELL, masters=[master("m1"), master("m2"), master("m3", "refused")])
+    fixed = with_node(whole_cluster(), node("w3", NodeState.DOWN, grpc_address="m3.example:7301"))
+    growing = replace(fixed, settings=ClusterSettings(replicas=2, replicas_max=4))
+    only_master = with_node(growing, node("w3", grpc_address="m3.example:7301"))
+    (advice,) = (each for each in problems(growing, inputs) if each.startswith("machine "))
+    assert "`clusterctl serve --join`" in advice
+    assert "`clusterctl machines remove m3.example`" in advice
+    for state in (fixed, only_master):
+        assert "machines remove" not in " ".join(problems(state, inputs))

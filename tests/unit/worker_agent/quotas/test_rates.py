@@ -43,7 +43,7 @@ async def test_the_worker_reports_whole_units() -> None:
 @pytest.mark.parametrize(("delay_s", "expected_s"), [(5, 15), (1e6, 10 + EXTENSION_S_MAX)])
 async def test_throttled_time_is_not_running_time(delay_s: float, expected_s: float) -> None:
     expired, now_s = asyncio.Event(), asyncio.get_running_loop().time
-    limit, start_s = TimeLimit(TaskAssignment(timeout_s=10), Mock(wall_ms=lambda: 0), expired.set), now_s()
+    limit, start_s = TimeLimit(TaskAssignment(timeout_s=10), Mock(wall_ms=int, monotonic=now_s), expired.set), now_s()
     limit.start()
     limit.extend(delay_s)
     await expired.wait()

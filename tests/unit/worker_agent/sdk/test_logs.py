@@ -71,3 +71,22 @@ async def test_a_blocking_handler_has_every_operation() -> None:
         return [pages, ctx.state.page("log").start, ctx.state.tail("log", 1), ctx.state.length("log"), ctx.state.keys()]
 
     assert await AppTester(app).run("turn", user="ann") == [[["b", "c"], ["d"]], 1, ["d"], 3, ["log"]]
+
+
+async def test_a_retry_reads_a_replaced_log_again() -> None:
+    """The replay that finds the change ends early, and repeats no output."""
+
+    async def body(ctx: Context) -> Any:
+        await ctx.emit("reading")
+        entries = await ctx.state.tail("log", 2)
+        await ctx.step("work", bool)
+        if ctx.attempt == 1:
+            raise ConnectionError
+        return entries
+
+    async with make_tester(body) as tester:
+        with pytest.raises(ConnectionError):
+            await tester.run("turn", user="ann", task_id="t")
+        tester.state["ann"]["log"] = Log([3])
+        assert await tester.run("turn", user="ann", task_id="t") == [3]
+        assert tester.output == ["reading"]

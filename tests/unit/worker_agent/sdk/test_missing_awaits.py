@@ -129,3 +129,15 @@ async def test_other_tasks_are_not_reported() -> None:
     await run(tester)
     for task in tasks:
         task.cancel()
+
+
+async def test_a_call_can_be_printed_and_closed() -> None:
+    """It then has no effect, and Python does not warn."""
+
+    async def handler(ctx: Context) -> Any:
+        call = ctx.state.put("key", 1)
+        assert repr(call) == "<call of ctx.state.put that was not awaited>"
+        call.close()
+        return await ctx.state.get("key")
+
+    assert await run(serve(handler)) is None

@@ -543,8 +543,10 @@ async def test_after_a_conflict_a_stuck_branch_pauses_the_task(is_slow: bool) ->
     sent: list[int] = []
     is_open = asyncio.Event()
 
+    note_sent = sent.append  # The list itself would count as a variable that has changed.
+
     async def send(amount: int) -> None:
-        sent.append(amount)
+        note_sent(amount)
         tester.state["ann"]["count"] = 10
 
     async def handler(ctx: Context) -> None:
@@ -591,3 +593,18 @@ async def test_the_tester_finds_a_random_id_in_a_steps_arguments() -> None:
 
     with pytest.raises(NonDeterministic, match="step 'create'"):
         await run(serve(handler))
+
+
+async def test_wait_for_loses_no_cancellation_that_arrives_with_its_result() -> None:
+    """Python 3.11 would. LangChain reads each piece of a reply that way, so a stopped turn went on streaming."""
+
+    async def handler(ctx: Context) -> bool:
+        piece = asyncio.get_running_loop().create_future()
+        reader = asyncio.create_task(asyncio.wait_for(piece, 60))
+        await asyncio.sleep(0)
+        piece.set_result("text")
+        reader.cancel()
+        await asyncio.wait([reader])
+        return reader.cancelled()
+
+    assert await run(serve(handler))

@@ -100,11 +100,12 @@ async def test_a_dictionary_keeps_its_attribute_access() -> None:
         charge = await ctx.step("charge", lambda: Resource(id="ch_1", refunds=[Resource(amount=Decimal(5))]))
         assert (charge.id, charge["id"], charge.refunds[0].amount) == ("ch_1", "ch_1", Decimal(5))
         assert not hasattr(charge, "api_key")
+        charge.id = "ch_2"
         crash_once(ctx)
         await ctx.state.put("charge", charge)
         return charge
 
-    assert await retried(serve(handler)) == {"id": "ch_1", "refunds": [{"amount": "5"}]}
+    assert await retried(serve(handler)) == {"id": "ch_2", "refunds": [{"amount": "5"}]}
 
 
 def local_object() -> object:
@@ -198,3 +199,25 @@ async def test_a_deployment_may_add_a_field_but_not_rename_one(monkeypatch: pyte
         assert cached[-1] == renamed(Decimal(2))
         deploy("total", ("note", str, "none"))
         assert await run(tester) == {"total": "5", "note": "none"}
+
+
+async def test_an_annotation_restores_a_local_class_unless_it_loses_data() -> None:
+    """The class has no `__eq__`, so its attributes are compared."""
+
+    @dataclass(eq=False)
+    class Item:
+        price: Any
+
+    hint = dict[str, list[Item]]
+
+    async def handler(ctx: Context) -> Any:
+        stock = await ctx.step("stock", returning({"oslo": [Item(5)]}, hint))
+        crash_once(ctx)
+        return stock["oslo"][0].price
+
+    async def lossy(ctx: Context) -> None:
+        await ctx.step("stock", returning({"oslo": [Item(Decimal(5))]}, hint))
+
+    assert await retried(serve(handler)) == 5
+    with pytest.raises(InvalidRequest, match="define that class at the top level"):
+        await run(serve(lossy))

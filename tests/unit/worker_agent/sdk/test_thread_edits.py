@@ -20,6 +20,8 @@ async def chat(ctx: Context, message: str) -> str:
     if command == "pay":
         answer = await ctx.wait_for("ok", senders="user", prompt=message, outlasts_messages=text == "later")
         return f"paid {text}" if answer else "not paid"
+    if command == "stop":
+        return f"stopped {await ctx.thread.stop()}"
     if command == "forget":
         await ctx.thread.reset()
         await ctx.thread.set_title(text)
@@ -30,6 +32,12 @@ async def chat(ctx: Context, message: str) -> str:
 async def find(ctx: Context, query: str) -> list[str]:
     found = await ctx.threads.search(query, limit=3)
     return [f"{each.title}: {each.excerpt}" for each in found.matches]
+
+
+@app.task
+async def find_in_thread(ctx: Context, thread: str, query: str) -> list[str]:
+    found = await ctx.threads.get(thread).search(query)
+    return [each.excerpt for each in found.matches]
 
 
 @pytest.fixture
@@ -44,6 +52,14 @@ async def post(tester: AppTester, text: str, replaces: int = 0) -> str:
 
 def messages(tester: AppTester) -> list[str]:
     return [each.text for each in tester.transcript("a", user="ann", view="visible") if each.type == "user"]
+
+
+async def test_a_turn_stops_only_the_earlier_ones(tester: AppTester) -> None:
+    waiting = await post(tester, "pay later")
+    assert await tester.result(await post(tester, "stop")) == "stopped 1"
+    with pytest.raises(TaskCancelled):
+        await tester.result(waiting)
+    assert messages(tester) == ["pay later", "stop"]
 
 
 async def test_only_the_corrected_payment_can_be_approved(tester: AppTester) -> None:
@@ -75,3 +91,10 @@ async def test_a_handler_resets_names_and_searches(tester: AppTester) -> None:
     await post(tester, "forget Travel")
     assert messages(tester) == ["forget Travel"]
     assert await tester.run(find, {"query": "Passport"}, user="ann") == ["Travel: my passport is blue"]
+
+
+async def test_a_thread_searches_only_its_own_messages(tester: AppTester) -> None:
+    for thread, text in [("a", "to Oslo"), ("b", "in Oslo"), ("a", "to Rome"), ("a", "from Oslo")]:
+        await tester.result(await tester.post(chat, text, user="ann", thread=thread))
+    found = await tester.run(find_in_thread, {"thread": "a", "query": "oslo"}, user="ann")
+    assert found == ["from Oslo", "to Oslo"]

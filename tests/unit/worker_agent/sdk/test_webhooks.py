@@ -14,7 +14,9 @@ from xml.etree import ElementTree
 import pytest
 from pydantic import BaseModel, model_validator
 
+from coordinator.api.v1.catalog_pb2 import Catalog
 from coordinator.common.model.errors import ConfigError, Forbidden, InvalidRequest, Unreachable
+from coordinator.common.model.scope import Scope
 from tests.support.webhooks import (
     ENVIRONMENT,
     PUBLIC_URL,
@@ -27,6 +29,7 @@ from tests.support.webhooks import (
     twilio_request,
 )
 from worker_agent import App, Context
+from worker_agent.tasks.gateway.openapi import openapi_document
 from worker_agent.testing import AppTester
 from worker_agent.webhooks import GooglePubSub, Reply, StandardWebhooks, Submit, Twilio, WebhookRequest, google
 
@@ -284,3 +287,9 @@ def test_headers_are_found_in_any_case() -> None:
     headers = WebhookRequest("/in", headers={"X-Event": "a"}).headers
     assert (headers["x-EVENT"], headers.get("X-Event"), "X-EVENT" in headers) == ("a", "a", True)
     assert dict(headers) == {"x-event": "a"}
+
+
+def test_the_openapi_document_asks_no_token_for_a_webhook() -> None:
+    operation = openapi_document(Catalog(), Scope(), ["/sms"])["paths"]["/sms"]["post"]
+    assert operation["security"] == []
+    assert {"200", "204"} <= operation["responses"].keys()

@@ -303,15 +303,27 @@ def test_a_silent_leader_is_left(driver: Driver) -> None:
     assert driver.session.last_problem == "leader a:1 left 3 heartbeats unanswered"
 
 
-def test_a_busy_leader_is_kept_until_the_lease_expires(driver: Driver) -> None:
+def test_a_busy_leader_is_kept_for_the_length_of_a_lease(driver: Driver) -> None:
     """Late grants do not end a session on which other messages still arrive."""
     driver.open()
     driver.grant(1)
-    while driver.session.has_lease(driver.now):
+    driver.wake()
+    useless_at = driver.now + LEASE_S
+    while driver.now < useless_at:
         assert driver.session.phase is Phase.OPEN
         driver.say(launch_dispatch=order("a"))
         driver.wake()
     assert CloseStream(1) in driver.step.actions
+
+
+def test_the_first_grant_may_wait_behind_a_backlog(driver: Driver) -> None:
+    """A worker without a lease keeps its leader while it reads the dispatches that were sent before the grant."""
+    driver.open()
+    jobs = [f"job-{number}" for number in range(3 * TIMES.unanswered_max)]
+    for job_id in jobs:
+        driver.say(launch_dispatch=order(job_id))
+        driver.wake()
+    assert driver.grant(1) == tuple(RunLaunch(order(job_id)) for job_id in jobs)
 
 
 def test_paused_worker_reads_messages_before_leaving_its_leader(driver: Driver) -> None:

@@ -4,10 +4,11 @@ import asyncio
 import secrets
 from collections.abc import AsyncIterator, Sequence
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from coordinator.api.v1.blob_pb2 import BlobHolder
+from coordinator.api.v1.blob_pb2 import BlobHolder, ReadBlobPartRequest, WriteBlobPartRequest
 from coordinator.api.v1.state_pb2 import Mutation
 from coordinator.common.model.clock import ManualClock
 from coordinator.common.model.errors import CorruptData, InvalidRequest, Overloaded, PayloadTooLarge, Refused
@@ -19,6 +20,7 @@ from tests.support.apps.large import app, digest, noise
 from tests.support.fakes.state import FakeHost, FakeShard, LocalState, Rows
 from worker_agent import App, Context
 from worker_agent.data.blobs.collector import BlobCollector
+from worker_agent.data.blobs.service import BlobService
 from worker_agent.data.blobs.store import BlobRows
 from worker_agent.data.state.limits import journal_bytes, state_size
 from worker_agent.data.storage.interface import UserSize
@@ -132,6 +134,29 @@ async def test_an_upload_that_is_cut_off_cannot_be_used_and_is_collected(world: 
     world.bucket.loses_answers = True
     await asyncio.gather(world.write_part(blob_id, 0, b"first"), return_exceptions=True)
     await world.collect(2)
+    assert await world.is_empty()
+
+
+async def test_the_collector_leaves_a_user_alone_until_the_next_write(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Another user's writes do not make it look again."""
+    await world.refer(await transfer.upload(world, DATA))
+    await world.collect(4)
+    with monkeypatch.context() as patch:
+        patch.setattr(world.rows, "pages", None)
+        await world.rows.write("bob", [Mutation(key="key", put=b"1")])
+        await world.collect(2)
+    await world.refer(None)
+    await world.collect(3)
+    assert await world.is_empty()
+
+
+async def test_a_new_primary_collects_what_the_last_one_left(world: World) -> None:
+    """It has seen no write of that user."""
+    await transfer.upload(world, DATA)
+    world.rows.take_written_users()
+    await world.collect(3)
     assert await world.is_empty()
 
 
@@ -253,3 +278,25 @@ async def test_a_blob_that_can_still_be_opened_has_all_its_links(world: World, p
     await world.refer(await link(world, pack))
     await world.collect(6)
     assert await transfer.download_value(world, pack) == DATA
+
+
+@pytest.mark.usefixtures("virtual_time")
+async def test_only_uploads_slow_down_beside_other_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A large argument is written once and read twice, so slow reads would more than double its time."""
+    world = World(has_bucket=False)
+    monkeypatch.setattr(BlobRows, "is_worker_busy", True)
+    service = BlobService(world.rows, AsyncMock(), AsyncMock())
+    monkeypatch.setattr(service, "_authorize", AsyncMock())
+    reference = await transfer.upload(world, DATA)
+    now_s = asyncio.get_running_loop().time
+    part_s = PART_BYTES / SETTINGS.bytes_per_s
+
+    started_s = now_s()
+    for _ in range(100):
+        await service.ReadBlobPart(ReadBlobPartRequest(user="ann", id=reference.id), Mock())
+    assert now_s() - started_s == pytest.approx(100 * part_s, rel=0.05)
+
+    started_s = now_s()
+    for _ in range(100):
+        await service.WriteBlobPart(WriteBlobPartRequest(user="ann", id=reference.id, data=bytes(PART_BYTES)), Mock())
+    assert now_s() - started_s == pytest.approx(4 * 100 * part_s, rel=0.05)

@@ -9,7 +9,7 @@ import pytest
 
 from coordinator.api.v1.thread_pb2 import OpenTurn, Thread, ThreadEvent
 from coordinator.features.tasks.waits import new_signal
-from worker_agent.tasks.gateway.front_ends import pages
+from worker_agent.tasks.gateway.front_ends import ai_sdk, pages
 from worker_agent.tasks.gateway.front_ends.intents import (
     CANNOT_REWIND,
     STALE,
@@ -22,6 +22,7 @@ from worker_agent.tasks.gateway.front_ends.intents import (
     Refuse,
     Regenerate,
     decide,
+    is_next_message,
 )
 
 REFUSED = Refuse(STALE)
@@ -104,3 +105,25 @@ def test_what_else_is_refused() -> None:
 def test_a_long_result_of_the_page_fits_a_signal(character: str) -> None:
     signal = new_signal("result", pages.tool_result(character * 100_000), "id")
     assert "too long" in json.loads(signal.value)
+
+
+@pytest.mark.parametrize(
+    ("earlier_ids", "fields", "is_enough"),
+    [
+        ("ab", {"seen": 6}, True),
+        ("ab", {"action": "send"}, True),
+        ("", {}, True),
+        ("", {"seen": 6}, False),  # It edits the first message.
+        ("a", {"seen": 6}, False),
+        ("ab", {"action": "edit"}, False),
+    ],
+)
+def test_only_a_next_message_needs_no_older_events(earlier_ids: str, fields: dict[str, Any], is_enough: bool) -> None:
+    copy = Copy(message=Message("n", "hi", []), earlier_ids=list(earlier_ids), **fields)
+    assert is_next_message(copy, EVENTS[3:]) == is_enough
+
+
+def test_the_system_messages_of_a_page_become_its_context() -> None:
+    message = {"id": "s", "role": "system", "parts": [{"type": "text", "text": "Be kind."}]}
+    body = ai_sdk.ChatBody.model_validate({"id": "a", "system": "Be brief.", "messages": [message]})
+    assert [each["value"] for each in body.page()["context"]] == ["Be brief.", "Be kind."]

@@ -8,7 +8,7 @@ import pytest
 from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc import shard_map, table_cache
-from coordinator.common.rpc.digests import SHARD_MAP
+from coordinator.common.rpc.digests import SHARD_MAP, SHARD_WORKERS
 from coordinator.common.rpc.masters import Masters
 from coordinator.common.rpc.shard_map import ShardMapCache
 from tests.support.fakes.masters import ScriptedMaster, always, masters
@@ -47,6 +47,16 @@ async def test_a_poll_fetches_unless_the_leader_confirms_the_table(changed_at: i
         connections.digests.announce({} if changed_at is None else {SHARD_MAP: changed_at.to_bytes(8)}, FOREVER_S)
         assert (await cache.poll(TIMEOUT_S)).generation == generation
         assert (await cache.refresh(TIMEOUT_S)).generation == 7
+
+
+@pytest.mark.parametrize(("workers_changed_at", "fetches"), [(5, 1), (6, 2)])
+async def test_moves_among_the_same_workers_cost_an_instance_no_fetch(workers_changed_at: int, fetches: int) -> None:
+    async with fetched_map() as (cache, connections, master):
+        master.script = always(listing(7))
+        digests = {SHARD_MAP: (7).to_bytes(8), SHARD_WORKERS: workers_changed_at.to_bytes(8)}
+        connections.digests.announce(digests, FOREVER_S)
+        assert await cache.poll_workers(TIMEOUT_S) == {"w1:1"}
+        assert cache.fetches == fetches
 
 
 @pytest.mark.parametrize(("backoff_s", "generation"), [(FOREVER_S, 5), (0, 7)])

@@ -222,3 +222,14 @@ async def test_an_error_for_an_ended_call_becomes_a_cancellation() -> None:
     """gRPC would log a traceback. A real server does so only in a race with the deadline, so the context is a mock."""
     with pytest.raises(asyncio.CancelledError):
         await abort(Mock(abort=AsyncMock(side_effect=aio.InternalError())), errors.TimedOut("too late"))
+
+
+async def test_a_long_message_is_shortened() -> None:
+    """An error that lists thousands of invalid jobs keeps its class, so that nobody retries it."""
+    async with faulty_server(errors.InvalidRequest("job é is invalid; " * 10_000)) as (channel, _):
+        with pytest.raises(aio.AioRpcError) as caught:
+            await _call(channel.unary_unary("/t/single"))
+    error = error_of(caught.value, "server")
+    assert isinstance(error, errors.InvalidRequest)
+    assert str(error).startswith("job é is invalid; ")
+    assert str(error).endswith(" more bytes)")

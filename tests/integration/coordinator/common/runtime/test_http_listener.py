@@ -124,6 +124,14 @@ async def test_every_phase_has_a_deadline(
     await closed(stream)
 
 
+async def test_a_response_resumes_when_the_client_reads(port: Port) -> None:
+    """The handler writes until the buffers are full, and the client reads more than they hold."""
+    reader, _writer = await port.send(request("/stream", "ann"))
+    for _ in range(32):
+        await asyncio.wait_for(reader.readexactly(1 << 20), WAIT_S)
+    assert not port.refusals
+
+
 async def test_a_tls_handshake_counts_and_has_a_deadline(port: Port, monkeypatch: pytest.MonkeyPatch) -> None:
     """Unfinished handshakes displace each other, and the rest time out."""
     await port.start(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))

@@ -16,6 +16,7 @@ from coordinator.core.raft import RaftNode
 from coordinator.dev.local_cluster import LocalCluster
 from tests.integration.coordinator.core.raft.test_raft_metrics import metrics_of
 from tests.support.cluster import Cluster
+from tests.support.faults.faketime import faketime_variables
 from tests.support.raft.cluster import IDS, RaftCluster, until
 from tests.support.raft.machine import MACHINE, command, times
 from tests.support.waiting import wait_until
@@ -82,9 +83,9 @@ def shifted(tmp_path: Path, faketime: Path, monkeypatch: pytest.MonkeyPatch) -> 
     """Start three masters, with the wall clock of m3 10 s ahead."""
     with Cluster(tmp_path, masters=3, workers=0, tests_elections=True) as cluster:
         with monkeypatch.context() as environment:
-            environment.setenv("LD_PRELOAD", str(faketime))
+            for name, value in faketime_variables(faketime).items():
+                environment.setenv(name, value)
             environment.setenv("FAKETIME", "+10s")
-            environment.setenv("FAKETIME_DONT_FAKE_MONOTONIC", "1")
             cluster.start(["m3"])
         cluster.start(["m1", "m2"])
         yield cluster

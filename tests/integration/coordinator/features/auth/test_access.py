@@ -21,13 +21,14 @@ from coordinator.api.v1.access_pb2 import AccessPolicy
 from coordinator.client import ClusterClient
 from coordinator.common.config.loader import render
 from coordinator.common.model.errors import Forbidden, InvalidRequest, OutcomeUnknown, Refused
-from coordinator.common.model.keys import CACHE_PREFIX, JOURNAL_PREFIX
+from coordinator.common.model.keys import CACHE_PREFIX, JOURNAL_PREFIX, PURGE_KEY
 from coordinator.common.tls.certificates import Role, leaf_files
 from coordinator.common.tls.credentials import Credentials, load, open_channel
 from coordinator.common.tls.policy import AccessRules
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.auth.access.guard import POLICY_FILE
 from coordinator.features.auth.enrolment.join import join_cluster
+from coordinator.features.threads.model import channel_directory_users
 from tests.support.access import address_of, certify, clusterctl, error_of, served_certificate
 from tests.support.cluster import Cluster
 from tests.support.waiting import WAIT_S, wait_until
@@ -105,6 +106,29 @@ def test_a_worker_acts_only_as_itself(cluster: LocalCluster, tmp_path: Path) -> 
     join(cluster, tmp_path, "outsider")
     request = enrolment_pb2.GetWorkerConfigRequest(node_id="outsider")
     assert "not enrolled with this key" in error_of(master, outsider, "EnrolmentService/GetWorkerConfig", request)
+
+
+def test_a_service_exports_and_erases_a_user(cluster: LocalCluster, tmp_path: Path) -> None:
+    """That is what a site's backend does for "download my data" and "delete my account"."""
+    credentials = certify(cluster, tmp_path, Role.SERVICE, "backend")
+    directory_user = channel_directory_users()[0]
+    with ClusterClient([address_of(cluster, "m1")[0]], credentials=credentials) as service:
+        service.state.put("leaving", "name", b"Ann")
+        service.state.put(directory_user, "address", b'{"user": "leaving", "since_ms": 1}')
+        service.users.export("leaving", tmp_path / "export")
+        service.users.erase("leaving")
+        assert not list(service.state.scan("leaving"))
+        assert not list(service.state.scan(directory_user))
+
+
+@pytest.mark.parametrize(("user", "value"), [("ann", b""), (channel_directory_users()[0], b"beyond any quota")])
+def test_a_service_may_only_ask_for_a_purge_of_the_directory(
+    cluster: LocalCluster, tmp_path: Path, user: str, value: bytes
+) -> None:
+    service = certify(cluster, tmp_path, Role.SERVICE, "purger")
+    mutations = [state_pb2.Mutation(key="address", delete=True), state_pb2.Mutation(key=PURGE_KEY, put=value)]
+    request = state_pb2.WriteRequest(user=user, mutations=mutations, include_hidden=True)
+    assert "reserved prefix" in error_of(address_of(cluster, "w1"), service, "StateService/Write", request)
 
 
 def test_a_service_cannot_reach_internal_keys(cluster: LocalCluster, tmp_path: Path) -> None:

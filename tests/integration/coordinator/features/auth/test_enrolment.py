@@ -125,6 +125,17 @@ def test_a_workers_details_have_its_peer_address(cluster: LocalCluster) -> None:
     wait_until(lambda: logged in run_clusterctl("--config", cluster.config_path, "nodes", "show", "w1").stdout, "shown")
 
 
+def test_the_list_shows_what_each_token_admits(cluster: LocalCluster, capsys: pytest.CaptureFixture[str]) -> None:
+    """A shard worker may always be a gateway, and an instance only if its token says so."""
+    tokens = cluster.client().join_tokens
+    instance, _ = tokens.create(pools=["gpt"], uses=20)
+    worker, _ = tokens.create(role="worker", node_id="w4")
+    assert run(["--config", str(cluster.config_path), "nodes", "tokens", "list"]) == 0
+    rows = [line.split()[:6] for line in capsys.readouterr().out.splitlines()]
+    assert [instance.id, "any", "instance", "gpt", "no", "20"] in rows
+    assert [worker.id, "w4", "worker", "any", "yes", "1"] in rows
+
+
 def test_invalid_tokens(cluster: LocalCluster, tmp_path: Path) -> None:
     """Truncated, wrongly pinned, revoked and expired tokens leave no certificate behind."""
     tokens = cluster.client().join_tokens

@@ -141,4 +141,4 @@ def test_demand_without_instances_and_history_survive_a_failover(
     with cluster.client([old]) as local:
         wait_until(lambda: local.metrics.plan(100).measured, "it has copied the history")
     address = next(master.grpc_address for master in cluster.config.masters if master.id == old)
-    assert "MODEL  MEASURED" in Cli(capsys)(f"--address {address} capacity plan --users 100")
+    assert "HEAVY AGENTS  MEASURED" in Cli(capsys)(f"--address {address} capacity plan --users 100")

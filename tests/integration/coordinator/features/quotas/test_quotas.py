@@ -97,6 +97,16 @@ async def test_simultaneous_reservations_are_exact(quotas: AsyncQuotasClient) ->
         await quotas.reserve("ann", 1001)
 
 
+async def test_a_reservation_can_be_renewed_until_it_is_settled(quotas: AsyncQuotasClient) -> None:
+    await quotas.set("user", "patient", limits={"concurrency": 1})
+    decision = await quotas.reserve("patient")
+    await quotas.renew(decision.reservation_id)
+    assert not (await quotas.reserve("patient")).allowed
+    await quotas.settle(decision.reservation_id, 0)
+    with pytest.raises(Refused, match="was settled"):
+        await quotas.renew(decision.reservation_id)
+
+
 async def test_a_cancelled_caller_leaves_no_reservation(quotas: AsyncQuotasClient) -> None:
     """The client releases what the ledger granted after the caller gave up."""
     await quotas.set("user", "hasty", limits={"concurrency": 1})

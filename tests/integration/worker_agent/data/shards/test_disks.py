@@ -141,11 +141,13 @@ def test_a_filling_disk_refuses_large_writes_first_and_erasing_frees_it(tmp_path
         cluster = stack.enter_context(app_cluster(tmp_path, APP))
         client, hasty = cluster.client(), cluster.client(timeout_s=2.0)
         epochs = [shard.epoch for shard in client.shards.list().shards]
-        until_refused(lambda n: hasty.blobs.put("ann", f"b{n}", os.urandom(8 << 20)), "w1.* large writes are refused")
+        refusal = f"({'|'.join(full)}) is nearly full, so large writes are refused"  # Either disk may be the first.
+        until_refused(lambda n: hasty.blobs.put("ann", f"b{n}", os.urandom(8 << 20)), refusal)
         for user in map("user-{}".format, range(12)):
             client.state.put(user, "small", bytes(1_000))
             assert client.tasks.submit("echo", {"text": "hi"}, user=user).result(WAIT_S) == "hi"
-        wait_until(lambda: "disk of worker w1 is nearly full" in " ".join(client.status().problems), "status tells")
+        warnings = [f"disk of worker {worker} is nearly full" for worker in full]
+        wait_until(lambda: any(each in " ".join(client.status().problems) for each in warnings), "status tells")
         if len(full) == 2:
             until_refused(lambda n: hasty.state.put("ann", f"k{n}", os.urandom(60_000)), "new writes are refused")
             task = "echo", {"text": "x" * 20_000}

@@ -16,7 +16,7 @@ from tests.integration.worker_agent.sdk.cache.app import app
 from tests.support.app_cluster import app_cluster
 from tests.support.servers.brokers import RedisServer
 from tests.support.waiting import WAIT_S
-from worker_agent import App, Context
+from worker_agent import App, BlockingContext, Context
 from worker_agent.runtime.cache.tiered import STALE_S_MAX
 from worker_agent.testing import AppTester
 
@@ -142,3 +142,17 @@ async def test_a_loader_cannot_wait_for_itself() -> None:
             with pytest.raises(InvalidRequest, match="'a' would wait for itself"):
                 await tester.run("nest", {"keys": keys})
         assert await tester.run("nest", {"keys": "ab"}) == 2
+
+
+async def test_a_plain_handler_has_private_keys() -> None:
+    """Each user gets the value that was first loaded for that user."""
+    local = App()
+
+    @local.task
+    def load(ctx: BlockingContext, value: str) -> Any:
+        return ctx.cache.private.get_or_load("key", lambda: value)
+
+    async with AppTester(local) as tester:
+        assert await tester.run("load", {"value": "a"}, user="ann") == "a"
+        assert await tester.run("load", {"value": "b"}, user="bob") == "b"
+        assert await tester.run("load", {"value": "c"}, user="ann") == "a"

@@ -26,6 +26,7 @@ from pydantic_ai.capabilities import ProcessHistory
 
 from coordinator.common.model.errors import Forbidden, TaskFailed
 from coordinator.features.threads.calls import File
+from coordinator.features.threads.history import NOTICE_LABEL
 from tests.support.apps import mcp_server
 from tests.support.apps.frameworks import app, threads
 from tests.support.apps.frameworks.threads import FRAMEWORKS, SYSTEM, TURNS, chat_model, outline
@@ -189,6 +190,19 @@ async def test_unasked_messages_and_files_reach_the_model(tester: AppTester, mod
     assert "a note" in str(items[1])
     assert json.dumps(model.requests[-1]).count(SYSTEM) == 1
     assert sum("ping" in each for each in shown(tester)) == 2
+
+
+@pytest.mark.full
+@each_framework
+async def test_a_notice_reaches_the_model_as_data(tester: AppTester, model: ScriptedModel, task: str) -> None:
+    """It comes once, also in later turns, and is the assistant's message in the transcript."""
+    await tester.run("threads.heartbeat", {"text": "ping", "is_notice": True}, user="ann")
+    for text in "first", "second":
+        await reply(tester, task, text)
+        (item,) = [each for each in model.requests[-1]["input"] if "ping" in str(each)]
+        assert item["role"] == "user"
+        assert NOTICE_LABEL in str(item)
+    assert shown(tester)[0] == "assistant ping"
 
 
 @pytest.mark.full

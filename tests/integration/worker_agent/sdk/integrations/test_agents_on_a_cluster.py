@@ -201,8 +201,13 @@ def test_a_rehearsal_of_the_same_code_continues_every_turn(
 
     assert report["would_continue"] == report["tried"] >= len(tasks), report
     assert [model.visits(job) for job in jobs] == visits
-    for task in tasks:
-        task.cancel()
+    # Cancelling a blocking tool that is held would have the handler process replaced, in the middle of a later test.
+    for job, task in zip(jobs, tasks, strict=True):
+        if task.get().wait.signals:
+            task.cancel()
+        else:
+            model.release(f"{job}/last")
+            task.result(WAIT_S)
 
 
 @pytest.mark.behaviour
@@ -216,8 +221,9 @@ def test_a_replayed_turn_is_charged_once(client: ClusterClient, model: ScriptedM
     wait_until(lambda: task.get().attempts[-1].finished_unix_ms, "the task has left memory")
     task.signal(request["signal"])
     assert list(stream) == ["paid"]
-    assert len(task.get().attempts) == 3
-    assert model.visits(job) == {"model/0": 1, "busy": 2, "model/1": 1, "pay": 1, "model/2": 1}
+    attempts = task.get().attempts
+    assert len(attempts) == 3
+    assert model.visits(job) == {"model/0": 1, "busy": 2, "model/1": 1, "pay": 1, "model/2": 1}, attempts
     assert charged_tokens(client, job) == 4 * TOKENS
 
 

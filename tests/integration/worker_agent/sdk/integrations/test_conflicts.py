@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from typing import Any
 
 import agents
 import pydantic_ai
 import pytest
 from langchain.agents import create_agent
 from langchain_openai import ChatOpenAI
+from langgraph.graph import START, MessagesState, StateGraph
 
 from coordinator.common.model.errors import TaskFailed
 from tests.support.apps.frameworks.threads import work
 from tests.support.servers.scripted_model import ScriptedModel, call, script
-from worker_agent import App, Context
+from worker_agent import App, Context, current_context
 from worker_agent.integrations.langgraph import durable
 from worker_agent.integrations.openai_agents import run
 from worker_agent.integrations.pydantic_ai import Durability
@@ -100,6 +102,59 @@ async def test_a_task_fails_if_a_tool_has_run_on_such_a_reply(model: ScriptedMod
 async def test_a_task_fails_if_its_graph_may_have_seen_the_old_value(job: str) -> None:
     with pytest.raises(TaskFailed, match=r"StaleRead: another writer changed state key 'balance'.*after the run"):
         await withdraw_during_conflict(with_langgraph, "Balance: {balance}", script(job, "done"))
+
+
+class Account:
+    """Has no JSON form."""
+
+    def __init__(self, text: str) -> None:
+        self.text = text
+
+
+async def teller(state: MessagesState) -> Any:
+    message = state["messages"][-1].text
+    if message == "read":
+        await current_context().state.get("balance")
+    return {"messages": [("ai", "done")]}
+
+
+def teller_graph() -> Any:
+    return durable(StateGraph(MessagesState).add_node(teller).add_edge(START, "teller").compile())
+
+
+TELLERS = {"Balance: 10": teller_graph(), "Balance: 5": teller_graph()}
+TELLER = teller_graph()
+CALLS: dict[str, Callable[[str, Any], Any]] = {
+    "config": lambda text, input: TELLER.ainvoke(input, {"configurable": {"text": text}}),
+    "with_config": lambda text, input: TELLER.with_config(metadata={"text": text}).ainvoke(input),
+    "context": lambda text, input: TELLER.ainvoke(input, context={"text": text, "ctx": current_context()}),
+    "choice": lambda text, input: TELLERS.get(text, TELLER).ainvoke(input),
+    "object": lambda text, input: TELLER.ainvoke(input, context=Account(text)),
+}
+"""Ways in which a handler can give a text to a graph that the app has built at its import."""
+
+
+def with_teller(way: str) -> Answer:
+    async def answer(_ctx: Context, instructions: str, message: str) -> str:
+        return str((await CALLS[way](instructions, {"messages": [("user", message)]}))["messages"][-1].text)
+
+    return answer
+
+
+@pytest.mark.parametrize("way", ["config", "with_config", "context", "choice"])
+async def test_a_graph_that_was_not_given_the_value_is_kept(way: str) -> None:
+    await withdraw_during_conflict(with_teller(way), "Be brief.", "hi")
+
+
+@pytest.mark.parametrize("way", CALLS)
+async def test_a_task_fails_if_its_graph_was_given_the_old_value(way: str) -> None:
+    with pytest.raises(TaskFailed, match="StaleRead: another writer changed state key 'balance'"):
+        await withdraw_during_conflict(with_teller(way), "Balance: {balance}", "hi")
+
+
+async def test_a_task_fails_if_a_node_has_read_the_old_value() -> None:
+    with pytest.raises(TaskFailed, match="StaleRead: another writer changed state key 'balance'"):
+        await withdraw_during_conflict(with_teller("config"), "Be brief.", "read")
 
 
 async def test_a_graph_that_ran_before_the_read_is_kept(model: ScriptedModel, job: str) -> None:

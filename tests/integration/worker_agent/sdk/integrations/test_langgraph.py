@@ -10,6 +10,7 @@ import threading
 import warnings
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, TypedDict
@@ -459,6 +460,51 @@ async def test_incremental_channels_survive_a_prune(kind: str) -> None:
             assert await tester.run("pruning", user="ann") == ["in", "out"] * turns
 
 
+@pytest.mark.parametrize("kind", ["delta", "transcript"])
+async def test_a_plain_handler_copies_prunes_and_deletes_threads(kind: str) -> None:
+    channel = TranscriptChannel(list) if kind == "transcript" else DeltaChannel(lambda old, new: sum(new, old))
+    state = TypedDict("state", {"log": Annotated[list[Any], channel]})  # noqa: UP013
+    graph = durable(build(says("out"), state=state))
+
+    def read(thread: str) -> list[str]:
+        values = graph.get_state({"configurable": {"thread_id": thread}}).values
+        return [getattr(each, "content", each) for each in values.get("log", [])]
+
+    def manage() -> None:
+        graph.invoke({"log": ["in"]}, {"configurable": {"thread_id": "a"}, "metadata": {"run_id": "first"}})
+        for copy in ("b", "c"):
+            graph.checkpointer.copy_thread("a", copy)
+        graph.checkpointer.delete_thread("a")
+        assert read("a") == []
+        graph.checkpointer.prune(["b"], strategy="delete")
+        assert read("b") == []
+        assert read("c") == ["in", "out"]
+        graph.checkpointer.delete_for_runs(["first"])
+        assert read("c") == []
+
+    async with serve(graph, manage=manage) as tester:
+        await tester.run("manage", user="ann")
+
+
+async def test_a_plain_handler_stores_a_checkpoint_with_pending_writes() -> None:
+    graph = durable(build(says("out")))
+    target = {"configurable": {"thread_id": "imported"}}
+
+    def store() -> None:
+        saved = graph.checkpointer.get_tuple({"configurable": {"thread_id": "t"}})
+        config = graph.checkpointer.put(target, saved.checkpoint, saved.metadata, {})
+        graph.checkpointer.put_writes(config, [("log", ["pending"])], "node")
+
+    def load() -> Any:
+        saved = graph.checkpointer.get_tuple(target)
+        return [saved.checkpoint["channel_values"]["log"], saved.pending_writes]
+
+    async with serve(graph, store=store, load=load) as tester:
+        await tester.run("turn", user="ann")
+        await tester.run("store", user="ann")
+        assert await tester.run("load", user="ann") == [["in", "out"], [["node", "log", ["pending"]]]]
+
+
 @pytest.mark.full
 async def test_a_message_of_several_megabytes() -> None:
     large = random.Random(0).randbytes(1_500_000).hex()
@@ -640,3 +686,69 @@ async def test_the_example(model: ScriptedModel, monkeypatch: pytest.MonkeyPatch
         assert await answer_all(tester, task_id, lambda _: True) == ["Refund order 17?"]
         await tester.result(task_id)
         assert (tester.output[1:], model.requests[-1]["input"][-1]["output"]) == (["ok"], "refunded")
+
+
+async def test_a_plain_handler_may_leave_a_stream_early() -> None:
+    """The thread is then free for the next run."""
+    graph = durable(build(says("a"), says("b")))
+
+    def peek() -> Any:
+        with closing(graph.stream({"log": []}, {"configurable": {"thread_id": "t"}})) as chunks:
+            return next(chunks)
+
+    async with serve(graph, peek=peek) as tester:
+        assert await tester.run("peek", user="ann") == {"node0": {"log": ["a"]}}
+        log = await tester.run("turn", user="ann")
+        assert log[-3:] == ["in", "a", "b"]
+
+
+async def test_a_retry_applies_a_commands_update_once() -> None:
+    failures: list[Exception] = []
+
+    async def flaky(_: Log) -> Log:
+        if failures:
+            raise failures.pop()
+        return {"log": ["out"]}
+
+    graph = durable(build(flaky))
+
+    async def correct() -> Any:
+        command: Command[Any] = Command(update={"log": ["edit"]}, goto="node0")
+        return await graph.ainvoke(command, {"configurable": {"thread_id": "t"}})
+
+    async with serve(graph, correct=correct) as tester:
+        await tester.run("turn", user="ann")
+        failures.append(ConnectionError())
+        with pytest.raises(ConnectionError):
+            await tester.run("correct", user="ann", task_id="c")
+        assert await tester.run("correct", user="ann", task_id="c") == {"log": ["in", "out", "edit", "out"]}
+
+
+async def test_a_task_in_a_tool_is_not_repeated_by_a_retry() -> None:
+    charged = []
+
+    @task
+    async def charge(item: str) -> str:
+        charged.append(item)
+        return f"paid {item}"
+
+    @tool
+    async def buy(item: str) -> str:
+        """Buy an item."""
+        receipt = await charge(item)
+        if current_context().attempt == 1:
+            raise ConnectionError
+        return receipt
+
+    graph = durable(build(ToolNode([buy], handle_tool_errors=False), state=MessagesState))
+
+    async def shop() -> Any:
+        request = AIMessage("", id="m", tool_calls=[{"name": "buy", "args": {"item": "tea"}, "id": "1"}])
+        state = await graph.ainvoke({"messages": [request]}, {"configurable": {"thread_id": "t"}})
+        return state["messages"][-1].content
+
+    async with serve(graph, shop=shop) as tester:
+        with pytest.raises(ConnectionError):
+            await tester.run("shop", user="ann", task_id="s")
+        assert await tester.run("shop", user="ann", task_id="s") == "paid tea"
+    assert charged == ["tea"]

@@ -21,10 +21,12 @@ from langchain.agents.middleware import HumanInTheLoopMiddleware
 from langchain_core.tools import tool
 from langgraph.graph import START, MessagesState, StateGraph
 
+from coordinator.api.v1.thread_pb2 import ThreadHeard
 from coordinator.client import File
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.features.threads.history import LEFT_OUT, SUMMARY_OPENING
+from coordinator.common.model.scope import Scope
+from coordinator.features.threads.history import INTERRUPTED, LEFT_OUT, SUMMARY_OPENING
 from coordinator.features.threads.model import CALLER_MESSAGES
 from tests.support.apps.frameworks.threads import FRAMEWORKS, SYSTEM, chat_model
 from tests.support.pdf import pdf_with_text
@@ -36,8 +38,9 @@ from worker_agent.integrations.openai_agents import StateSession, run
 from worker_agent.integrations.pydantic_ai import Durability, History
 from worker_agent.runtime.llm import documents
 from worker_agent.runtime.llm.chat import references
-from worker_agent.sdk.caller_history import CLIENT_NOTE
-from worker_agent.testing import AppTester, HttpError, ModelRequest, StandInModel, ToolCall
+from worker_agent.sdk.caller_history import CLIENT_NOTE, PART_LEFT_OUT
+from worker_agent.testing import AppTester, Hold, HttpError, ModelReply, ModelRequest, StandInModel, ToolCall
+from worker_agent.testing.state import StateView
 
 TURN_COUNT = 1_000
 NOTES = "The user is Ann."
@@ -125,6 +128,14 @@ class Chat(AppTester):
         for number in range(count):
             await self.say(f"{number}: " + "word" * tokens)
 
+    async def interrupt(self, message: str, heard: str) -> None:
+        """Report what a caller has heard of the reply to a message, as a gateway does."""
+        owner = self._cluster.owner
+        home = owner.home("ann")
+        report = ThreadHeard(position=self.position_of(message), text=heard)
+        self._cluster.driver.apply(owner.transcripts.add_heard, home, owner.threads.get(home, "a", Scope()), report)
+        await self._cluster.settle()
+
     def position_of(self, text: str) -> int:
         events = self.transcript("a", user="ann", view="visible")
         return next(each.position for each in events if each.type == "user" and each.text.startswith(text))
@@ -166,6 +177,42 @@ async def test_what_was_taken_back_never_reaches_the_model(framework: str) -> No
         await chat.say("anew")
         assert chat.texts == ["anew"]
         assert chat.system_prompts == 1
+
+
+def plain_turn() -> Callable[[Context, str], Any]:
+    async def turn(ctx: Context, message: str) -> None:
+        tools = [{"type": "function", "function": {"name": "look", "parameters": {"type": "object"}}}]
+        reply = await ctx.llm.chat(message, tools=tools)
+        if reply.tool_calls:
+            result = {"role": "tool", "tool_call_id": reply.tool_calls[0]["id"], "content": look()}
+            await ctx.llm.chat([{"role": "user", "content": message}, reply.message, result], stream=True, tools=tools)
+
+    return turn
+
+
+@pytest.mark.parametrize("framework", [*FRAMEWORKS, "none"])
+async def test_only_what_a_caller_has_heard_reaches_the_model(framework: str) -> None:
+    """The tool's result stays, so that it need not run again. One turn has ended, and one is stopped."""
+    hold = Hold()
+    script: list[Any] = [
+        ModelReply("Let me look.", tool_calls=[ToolCall("look")]),
+        "It is sunny and warm.",
+        ModelReply("Tomorrow it will rain.", hold=hold),
+    ]
+    async with Chat(TURNS.get(framework, plain_turn), StandInModel(script, default=answer)) as chat:
+        await chat.say("weather?")
+        await chat.interrupt("weather?", "Let me look. It is sunny")
+        posting = asyncio.ensure_future(chat.post("chat", "tomorrow?", user="ann", thread="a"))
+        await hold.wait()
+        chat.cancel(chat.transcript("a", user="ann")[-1].turn)
+        await chat.interrupt("tomorrow?", "Tomorrow")
+        await posting
+        heard = ["weather?", "seen ", "Let me look. It is sunny", INTERRUPTED, "tomorrow?", "Tomorrow", INTERRUPTED]
+        await chat.say("thanks")
+        assert chat.texts == [*heard, "thanks"]
+        await chat.say("bye")
+        assert chat.texts == [*heard, "thanks", "Fine.", "bye"]
+        assert chat.model.refusals == []
 
 
 @each_framework
@@ -279,6 +326,36 @@ async def test_a_pdf_is_a_document_or_else_its_text(framework: str, monkeypatch:
         chat.model.script.append(HttpError(400, "This model takes no files."))
         await chat.say("and now?")
         assert "Rent is due" in chat.texts
+
+
+@each_framework
+@pytest.mark.parametrize("media_type", ["application/pdf", pytest.param("image/png", marks=pytest.mark.full)])
+async def test_a_file_that_was_refused_is_not_sent_again(
+    framework: str, media_type: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Neither in that turn nor in the next. A new file is still sent."""
+    monkeypatch.setattr(documents, "_extract", lambda *_: "Rent is due")
+    start = b"%PDF" if media_type == "application/pdf" else b"\x89PNG\r\n\x1a\n"
+    async with Chat(TURNS[framework]) as chat:
+        await chat.say("read this", attachments=[File(start + b"old", media_type)])
+        chat.model.script.extend([HttpError(400, "This file is damaged."), ToolCall("look")])
+        await chat.say("and now?")
+        await chat.say("and this?", attachments=[File(start + b"new", media_type)])
+        file_counts = [[part.kind for part in each.parts].count("file") for each in chat.model.requests]
+        assert file_counts == [1, 1, 0, 0, 1]
+
+
+@each_framework
+@pytest.mark.full
+async def test_a_refusal_for_another_reason_costs_no_file(framework: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(documents, "_extract", lambda *_: "Rent is due")
+    async with Chat(TURNS[framework]) as chat:
+        await chat.say("read this", attachments=[File(b"%PDF", "application/pdf")])
+        chat.model.script.extend([HttpError(400, "Invalid temperature.")] * 2)
+        with pytest.raises(Exception, match="Invalid temperature"):
+            await chat.say("and now?")
+        await chat.say("again")
+        assert [part.kind for part in chat.request.parts].count("file") == 1
 
 
 @each_framework
@@ -418,8 +495,12 @@ async def test_state_outlasts_summaries_and_follows_rewinds(make_turn: Any, monk
 @pytest.mark.campaign
 @pytest.mark.timeout(1_800)
 @each_agent
-async def test_a_long_thread_is_cached_and_costs_a_bounded_time(framework: str) -> None:
+async def test_a_long_thread_is_cached_and_costs_a_bounded_time(
+    framework: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A turn's CPU time follows the length of the history, which the summaries bound, and not that of the thread."""
+    # Keep `AppTester.state` empty. It compares a whole log at each access, which a cluster does not do.
+    monkeypatch.setattr(StateView, "load", lambda *_: None)
     cpu_s = []
     async with Chat(TURNS[framework], replay=False) as chat:
         for number in range(TURN_COUNT):
@@ -434,3 +515,14 @@ async def test_a_long_thread_is_cached_and_costs_a_bounded_time(framework: str) 
     logging.warning("cached: %.3f; CPU seconds of the tenth, the middle and the last turns: %s", cached_share, means_s)
     assert cached_share >= 0.9
     assert mean(cpu_s[-60:]) <= 1.5 * mean(cpu_s[80:140])
+
+
+@each_framework
+async def test_a_chat_clients_pdf_reaches_the_model_but_no_archive(framework: str) -> None:
+    data = base64.b64encode(b"%PDF-1.4").decode()
+    pdf = {"type": "file", "file": {"file_data": f"data:application/pdf;base64,{data}"}}
+    archive = {"type": "file", "file": {"file_data": f"data:application/zip;base64,{data}"}}
+    async with Chat(TURNS[framework]) as chat:
+        await chat.complete(user([pdf, archive]), assistant("Nice"), user("hi"), text="hi")
+        assert chat.texts == [PART_LEFT_OUT, "Nice", "hi"]
+        assert [part.kind for part in chat.request.parts].count("file") == 1

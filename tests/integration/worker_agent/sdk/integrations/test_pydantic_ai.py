@@ -9,7 +9,9 @@ from typing import Any
 
 import pytest
 from pydantic_ai import Agent, BinaryContent, DeferredToolRequests, RunContext, Tool, UserError
-from pydantic_ai.capabilities import HandleDeferredToolCalls
+from pydantic_ai.capabilities import HandleDeferredToolCalls, RetryOnModelErrors
+from pydantic_ai.messages import ModelResponse, TextPart
+from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.test import TestModel
 from pydantic_ai.toolsets import AbstractToolset, DynamicToolset, FunctionToolset
 
@@ -17,8 +19,10 @@ from tests.support.apps.frameworks.tools import work_at
 from tests.support.drivers.turn import approve_later, attempts, make_tester, run_turn
 from tests.support.servers.scripted_model import ScriptedModel, call, script
 from tests.support.waiting import eventually
-from worker_agent import BlockingContext, Context, PermanentError
+from worker_agent import App, BlockingContext, Context, PermanentError
 from worker_agent.integrations.pydantic_ai import Durability, History, emit_text
+from worker_agent.integrations.pydantic_ai.model import ConfiguredModel
+from worker_agent.testing import AppTester, StandInModel
 
 
 def make_agent(*capabilities: Any, **options: Any) -> Agent[None, str]:
@@ -201,3 +205,35 @@ async def test_what_a_replay_would_repeat_is_refused() -> None:
         await run_turn(with_late_toolset)
     with pytest.raises(PermanentError, match="async def"):
         await run_turn(blocking)
+
+
+async def test_the_configured_model_answers_without_a_stream() -> None:
+    agent = Agent(name="shop", capabilities=[ConfiguredModel(), Durability()])
+    app = App()
+
+    @app.task
+    async def turn() -> str:
+        return (await agent.run("hi")).output
+
+    async with AppTester(app, model=StandInModel(["hello"])) as tester:
+        assert await tester.run("turn", user="ann") == "hello"
+
+
+async def test_the_delay_before_another_request_is_durable(job: str) -> None:
+    replies = ["busy", "done"]
+
+    async def reply(*_: object) -> ModelResponse:
+        return ModelResponse([TextPart(replies.pop(0))])
+
+    def is_busy(response: ModelResponse) -> bool:
+        return response.text == "busy"
+
+    retry = RetryOnModelErrors[None](retry_on=is_busy, initial_delay=86_400, max_delay=86_400)
+    agent = Agent(FunctionModel(reply), name="shop", capabilities=[retry, Durability()])
+
+    async def turn() -> str:
+        return (await agent.run("hi")).output
+
+    async with make_tester(turn) as tester:
+        assert await tester.run("turn", user="ann", task_id=job) == "done"
+        assert attempts(tester, job) > 1, "it left memory"

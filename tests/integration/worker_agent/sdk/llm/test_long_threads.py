@@ -17,8 +17,9 @@ from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.threads.history import LEFT_OUT, SUMMARY_OPENING
+from coordinator.features.threads.model import own_prefix
 from tests.support.pdf import pdf_with_content, pdf_with_text
-from worker_agent import App, Context
+from worker_agent import App, BlockingContext, Context
 from worker_agent.examples.models import ANTHROPIC_MODEL, GOOGLE_MODEL, OPENAI_MODEL
 from worker_agent.runtime.llm import documents
 from worker_agent.sdk.adapter import Adapter, message_entry, result_entry
@@ -319,6 +320,19 @@ async def test_a_pdf_reaches_the_model_as_a_document_or_as_text(name: str) -> No
     assert "[Attached file bill.pdf (application/pdf)]\n[Page 1]\nThe total is 42." in texts(model.requests[-1])
 
 
+@pytest.mark.parametrize("media_type", ["application/pdf", "image/png"])
+async def test_a_file_that_was_refused_is_not_sent_again(media_type: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A new file is still sent."""
+    monkeypatch.setattr(documents, "_extract", lambda *_: "Rent is due")
+    start = b"%PDF" if media_type == "application/pdf" else b"\x89PNG\r\n\x1a\n"
+    model = StandInModel(["Fine.", HttpError(400, "This file is damaged.")], default="Fine.")
+    async with running(model, "openai:gpt-4o") as tester:
+        await say(tester, "chat", "read this", attachments=[File(start + b"old", media_type)])
+        await say(tester, "chat", "and now?")
+        await say(tester, "chat", "and this?", attachments=[File(start + b"new", media_type)])
+    assert [[part.kind for part in each.parts].count("file") for each in model.requests] == [1, 1, 0, 1]
+
+
 async def test_a_hostile_pdf_costs_only_its_own_text(monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("pypdf")
     monkeypatch.setattr(documents, "CPU_S_MAX", 1)
@@ -347,7 +361,7 @@ async def test_a_replay_gets_the_same_text_of_a_pdf(monkeypatch: pytest.MonkeyPa
     async def text_of(*_: object) -> str:
         return f"version {next(versions)}"
 
-    monkeypatch.setattr(documents.PdfTexts, "text_of", text_of)
+    monkeypatch.setattr(documents.DocumentTexts, "text_of", text_of)
     config = ClusterConfig(llm=LlmSettings(model=COMPATIBLE))
     async with AppTester(reading, config, model=StandInModel(default=answer)) as tester:
         turn = await tester.post("read", "hi", user="ann", thread="a", attachments=[File(b"%PDF", "application/pdf")])
@@ -378,6 +392,25 @@ async def test_attachments_are_saved_inside_the_workspace_whatever_their_names()
     async with AppTester(saving) as tester:
         saved = await say(tester, "save", "here", attachments=files)
     assert saved == [["MEMORY.md", "0"], ["MEMORY.md", "1"], ["file", "2"], ["a_b_.csv", "3"]]
+
+
+async def test_a_plain_handler_saves_attachments_and_writes_to_another_thread() -> None:
+    plain = App()
+
+    @plain.task(serial="thread")
+    def forward(ctx: BlockingContext, message: str) -> str:
+        assert ctx.thread
+        with ctx.workspace() as workspace:
+            [path] = ctx.thread.save_attachments(workspace)
+            content = workspace.read(path).decode()
+        other = ctx.threads.get("b")
+        other.say(f"from {ctx.thread.id}: {content}")
+        return other.key("note")
+
+    async with AppTester(plain) as tester:
+        turn = await tester.post("forward", "here", user="ann", thread="a", attachments=[File(b"42", "text/plain")])
+        assert await tester.result(turn) == own_prefix("b") + "note"
+        assert [each.text for each in tester.transcript("b", user="ann")] == ["from a: 42"]
 
 
 @pytest.mark.campaign

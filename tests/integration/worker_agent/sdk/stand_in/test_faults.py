@@ -147,3 +147,14 @@ async def test_batches_of_completions_and_embeddings_have_a_result_for_each_inpu
         embedded = await session.post("/v1/embeddings", json={"model": "any", "input": ["a cat", "A cat!", "dogs"]})
         cat, same, other = (each["embedding"] for each in (await embedded.json())["data"])
     assert cat == same != other
+
+
+async def test_a_legacy_completion_is_streamed(model: StandInModel) -> None:
+    model.script.append("Take a coat.")
+    async with aiohttp.ClientSession(model.url, headers={"Authorization": "Bearer right"}) as session:
+        response = await session.post("/v1/completions", json={"model": "any", "prompt": "Rain?", "stream": True})
+        *events, last = (await response.text()).strip().split("\n\n")
+    choices = [json.loads(each.removeprefix("data: "))["choices"][0] for each in events]
+    assert "".join(each["text"] for each in choices) == "Take a coat."
+    assert choices[-1]["finish_reason"] == "stop"
+    assert last == "data: [DONE]"

@@ -36,11 +36,17 @@ def configure(config: ClusterConfig) -> ClusterConfig:
     )
 
 
+def healthy_workers(client: ClusterClient) -> set[str]:
+    return {view.node.id for view in client.nodes.list().nodes if view.metrics.health == "healthy"}
+
+
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     with app_cluster(tmp_path_factory.mktemp("cluster"), APP, workers=4, change=configure) as running:
         client = running.client()
         wait_until(lambda: len(spread_users(client)) == 2, "both shard workers own users")
+        # Instances start degraded. Both get tasks then, but once one is healthy, the other gets none until it is too.
+        wait_until(lambda: {"w3", "w4"} <= healthy_workers(client), "both instances are healthy")
         yield running
 
 

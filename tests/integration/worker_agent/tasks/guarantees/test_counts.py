@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import Unreachable
 from coordinator.dev.dashboard import running_dashboard
 from coordinator.dev.local_cluster import LocalCluster
 from tests.integration.worker_agent.tasks.guarantees.support import APP
@@ -65,15 +66,24 @@ def test_every_display_names_the_shards_that_are_unavailable(tmp_path: Path) -> 
             "status": "? waiting, 3+ dead",
             "pools show default": "? ? 3+",
             "queues list": "default high ? ? ? ? 3+",
-            "queues dead": "ConnectionError",
-            "tasks list --state waiting": "no tasks in the other shards",
         }.items():
             text = run(cluster, command)
             assert shown in text, command
             assert warning in text, command
+        for command, shown in {
+            "queues dead": "ConnectionError",
+            "tasks list --state waiting": "cannot list all tasks",
+            "-o json tasks list --state waiting": "cannot list all tasks",
+            "residents list": "cannot list all residents",
+        }.items():
+            text = " ".join(clusterctl(cluster, command, exit_code=1).split())
+            assert shown in text, command
+            assert warning in text, command
+        with pytest.raises(Unreachable, match=warning):
+            client.tasks.list()
         pool = json.loads(clusterctl(cluster, "-o json pools show default"))
         assert (pool["dead"], pool["waiting"], pool["silent_shards"]) == (None, None, silent)
-        dead = client.queues.dead()
+        dead = client.queues.dead(allow_partial=True)
         assert (len(dead.tasks), dead.silent_shards) == (3, silent)
         wait_until(lambda: all(each in visitor.get("/tasks").text for each in (">3+<", warning)), "the page is marked")
         wait_until(lambda: warning in visitor.get("/").text, "the overview is marked")

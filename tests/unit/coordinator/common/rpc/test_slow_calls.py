@@ -14,7 +14,7 @@ from coordinator.common.rpc.state.calls import StateCalls
 @pytest.mark.parametrize(("answers_others", "first_poll_s"), [(False, 0.5), (True, 3.0)])
 async def test_a_busy_worker_gets_more_time_than_a_silent_one(answers_others: bool, first_poll_s: float) -> None:
     """Otherwise every client of an overloaded cluster would fetch the map twice a second."""
-    calls, link = StateCalls(Mock(), Mock(), random.Random(0)), Mock(answered_at_s=-math.inf)
+    calls, link = StateCalls(Mock(), Mock(), random.Random(0)), Mock(answered_at_s=-math.inf, is_bypassed=False)
     calls.map = shard_map = AsyncMock()
     slow = asyncio.create_task(calls.watched(asyncio.sleep(10), link, []))
     waited_s = 0.0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import pickle
 import ssl
 import stat
 import sys
@@ -239,11 +240,13 @@ def test_role_table_matches_the_rules_for_every_method() -> None:
     changes |= {"DeleteDefinitions", "AddMaster", "RemoveMaster", "RotateSecretsKey", "ReencryptSecrets"}
     for_instances = {"GetStatus", "ListNodes", "ListShards", "CallBatch", "GetAccessPolicy", "RenewCertificate"}
     for_instances |= {"GetWorkerConfig", "GetCatalog", "RegisterApp", "Attach", "SyncTokens", "GetQuotaPolicy"}
-    for_instances |= {"Write", "Read", "Scan", "Execute", "Pipeline", "ApplyQuota", "GetPeerAddress", "Relay"}
+    for_instances |= {"Write", "Read", "Scan", "Execute", "Pipeline", "ApplyQuota", "GetPeerAddress"}
     for method in authorization.allowed_roles():
         name = method.rsplit("/", 1)[1]
         for role in Role:
-            if "ScheduleService" in method:
+            if name == "Relay":
+                expected = True
+            elif "ScheduleService" in method:
                 expected = role is not Role.READER
             elif "AppService" in method:
                 expected = role is Role.OPERATOR
@@ -263,8 +266,8 @@ def test_role_table_matches_the_rules_for_every_method() -> None:
                 "GetClusterKeys",
                 "RegisterApp",
                 "GetPeerAddress",
-                "Relay",
                 "SyncLoop",
+                "ReceiveAuthorization",
             ):
                 expected = role is Role.WORKER
             elif name in ("ExportUsers", "ImportUsers"):
@@ -289,6 +292,8 @@ def test_role_table_matches_the_rules_for_every_method() -> None:
                 "SetSecret",
                 "ListSecrets",
                 "DeleteSecret",
+                "ListConnections",
+                "DeleteConnection",
                 "ApplyQuota",
                 "EraseUsageHistory",
             ):
@@ -302,3 +307,15 @@ def test_role_table_matches_the_rules_for_every_method() -> None:
             assert authorization.is_allowed(role, method) is expected, (role, method)
         assert not authorization.is_allowed(None, method)
     assert not authorization.is_allowed(Role.OPERATOR, "/coordinator.api.v1.ClusterService/Unknown")
+
+
+def test_credentials_can_be_pickled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The process that receives them may have another working directory."""
+    monkeypatch.chdir(tmp_path)
+    create_ca(Path(), "fleet", NOW)
+    ann = Identity("fleet", Role.OPERATOR, "ann")
+    original = credentials.Credentials(ann, issue(Path(), ann, NOW))
+    monkeypatch.chdir(tmp_path.parent)
+    received = pickle.loads(pickle.dumps(original))
+    assert received.identity == ann
+    assert received.loaded.pem == original.loaded.pem

@@ -3,30 +3,26 @@
 from __future__ import annotations
 
 import random
-from collections import deque
 from dataclasses import replace
 
-from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
+import pytest
+
+from coordinator.api.v1 import catalog_pb2, command_pb2, session_pb2, types_pb2
 from coordinator.common.config.settings import ClusterConfig, DiscoverySettings, PlacementSettings
-from coordinator.common.model import Node, NodeState
+from coordinator.common.model import NodeState
 from coordinator.common.model.errors import NoLeader
 from coordinator.core.control.interface import (
     Action,
-    Applied,
     DiscoveryReported,
-    Event,
     HeartbeatReceived,
     LaunchReported,
-    ProposalEnded,
     Propose,
     SendAssignment,
     SendToNode,
     SessionClosed,
     SessionOpened,
-    queue,
 )
 from coordinator.core.control.leader import MOVES_PAUSE_S_MIN, PAUSE_S_MIN, LeaderControl
-from coordinator.core.machine.state import NodeChanged, State
 from coordinator.features.cron.actions import SendLaunch, StopLaunch
 from coordinator.features.cron.machine.tables import JOBS, LAUNCHES
 from coordinator.features.cron.model import CronJobSpec
@@ -286,13 +282,41 @@ def test_leader_exposes_stats_plan_and_sessions() -> None:
     assert scene.leader.plan() is not None
 
 
-def test_consecutive_applied_events_are_merged() -> None:
-    """Consecutive Applied events are merged with their changes in order; other events are kept."""
-    before, after = Node(id="w1"), Node(id="w1", weight=2.0)
-    first, second = NodeChanged(None, before), NodeChanged(before, after)
-    ended = ProposalEnded(1, None, None)
-    events: deque[Event] = deque()
-    for event in (Applied(State(index=1), (first,)), Applied(State(index=2), (second,)), ended):
-        queue(events, event)
-    queue(events, Applied(State(index=3), ()))
-    assert list(events) == [Applied(State(index=2), (first, second)), ended, Applied(State(index=3), ())]
+def deploy(scene: Scene, **loops: str) -> None:
+    """Register an app with a task for each name."""
+    tasks = [catalog_pb2.TaskDefinition(name=name, pool="default", loop=loop) for name, loop in loops.items()]
+    app = catalog_pb2.RegisterAppRequest(instance=catalog_pb2.AppInstance(id="w1", app="mine:app"), tasks=tasks)
+    scene.settle(scene.run(register_app=catalog_pb2.RegisterApp(app=app)))
+
+
+def loop_jobs(scene: Scene) -> dict[str, str]:
+    return {job.id: job.spec.schedule for job in JOBS.of(scene.machine.state).values() if job.spec.fan_out}
+
+
+def test_the_jobs_follow_the_loops_that_the_app_declares() -> None:
+    """A task without `loop` gets no job, whatever its name. A pause outlasts a deployment."""
+    scene = Scene()
+    scene.settle(scene.advance())
+    deploy(scene, digest="@daily", heartbeat="", broken="often")
+    assert loop_jobs(scene) == {"digest": "@daily"}
+    scene.settle(scene.run(set_job_paused=command_pb2.SetJobPaused(job_id="digest", paused=True)))
+    deploy(scene, digest="@hourly")
+    assert loop_jobs(scene) == {"digest": "@hourly"}
+    assert JOBS.of(scene.machine.state)["digest"].paused
+    deploy(scene, digest="")
+    assert loop_jobs(scene) == {}
+
+
+@pytest.mark.parametrize("job_id", ["digest", "mine"])
+def test_the_operators_job_replaces_the_apps_until_it_is_deleted(job_id: str) -> None:
+    """That holds for a job from the configuration, which a new leader applies, and across a deployment."""
+    scene = Scene()
+    scene.settle(scene.advance())
+    deploy(scene, digest="@daily")
+    own = CronJobSpec(id=job_id, schedule="@weekly", task="digest", fan_out=True)
+    scene.begin(replace(CONFIG, cron=CronSettings(jobs=(own,))))
+    scene.settle(scene.advance())
+    deploy(scene, digest="@hourly")
+    assert loop_jobs(scene) == {job_id: "@weekly"}
+    scene.settle(scene.run(delete_job=command_pb2.DeleteJob(job_id=job_id)))
+    assert loop_jobs(scene) == {"digest": "@hourly"}

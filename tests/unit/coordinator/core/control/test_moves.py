@@ -7,9 +7,9 @@ import pytest
 from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
 from coordinator.common.model import Monotonic, MovePhase
 from coordinator.common.model.errors import NoLeader
-from coordinator.core.control.interface import ReplicasReported, SessionOpened
+from coordinator.core.control.interface import ReplicasReported, SessionOpened, StatsReported
 from coordinator.core.control.shards.failed_copies import AVOID_S, FailedCopies
-from coordinator.core.control.shards.moves import HANDOFF_DEADLINE_S, QUICK_RETURN_S, MoveControl
+from coordinator.core.control.shards.moves import COPY_DEADLINE_S, HANDOFF_DEADLINE_S, QUICK_RETURN_S, MoveControl
 from coordinator.core.control.shards.reports import Reports
 from tests.support.drivers.control import ControlDriver, hello, operations, report
 from tests.support.drivers.machine import MachineDriver
@@ -185,7 +185,7 @@ def test_a_new_session_voids_old_reports() -> None:
 @pytest.mark.parametrize(
     ("kind", "target", "deadline_s", "why", "epochs"),
     [
-        (types_pb2.MOVE_KIND_BALANCE, "w3", 3600.0, "copying took longer than 3600 s", 1),
+        (types_pb2.MOVE_KIND_BALANCE, "w3", 3600.0, "the copy got no further for 3600 s", 1),
         # One epoch was reserved for the target.
         (types_pb2.MOVE_KIND_TRANSFER, "w2", 5.0, "w1 did not hand off within 5 s", 2),
     ],
@@ -204,6 +204,30 @@ def test_deadline_before_the_cutover_rolls_back(
     shard = scene.machine.shard(1)
     assert (shard.primary, shard.in_sync, shard.joining) == ("w1", ("w1", "w2"), ())
     assert shard.epoch == epoch + epochs
+
+
+def report_copied(scene: Scene, copied_bytes: int) -> None:
+    """Report, as the primary, how much of shard 1 it has sent."""
+    stats = session_pb2.ShardStats(shard_id=1, copy_rows=1_000, copied_bytes=copied_bytes)
+    scene.settle(scene.tell(StatsReported(1, "w1", (stats,))))
+
+
+def test_a_copy_may_take_hours_while_it_gets_further() -> None:
+    scene = Scene()
+    scene.start(types_pb2.MOVE_KIND_BALANCE, "w2", "w3")
+    for copied_mib in range(1, 10):
+        assert scene.advance(COPY_DEADLINE_S / 2) == []
+        report_copied(scene, copied_mib << 20)
+    assert scene.caught_up("w3") == ["promote_replica"]
+
+
+def test_a_copy_that_keeps_starting_over_is_rolled_back() -> None:
+    scene = Scene()
+    move = scene.start(types_pb2.MOVE_KIND_BALANCE, "w2", "w3")
+    for copied_mib in (9, 1, 9, 1):
+        report_copied(scene, copied_mib << 20)
+        scene.settle(scene.advance(COPY_DEADLINE_S / 3.5))
+    assert scene.ended(move) == (MovePhase.ABORTED, "the copy got no further for 3600 s")
 
 
 def test_deadline_after_the_cutover_completes_the_move() -> None:

@@ -69,7 +69,7 @@ class Scene(ControlDriver):
         for name in names:
             command = command_pb2.Command(expire_node=command_pb2.ExpireNode(node_id=name, incarnation="1"))
             wishes = FailoverHints(self.reports, MoveSettings(), successors_max=1)
-            wishes.fill(command, self.machine.state, (1,), name, self.heard, is_fault=False)
+            wishes.fill(command, self.machine.state, (1,), name, self.heard, is_crash=False)
             self.settle(self.run(expire_node=command.expire_node))
 
     def is_back(self, name: str, last: int = 0, lagging: str = "") -> list[str]:
@@ -285,11 +285,11 @@ def test_successor_hints_accompany_commands_that_remove_a_worker() -> None:
         scene.tell(report(1, furthest, shard_id, epoch, ACCEPTED, last_sequence=9))
     command = command_pb2.Command(suspect_node=command_pb2.SuspectNode(node_id="w1", incarnation="1"))
     wishes = FailoverHints(scene.reports, MoveSettings(), successors_max=2)
-    wishes.fill(command, scene.machine.state, (1, 2, 3, 4), "w1", scene.heard, is_fault=True)
+    wishes.fill(command, scene.machine.state, (1, 2, 3, 4), "w1", scene.heard, is_crash=True)
     assert dict(command.suspect_node.loss.successors) == {1: "w3", 3: "w3"}
     assert command.suspect_node.loss.quarantine_workers == 3
     clean = command_pb2.Command(expire_node=command_pb2.ExpireNode(node_id="w1", incarnation="1"))
-    wishes.fill(clean, scene.machine.state, (), "w1", scene.heard, is_fault=False)
+    wishes.fill(clean, scene.machine.state, (), "w1", scene.heard, is_crash=False)
     assert clean.expire_node.loss.quarantine_workers == 0
 
 

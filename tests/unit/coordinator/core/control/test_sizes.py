@@ -73,6 +73,15 @@ class Scene(ControlDriver):
 class TestShardStats:
     """Shard stats reported by primaries."""
 
+    def test_loops_without_a_job_are_one_problem(self) -> None:
+        scene = Scene()
+        for node_id, shard_id, task in (("w1", 1, "digest"), ("w1", 2, "beat"), ("w2", 3, "of_a_replica")):
+            stats = session_pb2.ShardStats(shard_id=shard_id, loops_without_job=[task])
+            scene.tell(StatsReported(1, node_id, (stats,)))
+        (problem,) = scene.stats.problems(scene.machine.state)
+        assert "no job runs: beat, digest;" in problem
+        assert "@app.task(loop=" in problem
+
     def test_only_stats_of_the_current_primary_are_used(self) -> None:
         """The stats of a worker that is no longer primary are not shown."""
         scene = Scene()

@@ -32,6 +32,18 @@ def test_settings_rise_with_workers_and_fall_only_on_request() -> None:
     assert (numbers(), machine.shard(1).eligible) == ((2, 1), ())
 
 
+def test_the_fifth_worker_adds_the_fourth_copy() -> None:
+    """Two of four copies can fail while writes go on. The fourth worker adds only capacity."""
+    machine = MachineDriver()
+    settings = types_pb2.Settings(replicas=4, replicas_max=4)
+    machine.accept(bootstrap_cluster=command_pb2.BootstrapCluster(cluster_id="c1", shards=1, settings=settings))
+    copies = []
+    for number in range(6):
+        machine.add_worker(f"w{number}")
+        copies.append(machine.state.settings.replicas)
+    assert copies == [1, 2, 3, 3, 4, 4]
+
+
 def test_records_count_as_unacknowledged_only_until_the_shard_is_writable() -> None:
     """Otherwise a later recovery from an outdated disk would discard acknowledged writes. A late report is ignored."""
     machine, settings = MachineDriver(), types_pb2.Settings(replicas=2, min_in_sync=2)

@@ -47,6 +47,13 @@ class Tokens(SystemClock):
         create_token(self.draft, CreateToken(**fields))
         return secret
 
+    async def restart(self) -> None:
+        """Replace the verifier, as a worker's restart does."""
+        await self.verifier.close()
+        self.verifier = TokenVerifier(self._fetch, self)
+        self.verifier.start_polling()
+        await self.verifier.refresh_soon().wait()
+
     def expiring_after(self, days: float) -> list[str]:
         """Let time pass, and return the names of the tokens that then need replacing."""
         self.draft.time_ms = WallMs(self.draft.time_ms + round(days * DAY_S * 1_000))
@@ -204,6 +211,25 @@ async def test_a_token_in_use_is_reported_from_its_last_week_until_it_is_revoked
     assert tokens.expiring_after(0) == ["web"]
     revoke_token(tokens.draft, RevokeToken(name="web"))
     await tokens.verifier.refresh_soon().wait()
+    assert tokens.expiring_after(0) == []
+
+
+async def test_a_restart_does_not_hide_a_token_that_may_be_in_use(tokens: Tokens) -> None:
+    """A weekly job may have had its last run before the restart. Without a use, the report ends at the expiry."""
+    tokens.create(name="weekly", ttl_s=30 * DAY_S)
+    tokens.create(name="unused", ttl_s=40 * DAY_S)
+    tokens.expiring_after(25)
+    tokens.create(name="session", ttl_s=DAY_S)
+    tokens.expiring_after(0.9)
+    await tokens.restart()
+    tokens.create(name="new", ttl_s=2 * DAY_S)
+    await tokens.verifier.refresh_soon().wait()
+    assert tokens.expiring_after(0) == ["weekly"]
+    assert tokens.expiring_after(1.9) == ["weekly"]
+    assert tokens.expiring_after(3) == []
+    assert tokens.expiring_after(8) == []  # "unused" is in its last week, but has not been seen for a whole one.
+    tokens.expiring_after(2)
+    await tokens.restart()
     assert tokens.expiring_after(0) == []
 
 

@@ -76,6 +76,8 @@ def test_measured_use_is_extrapolated(instances: int, expected: tuple[int, ...])
             0,
             "Instances 30 CPU cores 90 Memory (GB) 240 Disk (GB) 300 Network (Mbit/s) 3000",
         ),
+        ("capacity plan --users 100", 0, "waits for a model needs about 2 two-core workers for 100 concurrent users"),
+        ("capacity growth", 0, "needs about 5 two-core workers for 500 concurrent users"),
         ("capacity growth", 0, "Year 2 500 100 300 800 1000"),
         ("metrics list", 0, "cpu_percent % pool,node"),
         ("metrics list -o yaml", 0, "name: cpu_percent"),

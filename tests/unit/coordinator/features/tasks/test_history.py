@@ -196,3 +196,14 @@ def test_following_a_result_reports_retractions(router: FakeRouter, cli: Cli, mo
     assert (first, last) == ("half", "whole")
     assert note.startswith("retracted")
     assert note.endswith('"half"')
+
+
+def test_show_explains_why_a_task_is_paused(router: FakeRouter, cli: Cli) -> None:
+    difference = task_pb2.ReplayDifference(id="0123abcd", summary="pay differs", location="app.py:7", advice="revert")
+    router.records["a"].MergeFrom(TaskInfo(state=task_pb2.TASK_STATE_WAITING, is_paused=True, difference=difference))
+    text = " ".join(cli("show a").split())
+    assert "state waiting, paused reason pay differs line app.py:7 difference 0123abcd what to do revert" in text
+
+
+def test_a_printed_handle_names_its_task(router: FakeRouter) -> None:
+    assert repr(TaskHandle(AsyncTaskHandle(router, "a"), Mock())) == "<task a>"

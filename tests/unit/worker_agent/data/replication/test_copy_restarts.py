@@ -7,7 +7,7 @@ import random
 import pytest
 
 from coordinator.common.model import Monotonic
-from tests.sim.replica.store import SimStore
+from tests.sim.replica.store import LOG_RECORDS_KEPT, SimStore
 from tests.support.drivers.replica import TIMES, Cluster, Node
 from worker_agent.data.replication.interface import PeerMessage
 from worker_agent.data.replication.streams import CHUNK_TIMEOUT_FACTOR
@@ -70,3 +70,72 @@ def test_a_copy_finishes_after_its_receiver_restarts(rows: int) -> None:
     receiver.restart(receiver.replica.view)
     cluster.pass_time(1.0)
     assert primary.report.caught_up == ("w2",)
+
+
+def start_copy_over_old_rows() -> tuple[Cluster, Node, Node]:
+    """Like `start_copy`, but the replica has an earlier copy that the log cannot bring up to date."""
+    cluster, primary, receiver = start_copy(rows=12)
+    cluster.pass_time(1.0)
+    cluster.assign(cluster.view(3, "w1"))
+    cluster.cut("w1", "w2")
+    for token in range(12, 3 * LOG_RECORDS_KEPT):
+        primary.submit(token, f"k{token}")
+        cluster.pass_time(0.1)
+    cluster.assign(cluster.view(4, "w1", joining=("w2",)))
+    cluster.repair("w1", "w2")
+    return cluster, primary, receiver
+
+
+def hang_at_first_chunk(cluster: Cluster, primary: Node, receiver: Node) -> None:
+    for _ in range(100):
+        if any(isinstance(operation, BeginCopy) for operation in receiver.queue):
+            receiver.is_stuck = True
+            return
+        receiver.work(1)
+        cluster.now = Monotonic(cluster.now + TIMES.probe_s)
+        primary.advance()
+        primary.work()
+        cluster.deliver()
+    raise AssertionError("no copy has begun")
+
+
+def test_a_receiver_may_take_long_to_set_its_old_copy_aside() -> None:
+    """That takes time in proportion to the shard's size."""
+    cluster, primary, receiver = start_copy_over_old_rows()
+    hang_at_first_chunk(cluster, primary, receiver)
+    cluster.pass_time(3 * TIMES.stall_s)
+    assert not primary.report.lagging
+    receiver.is_stuck = False
+    cluster.pass_time(1.0)
+    assert primary.report.caught_up == ("w2",)
+
+
+def test_an_empty_receiver_whose_disk_hangs_is_given_up() -> None:
+    cluster, primary, receiver = start_copy(rows=12)
+    hang_at_first_chunk(cluster, primary, receiver)
+    cluster.pass_time(TIMES.stall_s + 1.0)
+    assert primary.report.lagging == ("w2",)
+
+
+def test_a_copy_goes_on_while_each_chunk_takes_longer_than_the_primary_waits() -> None:
+    """The primary probes again meanwhile, but the chunks that arrive still count as progress."""
+    cluster, primary, receiver = start_copy(rows=40)
+    chunk_s = 0.75 * TIMES.stall_s
+    assert chunk_s > CHUNK_TIMEOUT_FACTOR * TIMES.lag_timeout_s
+    arrives_s = cluster.now + chunk_s
+    end_s = cluster.now + 100 * chunk_s
+    while not primary.report.caught_up:
+        assert cluster.now < end_s
+        assert not primary.report.lagging
+        cluster.now = Monotonic(cluster.now + 0.25)
+        primary.advance()
+        primary.work()
+        for _, action in list(cluster.mail):
+            if action.message.HasField("copy_chunk"):
+                if cluster.now < arrives_s:
+                    break  # It holds up the messages behind it.
+                arrives_s = cluster.now + chunk_s
+            deliver_one(cluster, receiver)
+        receiver.work()
+        for _ in list(cluster.mail):
+            deliver_one(cluster, primary)

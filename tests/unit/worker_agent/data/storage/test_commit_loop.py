@@ -15,13 +15,16 @@ import pytest
 
 from coordinator.common.model import HASH_SPACE
 from coordinator.common.model.errors import CorruptData
+from coordinator.common.model.keys import TIMER_PREFIX
+from coordinator.features.blobs.reference import PART_BYTES
 from tests.support.drivers.commit_loop import commit_loop, queued_stores
 from tests.support.waiting import WAIT_S
 from tests.unit.worker_agent.data.storage.test_store import record, scrub
 from tests.unit.worker_agent.data.storage.test_store_corruption import failure, flip, small
 from worker_agent.data.storage.commit_log import COMMIT_LOG_NAME, CommitLog
-from worker_agent.data.storage.database import BULK_RECORD_BYTES, SyncFailed
+from worker_agent.data.storage.database import SyncFailed
 from worker_agent.data.storage.interface import Reader, StoreFull
+from worker_agent.data.storage.key_index import IndexedKey
 from worker_agent.data.storage.operations import (
     AppendRecords,
     ApplyLog,
@@ -38,7 +41,7 @@ from worker_agent.data.storage.store import ShardStore, create_store, delete_sto
 pytestmark = pytest.mark.windows
 
 USERS = ["ann", "bob", "cleo", "d\u00f6ra"]
-KEYS = ["a", "a/1", "a/\uffff", "a/\U0001f600", "b"]
+KEYS = ["a", "a/1", "a/\uffff", "a/\U0001f600", "b", f"{TIMER_PREFIX}1", f"{TIMER_PREFIX}2"]
 
 
 @pytest.fixture(autouse=True)
@@ -66,6 +69,8 @@ def read_everything(reader: Reader) -> list[object]:
         results += [reader.get(user, KEYS[::-1]), reader.size(user), reader.keys(user, 2), reader.users(user, 1)]
         results += [reader.scan(user, "", "", 2), reader.scan(user, "a/2", "a/", 9), reader.request(user, "r1")]
         results += [reader.scan_back(user, "z", "", 2), reader.scan_back(user, "a/2", "a/", 9)]
+        cursor = IndexedKey(KEYS[-1], user)
+        results += [reader.scan_index(TIMER_PREFIX, 2, after=cursor, is_reversed=each) for each in (False, True)]
     return results
 
 
@@ -131,13 +136,13 @@ async def test_applied_position_survives_a_process_crash(tmp_path: Path, is_flus
             assert restarted.queue.buffer.position == store.queue.buffer.position
 
 
-@pytest.mark.parametrize("size_bytes", [1, BULK_RECORD_BYTES])
-async def test_a_large_record_is_flushed_at_once(tmp_path: Path, size_bytes: int) -> None:
-    """The shard's writes would otherwise wait for one long flush of several."""
+async def test_the_parts_of_an_upload_share_their_flushes(tmp_path: Path) -> None:
     async with queued_stores(tmp_path, 1) as [store]:
-        await store.write({"a": bytes(size_bytes)})
-        await store.append({"b": b"1"})
-        assert store.queue.store.position().applied == (size_bytes > 1)
+        flushed_through = set()
+        for index in range(16):
+            await store.write({f"part{index}": bytes(PART_BYTES + 1_000)})
+            flushed_through.add(store.queue.store.position().applied)
+        assert 3 <= len(flushed_through - {0}) <= 5
 
 
 async def test_snapshot_keeps_buffered_rows(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.api.v1.user_pb2 import UserGeneration
-from coordinator.common.model.keys import GENERATION_KEY
+from coordinator.common.model.keys import GENERATION_KEY, PURGE_KEY
 from tests.unit.worker_agent.data.storage.test_store import SHARD, record, write
 from worker_agent.data.storage.commit_log import RedoEntry
 from worker_agent.data.storage.commit_loop import CommitLoop
@@ -62,6 +62,29 @@ def test_a_purge_keeps_the_rows_and_what_is_written_meanwhile(path: Path) -> Non
         cursor = store.scrub(b"")
         while cursor:
             cursor = store.scrub(cursor)
+
+
+def test_a_write_can_ask_for_a_purge(tmp_path: Path) -> None:
+    """The rows that a user has deleted held the data of another, who is erased from a different shard."""
+    with closing(create_store(tmp_path / "7.sqlite", *SHARD)) as store:
+        write(store, "router", {"message": SECRET.encode()})
+        write(store, "router", {"message": None, "other": b"kept"})
+        assert not store.may_hold_any_user()
+        write(store, "router", {PURGE_KEY: b""})
+        assert store.needs_purge
+        assert store.may_hold_any_user()
+        purge_unshared(store)
+        assert not store.may_hold_any_user()
+        assert not has_secret(store.path)
+        assert store.reader().get("router", ["other"])
+
+
+def test_a_backup_knows_of_a_purge_before_it_applies_the_request(tmp_path: Path) -> None:
+    with closing(create_store(tmp_path / "7.sqlite", *SHARD)) as store:
+        store.append([record(1, "router", {"message": None})])
+        assert not store.may_hold_any_user()
+        store.append([record(2, "router", {PURGE_KEY: b""})])
+        assert store.may_hold_any_user()
 
 
 def test_a_store_that_is_copied_again_is_purged(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple, get_args
 import pytest
 from msgspec.msgpack import decode, encode
 
-from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.model.errors import CoordinatorError, InvalidRequest
 from worker_agent.handler.commands import Command
 from worker_agent.runtime.channel import CALL, RAISE, RETURN, ChannelClosed, RuntimeChannel, resolved
 from worker_agent.runtime.requests import Now, ReadState, Request, Response, RuntimeRequest
@@ -95,3 +95,19 @@ async def test_an_invalid_reply_fails_its_call(peer: Peer, kind: int, value: obj
     peer.send(kind, 0, value)
     with pytest.raises(error):
         await reply
+
+
+@pytest.mark.parametrize("value", ["key", 7, 0.5])
+async def test_a_subclass_travels_as_its_builtin_type(peer: Peer, value: object) -> None:
+    """NumPy's strings and floats are such subclasses."""
+    subclass = type("Subclass", (type(value),), {})
+    reply = peer.channel.call(ReadState(subclass(value)), 7)
+    assert await peer.receive() == [CALL, 0, 7, False, ["ReadState", value, False]]
+    peer.send(RETURN, 0, "value")
+    await reply
+
+
+async def test_an_argument_that_is_not_data_is_refused(peer: Peer) -> None:
+    key: Any = object()
+    with pytest.raises(InvalidRequest, match="object has no JSON form"):
+        await peer.channel.call(ReadState(key), 7)

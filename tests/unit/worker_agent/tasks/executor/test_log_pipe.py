@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import io
+import sys
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from worker_agent.handler.log_pipe import LogReader, LogWriter
-from worker_agent.runtime.logs import CUT_MARK, LINE_CHARS_MAX, AttemptLog
+from worker_agent.runtime.logs import CUT_MARK, LINE_CHARS_MAX, AttemptLog, capture_output, current_logs
 
 
 @pytest.mark.parametrize("read_bytes", [1, 3, 1000, 1 << 20])
@@ -26,3 +29,23 @@ def test_lines_and_other_output_are_separated_however_they_are_read(tmp_path: Pa
     lines = [record.text for records, _ in reads for record in records]
     assert lines == ["aé", "", "\0log?", "x" * LINE_CHARS_MAX + CUT_MARK, "rest"]
     assert b"".join(other for _, other in reads) == b"no newline\0damaged\n"
+
+
+def test_output_is_captured_after_an_app_wraps_it_again(tmp_path: Path) -> None:
+    """Scripts do that to choose an encoding."""
+    lines: list[str] = []
+    with (tmp_path / "output").open("w") as output, pytest.MonkeyPatch.context() as patch:
+        patch.setattr("sys.stdout", output)
+        patch.setattr("sys.stderr", output)
+        patch.setattr("logging.basicConfig", lambda **_: None)
+        capture_output()
+        stdout: Any = sys.stdout
+        token = current_logs.set((AttemptLog(lines.append),))
+        try:
+            with io.TextIOWrapper(stdout.detach(), encoding="utf-8") as wrapped:
+                wrapped.write("é\n")
+                assert wrapped.fileno() == output.fileno()
+            stdout.writelines(["still ", "open\n"])
+        finally:
+            current_logs.reset(token)
+    assert lines == ["é", "still open"]

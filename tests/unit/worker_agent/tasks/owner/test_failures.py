@@ -6,10 +6,17 @@ from collections import Counter
 
 import pytest
 
-from coordinator.api.v1.task_pb2 import ListTasksRequest, ListTasksResponse, TaskOutput, TaskState, TaskUpdate
+from coordinator.api.v1.journal_pb2 import CrashGroup
+from coordinator.api.v1.task_pb2 import (
+    ListTasksRequest,
+    ListTasksResponse,
+    TaskOutput,
+    TaskState,
+    TaskUpdate,
+)
 from coordinator.common.model.errors import Refused
 from coordinator.common.model.scope import Scope
-from coordinator.features.tasks import views
+from coordinator.features.tasks import differences, views
 from tests.support.drivers.owner import DAY_S, POOL, Fleet
 from worker_agent.tasks.owner.followers import Subscriber
 from worker_agent.tasks.owner.lifecycle import RUNNING, WAITING
@@ -90,6 +97,22 @@ def test_a_crash_of_a_waiter_is_a_loss(fleet: Fleet, is_idle: bool, crashes: int
         if is_idle:
             fleet.assigned[0].idle()
         fleet.finish("CRASHED")
+    assert fleet.states(task) == "failed"
+
+
+def test_a_crash_among_others_uses_no_attempt_until_the_task_is_alone(fleet: Fleet) -> None:
+    """Each retry starts at once, and its group outlasts its owner."""
+    fleet.attach()
+    task = fleet.submit(attempts_max=1)
+    for size in (75, 19, 5, 2):
+        group = CrashGroup(id=f"of {size}", size=size)
+        fleet.finish("CRASHED", crash_group=group)
+        retry = fleet.assigned[0].assignment
+        assert (retry.crash_group, retry.isolate) == (group, False)
+        fleet.failover()
+    fleet.finish("CRASHED", crash_group=CrashGroup(id="last", size=1))
+    assert fleet.assigned[0].assignment.isolate
+    fleet.finish("CRASHED")
     assert fleet.states(task) == "failed"
 
 
@@ -311,6 +334,24 @@ def test_an_acceptance_does_not_reach_code_that_was_deployed_after_it(fleet: Fle
     fleet.finish("PAUSED", difference=EDITED_PROMPT)
     fleet.on_task(Owner.keep_replies, task)
     assert fleet.assigned[0].assignment.accepted_differences == [fleet.task(task).difference.id]
+
+
+def test_a_sleeping_task_may_keep_its_replies_before_it_is_paused(fleet: Fleet) -> None:
+    """It is replayed at once by the version that the pool runs, and only once."""
+    difference_id = differences.difference_id("chat", "an edit")
+    fleet.attach(app_version="monday")
+    task = fleet.submit("chat", user="ann")
+    fleet.assigned[0].write(steps=[b"a step"])
+    fleet.assigned[0].suspend(86_400)
+    fleet.attach(app_version="tuesday")
+    fleet.on_task(Owner.keep_replies_ahead, task, differences.difference_id("ship", "an edit"))
+    assert not fleet.assigned
+
+    fleet.on_task(Owner.keep_replies_ahead, task, difference_id)
+    assert fleet.assigned[0].assignment.accepted_differences == [difference_id]
+    fleet.assigned[0].suspend(86_400)
+    fleet.on_task(Owner.keep_replies_ahead, task, difference_id)
+    assert not fleet.assigned
 
 
 def test_only_a_pause_at_a_model_call_can_be_ended_with_its_reply(fleet: Fleet) -> None:

@@ -17,6 +17,8 @@ from tests.support.drivers.owner import POOL, Attempt, Fleet
 from worker_agent import App
 from worker_agent.tasks.owner.reading.reasons import SUSPENDED_REASON
 
+OUTAGE_NOTICE = f"{DEFAULTS['provider']} To cancel, send /stop."
+
 
 @pytest.fixture
 def fleet() -> Fleet:
@@ -49,7 +51,7 @@ def fail_for(fleet: Fleet, outcome: str, seconds: int) -> None:
         fleet.wait(1)
 
 
-@pytest.mark.parametrize(("outcome", "text"), [("OUTAGE", DEFAULTS["provider"]), ("PAUSED", DEFAULTS["paused"])])
+@pytest.mark.parametrize(("outcome", "text"), [("OUTAGE", OUTAGE_NOTICE), ("PAUSED", DEFAULTS["paused"])])
 def test_a_channel_is_told_once_within_ten_seconds(fleet: Fleet, outcome: str, text: str) -> None:
     """Failovers neither lose the notice nor repeat it, and a message in line gets none of its own."""
     post(fleet, "chat")
@@ -160,7 +162,7 @@ def test_a_channel_is_told_of_the_outage_of_a_task_ahead(
         post(fleet, "chat")
     post(fleet, "chat")
     fleet.wait(9)
-    assert notices_sent(fleet) == [DEFAULTS["provider"]]
+    assert notices_sent(fleet) == [OUTAGE_NOTICE]
 
 
 def test_a_user_reads_no_advice_for_operators() -> None:

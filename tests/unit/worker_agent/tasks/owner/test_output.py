@@ -116,3 +116,17 @@ def test_a_taken_message_shows_its_takers_output_until_it_is_given_back(fleet: F
     fleet.finish("REJECTED")
     emit(fleet, "own")
     assert reader.read() == [[1], "own"]
+
+
+@pytest.mark.parametrize("words_per_s", [5, 50])
+def test_a_streamed_reply_takes_little_more_space_than_its_text(fleet: Fleet, task: str, words_per_s: int) -> None:
+    """It is stored once a second. A new owner reads all of it, from any index."""
+    words = [f"w{number * 7919 % 1009} " for number in range(500)]
+    for start in range(0, len(words), words_per_s):
+        emit(fleet, *words[start : start + words_per_s])
+        fleet.wait(1)
+    fleet.finish()
+    fleet.failover()
+    assert fleet.worker.rows.size("ann").bytes < 2 * len("".join(words))
+    assert Reader(fleet, task).read() == [*words, "succeeded"]
+    assert Reader(fleet, task, index=123).read() == [*words[123:], "succeeded"]

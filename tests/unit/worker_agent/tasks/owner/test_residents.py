@@ -154,6 +154,17 @@ def test_an_exhausted_budget_keeps_it_asleep_until_a_turn_comes(fleet: Fleet, wa
     assert running(fleet) == ["notes on w2"]
 
 
+def test_a_turn_that_comes_while_a_quota_stops_it_starts_it_again(fleet: Fleet) -> None:
+    """The turn does not wait out the pause of a resident that nobody needs."""
+    lease = awake(fleet)
+    report(lease, "stopping")
+    park_turn(fleet)
+    lease.finish("RELEASED", throttle=THROTTLE_SCOPE_USER, retry_after_s=10)
+    assert not fleet.assigned
+    fleet.wait(11)
+    assert running(fleet) == ["notes on w2"]
+
+
 @pytest.mark.parametrize("fails_over", [False, True])
 def test_a_resident_that_fits_nowhere_starts_once_a_deployment_makes_it_fit(fleet: Fleet, fails_over: bool) -> None:
     declare(fleet, 1000)

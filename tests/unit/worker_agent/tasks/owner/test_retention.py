@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+from copy import copy
 from typing import Any
 
 import pytest
@@ -10,7 +12,7 @@ from coordinator.api.v1 import state_pb2
 from coordinator.api.v1.blob_pb2 import BlobHolder
 from coordinator.api.v1.task_pb2 import ListTasksRequest, ListTasksResponse
 from coordinator.common.model import HASH_SPACE
-from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.model.errors import InvalidRequest, Refused
 from coordinator.common.model.scope import Scope
 from coordinator.features.tasks.settings import TaskSettings
 from tests.support.drivers.owner import DAY_S, Fleet
@@ -19,6 +21,8 @@ from worker_agent.tasks.owner import listing
 from worker_agent.tasks.owner.lifecycle import EXPIRED, FAILED, SUCCEEDED
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.retention import YOUNG_LEASES, released_holders
+from worker_agent.tasks.owner.store.journal import read_arguments
+from worker_agent.tasks.owner.store.rows import log_prefix
 
 GONE = f"{0:016x}-{0:024x}"
 
@@ -29,6 +33,29 @@ def listed(fleet: Fleet, **filters: Any) -> list[str]:
         pass
     assert "secret" not in str(page)
     return [task.id for task in page.tasks]
+
+
+@pytest.mark.parametrize("state", ["succeeded", "failed", "expired"])
+@pytest.mark.parametrize("words", [1, 1_000])
+def test_a_system_task_keeps_no_message_however_it_ends(fleet: Fleet, state: str, words: int) -> None:
+    """Erasing the message's sender would not reach this copy. Without it, the task cannot run again."""
+    fleet.catalog = copy(fleet.catalog)
+    fleet.catalog.tasks["work"].cross_user = True
+    fleet.deploy()
+    task = fleet.submit(user="channels.directory.7", arguments=json.dumps({"text": "private " * words}), deadline_s=60)
+    if state == "expired":
+        fleet.wait(61)
+    else:
+        fleet.attach()
+        fleet.assigned[0].write(steps=[b"private step"])
+        fleet.finish("REJECTED" if state == "failed" else "SUCCEEDED")
+    assert fleet.states(task) == state
+    home, row = fleet.worker.owner.find(task)
+    assert read_arguments(home, row) == "{}"
+    assert not home.keys(log_prefix(row))
+    if state != "succeeded":
+        with pytest.raises(Refused, match="drop it"):
+            fleet.on_task(Owner.redrive, task)
 
 
 @pytest.mark.parametrize("user", ["ann", ""])

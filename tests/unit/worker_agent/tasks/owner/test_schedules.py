@@ -11,6 +11,7 @@ from coordinator.api.v1.schedule_pb2 import ScheduleDefinition
 from coordinator.common.model.errors import InvalidArguments, QueueFull, Refused
 from coordinator.common.model.keys import SCHEDULE_PREFIX, SCHEDULES_MAX, TIMER_PREFIX
 from coordinator.features.schedules.model import define, time_after
+from coordinator.features.tasks.model import CLASSES, parse_priority
 from tests.support.drivers.owner import DAY_S, Fleet
 from worker_agent.tasks.owner.machine import Owner
 
@@ -106,7 +107,7 @@ def test_a_run_that_expired_unstarted_is_submitted_again(fleet: Schedules) -> No
     fleet.schedule(every_s=DAY_S)
     fleet.kill()
     fleet.until_due(DAY_S)
-    fleet.wait(3601)
+    fleet.wait(DAY_S + 1)
     fleet.attach()
     assert fleet.runs(3600) == 1
 
@@ -156,3 +157,73 @@ def test_a_users_schedules_are_limited_in_rate_and_number(fleet: Schedules) -> N
     assert not fleet.commit(**{f"slow{number}": slow for number in range(SCHEDULES_MAX - 3)})
     assert "times a minute" in fleet.commit(slow0=fast)
     assert str(SCHEDULES_MAX) in fleet.commit(extra=slow)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_schedule_goes_on_after_the_clock_is_corrected(fleet: Schedules, restarts: bool) -> None:
+    """The clock is ten minutes ahead for a while. Its owner sees it go back, or only hears of that from the leader."""
+    fleet.schedule(every_s=10)
+    fleet.clock.step_wall(600)
+    assert fleet.runs(50) == 5
+    reached_ms = fleet.clock.wall_ms()
+    fleet.clock.step_wall(-600)
+    if restarts:
+        fleet.failover()
+        fleet.worker.node.on_clock_set_back(reached_ms)
+    fleet.settle()
+    assert fleet.runs(1000) == 100
+
+
+def test_a_time_that_ran_early_is_not_repeated(fleet: Schedules) -> None:
+    """The clock steps over an hourly schedule's time, and back."""
+    fleet.schedule(every_s=3600)
+    fleet.until_due(3600)
+    fleet.finish()
+    fleet.wait(3300)
+    fleet.clock.step_wall(600)
+    assert fleet.runs(10) == 1
+    fleet.clock.step_wall(-600)
+    assert (fleet.runs(3000), fleet.runs(1000)) == (0, 1)
+
+
+@pytest.mark.parametrize(
+    ("options", "declared", "expected"),
+    [
+        ({"every_s": 60}, "", "P5"),
+        ({"every_s": 60}, "P2", "P2"),
+        ({"every_s": 60, "priority": "P1"}, "P6", "P1"),
+        ({"at": datetime(2000, 1, 1, tzinfo=UTC)}, "", "P2"),
+    ],
+)
+def test_recurring_runs_are_p5_unless_the_author_says_otherwise(
+    fleet: Schedules, options: dict[str, Any], declared: str, expected: str
+) -> None:
+    """The schedule's class comes first, and then the task's."""
+    fleet.worker.node.context.catalog.tasks["work"].priority = parse_priority(declared)
+    fleet.schedule(**options)
+    fleet.wait(60)
+    assert [CLASSES[each.assignment.priority].name for each in fleet.assigned] == [expected]
+
+
+@pytest.mark.parametrize("has_failed_over", [False, True])
+def test_a_message_behind_a_serial_heartbeat_does_not_wait_for_all_heartbeats(has_failed_over: bool) -> None:
+    """The heartbeat must run first, so it is dispatched in the message's class."""
+    fleet = Fleet()
+    heartbeats = [fleet.submit("chat", "P5", user=user) for user in ("bob", "cy", "ann")]
+    message = fleet.submit("chat", user="ann")
+    fleet.submit("chat", "P5", user="ann")
+    if has_failed_over:
+        fleet.failover()
+    fleet.attach()
+    assert CLASSES[fleet.assigned[0].assignment.priority].name == "P2"  # Threads and sandboxes go by this.
+    assert [fleet.finish(), fleet.finish()] == [heartbeats[-1], message]
+
+
+def test_a_heartbeat_that_was_running_when_a_message_came_is_retried_in_its_class() -> None:
+    fleet = Fleet()
+    fleet.attach()
+    heartbeat = fleet.submit("chat", "P5", user="ann")
+    fleet.submit("chat", user="ann")
+    fleet.finish("RELEASED")
+    retry = fleet.assigned[0].assignment
+    assert (retry.task_id, CLASSES[retry.priority].name) == (heartbeat, "P2")

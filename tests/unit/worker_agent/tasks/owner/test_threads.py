@@ -20,6 +20,7 @@ from coordinator.features.threads import model
 from coordinator.features.threads.drafts import Drafts
 from tests.support.drivers.owner import Fleet
 from worker_agent.data.state.writes import encode_record
+from worker_agent.tasks.owner.machine import Owner
 
 
 class Reader:
@@ -161,3 +162,32 @@ def test_a_user_whose_threads_are_full_can_delete_one_and_go_on(fleet: Fleet) ->
     fleet.worker.owner.thread_deletion.start(fleet.worker.owner.home("ann"), "a")
     fleet.settle()
     post(fleet, "b")
+
+
+def test_a_redriven_turn_adds_its_reply_without_repeating_its_draft(fleet: Fleet) -> None:
+    turn = post(fleet)
+    fleet.assigned[0].write(outputs=[JournalEntry(kind="output", value='"half"')])
+    fleet.finish("REJECTED")
+    fleet.on_task(Owner.redrive, turn)
+    fleet.failover()
+    fleet.assigned[0].write(outputs=[JournalEntry(kind="output", value='"whole"')])
+    fleet.finish()
+    events = transcript(fleet)
+    assert [each.state for each in events if each.type == "end"] == ["failed", "succeeded"]
+    replies = [each for each in events if each.type == "assistant"]
+    assert [each.text for each in replies] == ["half", "whole"]
+    assert replies[0].id != replies[1].id
+
+
+def test_a_redriven_turn_of_a_deleted_thread_stays_out_of_a_new_one(fleet: Fleet) -> None:
+    turn = post(fleet)
+    fleet.finish("REJECTED")
+    owner = fleet.worker.owner
+    owner.thread_deletion.start(owner.home("ann"), "a")
+    fleet.settle()
+    post(fleet)
+    fleet.finish(result='"new"')
+    before = transcript(fleet)
+    fleet.on_task(Owner.redrive, turn)
+    fleet.finish(result='"old"')
+    assert transcript(fleet) == before

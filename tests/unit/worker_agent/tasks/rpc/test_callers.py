@@ -4,14 +4,14 @@ from typing import Any
 
 import pytest
 
-from coordinator.api.v1.task_pb2 import TaskInfo, TaskSubmission
-from coordinator.common.model.errors import Forbidden, TaskNotFound
+from coordinator.api.v1.task_pb2 import TaskCredential, TaskInfo, TaskSubmission
+from coordinator.common.model.errors import Forbidden, TaskNotFound, UserSuspended
 from coordinator.common.model.scope import Scope
 from coordinator.features.tasks.model import new_task_id
 from coordinator.features.tasks.views import publish
 from tests.support.apps.users import app
 from tests.support.drivers.owner import POOL, Fleet
-from worker_agent.tasks.rpc.callers import Caller
+from worker_agent.tasks.rpc.callers import Caller, Callers
 from worker_agent.testing import AppTester
 
 
@@ -53,6 +53,21 @@ def test_a_caller_cannot_pose_as_an_owner(fields: dict[str, Any]) -> None:
     """It would skip validation, hold up a schedule, or take another task's place."""
     with pytest.raises(Forbidden):
         Caller("token", "token/web").check_origin(TaskSubmission(**fields))
+
+
+async def test_a_suspension_ends_a_call_but_loses_no_webhook(fleet: Fleet) -> None:
+    """A gateway follows a thread only for a call."""
+    unused: Any = None
+    callers = Callers(unused, unused, unused, unused)
+    gateway = TaskCredential(is_webhook=True)
+    submitter = await callers.identify(None, gateway, "SubmitTasks")
+    follower = await callers.identify(None, gateway, "ReadThread")
+    home = fleet.worker.owner.home("ann")
+    follower.check_access(home)
+    fleet.worker.owner.suspension.set_suspended(home, True)
+    submitter.check_access(home)
+    with pytest.raises(UserSuspended):
+        follower.check_access(home)
 
 
 async def test_the_tester_keeps_handlers_to_their_own_user() -> None:

@@ -34,14 +34,15 @@ def test_listed_rules_can_be_applied(tmp_path: Path) -> None:
 
 
 def test_the_guide_is_current(tmp_path: Path) -> None:
-    """Its table matches the built-in rules, and its example is valid."""
+    """The reference's table matches the built-in rules, and the guide's example is valid."""
+    reference = (ROOT / "tools/docs/reference/alerts.md").read_text()
     guide = (ROOT / "tools/docs/operate/alerts.md").read_text()
     for rule in BUILT_IN.values():
         assert (
             "| `{name}` | `{condition}` | {scope} | {duration} | {severity} |".format(
                 **to_entry(from_proto(records.AlertRule, rule))
             )
-            in guide
+            in reference
         )
     assert check(tmp_path, guide.split('```yaml title="alerts.yaml"')[1].split("```")[0]).rules
 

@@ -1,0 +1,70 @@
+"""Follow the guide that builds a cluster by hand, with real Consul and grpcurl, and the ports that it names."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from coordinator.common.config.loader import parse
+from tests.support.samples import block, blocks
+from tests.support.servers.programs import GRPCURL, require_program
+from tests.support.terminal import Terminal, search_path
+from tests.support.waiting import WAIT_S
+from tools.dev.environment import ROOT
+
+UNSHARE = ["unshare", "--map-root-user", "--net", "--mount-proc", "--pid", "--kill-child"]
+"""The fixed ports are free in these namespaces, and every process in them ends with the shell."""
+
+
+@pytest.mark.campaign
+@pytest.mark.timeout(10 * WAIT_S)  # tools/node-join installs the package.
+def test_a_cluster_is_built_by_hand(tmp_path: Path, consul_binary: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A worker joins through Consul and leaves again, and no write is lost while the shards move.
+
+    The README's commands run on the same cluster.
+    """
+    if not (shutil.which("ip") and shutil.which("unshare")) or subprocess.call([*UNSHARE, "true"]):
+        pytest.skip("needs iproute2 and user namespaces")
+    for name in [name for name in os.environ if name.startswith(("CLUSTER_", "CONSUL_"))]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("PATH", search_path(consul_binary, require_program(GRPCURL)))
+    monkeypatch.setenv("PYTHON", sys.executable)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.chdir(tmp_path)
+    Terminal.local(tmp_path).run(f"{ROOT}/tools/node-join --help")  # The namespace reaches no package index.
+
+    writer, join = blocks("deploy/by-hand.md", "5. Join a worker, and watch shards move")
+    Path("cluster.toml").write_text(block("deploy/by-hand.md", "1. Describe the cluster"))
+    Path("writer.py").write_text(writer)
+    steps = [
+        "ip link set lo up",
+        block("deploy/by-hand.md", "2. Issue the certificates"),
+        block("deploy/by-hand.md", "3. Start Consul and the masters"),
+        block("deploy/by-hand.md", "4. Start two workers"),
+        join,
+        "curl --silent --noproxy '*' http://127.0.0.1:8500/v1/catalog/service/worker-agent > joined.json",
+        block("deploy/by-hand.md", "6. Call the gRPC API"),
+        block("deploy/by-hand.md", "7. Let the worker leave"),
+        blocks("README.md", "Run a cluster")[2].replace("tools/", f"{ROOT}/tools/"),
+        block("deploy/by-hand.md", "8. Stop"),
+    ]
+    output = Terminal(UNSHARE).run("\n".join(steps).replace("/path/to/checkout", str(ROOT)))
+    sys.stdout.write(output)
+
+    assert "-w3" in Path("joined.json").read_text()
+    assert re.search(r"w3 joined in .*: 4 shards", output)
+    assert re.search(r"(?m)^[1-9]\d* writes, 0 missing$", output)
+    assert '"value": "aGVsbG8="' in output
+    assert "w3 is deregistered from the masters and Consul" in output
+    assert '"id": "w4"' in output
+
+
+def test_the_readme_describes_the_same_cluster() -> None:
+    in_readme = parse(blocks("README.md", "Run a cluster")[1], "README.md")
+    in_guide = parse(block("deploy/by-hand.md", "1. Describe the cluster"), "by-hand.md")
+    assert in_readme.masters == in_guide.masters
+    assert in_readme.discovery == in_guide.discovery

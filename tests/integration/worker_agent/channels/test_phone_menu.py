@@ -1,0 +1,225 @@
+"""Linking a phone, its PIN, and the assistant's own calls, in `AppTester`. The app is the guide's."""
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import pytest
+
+from tests.support.samples import block
+from tools.dev import telephone
+from tools.dev.telephone import HUNG_UP, Caller, Exchange
+from worker_agent import Context, channels
+from worker_agent.channels.phone import menu
+from worker_agent.channels.phone.channel import ANSWER_TIMEOUT_S
+from worker_agent.channels.phone.tasks import CALL_BACK_DELAY_S, LOCK_NOTICE, RECONNECTIONS_MAX, Switchboard
+from worker_agent.testing import AppTester, StandInModel
+
+ANN, BOB, PIN, OTHER_PIN = "+15551000001", "+15551000002", "481516", "234210"
+TRY_AGAIN = f"{menu.WRONG} Please try again."
+
+
+@dataclass
+class World:
+    tester: AppTester
+    exchange: Exchange
+    model: StandInModel
+
+    def phone(self, number: str) -> Caller:
+        return Caller(self.exchange, number, self._post)
+
+    async def _post(self, path: str, body: bytes, headers: dict[str, str]) -> tuple[int, str]:
+        reply = await self.tester.webhook(path, body, headers)
+        return reply.status, reply.body
+
+    async def code(self, user: str) -> str:
+        return str((await self.tester.run("channels.phone.link", user=user))["code"])
+
+    async def address(self, user: str) -> Any:
+        return await self.tester.run("channels.phone.address", user=user)
+
+    async def called_back(self, user: str, number: str) -> Caller:
+        caller = self.phone(number)
+        await caller.dial()
+        assert await caller.enter(await self.code(user)) == menu.CALLING_BACK
+        await self.tester.advance(CALL_BACK_DELAY_S + 1)
+        assert f"links your number to {user}" in await caller.pick_up()
+        return caller
+
+    async def link(self, user: str, number: str, pin: str = PIN) -> Caller:
+        caller = await self.called_back(user, number)
+        assert await caller.enter(pin) == menu.ASK_REPETITION
+        await caller.key(pin)
+        await self.tester.advance(1)
+        return caller
+
+    async def gets_in(self, number: str, pin: str) -> bool:
+        caller = self.phone(number)
+        await caller.dial()
+        await caller.key(pin)
+        return bool(caller.ticket)
+
+    async def remind(self) -> str:
+        return await self.tester.start("remind", {"text": "Tea!"}, user="ann")
+
+
+@pytest.fixture
+async def world(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
+    """Link Ann."""
+    settings = {
+        "TWILIO_SID": telephone.ACCOUNT_SID,
+        "TWILIO_TOKEN": telephone.AUTH_TOKEN,
+        "TWILIO_NUMBER": telephone.NUMBER,
+        "PUBLIC_URL": telephone.PUBLIC_URL,
+    }
+    for name, value in settings.items():
+        monkeypatch.setenv(name, value)
+    with Exchange() as exchange:
+        monkeypatch.setattr(channels, "Phone", partial(channels.Phone, api_url=exchange.url))
+        module: dict[str, Any] = {}
+        code = block("agents/phone.md", "Call the user")
+        assert code.startswith(block("agents/phone.md", "Take and make phone calls"))
+        exec(code, module)
+        model = StandInModel()
+        async with AppTester(module["app"], model=model) as tester:
+            world = World(tester, exchange, model)
+            assert (await world.link("ann", ANN)).ticket
+            yield world
+
+
+async def test_only_the_pin_from_the_linked_number_connects(world: World, caplog: pytest.LogCaptureFixture) -> None:
+    """A stranger cannot tell whether a number is linked, and a call has three tries."""
+    caplog.set_level(logging.INFO)
+    assert await world.address("ann") == ANN
+    for number, pin in (ANN, OTHER_PIN), (BOB, PIN):
+        caller = world.phone(number)
+        assert await caller.dial() == menu.ASK_PIN
+        assert [await caller.enter(pin), await caller.enter(pin)] == [TRY_AGAIN, TRY_AGAIN]
+        assert [await caller.enter(pin), await caller.hear()] == [f"{menu.WRONG} {menu.GOODBYE}", HUNG_UP]
+    assert await world.gets_in(ANN, PIN)
+    assert PIN not in repr(world.tester.state["ann"]) + caplog.text
+    await world.tester.run("channels.phone.unlink", user="ann")
+    assert not await world.gets_in(ANN, PIN)
+    assert "pin_hash" not in repr(world.tester.state["ann"])
+
+
+async def test_wrong_pins_lock_the_number_until_it_is_linked_again(world: World) -> None:
+    """Hanging up gives no new tries, nor does calling many times at once, and the user is told."""
+    world.tester.state["ann"]["channels/links/sms"] = {}
+    for _ in range(2):
+        assert not any([await world.gets_in(ANN, OTHER_PIN) for _ in range(4)])
+        assert await world.gets_in(ANN, PIN)
+    await asyncio.gather(*(world.gets_in(ANN, OTHER_PIN) for _ in range(6)))
+    await world.tester.advance(30 * 86_400)
+    assert not await world.gets_in(ANN, PIN)
+    assert [each.text for each in world.tester.transcript("sms", user="ann")] == [LOCK_NOTICE]
+
+    await world.link("ann", ANN, OTHER_PIN)
+    assert await world.gets_in(ANN, OTHER_PIN)
+    assert not await world.gets_in(ANN, PIN)
+
+
+async def test_a_forged_number_cannot_be_linked(world: World) -> None:
+    """The call back goes to the number's owner, and even they cannot take a number from another user."""
+    await world.called_back("eve", BOB)
+    assert await world.address("eve") is None
+    assert await (await world.link("eve", ANN, OTHER_PIN)).hear() == menu.TAKEN
+    assert await world.gets_in(ANN, PIN)
+
+    await world.link("ann", BOB)  # She has a new number.
+    assert not await world.gets_in(ANN, PIN)
+    assert (await world.link("eve", ANN, OTHER_PIN)).ticket
+
+
+async def test_a_code_works_once_and_expires(world: World) -> None:
+    used, late = await world.code("bob"), await world.code("bob")
+    caller = world.phone(BOB)
+    await caller.dial()
+    assert await caller.enter(used) == menu.CALLING_BACK
+    await caller.dial()
+    assert await caller.enter(used) == TRY_AGAIN
+    await world.tester.advance(601)
+    assert await caller.enter(late) == TRY_AGAIN
+
+
+async def test_a_new_pin_must_be_suitable_and_repeated(world: World) -> None:
+    caller = await world.called_back("bob", BOB)
+    assert (await caller.enter("123456")).startswith(menu.UNSUITABLE)
+    await caller.enter(PIN)
+    assert (await caller.enter(OTHER_PIN)).startswith(menu.DIFFERENT)
+    assert (await caller.enter("4815")).startswith(menu.UNSUITABLE)
+    assert await caller.hear() == HUNG_UP
+    assert await world.address("bob") is None
+
+
+async def test_only_the_verified_call_reconnects_and_not_for_ever(world: World) -> None:
+    earlier, caller = world.phone(ANN), world.phone(ANN)
+    for each in earlier, caller:
+        await each.dial()
+        await each.key(PIN)
+    await earlier.lose_connection()
+    assert await earlier.hear() == menu.UNAVAILABLE
+
+    for pause_s in [60] * 10 + [0] * (RECONNECTIONS_MAX - 1):
+        await world.tester.advance(pause_s)
+        ticket = caller.ticket
+        await caller.lose_connection()
+        assert caller.ticket != ticket
+    await caller.lose_connection()
+    assert await caller.hear() == menu.UNAVAILABLE
+
+
+async def test_a_reminder_says_whether_it_has_reached_the_user(world: World) -> None:
+    """Without the PIN, as when a voicemail picks up, nothing is said or stored."""
+    tester, caller = world.tester, world.phone(ANN)
+    unanswered = await world.remind()
+    await caller.let_ring()
+    assert await tester.result(unanswered) is False
+
+    to_voicemail = await world.remind()
+    assert await caller.pick_up() == menu.ASK_PIN_WHEN_CALLING
+    await tester.advance(ANSWER_TIMEOUT_S + 1)  # The report of its end is lost, too.
+    assert await tester.result(to_voicemail) is False
+
+    answered = await world.remind()
+    await caller.pick_up()
+    assert await caller.enter(OTHER_PIN) == TRY_AGAIN
+    await caller.key(PIN)
+    assert await tester.result(answered) is True
+    await caller.hang_up()
+    assert [each.text for each in tester.transcript("phone", user="ann")] == ["Tea!"]
+
+    world.exchange.barred.add(ANN)
+    assert await tester.result(await world.remind()) is False
+    assert await tester.run("remind", {"text": "Tea!"}, user="bob") is False
+    assert world.exchange.ringing(ANN).empty()
+
+
+async def test_the_model_thinks_little_only_on_the_phone(world: World) -> None:
+    for thread in "phone", "web":
+        await world.tester.result(await world.tester.post("chat", "Hi", user="ann", thread=thread))
+    assert [each.body["reasoning"]["effort"] for each in world.model.requests] == ["none", "high"]
+
+
+@pytest.mark.full
+async def test_a_caller_is_held_while_the_pin_check_is_slow(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Twilio follows the redirect, which has no digits, and gets the verdict on those that were keyed in."""
+    pass_on = Switchboard._pass_on
+
+    async def pass_on_later(switchboard: Switchboard, ctx: Context, event: Any) -> Any:
+        await ctx.sleep(20)
+        return await pass_on(switchboard, ctx, event)
+
+    async def post(path: str, body: bytes, headers: dict[str, str]) -> tuple[int, str]:
+        reply = await world.tester.webhook(path, body, headers)
+        await world.tester.advance(21)
+        return reply.status, reply.body
+
+    monkeypatch.setattr(Switchboard, "_pass_on", pass_on_later)
+    caller = Caller(world.exchange, ANN, post)
+    await caller.dial()
+    assert await caller.enter(PIN) == "One moment, please."
+    assert caller.ticket

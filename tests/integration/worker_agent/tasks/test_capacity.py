@@ -1,0 +1,141 @@
+"""A worker with the default slots holds hundreds of turns, and bounds what is scarce by other means."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from coordinator.client import ClusterClient
+from coordinator.common.model.errors import TaskError
+from tests.support.app_cluster import app_cluster
+from tests.support.waiting import WAIT_S, wait_until
+from worker_agent.process.cgroup_limits import read_limits, usable_cores
+from worker_agent.tasks.executor.capacity import PLAIN_HANDLERS_MAX
+
+APP = "tests.support.apps.crowd:app"
+SMALL_MACHINE = """
+import sys
+if any(each.endswith("worker-agent") for each in sys.orig_argv):
+    from worker_agent.tasks.executor import capacity
+    capacity.SANDBOX_BYTES = 1 << 60
+"""
+
+
+@pytest.fixture(scope="module")
+def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterClient]:
+    with app_cluster(tmp_path_factory.mktemp("capacity"), APP, workers=1, slots=0) as cluster:
+        yield cluster.client()
+
+
+@pytest.fixture
+def end(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """The file that lets the tasks end."""
+    path = tmp_path_factory.mktemp("end") / "end"
+    yield path
+    path.touch()
+
+
+def submit(client: ClusterClient, name: str, count: int, end: Path) -> list[Any]:
+    return [client.tasks.submit(name, {"end": str(end)}, user=f"user{number}") for number in range(count)]
+
+
+def count_started(tasks: Sequence[Any]) -> int:
+    return sum(bool(task.get().outputs) for task in tasks)
+
+
+def count_running(client: ClusterClient) -> int:
+    return sum(pool.running for pool in client.pools.list())
+
+
+def test_two_hundred_turns_stream_at_once_and_each_value_arrives(client: ClusterClient, end: Path) -> None:
+    tasks = submit(client, "count", 200, end)
+    last = tasks[-1].stream(WAIT_S)
+    beginning = [next(last) for _ in range(5)]
+    assert count_running(client) == 200
+    end.touch()
+    assert [*beginning, *last] == list(range(tasks[-1].result(WAIT_S)))
+    for task in tasks[::20]:
+        assert list(task.stream(WAIT_S)) == list(range(task.result(WAIT_S)))
+
+
+@pytest.mark.full
+def test_plain_handlers_wait_for_a_thread_without_stopping_others(client: ClusterClient, end: Path) -> None:
+    """The wait is no part of a timeout, but a deadline ends it. Parents that fill all threads do not deadlock."""
+    tasks = submit(client, "await_child", PLAIN_HANDLERS_MAX + 6, end)
+    wait_until(lambda: count_started(tasks) >= PLAIN_HANDLERS_MAX, "all threads are taken")
+    hurried = client.tasks.submit("hurry", user="ann")
+    with pytest.raises(TaskError):
+        client.tasks.submit("hurry", user="bob", deadline_s=2).result(WAIT_S)
+    assert client.tasks.submit("process_id", {"wait_s": 0}, user="ann").result(WAIT_S)
+    assert count_started(tasks) == PLAIN_HANDLERS_MAX
+    end.touch()
+    assert hurried.result(WAIT_S) == 1
+    for task in tasks:
+        task.result(WAIT_S)
+
+
+@pytest.mark.full
+def test_a_task_that_always_crashes_is_found_among_many_that_go_on(client: ClusterClient, end: Path) -> None:
+    """The others may not fail even once, and most of them are interrupted only by the first crash."""
+    tasks = submit(client, "stand_by", PLAIN_HANDLERS_MAX, end)
+    wait_until(lambda: count_started(tasks) == len(tasks), "all have started")
+    culprit = client.tasks.submit("crash", user="ann")
+    wait_until(lambda: len(culprit.get().attempts) >= 3, "its group has crashed too")
+    assert client.tasks.submit("hurry", user="bob").result(WAIT_S) == 1, "the retries hold no thread permits"
+    end.touch()
+    with pytest.raises(TaskError, match="process died"):
+        culprit.result(WAIT_S)
+    assert culprit.get().failures == 2
+    for task in tasks:
+        task.result(WAIT_S)
+    assert sum(len(task.get().attempts) == 2 for task in tasks) >= 3 * len(tasks) // 4
+
+
+@pytest.mark.full
+def test_a_burst_of_large_tasks_does_not_exhaust_memory(tmp_path: Path) -> None:
+    """Together they need twice what a handler process may have."""
+    with app_cluster(tmp_path, APP, workers=1, slots=0, handler_memory_bytes_max=512 << 20) as cluster:
+        client = cluster.client()
+        arguments = {"size_mib": 20, "wait_s": 1.5}
+        tasks = [client.tasks.submit("hoard", arguments, user=f"user{number}") for number in range(50)]
+        assert {task.result(WAIT_S) for task in tasks} == {20}
+        assert not any(attempt.outcome == "crashed" for task in tasks for attempt in task.get().attempts)
+
+
+@pytest.mark.full
+@pytest.mark.usefixtures("bubblewrap")
+def test_sandboxes_take_turns(tmp_path: Path, end: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text(SMALL_MACHINE)
+    with app_cluster(tmp_path, APP, workers=1, slots=0) as cluster:
+        client = cluster.client()
+        tasks = submit(client, "use_sandbox", 13, end)
+        wait_until(lambda: count_started(tasks) >= 10, "ten sandboxes run")
+        client.tasks.submit("process_id", {"wait_s": 1}).result(WAIT_S)
+        assert count_started(tasks) == 10
+        end.touch()
+        for task in tasks:
+            task.result(WAIT_S)
+
+
+@pytest.mark.campaign
+@pytest.mark.skipif(usable_cores(read_limits()) < 2, reason="needs two cores, and one of them idle")
+def test_a_busy_process_gets_a_second_one_which_a_reload_keeps(client: ClusterClient, end: Path) -> None:
+    def find_processes() -> set[int]:
+        probes = [client.tasks.submit("process_id", {"wait_s": 0.5}) for _ in range(6)]
+        return {probe.result(WAIT_S) for probe in probes}
+
+    assert len(find_processes()) == 1
+    tasks = submit(client, "compute", 2, end)
+    wait_until(lambda: len(find_processes()) == 2, "a second process takes tasks")
+    old = find_processes()
+    list(client.deployments.reload("w1"))
+    new = find_processes()
+    assert len(new) == 2
+    assert not new & old
+    end.touch()
+    for task in tasks:
+        task.result(WAIT_S)
+        assert len(task.get().attempts) == 1

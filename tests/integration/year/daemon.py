@@ -1,0 +1,35 @@
+"""Run a daemon whose slowest timers are shortened: `daemon.py MODULE ARGUMENTS...`.
+
+These timers run on the monotonic clock, which does not jump. In a real month each would fire thousands of times.
+"""
+
+import runpy
+import sys
+
+MASTER = "coordinator.server.main"
+WORKER = "worker_agent.main"
+
+
+def shorten_master_timers() -> None:
+    from coordinator.features.backups import server
+
+    server.WAIT_S_MAX = 20.0
+
+
+def shorten_worker_timers() -> None:
+    from worker_agent.data.blobs import collector
+    from worker_agent.session import cluster_clock
+    from worker_agent.tasks.owner import host
+
+    cluster_clock.STEP_AFTER_S = 0.0
+    host.SWEEP_S_MAX = 10.0
+    collector.INTERVAL_S_MAX = 10.0
+
+
+if __name__ == "__main__":
+    module = sys.argv.pop(1)
+    if module == MASTER:
+        shorten_master_timers()
+    else:
+        shorten_worker_timers()
+    runpy.run_module(module, run_name="__main__", alter_sys=True)

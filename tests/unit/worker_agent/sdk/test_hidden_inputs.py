@@ -1,0 +1,160 @@
+"""A conflict loses no update if a finished step has had the old value from a variable or from its own read."""
+
+from collections.abc import Awaitable, Callable
+from functools import partial, wraps
+from uuid import uuid4
+
+import pytest
+
+from worker_agent import App, Context
+from worker_agent.errors import StaleRead
+from worker_agent.testing import AppTester
+
+NewBalance = Callable[[Context], Awaitable[int]]
+
+
+def bank(new_balance: NewBalance, *, has_conflict: bool) -> AppTester:
+    """Serve a task `deposit`. With `has_conflict`, another task adds 100 just before it commits."""
+    app = App()
+
+    @app.task
+    async def pay_salary(ctx: Context) -> None:
+        await ctx.state.put("balance", await ctx.state.get("balance") + 100)
+
+    @app.task
+    async def deposit(ctx: Context) -> None:
+        balance = await new_balance(ctx)
+        if has_conflict:
+            await ctx.call("pay_salary")
+        await ctx.state.put("balance", balance)
+
+    tester = AppTester(app)
+    tester.state["ann"]["balance"] = 1
+    return tester
+
+
+async def through_a_lambda(ctx: Context) -> int:
+    balance: int = await ctx.state.get("balance")
+    return await ctx.step("add", lambda: balance + 10)
+
+
+async def through_a_derived_value(ctx: Context) -> int:
+    account = {"context": ctx, "cents": 100 * await ctx.state.get("balance")}
+
+    def add(amount: int) -> int:
+        return int(account["cents"] // 100 + amount)
+
+    return await ctx.step("add", partial(add, 10))
+
+
+async def through_a_recursive_helper(ctx: Context) -> int:
+    balance: int = await ctx.state.get("balance")
+
+    def add(amount: int) -> int:
+        return 1 + add(amount - 1) if amount else balance
+
+    return await ctx.step("add", lambda: add(10))
+
+
+async def read_and_add(ctx: Context) -> int:
+    return int(await ctx.state.get("balance") + 10)
+
+
+async def through_the_steps_own_read(ctx: Context) -> int:
+    return await ctx.step("add", read_and_add, ctx)
+
+
+async def through_a_read_before_a_commit(ctx: Context) -> int:
+    balance = await ctx.step("add", read_and_add, ctx)
+    await ctx.sleep(3_600)
+    return balance
+
+
+DEPENDENT = [
+    through_a_read_before_a_commit,
+    through_a_lambda,
+    through_a_derived_value,
+    through_a_recursive_helper,
+    through_the_steps_own_read,
+]
+
+
+@pytest.mark.parametrize("new_balance", DEPENDENT)
+async def test_a_result_of_the_old_value_does_not_overwrite_the_new_one(new_balance: NewBalance) -> None:
+    tester = bank(new_balance, has_conflict=True)
+    with pytest.raises(StaleRead, match=r"'balance'.*step 'add'"):
+        await tester.run("deposit", user="ann")
+    assert tester.state["ann"]["balance"] == 101
+
+
+@pytest.mark.parametrize("new_balance", DEPENDENT)
+async def test_a_replay_without_a_conflict_goes_on(new_balance: NewBalance) -> None:
+    tester = bank(new_balance, has_conflict=False)
+    await tester.run("deposit", user="ann")
+    assert tester.state["ann"]["balance"] == 11
+
+
+async def beside_an_unrelated_lambda(ctx: Context) -> int:
+    balance: int = await ctx.state.get("balance")
+    amount = "10"
+    return balance + await ctx.step("parse", lambda: int(amount) if ctx.user else 0)
+
+
+async def after_a_step_that_only_looks(ctx: Context) -> int:
+    await ctx.step("preview", read_and_add, ctx)
+    return await read_and_add(ctx)
+
+
+def counted(function: Callable[[], int]) -> Callable[[], int]:
+    calls = 0
+
+    @wraps(function)
+    def wrapper() -> int:
+        nonlocal calls
+        calls += 1
+        return function()
+
+    return wrapper
+
+
+@counted
+def ten() -> int:
+    return 10
+
+
+async def beside_a_decorator_with_state(ctx: Context) -> int:
+    balance: int = await ctx.state.get("balance")
+    return balance + await ctx.step("ten", ten)
+
+
+@pytest.mark.parametrize(
+    "new_balance", [beside_an_unrelated_lambda, after_a_step_that_only_looks, beside_a_decorator_with_state]
+)
+async def test_other_steps_survive_a_conflict(new_balance: NewBalance) -> None:
+    tester = bank(new_balance, has_conflict=True)
+    await tester.run("deposit", user="ann")
+    assert tester.state["ann"]["balance"] == 111
+
+
+async def test_the_tasks_own_commit_is_no_conflict() -> None:
+    async def new_balance(ctx: Context) -> int:
+        await ctx.state.put("balance", await ctx.step("add", read_and_add, ctx))
+        await ctx.sleep(3_600)
+        return 0
+
+    tester = bank(new_balance, has_conflict=False)
+    await tester.run("deposit", user="ann")
+    assert tester.state["ann"]["balance"] == 0
+
+
+async def test_variables_are_compared_only_after_a_conflict() -> None:
+    """Otherwise a rotated key or an edited prompt would stop every waiting task."""
+
+    async def new_balance(ctx: Context) -> int:
+        balance: int = await ctx.state.get("balance")
+        key = uuid4().hex
+        return balance + await ctx.step("ask", lambda: len(key))
+
+    tester = bank(new_balance, has_conflict=False)
+    await tester.run("deposit", user="ann")
+    assert tester.state["ann"]["balance"] == 33

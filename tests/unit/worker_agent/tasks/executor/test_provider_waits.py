@@ -1,0 +1,57 @@
+"""How many attempts of an elastic pool may wait in place for a model provider."""
+
+import asyncio
+from unittest.mock import AsyncMock, MagicMock, patch
+
+from coordinator.api.v1.dispatch_pb2 import TaskAssignment
+from coordinator.common.config.settings import ClusterConfig, WorkerSettings
+from coordinator.common.model.clock import ManualClock
+from coordinator.features.tasks.model import DEFAULT_PRIORITY
+from coordinator.features.tasks.settings import TaskSettings
+from worker_agent.handler.commands import PoolNeeds
+from worker_agent.quotas.attempt import AttemptQuotas
+from worker_agent.runtime.requests import AwaitProvider, EndProviderWait
+from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt
+from worker_agent.tasks.executor.capacity import Capacity
+from worker_agent.tasks.executor.holder import Held
+from worker_agent.tasks.executor.permits import Permits
+
+WAIT = AwaitProvider(call=1, error="503", delay_s=0, failed_s=0)
+
+
+async def start_attempt(capacity: Capacity, name: str) -> ExecutorAttempt:
+    """Return an attempt whose handler has started, and never returns."""
+    started = asyncio.Event()
+
+    async def run(*_: object) -> None:
+        started.set()
+        await asyncio.Event().wait()
+
+    services = MagicMock(settings=TaskSettings(), clock=ManualClock(), capacity=capacity)
+    services.residents.reservations = {}
+    services.supervisor.pick = AsyncMock(return_value=MagicMock(run=run, app_version="1"))
+    assignment = TaskAssignment(name=name, pool="default", attempt=1, priority=DEFAULT_PRIORITY, timeout_s=3_600)
+    with patch.object(AttemptQuotas, "allocate"):
+        attempt = ExecutorAttempt(Held(1, assignment, 0, 0), services)
+        await started.wait()
+    return attempt
+
+
+async def test_an_outage_leaves_half_of_the_threads_to_other_tasks() -> None:
+    """An async handler has no thread, so it may still wait."""
+    capacity = Capacity(ClusterConfig(), WorkerSettings(), 8 << 30)
+    capacity.adopt({"default": PoolNeeds(slots=10, processes=0, is_sized=False, batch_slots=0, plain_tasks=["plain"])})
+    capacity.threads = Permits(2)
+    first = await start_attempt(capacity, "plain")
+    second = await start_attempt(capacity, "plain")
+    without_thread = await start_attempt(capacity, "async")
+
+    assert await first.serve(WAIT) == WAIT.respond(True)
+    assert await second.serve(WAIT) == WAIT.respond(False)
+    assert await without_thread.serve(WAIT) == WAIT.respond(True)
+    await first.serve(EndProviderWait(WAIT.call))
+    assert await second.serve(WAIT) == WAIT.respond(True)
+
+    for attempt in (first, second, without_thread):
+        attempt.task.cancel()
+        await asyncio.wait([attempt.task])
