@@ -9,6 +9,23 @@ permissions:
   contents: read
 
 jobs:
+  # The full tier downloads its servers from the machine's own Debian mirror, which GitHub's Ubuntu does not have.
+  all:
+    runs-on: ubuntu-latest
+    container:
+      image: python:3.11-bookworm
+      options: --init --privileged # The tests create namespaces, mounts and cgroups.
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+      - name: Install the tools with which the tests cut networks and watch processes
+        run: apt-get update && apt-get install --yes iproute2 nftables procps strace
+      - name: Static checks and the full tier
+        run: tools/test --all
+
   test:
     strategy:
       fail-fast: false

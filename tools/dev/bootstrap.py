@@ -22,7 +22,17 @@ if __name__ == "__main__":
     sys.path[0] = str(Path(__file__).resolve().parents[2])
 
 from tools.dev import debian_package, systemd_install
-from tools.dev.environment import LOCK_NAME, ROOT, InstallError, cache_directory, ensure_environment, python_of, run_uv
+from tools.dev.environment import (
+    LOCK_NAME,
+    ROOT,
+    InstallError,
+    cache_directory,
+    ensure_environment,
+    install_locked,
+    python_of,
+    run_uv,
+    source_copy,
+)
 
 MODULES = {
     "test": "tools.dev.run_tests",
@@ -32,7 +42,7 @@ MODULES = {
     "docs": "tools.docs.site.main",
 }
 """The tools that run in the development environment."""
-TOOLS = ("quickstart", "node-join", "node-leave", "install-consul", "lock", systemd_install.TOOL, *MODULES)
+TOOLS = ("quickstart", "node-join", "node-leave", "install", "install-consul", "lock", systemd_install.TOOL, *MODULES)
 
 
 def clusterctl_arguments(tool: str, arguments: list[str]) -> list[str]:
@@ -52,13 +62,32 @@ def clusterctl_arguments(tool: str, arguments: list[str]) -> list[str]:
 
 
 def update_lock(arguments: list[str]) -> None:
-    """Resolve the dependencies for all platforms. The lock holds only names and versions, never index URLs."""
+    """Resolve the dependencies for all platforms. The lock holds names, versions and hashes, never index URLs."""
     parser = argparse.ArgumentParser(prog="tools/lock", description=f"Update {LOCK_NAME} from pyproject.toml.")
     parser.add_argument("--upgrade", action="store_true", help="also upgrade packages that are already locked")
     command = ["compile", f"--directory={ROOT}", "pyproject.toml", f"--output-file={LOCK_NAME}", "--extra=dev"]
     command += ["--universal", "--python-version=3.11", "--no-annotate", "--custom-compile-command=tools/lock"]
-    run_uv(ROOT, command + (["--upgrade"] if parser.parse_args(arguments).upgrade else []), "resolving dependencies")
+    command.append("--generate-hashes")
+    if parser.parse_args(arguments).upgrade:
+        command.append("--upgrade")
+    # uv takes a version's hashes from one index. An extra one may have only this platform's files, or its own builds.
+    run_uv(ROOT, command, "resolving dependencies", main_index_only=True)
     print(f"updated {LOCK_NAME}; run tools/test before committing it")
+
+
+def install_here(arguments: list[str]) -> None:
+    """Install the package with its locked dependencies into the virtual environment that runs this file."""
+    description = f"Install the package into the active virtual environment, with the versions in {LOCK_NAME}."
+    parser = argparse.ArgumentParser(prog="tools/install", description=description)
+    parser.add_argument("extras", nargs="?", default="", metavar="EXTRAS", help="for example, server,llm")
+    extras = [name for name in parser.parse_args(arguments).extras.split(",") if name]
+    if sys.prefix == sys.base_prefix:
+        raise InstallError(f"{sys.executable} is not in a virtual environment; activate one, and unset PYTHON")
+    # Services may not write bytecode. On Windows, a link would keep the permissions of the installer's own cache.
+    options = ["--compile-bytecode", "--link-mode=copy", "--no-cache"]
+    with source_copy(ROOT) as copy:
+        package = f"{copy}[{','.join(extras)}]"
+        install_locked(ROOT, Path(sys.executable), [*options, package], "installing the package")
 
 
 def launch(tool: str, arguments: list[str]) -> int:
@@ -93,6 +122,8 @@ def main(arguments: list[str]) -> int:
     try:
         if tool == "lock":
             update_lock(arguments)
+        elif tool == "install":
+            install_here(arguments)
         elif tool == systemd_install.TOOL:
             systemd_install.main(arguments)
         elif tool == "install-consul":

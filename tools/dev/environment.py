@@ -99,24 +99,48 @@ def uv_settings(pip_config: str) -> tuple[list[str], dict[str, str]]:
     return arguments, {name: value for name, value in variables.items() if value and name not in explicit}
 
 
-def run_uv(root: Path, arguments: Sequence[str | Path], what: str, subcommand: str = "pip") -> None:
+def run_uv(
+    root: Path, arguments: Sequence[str | Path], what: str, subcommand: str = "pip", *, main_index_only: bool = False
+) -> None:
     """Run `uv SUBCOMMAND ARGUMENTS` with pip's index and certificate settings. Downloads uv on first use."""
     pip = _find_pip()
     if pip is None:
         uv, pip_config = shutil.which("uv"), ""
     else:
-        pin = next(line for line in (root / LOCK_NAME).read_text().splitlines() if line.startswith("uv=="))
-        command = [*pip, "install", "--quiet", "--no-input", "--no-user", "--disable-pip-version-check", pin]
-        directory = cache_directory() / pin.replace("==", "-")
-        create_once(
-            directory, lambda: run([*command, "--target", directory], "installing uv", {"PIP_REQUIRE_VIRTUALENV": "0"})
-        )
+        directory = _install_uv(root, pip)
         uv = shutil.which("uv", path=os.pathsep.join(str(directory / name) for name in ("bin", "Scripts")))
         pip_config = run([*pip, "config", "list"], "reading pip's settings")
     if uv is None:
         raise InstallError(f"{sys.executable} has no pip; install pip or uv (on Debian: apt-get install python3-venv)")
     options, variables = uv_settings(pip_config)
+    if main_index_only:
+        variables.pop("UV_EXTRA_INDEX_URL", None)
+        variables.pop("UV_FIND_LINKS", None)
     run([uv, subcommand, *arguments, "--quiet", *options], what, variables)
+
+
+def locked_requirements(root: Path) -> list[str]:
+    """Return each requirement of the lock file as one line: `NAME==VERSION [; MARKER] --hash=... --hash=...`."""
+    lines = (root / LOCK_NAME).read_text().replace("\\\n", "").splitlines()
+    return [" ".join(line.split()) for line in lines if not line.startswith("#")]
+
+
+def _install_uv(root: Path, pip: list[str | Path]) -> Path:
+    """Return the directory that has the locked version of uv."""
+    requirement = next(line for line in locked_requirements(root) if line.startswith("uv=="))
+    pin = requirement.split()[0]
+    directory = cache_directory() / pin.replace("==", "-")
+
+    def create() -> None:
+        directory.mkdir()
+        requirements = directory / "requirements.txt"  # pip accepts hashes only in a file.
+        requirements.write_text(requirement)
+        command = [*pip, "install", "--quiet", "--no-input", "--no-user", "--disable-pip-version-check"]
+        command += ["--requirement", requirements, "--target", directory]
+        run(command, "installing uv", {"PIP_REQUIRE_VIRTUALENV": "0"})
+
+    create_once(directory, create)
+    return directory
 
 
 def _find_pip() -> list[str | Path] | None:
@@ -134,13 +158,22 @@ def install(root: Path, environment: Path, develop: bool) -> None:
     """Create an environment and install the package with the locked versions."""
     print(f"installing into {environment} (first run only)", file=sys.stderr)
     run([sys.executable, "-m", "venv", "--without-pip", environment], "creating a virtual environment")
-    # A relative lock path, because uv splits this option at spaces.
-    command = ["install", f"--python={python_of(environment)}", f"--directory={root}", f"--constraint={LOCK_NAME}"]
+    python = python_of(environment)
     if develop:
-        run_uv(root, [*command, "--editable", ".[dev]"], "installing the development dependencies")
+        install_locked(root, python, ["--editable", ".[dev]"], "installing the development dependencies")
         return
     with source_copy(root) as copy:
-        run_uv(root, [*command, f"{copy}[server]"], "installing the package")
+        install_locked(root, python, [f"{copy}[server]"], "installing the package")
+
+
+def install_locked(root: Path, python: Path, arguments: Sequence[str], what: str) -> None:
+    """Run `uv pip install ARGUMENTS`. A package that is in the lock file must have its version and one of its hashes.
+
+    pip cannot do this: once it sees a hash, it refuses to install a directory such as the checkout.
+    """
+    # A relative lock path, because uv splits these options at spaces.
+    locked = [f"--directory={root}", f"--constraint={LOCK_NAME}", f"--build-constraint={LOCK_NAME}"]
+    run_uv(root, ["install", f"--python={python}", *locked, *arguments], what)
 
 
 @contextlib.contextmanager

@@ -16,7 +16,7 @@ import time
 from pathlib import Path
 
 from tools.dev import environment
-from tools.dev.environment import LOCK_NAME, ROOT, InstallError, python_of, run
+from tools.dev.environment import ROOT, InstallError, python_of, run
 
 TOOL = "deploy/systemd/install"
 SOURCE = ROOT / "tools" / "deploy" / "systemd"
@@ -121,8 +121,7 @@ def _install_release(packages: list[str]) -> None:
         environment.install(ROOT, release, False)
         if packages:
             located = [re.sub(r"^(?=\.)", lambda _: f"{Path.cwd()}/", package) for package in packages]
-            command = ["install", f"--python={python_of(release)}", f"--directory={ROOT}", f"--constraint={LOCK_NAME}"]
-            environment.run_uv(ROOT, [*command, *located], "installing the packages")
+            environment.install_locked(ROOT, python_of(release), located, "installing the packages")
         # This also writes the bytecode, which the services may not do.
         run([python_of(release), "-I", "-c", IMPORT_DAEMONS], "checking the installation")
 

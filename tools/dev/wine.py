@@ -77,6 +77,7 @@ def _install_packages(directory: Path, prefix: Path) -> None:
         f"--constraint={LOCK_NAME}",
         "--requirement=pyproject.toml",
         "--extra=server",
+        "--extra=pydantic-ai",
         *TEST_PACKAGES,
     ]
     run_uv(ROOT, ["install", f"--python={sys.executable}", *target, *wanted], "installing the packages for Windows")

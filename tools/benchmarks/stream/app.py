@@ -7,11 +7,7 @@ from tools.benchmarks.stream.tokens import paced_tokens
 from tools.benchmarks.turn.work import tool_result
 from worker_agent import App, Context, current_context
 
-SLOTS = 500
-"""A turn holds its slot while it streams. With one for every user, no turn waits, whichever worker it goes to."""
-
 app = App()
-app.pool("default", slots=SLOTS)
 
 
 async def call_tool(duration_s: float) -> str:

@@ -1,5 +1,7 @@
 """Measure streamed turns over HTTP: two steps of 200-500 ms, and then 200 tokens at 50 a second.
 
+The cluster has the settings of `clusterctl serve`, with one worker or three, and the app sets none.
+
 - `cpu_ms_per_token`: the CPU time of all of the cluster's processes, divided by the tokens that the readers got.
 - `token_delay_ms`: from when a token was due until its reader has it.
 - `first_token_delay_ms`: from when a turn was due until its first token, less the steps' own time.
@@ -14,6 +16,7 @@ import itertools
 import math
 import os
 import random
+import ssl
 import sys
 import time
 from collections import Counter
@@ -28,13 +31,14 @@ import psutil
 
 from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.tls.certificates import ca_files
 from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.machine import new_cluster
 from tools.benchmarks.result import OURS, Emit, Params, emit_quantiles
-from tools.benchmarks.stream.app import SLOTS
 from tools.benchmarks.stream.reader import UNFINISHED, ObservedTurn, Source
 from tools.benchmarks.stream.tokens import TOKEN_INTERVAL_S
 from tools.benchmarks.turn.benchmark import scratch
-from tools.benchmarks.turn.systems import COPIES, NODES, SHARDS, START_TIMEOUT_S, TurnError, call, when_ready
+from tools.benchmarks.turn.systems import START_TIMEOUT_S, TurnError, call, when_ready
 from tools.dev.environment import ROOT
 from tools.dev.models import api_server
 
@@ -56,6 +60,9 @@ class Size:
     limit_s: float
     """When the readers give up. A cluster that keeps up needs `(turns + 1) * period_s`."""
     tokens: int = 200
+    workers: int = 1
+    """`clusterctl serve` runs one on each machine. With three, every shard has three replicas."""
+    sources: tuple[Source, ...] = SOURCES
 
     @property
     def period_s(self) -> float:
@@ -69,59 +76,76 @@ WARM_UP = Size(users=24, turns=1, limit_s=START_TIMEOUT_S, tokens=2)
 
 def run(emit: Emit) -> None:
     """Measure each case for a minute, and give an overloaded cluster three more to finish."""
-    run_sizes(emit, [Size(users, turns=12, limit_s=240) for users in (20, 100, 500)])
+    cases = itertools.product((1, 3), (30, 100, 250, 500))
+    run_sizes(emit, [Size(users, turns=12, limit_s=240, workers=workers) for workers, users in cases])
 
 
 def run_default(emit: Emit) -> None:
     """Measure the cases that fit in five minutes. Only those with 500 users come near their limits."""
-    sizes = [Size(20, turns=3, limit_s=25), Size(100, turns=3, limit_s=25), Size(500, turns=2, limit_s=50)]
-    run_sizes(emit, sizes, budget_s=300)
+    sizes = [
+        Size(30, turns=2, limit_s=20, sources=("llm",)),
+        Size(100, turns=3, limit_s=25),
+        Size(250, turns=2, limit_s=35, sources=("llm",)),
+        Size(500, turns=2, limit_s=50, sources=("emit", "llm")),
+        Size(100, turns=3, limit_s=25, workers=3, sources=("llm",)),
+        Size(500, turns=2, limit_s=50, workers=3, sources=("emit",)),
+    ]
+    run_sizes(emit, sizes, budget_s=330)
 
 
 def run_quick(emit: Emit) -> None:
-    """Measure 8,000 tokens from each source."""
-    run_sizes(emit, [Size(20, turns=2, limit_s=18)])
+    """Measure 12,000 tokens from each source."""
+    run_sizes(emit, [Size(30, turns=2, limit_s=18)])
 
 
 def run_sizes(emit: Emit, sizes: Sequence[Size], budget_s: float = math.inf) -> None:
-    """Measure every source at each size, but start no case that could outlast `budget_s`."""
+    """Measure the sources of each size, but start no case that could outlast `budget_s`."""
     deadline_s = time.monotonic() + budget_s
+    cases = [(size, source) for size in sizes for source in size.sources]
     with api_server(PROVIDER) as provider_url, ExitStack() as stack:
         cluster = None
-        for size, source in itertools.product(sizes, SOURCES):
+        for size, source in cases:
             if time.monotonic() + SET_UP_S + size.limit_s > deadline_s:
                 print(f"skipping {source} with {size.users} users: out of time; use --full", file=sys.stderr)
                 continue
-            cluster = cluster or stack.enter_context(running(provider_url))
-            if asyncio.run(measure(emit, cluster, source, size)):  # Failed turns may still run, and slow the next case.
+            if cluster is None or len(cluster.worker_ids) != size.workers:
                 stack.close()
+                cluster = stack.enter_context(running(provider_url, size.workers))
+            if asyncio.run(measure(emit, cluster, source, size)):  # Failed turns may still run, and slow the next case.
                 cluster = None
 
 
 @contextmanager
-def running(provider_url: str) -> Iterator[LocalCluster]:
-    """Start a cluster like that of `tools/bench turn`. It is killed at the end, so that no backlog delays the stop."""
+def running(provider_url: str, workers: int, app: str = APP) -> Iterator[LocalCluster]:
+    """Start a cluster as `clusterctl serve` would. It is killed at the end, so that no backlog delays the stop."""
 
     def configure(config: ClusterConfig) -> ClusterConfig:
+        served = new_cluster()
         return replace(
-            config,
-            llm=replace(config.llm, base_url=provider_url),
-            placement=replace(config.placement, shards=SHARDS, replicas=COPIES),
-            workers=tuple(replace(each, app=APP) for each in config.workers),
+            served,
+            masters=config.masters,
+            llm=replace(served.llm, base_url=provider_url),
+            workers=tuple(replace(each, app=app, gateway_tls=True) for each in config.workers),
         )
 
     os.environ["PYTHONPATH"] = str(ROOT)
-    with scratch() as directory, LocalCluster(directory, masters=1, workers=NODES, change=configure) as cluster:
+    with scratch() as directory, LocalCluster(directory, masters=1, workers=workers, change=configure) as cluster:
         cluster.start()
         cluster.wait_ready(START_TIMEOUT_S)
         pools = cluster.client().pools
-        wait_until(lambda: {pool.slots for pool in pools.list()} == {NODES * SLOTS}, START_TIMEOUT_S, "slots")
+
+        def count_ready() -> int:
+            instances = [each for pool in pools.list() if pool.name == "default" for each in pool.instances]
+            return sum(bool(each.slots) for each in instances)
+
+        wait_until(lambda: count_ready() == workers, START_TIMEOUT_S, "every worker takes tasks")
         yield cluster
 
 
 async def measure(emit: Emit, cluster: LocalCluster, source: Source, size: Size) -> int:
     """Emit the results of one case, and return how many turns failed. Raises TurnError if the warm-up fails."""
-    async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as http:
+    trust = ssl.create_default_context(cafile=ca_files(cluster.certificates)[0])
+    async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0, ssl=trust)) as http:
         users = await sign_in(cluster.client(), http, max(size.users, WARM_UP.users))
         for turn in await load(http, users, source, WARM_UP):
             if turn.failure:
@@ -129,13 +153,15 @@ async def measure(emit: Emit, cluster: LocalCluster, source: Source, size: Size)
         before_s = cpu_s(cluster)
         turns = await load(http, users, source, size)
         ended_s, used_s = time.monotonic(), cpu_s(cluster) - before_s
-    return report(emit, {"source": source, "users": size.users}, turns, ended_s, used_s)
+    params: Params = {"source": source, "users": size.users, "workers": len(cluster.worker_ids)}
+    return report(emit, params, turns, ended_s, used_s)
 
 
 async def sign_in(client: ClusterClient, http: aiohttp.ClientSession, count: int) -> list[tuple[str, str]]:
     """Divide `count` users among the gateways, and return each one's URL and token."""
     headers = {"Authorization": f"Bearer {client.tokens.create(f'bench-{uuid4().hex}')}"}
-    urls = [f"http://{each.gateway_address}/v1" for each in client.tasks.catalog().instances.values()]
+    instances = client.tasks.catalog().instances.values()
+    urls = [f"{'https' if each.gateway_tls else 'http'}://{each.gateway_address}/v1" for each in instances]
     for url in urls:
         await when_ready(http.get, f"{url}/models", headers=headers)
     return [

@@ -5,7 +5,7 @@ FROM python:3.11-slim-bookworm AS build
 ARG EXTRAS=kubernetes,llm,postgres,rabbitmq,redis,residents,s3
 COPY . /source
 RUN python -m venv /opt/venv \
-    && /opt/venv/bin/pip install --no-cache-dir -c /source/requirements.lock "/source[server${EXTRAS:+,$EXTRAS}]"
+    && /opt/venv/bin/python /source/tools/dev/bootstrap.py install "server,$EXTRAS"
 
 FROM python:3.11-slim-bookworm
 ARG APT_PACKAGES=""

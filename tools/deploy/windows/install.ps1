@@ -51,7 +51,7 @@ if (-not (Test-Path -LiteralPath $clusterctl)) {
         throw "$base is in a user profile; install Python for all users, and name it with -Python"
     }
     Invoke-Program $base ('-m', 'venv', $Destination)
-    Invoke-Program $interpreter ('-m', 'pip', 'install', '--quiet', '-c', (Join-Path $checkout 'requirements.lock'), ($checkout + '[server]'))
+    Invoke-Program $interpreter ((Join-Path $checkout 'tools\dev\bootstrap.py'), 'install', 'server')
 }
 
 if ($AllowFrom) {

@@ -1,6 +1,7 @@
 """MkDocs hooks that fill in the references, and bring linked files of the repository into the site.
 
 Pages use relative links, so they also work on GitHub. A target outside tools/docs becomes a page under repository/.
+For language models, the site also has each page's Markdown, and a list of the pages in llms.txt.
 """
 
 import os
@@ -12,6 +13,7 @@ from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
 
 from tools.dev.environment import ROOT
+from tools.docs.site import llms
 from tools.docs.site.pages import DOCS, LINK
 from tools.docs.site.references import REFERENCES
 
@@ -43,6 +45,12 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 def on_page_markdown(markdown: str, **_: Any) -> str:
     """Replace each placeholder with its reference."""
     return re.sub(r"(?m)^\*`python3 tools/docs` generates the (.+) here\.\*$", _generate, markdown)
+
+
+def on_env(env: object, config: MkDocsConfig, files: Files) -> object:
+    """Write the files for language models. By now, every page has its title and its references."""
+    llms.write(config, files)
+    return env
 
 
 def _generate(placeholder: re.Match[str]) -> str:

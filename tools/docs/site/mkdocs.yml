@@ -67,6 +67,7 @@ nav:
           - agents/developing.md
           - agents/threads.md
           - agents/channels.md
+          - agents/phone.md
           - agents/memory.md
           - agents/models.md
           - agents/steps.md
@@ -79,6 +80,7 @@ nav:
           - agents/pipelines.md
           - agents/files.md
           - agents/secrets.md
+          - agents/connections.md
           - agents/workspaces.md
           - agents/residents.md
           - agents/browser.md
@@ -104,6 +106,7 @@ nav:
           - deploy/machines.md
           - deploy/containers.md
           - deploy/windows.md
+          - deploy/by-hand.md
           - deploy/versions.md
           - deploy/rehearsal.md
           - deploy/configuration.md
@@ -146,7 +149,11 @@ nav:
       - reference/http.md
       - reference/protocols.md
       - reference/threads.md
+      - reference/channels.md
       - reference/frameworks.md
+      - reference/quotas.md
+      - reference/alerts.md
+      - reference/cron.md
       - reference/metrics.md
   - About:
       - about/architecture.md

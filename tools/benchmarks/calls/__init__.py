@@ -1,0 +1,1 @@
+"""The delay before a reply in a phone call."""

@@ -1,0 +1,118 @@
+"""Measure how long a caller waits for a reply, alone and while 50 other users stream as in `stream`.
+
+- `first_token_delay_ms`: from when Twilio sends the caller's last word until it has the reply's first token. The turn
+  reads its history and calls a provider that answers at once, and that call is included.
+- `failed`: the other users' turns that did not succeed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import math
+import os
+import random
+import ssl
+import time
+
+import aiohttp
+
+from coordinator.common.tls.certificates import ca_files
+from coordinator.dev.local_cluster import LocalCluster
+from tools.benchmarks.result import OURS, Emit, emit_quantiles
+from tools.benchmarks.stream.benchmark import PROVIDER, WARM_UP, Size, load, running, sign_in
+from tools.dev.models import api_server
+from tools.dev.telephone import Caller, Exchange, Network
+
+APP = "tools.benchmarks.calls.app:app"
+CALLERS = 6
+STREAMING_USERS = 50
+PIN = "481516"
+PAUSE_S_MIN = 0.5
+PAUSE_S_MAX = 1.5
+"""Between a reply's last token and the caller's next last word. People take longer, but this gives more samples."""
+
+
+def run(emit: Emit) -> None:
+    """Measure about 200 utterances under load, with one worker and with three."""
+    run_turns(emit, streamed_turns=12)
+
+
+def run_quick(emit: Emit) -> None:
+    """Measure about 40."""
+    run_turns(emit, streamed_turns=3)
+
+
+def run_turns(emit: Emit, streamed_turns: int) -> None:
+    """Measure for as long as each streaming user takes for so many turns."""
+    with api_server(PROVIDER) as provider_url, Exchange() as exchange:
+        os.environ["TWILIO_API"] = exchange.url
+        for workers in (1, 3):
+            size = Size(STREAMING_USERS, turns=streamed_turns, limit_s=20 * streamed_turns, workers=workers)
+            with running(provider_url, workers, APP) as cluster:
+                asyncio.run(measure(emit, cluster, exchange, size))
+
+
+async def measure(emit: Emit, cluster: LocalCluster, exchange: Exchange, size: Size) -> None:
+    """Connect the callers, and emit the results of both cases."""
+    client = cluster.client()
+    addresses = [each.gateway_address for each in client.tasks.catalog().instances.values()]
+    trust = ssl.create_default_context(cafile=ca_files(cluster.certificates)[0])
+    async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0, ssl=trust)) as http:
+        users = await sign_in(client, http, size.users)
+        await load(http, users, "llm", WARM_UP)
+        callers = []
+        links = []
+        for number, address in zip(range(CALLERS), itertools.cycle(addresses)):
+            network = Network(http, address, scheme="https")
+            callers.append(Caller(exchange, f"+1555100{number:04}", network.post, network))
+            code = client.tasks.submit("channels.phone.link", user=f"caller{number}").result()["code"]
+            links.append(callers[-1].link(code, PIN))
+        await asyncio.gather(*links)
+        for caller in callers:
+            await caller.hear()
+            await ask(caller)
+
+        alone_ms = await converse(callers, start_s=0, duration_s=2 * size.period_s)
+        emit_quantiles(emit, OURS, "first_token_delay_ms", "ms", {"workers": size.workers, "users": 0}, alone_ms)
+        # The streaming users begin spread over one period, and end likewise.
+        talking = converse(callers, start_s=size.period_s, duration_s=(size.turns - 1) * size.period_s)
+        delays_ms, turns = await asyncio.gather(talking, load(http, users, "llm", size))
+        params = {"workers": size.workers, "users": size.users}
+        emit_quantiles(emit, OURS, "first_token_delay_ms", "ms", params, delays_ms)
+        emit(OURS, "failed", sum(bool(turn.failure) for turn in turns), "turns", params)
+        for caller in callers:
+            await caller.hang_up()
+
+
+async def converse(callers: list[Caller], *, start_s: float, duration_s: float) -> list[float]:
+    """Have all callers talk for a time, and return the delays in milliseconds."""
+    await asyncio.sleep(start_s)
+    end_s = time.monotonic() + duration_s
+    generator = random.Random(0)
+    delays_ms = []
+
+    async def talk(caller: Caller) -> None:
+        while time.monotonic() < end_s:
+            await asyncio.sleep(generator.uniform(PAUSE_S_MIN, PAUSE_S_MAX))
+            delays_ms.append(await ask(caller))
+
+    await asyncio.gather(*map(talk, callers))
+    return delays_ms
+
+
+async def ask(caller: Caller) -> float:
+    """Say something, hear the reply, and return the delay of its first token. "One moment" does not count."""
+    first_token_s = math.inf
+
+    def on_token(token: str) -> None:
+        nonlocal first_token_s
+        if "@" in token:
+            first_token_s = min(first_token_s, time.monotonic())
+
+    caller.on_token = on_token
+    said_s = time.monotonic()
+    await caller.say("What is next on my list?")
+    while "@" not in await caller.hear():
+        pass
+    return 1_000 * (first_token_s - said_s)
