@@ -176,6 +176,12 @@ class FakeShard:
             loop.call_soon(self.apply_next)
         return future
 
+    async def until_submitted(self, count: int) -> None:
+        """Wait until `count` writes are in flight. A busy worker yields between the writes of one batch."""
+        while len(self.submitted) < count:
+            self.has_submitted.clear()
+            await self.has_submitted.wait()
+
     def apply_next(self) -> None:
         """Commit and apply the oldest record."""
         payload, future = self.submitted.popleft()

@@ -13,16 +13,9 @@ from coordinator.common.rpc.state import windows
 from coordinator.common.rpc.state.types import Put, Write, Written, response_of
 from tests.integration.worker_agent.data.state.test_service import get, one_worker, put, scope
 from tests.support.fakes.cluster import cluster, one_shard, promote, two_replicas
-from tests.support.fakes.state import FakeShard
 from worker_agent.data.state import admission
 from worker_agent.data.state.admission import Admission
 from worker_agent.data.state.operations import Operations, Outcome
-
-
-async def until_submitted(shard: FakeShard, count: int) -> None:
-    while len(shard.submitted) < count:
-        shard.has_submitted.clear()
-        await shard.has_submitted.wait()
 
 
 async def test_excess_writes_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -82,7 +75,7 @@ async def test_callers_wait_in_the_client(monkeypatch: pytest.MonkeyPatch) -> No
         frozen = played.shards[0]
         frozen.is_held = True
         writes = asyncio.gather(*(played.client.put(f"u{number}", "a", b"") for number in range(20)))
-        await until_submitted(frozen, 3)
+        await frozen.until_submitted(3)
         with pytest.raises(Overloaded, match="behind 3 unanswered requests"):
             await played.client.put("late", "a", b"", timeout_s=0.1)
         promote(played, 1)

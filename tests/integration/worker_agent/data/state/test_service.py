@@ -575,18 +575,24 @@ async def test_waiting_requests_are_bounded(monkeypatch: pytest.MonkeyPatch) -> 
 # Over gRPC
 
 
+@pytest.fixture(params=[60.0, 0.0], ids=["idle", "busy"])
+def time_slice(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Start a batch in one go, or yield after each of its operations."""
+    monkeypatch.setattr("worker_agent.data.state.admission.TIME_SLICE_S", request.param)
+
+
 @asynccontextmanager
 async def stub_of(worker: FakeWorker) -> AsyncIterator[state_pb2_grpc.StateServiceAsyncStub]:
     async with aio.insecure_channel(worker.address, options=channel_options()) as channel:
         yield state_pb2_grpc.StateServiceStub(channel)
 
 
+@pytest.mark.usefixtures("time_slice")
 async def test_execute_gives_every_operation_an_outcome_of_its_own() -> None:
     """Operations run side by side, their writes are submitted together, and one that fails takes none with it."""
     async with one_worker() as (shard, worker), stub_of(worker) as stub:
         await worker.core.write(put("a"), scope())
         shard.is_held = True
-        shard.has_submitted.clear()
         request = state_pb2.ExecuteRequest(
             operations=[
                 state_pb2.Operation(write=put("b", b"1")),
@@ -599,8 +605,7 @@ async def test_execute_gives_every_operation_an_outcome_of_its_own() -> None:
             ]
         )
         calling = asyncio.ensure_future(_execute(stub, request))
-        await shard.has_submitted.wait()
-        assert len(shard.submitted) == 2
+        await shard.until_submitted(2)
         shard.apply_next()
         shard.apply_next()
         outcomes = (await calling).outcomes
@@ -621,6 +626,7 @@ def error_of_outcome(outcome: state_pb2.OperationOutcome) -> CoordinatorError:
     return error_of_detail(cluster_pb2.ErrorDetail.FromString(outcome.error))
 
 
+@pytest.mark.usefixtures("time_slice")
 async def test_execute_resumes_after_the_shard_stops_mid_batch() -> None:
     """Writes of a batch that were in flight when the shard stopped are done together once it serves again."""
     async with one_worker() as (shard, worker), stub_of(worker) as stub:
@@ -628,7 +634,7 @@ async def test_execute_resumes_after_the_shard_stops_mid_batch() -> None:
         operations = [state_pb2.Operation(write=put(f"k{number}", request_id=f"r{number}")) for number in range(3)]
         operations.append(state_pb2.Operation(write=put("unnamed")))
         calling = asyncio.ensure_future(_execute(stub, state_pb2.ExecuteRequest(operations=operations)))
-        await shard.has_submitted.wait()
+        await shard.until_submitted(len(operations))
         shard.stop_serving(OutcomeUnknown("stopped in the middle"))
         await worker.host.waits.wait()
         await until(lambda: worker.service.router.held == 3)
