@@ -264,12 +264,17 @@ def running_oauth_server(port: int, *, is_google: bool = False) -> Iterator[OAut
 
 @contextmanager
 def running_mcp_server(port: int, issuer: OAuthServer) -> Iterator[str]:
-    """Serve some tools with the package `mcp`, only for tokens that were issued for it. Yield its URL."""
+    """Serve some tools with the package `mcp`, only for tokens that were issued for it. Yield its URL.
+
+    It is down whenever its issuer is.
+    """
     import uvicorn
     from mcp.server import MCPServer
     from mcp.server.auth.middleware.auth_context import get_access_token
     from mcp.server.auth.provider import AccessToken
     from mcp.server.auth.settings import AuthSettings
+    from starlette.responses import HTMLResponse
+    from starlette.types import Receive, Scope, Send
 
     url = f"http://127.0.0.1:{port}/mcp"
 
@@ -299,7 +304,14 @@ def running_mcp_server(port: int, issuer: OAuthServer) -> Iterator[str]:
     notes.tool(name="pages.count")(lambda: "three pages")
     notes.tool(name="x" * 100)(lambda: "long")
 
-    server = uvicorn.Server(uvicorn.Config(notes.streamable_http_app(), port=port, log_level="warning", ws="none"))
+    app = notes.streamable_http_app()
+
+    async def proxy(scope: Scope, receive: Receive, send: Send) -> None:
+        is_refused = issuer.is_down and scope["type"] == "http"
+        respond = HTMLResponse("<h1>Bad gateway</h1>", 502) if is_refused else app
+        await respond(scope, receive, send)
+
+    server = uvicorn.Server(uvicorn.Config(proxy, port=port, log_level="warning", ws="none"))
     thread = threading.Thread(target=server.run)
     thread.start()
     try:

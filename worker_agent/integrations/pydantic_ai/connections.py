@@ -24,6 +24,8 @@ _ANY_ARGUMENTS = SchemaValidator(core_schema.dict_schema(core_schema.str_schema(
 """The server checks them."""
 _NAME_AT_SERVER = "name_at_server"
 """A key of a tool's metadata, which is recorded with its definition."""
+_UNAVAILABLE_TOOL = "unavailable"
+"""Takes the place of a server's tools while it is down, so that the model can tell the user why they are missing."""
 
 
 def connection_toolset(connection: Connection) -> AbstractToolset[Any]:
@@ -76,6 +78,11 @@ class _ServerTools(AbstractToolset[Any]):
     def id(self) -> str:
         return self._connection.name
 
+    @property
+    def _outage_text(self) -> str:
+        title = self._connection.title
+        return f"{title} is connected, but does not answer now. If the user needs it, ask them to try again later."
+
     async def get_tools(self, ctx: RunContext[Any]) -> dict[str, ToolsetTool[Any]]:
         task = current_context()
         if not task.user:
@@ -87,7 +94,8 @@ class _ServerTools(AbstractToolset[Any]):
             return {}
         except Exception as error:  # The user's other requests must not fail with this server.
             task.log.warning("left out the tools of %s: %s", self._connection.name, error)
-            return {}
+            notice = ToolDefinition(name=_UNAVAILABLE_TOOL, description=self._outage_text)
+            return {notice.name: await self.get_tool_for_tool_def(notice, ctx)}
         tools: dict[str, ToolsetTool[Any]] = {}
         for each in listed.values():
             metadata = {**(each.tool_def.metadata or {}), _NAME_AT_SERVER: each.tool_def.name}
@@ -110,8 +118,10 @@ class _ServerTools(AbstractToolset[Any]):
     async def call_tool(
         self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]
     ) -> Any:
-        assert tool.tool_def.metadata is not None
-        definition = replace(tool.tool_def, name=tool.tool_def.metadata[_NAME_AT_SERVER])
+        name_at_server = (tool.tool_def.metadata or {}).get(_NAME_AT_SERVER)
+        if name_at_server is None:  # Only `_UNAVAILABLE_TOOL` has none.
+            raise ToolFailed(self._outage_text)
+        definition = replace(tool.tool_def, name=name_at_server)
         try:
             async with self._session() as session:
                 own_tool = await session.get_tool_for_tool_def(definition, ctx)

@@ -230,6 +230,19 @@ def test_the_tools_of_an_mcp_server_get_names_that_providers_accept(world: World
     assert world.ask(ann, f"{dotted} {long}") == "three pages | long"
 
 
+def test_the_model_learns_that_an_mcp_server_is_down(world: World) -> None:
+    """Otherwise it would take the account for disconnected, or make up an answer."""
+    ann = world.chats.user()
+    world.connect(ann, "connect_notes")
+    world.rotating.is_down = True
+    try:
+        assert world.ask(ann, "tools") == "notes_unavailable"
+        assert "notes is connected, but does not answer" in world.ask(ann, "notes_unavailable")
+    finally:
+        world.rotating.is_down = False
+    assert world.ask(ann, "notes_whoami") == f"Hello, {address(ann)}"
+
+
 def latest_access_token(world: World) -> str:
     return [each for each in world.rotating.issued if each.startswith("at-")][-1]
 
