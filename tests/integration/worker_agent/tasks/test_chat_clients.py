@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
+import requests
 from openai import InternalServerError, OpenAI
 
 from coordinator.client import TaskCancelled
@@ -15,15 +17,18 @@ from tests.support.app_cluster import app_cluster
 from tests.support.gateway import gateway_address
 from tests.support.waiting import WAIT_S, wait_until
 from worker_agent.sdk.caller_history import CLIENT_NOTE
-from worker_agent.testing import HttpError, ModelReply, ModelRequest, StandInModel
+from worker_agent.testing import Hold, HttpError, ModelReply, ModelRequest, StandInModel
 
 pytestmark = pytest.mark.full
 HI: Any = {"role": "user", "content": "hi"}
+SLOW_REPLY = Hold()
 
 
 def reply_to(request: ModelRequest) -> str | ModelReply | HttpError:
     if request.prompt == "spend":
         return ModelReply("Done", input_tokens=100_000)
+    if request.prompt == "slowly":
+        return ModelReply("At last", hold=SLOW_REPLY)
     return HttpError(503, retry_after_s=900) if request.prompt == "outage" else "Hello there"
 
 
@@ -124,3 +129,24 @@ def test_a_user_over_budget_is_told_when_it_renews(cluster: LocalCluster) -> Non
         for task in "ask", "delegate":  # The second one awaits a child that calls the model.
             with pytest.raises(InternalServerError, match=r"It renews on 1 \w+ at 00:00 UTC"):
                 client.chat.completions.create(model=task, messages=[HI])
+
+
+@pytest.mark.campaign
+def test_a_slow_reply_keeps_its_connection_alive(cluster: LocalCluster) -> None:
+    """After 45 s its body begins with white space. A failure after that must not look like a whole reply."""
+    url = f"http://{gateway_address(cluster, 'w1')}/v1/chat/completions"
+    headers = {"Authorization": f"Bearer {cluster.client().tokens.create('gus', user='gus')}"}
+
+    def wait_for_headers(thread: str) -> requests.Response:
+        body = {"model": "ask", "messages": [{"role": "user", "content": "slowly"}]}
+        return requests.post(url, json=body, headers=headers | {"X-Thread-Id": thread}, stream=True, timeout=WAIT_S)
+
+    with ThreadPoolExecutor(2) as pool:
+        finished, cancelled = pool.map(wait_for_headers, ["a", "b"])
+    with finished, cancelled:
+        cluster.client().tasks.handle(cancelled.headers["X-Request-Id"]).cancel()
+        with pytest.raises(requests.exceptions.ChunkedEncodingError):
+            cancelled.json()
+        SLOW_REPLY.release()
+        assert finished.text.startswith(" ")
+        assert finished.json()["choices"][0]["message"]["content"] == "At last"
