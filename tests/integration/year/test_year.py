@@ -16,7 +16,7 @@ from tests.support.waiting import WAIT_S
 
 pytestmark = [pytest.mark.campaign, pytest.mark.timeout(30 * WAIT_S)]
 
-PREVIOUS = "0dbf0bcf"
+PREVIOUS = "2f6f0d0a"
 """The release on which the year begins. The `BASELINE` of test_upgrade.py has no channels, and so no such assistant.
 
 Replace it with the tag of the last release once there is one.
