@@ -1,12 +1,14 @@
 """A Pydantic AI agent with Gmail and an MCP server. The environment names the local servers.
 
 Its model calls the tools that a message lists: one after the other, or at once if they are joined with "+".
+Before it calls one with the prefix "toggle:", it brings the MCP server down, or up again.
 """
 
 import json
 import os
 from collections.abc import AsyncIterator
 
+import httpx2
 from pydantic_ai import Agent, ModelMessage, ModelResponse, TextPart, ToolCallPart, ToolReturnPart, UserPromptPart
 from pydantic_ai.models.function import AgentInfo, DeltaToolCall, DeltaToolCalls, FunctionModel
 
@@ -43,9 +45,12 @@ async def model(messages: list[ModelMessage], info: AgentInfo) -> AsyncIterator[
         if group == "tools":
             results.append(" ".join(sorted(each.name for each in info.function_tools if "notes_" in each.name)))
             break
-        names = group.split("+")
+        names = group.removeprefix("toggle:").split("+")
         if called == len(results):
-            arguments = '{"greeting": "Hello"}' if group == "notes_whoami" else "{}"
+            if group.startswith("toggle:"):
+                async with httpx2.AsyncClient(trust_env=False) as http:
+                    await http.get(f"{SETTINGS['mcp']}/toggle")
+            arguments = '{"greeting": "Hello"}' if names == ["notes_whoami"] else "{}"
             yield {index: DeltaToolCall(name, arguments) for index, name in enumerate(names)}
             return
         called += len(names)

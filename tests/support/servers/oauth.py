@@ -266,7 +266,7 @@ def running_oauth_server(port: int, *, is_google: bool = False) -> Iterator[OAut
 def running_mcp_server(port: int, issuer: OAuthServer) -> Iterator[str]:
     """Serve some tools with the package `mcp`, only for tokens that were issued for it. Yield its URL.
 
-    It is down whenever its issuer is.
+    It is down whenever its issuer is. A request for URL/toggle brings both down, or up again.
     """
     import uvicorn
     from mcp.server import MCPServer
@@ -307,9 +307,13 @@ def running_mcp_server(port: int, issuer: OAuthServer) -> Iterator[str]:
     app = notes.streamable_http_app()
 
     async def proxy(scope: Scope, receive: Receive, send: Send) -> None:
-        is_refused = issuer.is_down and scope["type"] == "http"
-        respond = HTMLResponse("<h1>Bad gateway</h1>", 502) if is_refused else app
-        await respond(scope, receive, send)
+        if scope.get("path") == "/mcp/toggle":
+            issuer.is_down = not issuer.is_down
+            await HTMLResponse()(scope, receive, send)
+        elif issuer.is_down and scope["type"] == "http":
+            await HTMLResponse("<h1>Bad gateway</h1>", 502)(scope, receive, send)
+        else:
+            await app(scope, receive, send)
 
     server = uvicorn.Server(uvicorn.Config(proxy, port=port, log_level="warning", ws="none"))
     thread = threading.Thread(target=server.run)

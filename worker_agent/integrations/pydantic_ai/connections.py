@@ -61,17 +61,22 @@ def connection_toolset(connection: Connection) -> AbstractToolset[Any]:
     own_tools = FunctionToolset([connecting, disconnecting], id=f"connection_{connection.name}")
     if not connection.mcp_url:
         return own_tools
-    server_tools = _ServerTools(connection).prefixed(connection.name)
+    server_tools = _ServerTools(connection)
     return CombinedToolset([own_tools, DynamicToolset(lambda _: server_tools, id=f"mcp_{connection.name}")])
 
 
 class _ServerTools(AbstractToolset[Any]):
-    """The tools that an MCP server offers to the running task's user. Each use is a step with a session of its own."""
+    """The tools that an MCP server offers to the running task's user. Each use is a step with a session of its own.
+
+    It adds the connection's name to theirs itself. Pydantic AI's `prefixed` would list them again for each call, and
+    fail the turn if the server had gone down or come back meanwhile.
+    """
 
     def __init__(self, connection: Connection) -> None:
         with requires_extra("connections", "a connection to an MCP server"):
             from pydantic_ai.mcp import MCPToolset
         self._connection = connection
+        self._prefix = f"{connection.name}_"
         self._session_type = MCPToolset
 
     @property
@@ -80,8 +85,7 @@ class _ServerTools(AbstractToolset[Any]):
 
     @property
     def _outage_text(self) -> str:
-        title = self._connection.title
-        return f"{title} is connected, but does not answer now. If the user needs it, ask them to try again later."
+        return f"{self._connection.title} cannot be reached now, so its tools are missing. Say so if they are needed."
 
     async def get_tools(self, ctx: RunContext[Any]) -> dict[str, ToolsetTool[Any]]:
         task = current_context()
@@ -94,7 +98,7 @@ class _ServerTools(AbstractToolset[Any]):
             return {}
         except Exception as error:  # The user's other requests must not fail with this server.
             task.log.warning("left out the tools of %s: %s", self._connection.name, error)
-            notice = ToolDefinition(name=_UNAVAILABLE_TOOL, description=self._outage_text)
+            notice = ToolDefinition(name=self._prefix + _UNAVAILABLE_TOOL, description=self._outage_text)
             return {notice.name: await self.get_tool_for_tool_def(notice, ctx)}
         tools: dict[str, ToolsetTool[Any]] = {}
         for each in listed.values():
@@ -105,12 +109,11 @@ class _ServerTools(AbstractToolset[Any]):
 
     def _name_for_model(self, name: str, *, taken: Container[str]) -> str:
         """MCP allows dots and 128 characters. A provider refuses a whole request for one such name."""
-        chars_max = TOOL_NAME_CHARS_MAX - len(f"{self._connection.name}_")
-        valid = valid_tool_name(name)
-        if len(valid) <= chars_max and valid not in taken:
+        valid = self._prefix + valid_tool_name(name)
+        if len(valid) <= TOOL_NAME_CHARS_MAX and valid not in taken:
             return valid
         suffix = f"_{zlib.crc32(name.encode()):08x}"
-        return valid[: chars_max - len(suffix)] + suffix
+        return valid[: TOOL_NAME_CHARS_MAX - len(suffix)] + suffix
 
     async def get_tool_for_tool_def(self, tool_def: ToolDefinition, ctx: RunContext[Any]) -> ToolsetTool[Any]:
         return ToolsetTool(toolset=self, tool_def=tool_def, max_retries=ctx.max_retries, args_validator=_ANY_ARGUMENTS)

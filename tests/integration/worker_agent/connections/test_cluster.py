@@ -231,13 +231,13 @@ def test_the_tools_of_an_mcp_server_get_names_that_providers_accept(world: World
 
 
 def test_the_model_learns_that_an_mcp_server_is_down(world: World) -> None:
-    """Otherwise it would take the account for disconnected, or make up an answer."""
+    """The server goes down between the listing of its tools and a call, and comes back at the same point."""
     ann = world.chats.user()
     world.connect(ann, "connect_notes")
-    world.rotating.is_down = True
     try:
+        assert "notes did not answer" in world.ask(ann, "toggle:notes_whoami")
         assert world.ask(ann, "tools") == "notes_unavailable"
-        assert "notes is connected, but does not answer" in world.ask(ann, "notes_unavailable")
+        assert "notes cannot be reached" in world.ask(ann, "toggle:notes_unavailable")
     finally:
         world.rotating.is_down = False
     assert world.ask(ann, "notes_whoami") == f"Hello, {address(ann)}"
