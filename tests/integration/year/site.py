@@ -38,6 +38,8 @@ time.sleep = lambda seconds: select.select([], [], [], seconds) and None
 """
 """libfaketime 0.9.10 also shifts the monotonic deadline of `time.sleep`, which then fails with EINVAL."""
 CLOCK_CACHE_S = 1
+SNAPSHOT_ENTRIES = 300
+"""The jumps skip most of a year's entries. By default the log would only grow, and so hide a leak in a master."""
 
 
 class Clock:
@@ -145,6 +147,7 @@ def prepared_site(directory: Path) -> Iterator[Site]:
         return replace(
             config,
             workers=tuple(workers),
+            raft=replace(config.raft, snapshot_entries=SNAPSHOT_ENTRIES),
             state=replace(config.state, delete_delay_s=10.0),  # Like the timers in daemon.py, it does not jump.
             cron=load(ROOT / "cluster.toml").cron,
             backup=BackupSettings(url=str(directory / "backups"), recipients=(str(key.to_public()),)),

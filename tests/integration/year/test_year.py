@@ -19,7 +19,8 @@ pytestmark = [pytest.mark.campaign, pytest.mark.timeout(30 * WAIT_S)]
 PREVIOUS = "2f6f0d0a"
 """The release on which the year begins. The `BASELINE` of test_upgrade.py has no channels, and so no such assistant.
 
-Replace it with the tag of the last release once there is one.
+This commit is recent, so the upgrade tests a rolling restart under load more than a change of formats. Replace it with
+the tag of the last release once there is one.
 """
 
 

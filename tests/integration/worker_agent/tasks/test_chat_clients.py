@@ -17,6 +17,7 @@ from tests.support.app_cluster import app_cluster
 from tests.support.gateway import gateway_address
 from tests.support.waiting import WAIT_S, wait_until
 from worker_agent.sdk.caller_history import CLIENT_NOTE
+from worker_agent.tasks.gateway.completions import QUIET_S
 from worker_agent.testing import Hold, HttpError, ModelReply, ModelRequest, StandInModel
 
 pytestmark = pytest.mark.full
@@ -139,7 +140,8 @@ def test_a_slow_reply_keeps_its_connection_alive(cluster: LocalCluster) -> None:
 
     def wait_for_headers(thread: str) -> requests.Response:
         body = {"model": "ask", "messages": [{"role": "user", "content": "slowly"}]}
-        return requests.post(url, json=body, headers=headers | {"X-Thread-Id": thread}, stream=True, timeout=WAIT_S)
+        in_thread = headers | {"X-Thread-Id": thread}
+        return requests.post(url, json=body, headers=in_thread, stream=True, timeout=QUIET_S + WAIT_S)
 
     with ThreadPoolExecutor(2) as pool:
         finished, cancelled = pool.map(wait_for_headers, ["a", "b"])

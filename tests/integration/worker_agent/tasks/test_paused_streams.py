@@ -1,4 +1,4 @@
-"""All that a model has sent reaches the reader without a further event to push it, in the thousandth turn too."""
+"""When a model pauses in a reply, the reader gets all the text so far. Many turns look for a rare race."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.threads import Chats, User, chat_cluster
 from tests.support.waiting import WAIT_S
 from worker_agent.runtime.pacing import UNPACED_STREAMS_MAX
 
-pytestmark = pytest.mark.campaign
+pytestmark = [pytest.mark.campaign, pytest.mark.timeout(15 * WAIT_S)]
 TURNS = 500
 WORDS = "one two three four five six seven eight"
 HALF = "one two three four five "

@@ -20,7 +20,7 @@ async def test_a_cancelled_reservation_is_not_charged() -> None:
             await asyncio.sleep(0)
         reserving.cancel()
         await asyncio.wait([reserving])
-        await ctx.step("go on", int)
+        await ctx.step("go on", int)  # The attempt lasts until the reply has come, as with further work.
         return not reserving.cancelled()
 
     tester = AppTester(app, replay=False)
