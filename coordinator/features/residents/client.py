@@ -41,7 +41,7 @@ class AsyncResidentsClient(Namespace):
         if not 1 <= limit <= LIST_RESIDENTS_MAX:
             raise InvalidRequest(f"invalid limit {limit}; use 1 to {LIST_RESIDENTS_MAX}")
         request = ListResidentsRequest(user=user, name=name, limit=limit, after=after)
-        page = await self._connection.shared(open_router).list_residents(request)
+        page = await self._connection.shared(open_router).list_residents(request, needs_all=not allow_partial)
         if not allow_partial:
             check_complete(page.silent_shards, "residents")
         return from_proto(records.ListResidentsResponse, page)

@@ -397,7 +397,7 @@ class AsyncTasksClient(Namespace):
         request = task_pb2.ListTasksRequest(pool=pool, queue=queue, name=task_name(name), user=user, limit=limit)
         request.since_unix_ms, request.until_unix_ms = since_ms, until_ms
         request.states.extend(map(model.parse_state, _as_list(states)))
-        page = await self._router.list_tasks(request)
+        page = await self._router.list_tasks(request, needs_all=not allow_partial)
         if not allow_partial:
             router.check_complete(page.silent_shards, "tasks")
         return from_proto(records.ListTasksResponse, page)

@@ -45,9 +45,9 @@ CredentialSource = Callable[[], TaskCredential]
 RECONNECT_S = 0.2
 JOURNAL_POLL_S = 0.5
 GATHER_TIMEOUT_S = 3.0
+"""How long counts, and lists that may be partial, wait for a shard."""
 LIST_S_PER_ROW = 0.003
 """A list gets this much longer for each row of its limit. An overloaded worker has needed 15 s for 10,000."""
-"""How long lists and counts wait for a shard."""
 LARGE_TIMEOUT_S = 120.0
 """Added for each submission with large arguments, which the owner downloads and validates in turn."""
 IN_DOUBT_S = 50.0
@@ -399,10 +399,12 @@ class TaskRouter:
 
     # All owners
 
-    async def list_tasks(self, request: task_pb2.ListTasksRequest) -> task_pb2.ListTasksResponse:
-        """Return the newest matching tasks, and the shards that did not answer."""
+    async def list_tasks(
+        self, request: task_pb2.ListTasksRequest, *, needs_all: bool = False
+    ) -> task_pb2.ListTasksResponse:
+        """Return the newest matching tasks, and the shards that did not answer. See `_list` for `needs_all`."""
         await self._pools(request.pool)
-        pages, silent = await self._list("ListTasks", request)
+        pages, silent = await self._list("ListTasks", request, needs_all=needs_all)
         tasks = sorted(
             {task.id: task for page in pages for task in page.tasks}.values(), key=lambda task: -task.sequence
         )
@@ -410,9 +412,11 @@ class TaskRouter:
         is_truncated = len(tasks) > limit or any(page.is_truncated for page in pages)
         return task_pb2.ListTasksResponse(tasks=tasks[:limit], is_truncated=is_truncated, silent_shards=silent)
 
-    async def list_residents(self, request: task_pb2.ListResidentsRequest) -> task_pb2.ListResidentsResponse:
+    async def list_residents(
+        self, request: task_pb2.ListResidentsRequest, *, needs_all: bool = False
+    ) -> task_pb2.ListResidentsResponse:
         """Return a page of the matching residents, and the shards that did not answer."""
-        pages, silent = await self._list("ListResidents", request)
+        pages, silent = await self._list("ListResidents", request, needs_all=needs_all)
         found = {(each.user, each.name): each for page in pages for each in page.residents}
         keys = sorted(found)[: request.limit or model.LIST_TASKS_DEFAULT]
         after = model.RESIDENT_CURSOR_SEPARATOR.join(keys[-1]) if len(found) > len(keys) else ""
@@ -486,11 +490,15 @@ class TaskRouter:
             raise errors.Refused(errors.RefusalReason.NOT_FOUND, f"unknown pool {pool!r}; see `clusterctl pools list`")
         return [pool] if pool else list(names)
 
-    async def _list(self, method: str, request: Any) -> tuple[list[Any], list[int]]:
-        """Like `_gather`, but call only the owner of the request's user, if it names one."""
+    async def _list(self, method: str, request: Any, *, needs_all: bool) -> tuple[list[Any], list[int]]:
+        """Like `_gather`, but call only the owner of the request's user, if it names one.
+
+        A caller that `needs_all` shards has no use for an early answer, so it waits out a failover like any other call.
+        """
         if not request.user:
             rows = min(request.limit, model.LIST_TASKS_MAX)
-            return await self._gather(method, request, GATHER_TIMEOUT_S, work_s=rows * LIST_S_PER_ROW)
+            timeout_s = max(self._timeout_s, GATHER_TIMEOUT_S) if needs_all else GATHER_TIMEOUT_S
+            return await self._gather(method, request, timeout_s, work_s=rows * LIST_S_PER_ROW)
         check_key(request.user, "user")
         return [await self.call_at(key_hash(request.user), method, copy(request))], []
 

@@ -135,7 +135,7 @@ class TaskRoutes:
         filters.since_unix_ms = _filter_ms(query.since)
         filters.until_unix_ms = _filter_ms(query.until)
         check_period(filters.since_unix_ms, filters.until_unix_ms)
-        page = await router.list_tasks(filters)
+        page = await router.list_tasks(filters, needs_all=True)
         if page.silent_shards:
             raise Unreachable(
                 f"cannot list all tasks: {describe_silent(page.silent_shards)}; try again, or name a user"

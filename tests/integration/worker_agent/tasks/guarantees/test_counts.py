@@ -3,6 +3,7 @@
 import json
 import re
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -80,7 +81,7 @@ def test_every_display_names_the_shards_that_are_unavailable(tmp_path: Path) -> 
             assert shown in text, command
             assert warning in text, command
         with pytest.raises(Unreachable, match=warning):
-            client.tasks.list()
+            cluster.client(timeout_s=WAIT_S / 10).tasks.list()
         pool = json.loads(clusterctl(cluster, "-o json pools show default"))
         assert (pool["dead"], pool["waiting"], pool["silent_shards"]) == (None, None, silent)
         dead = client.queues.dead(allow_partial=True)
@@ -89,6 +90,18 @@ def test_every_display_names_the_shards_that_are_unavailable(tmp_path: Path) -> 
         wait_until(lambda: warning in visitor.get("/").text, "the overview is marked")
         cluster.start(["w2"])
         wait_for_all_six(cluster)
+
+
+def test_a_complete_list_waits_for_a_shard_like_any_other_call(tmp_path: Path) -> None:
+    """It outlasts two partial lists, which give up after a few seconds each."""
+    with with_dead_letters(tmp_path, replicas=1) as cluster, ThreadPoolExecutor(1) as pool:
+        client = cluster.client(timeout_s=2 * WAIT_S)
+        cluster.kill("w2")
+        complete = pool.submit(client.queues.dead)
+        for _ in range(2):
+            assert client.queues.dead(allow_partial=True).silent_shards
+        cluster.start(["w2"])
+        assert len(complete.result().tasks) == 6
 
 
 def test_dead_letters_are_never_counted_as_fewer_in_a_failover_or_restart(tmp_path: Path) -> None:
