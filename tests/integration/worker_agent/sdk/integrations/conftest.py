@@ -11,13 +11,20 @@ from tests.support.cluster import unique_name
 from tests.support.servers.scripted_model import ScriptedModel, scripted_model
 
 
-@pytest.fixture(scope="package")
-def model() -> Iterator[ScriptedModel]:
-    """Run the model that every OpenAI client reaches, in this process and in the cluster."""
-    with scripted_model() as server, pytest.MonkeyPatch.context() as patch:
-        for name, value in {**server.environment, "OPENAI_AGENTS_DISABLE_TRACING": "1"}.items():
-            patch.setenv(name, value)
+@pytest.fixture(scope="session")
+def model_server() -> Iterator[ScriptedModel]:
+    """Run one model for good. The apps' agents keep its address, and a parallel run enters this package many times."""
+    with scripted_model() as server:
         yield server
+
+
+@pytest.fixture(scope="package")
+def model(model_server: ScriptedModel) -> Iterator[ScriptedModel]:
+    """Make every OpenAI client reach the model, in this process and in the cluster."""
+    with pytest.MonkeyPatch.context() as patch:
+        for name, value in {**model_server.environment, "OPENAI_AGENTS_DISABLE_TRACING": "1"}.items():
+            patch.setenv(name, value)
+        yield model_server
 
 
 @pytest.fixture(autouse=True)
