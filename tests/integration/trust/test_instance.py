@@ -51,6 +51,7 @@ from coordinator.features.tasks.model import task_hash
 from coordinator.features.tasks.waits import new_signal
 from tests.support.access import address_of, certify, clusterctl, error_of
 from tests.support.cluster import Cluster, unique_name
+from tests.support.files import list_files
 from tests.support.forking import ForkedDaemon
 from tests.support.hostile import Hostile, attach
 from tests.support.owners import owner_of
@@ -195,7 +196,7 @@ def test_an_instance_gets_its_constraints_and_runs_tasks(cluster: LocalCluster, 
         assert dict(client.tasks.catalog().instances["a1"].slots).keys() == {"a"}
         results = [client.tasks.submit("turn", user=user).result(WAIT_S) for user in ("ann", "ann", "")]
     assert results == [1, 2, 0]
-    assert not list(instance.directory.rglob("cluster-keys.bin"))
+    assert "cluster-keys.bin" not in [path.name for path in list_files(instance.directory)]
     assert "instance/a1" in clusterctl(cluster, "certs status")
 
 

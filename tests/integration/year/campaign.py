@@ -22,6 +22,7 @@ from tests.integration.year import growth
 from tests.integration.year.operations import Operator
 from tests.integration.year.site import Site, prepared_site
 from tests.integration.year.users import Conversations, User, for_each
+from tests.support.files import read_files
 from tests.support.waiting import wait_until
 
 USERS = int(os.environ.get("YEAR_USERS") or 200)
@@ -148,15 +149,12 @@ class Year:
         self._talk.check_plans(self._users[index])
 
     def _expect_no_trace(self, user: User) -> None:
-        def has_trace(path: Path) -> bool:
-            try:
-                return user.mark.encode() in path.read_bytes()
-            except (FileNotFoundError, IsADirectoryError):
-                return False
+        def has_trace() -> bool:
+            files = read_files(self._site.cluster.directory)
+            return any(user.mark.encode() in content for content in files.values())
 
         # The shard that has routed the messages may just have moved. Its old copy is deleted after a delay.
-        directory = self._site.cluster.directory
-        wait_until(lambda: not any(map(has_trace, directory.rglob("*"))), f"no file has words of {user.id}")
+        wait_until(lambda: not has_trace(), f"no file has words of {user.id}")
 
     def _lose_and_restore(self) -> None:
         """Lose every disk. All that was said before the backup comes back, and nothing that was said after it."""

@@ -27,6 +27,7 @@ from coordinator.features.backups.settings import BackupSettings
 from coordinator.features.quotas.model import RANKED, TOP_USERS_MAX
 from tests.integration.year.operations import clusterctl
 from tests.integration.year.site import Site
+from tests.support.files import list_files
 from worker_agent.data.storage.commit_loop import LOG_BYTES
 from worker_agent.data.storage.store import DEFAULT_SETTINGS as STORE
 
@@ -148,12 +149,11 @@ def _measure_shard(path: Path, sample: Sample) -> None:
 
 def _measure_files(directory: Path, role: str) -> Sample:
     sample = Sample()
-    for path in directory.rglob("*"):
+    for path in list_files(directory):
+        name = _without_ids("/".join(path.relative_to(directory).parts[:2]))
         with suppress(FileNotFoundError):
-            if path.is_file():
-                name = _without_ids("/".join(path.relative_to(directory).parts[:2]))
-                sample[Kind(f"files: {role}/{name}", Unit.BYTES)] += path.stat().st_size
-                sample[Kind(f"files: {role}", Unit.COUNT)] += 1
+            sample[Kind(f"files: {role}/{name}", Unit.BYTES)] += path.stat().st_size
+            sample[Kind(f"files: {role}", Unit.COUNT)] += 1
     return sample
 
 

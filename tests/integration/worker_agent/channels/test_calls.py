@@ -14,6 +14,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.threads.history import INTERRUPTED
 from tests.support.app_cluster import app_cluster, start_all
+from tests.support.files import read_files
 from tests.support.gateway import gateway_address
 from tests.support.owners import owner_of
 from tests.support.servers.programs import require_program
@@ -145,10 +146,10 @@ async def test_a_conversation(world: World, caller: Caller) -> None:
 
     turns = world.client.tasks.list(user=USER, name="chat").tasks
     assert {each.priority for each in turns} == {"P0"}
-    stored = [each for each in world.cluster.directory.rglob("*") if each.is_file()]
-    assert any(b"You owe 40." in each.read_bytes() for each in stored)
+    stored = read_files(world.cluster.directory)
+    assert any(b"You owe 40." in content for content in stored.values())
     for text in (f'"{PIN}', f"={PIN}"):
-        assert [each for each in stored if text.encode() in each.read_bytes()] == []
+        assert [path for path, content in stored.items() if text.encode() in content] == []
 
 
 async def test_interruptions(world: World, caller: Caller) -> None:

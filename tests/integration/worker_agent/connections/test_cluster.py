@@ -7,7 +7,6 @@ import json
 import re
 import threading
 from collections.abc import Iterator
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -19,6 +18,7 @@ from coordinator.client import ErasureIncomplete, TaskFailed
 from coordinator.dev.dashboard import running_dashboard
 from coordinator.dev.ports import free_ports
 from tests.support.dashboard import Visitor
+from tests.support.files import read_files
 from tests.support.forking import run_clusterctl
 from tests.support.servers.mail import MailServers, running_mail_servers
 from tests.support.servers.oauth import (
@@ -134,9 +134,7 @@ def test_gmail_from_the_first_link_to_its_revocation(world: World, tmp_path: Pat
         wait_until(lambda: address(ann) in visitor.get(f"/users?id={ann.name}").text, "the dashboard lists it")
     world.chats.client.users.export(ann.name, tmp_path / "export")
     everything = gzip.decompress((tmp_path / "export").read_bytes())
-    for path in world.chats.cluster.config_path.parent.rglob("*"):
-        with suppress(OSError):  # It may just have been replaced.
-            everything += path.read_bytes() if path.is_file() else b""
+    everything += b"".join(read_files(world.chats.cluster.directory).values())
     for task in world.chats.client.tasks.list(user=ann.name).tasks:  # Journals are compressed on disk.
         handle = world.chats.client.tasks.handle(task.id)
         everything += repr([handle.get(), *handle.steps(), *handle.logs()]).encode()

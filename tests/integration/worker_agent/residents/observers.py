@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import itertools
 import tempfile
 import threading
@@ -28,7 +29,9 @@ def tell(client: ClusterClient, user: str, **order: Any) -> dict[str, Any]:
 
 def directory_of(run: str) -> Path | None:
     """Return the directory in which a run of the program works, while it exists."""
-    for path in Path(tempfile.gettempdir()).glob("fleet-tmp-*/workspaces-*/*/workspace/starts"):
+    # `Path.glob` would raise if a worker, also of another test, deleted a directory meanwhile.
+    pattern = Path(tempfile.gettempdir(), "fleet-tmp-*/workspaces-*/*/workspace/starts")
+    for path in map(Path, glob.glob(str(pattern), include_hidden=True)):
         with suppress(OSError):
             if path.read_text().split()[-1:] == [run]:
                 return path.parent

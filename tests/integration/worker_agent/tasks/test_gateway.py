@@ -25,6 +25,7 @@ from coordinator.common.tls.certificates import Role, ca_files, role_dns_name
 from coordinator.dev.daemons import program
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster, start_all
+from tests.support.files import read_files
 from tests.support.gateway import gateway_address
 from tests.support.waiting import eventually
 from tools.dev.environment import ROOT
@@ -197,8 +198,8 @@ async def test_a_reader_sees_no_payloads_and_can_be_revoked(http: Http, cluster:
 
     clusterctl(cluster, "tokens revoke monitor")
     await eventually("the token is rejected", is_rejected)
-    files = [*cluster.directory.glob("logs/*"), *cluster.directory.glob("data/m1/**/*")]
-    assert not [path for path in files if path.is_file() and secret.encode() in path.read_bytes()]
+    files = read_files(cluster.directory / "logs") | read_files(cluster.directory / "data/m1")
+    assert not [path for path, content in files.items() if secret.encode() in content]
 
 
 @pytest.mark.full

@@ -36,6 +36,7 @@ from coordinator.features.blobs.settings import BlobSettings
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.apps.large import digest, noise
 from tests.support.cluster import unique_name
+from tests.support.files import list_files
 from tests.support.gateway import gateway_address
 from tests.support.servers.brokers import ENCODED_PASSWORD, PASSWORD
 from tests.support.servers.programs import require_program
@@ -299,7 +300,8 @@ def test_blobs_survive_a_failover_collection_and_a_restore(tmp_path: Path, has_b
             client.state.delete("ann", "photo")
             client.users.erase("bob")
             wait_until(lambda: not client.blobs.usage("ann").used_bytes and not s3.objects(), "all is collected")
-            for log in cluster.directory.rglob("*.log"):
+            logs = [path for path in list_files(cluster.directory) if path.suffix == ".log"]
+            for log in logs:
                 assert PASSWORD not in (text := log.read_text(errors="replace"))
                 assert ENCODED_PASSWORD not in text
 

@@ -26,6 +26,7 @@ from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.tasks.client import TaskHandle
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.cluster import Cluster, unique_name
+from tests.support.files import read_files
 from tests.support.forking import run_clusterctl
 from tests.support.gateway import gateway_address
 from tests.support.handles import first_output
@@ -174,7 +175,7 @@ def test_no_file_holds_a_value(cluster: LocalCluster, client: ClusterClient, use
     with pytest.raises(TaskFailed, match="after the read"):
         client.tasks.submit("digest", {"name": "searched", "fails": True}, user=user).result(WAIT_S)
     clusterctl(cluster, "backup", "create", backup := cluster.directory / "backup")
-    files = {path: path.read_bytes() for path in cluster.directory.rglob("*") if path.is_file()}
+    files = read_files(cluster.directory)
     assert {backup} < {path for path, data in files.items() if b"secret/searched" in data}
     forms = VALUE[-10:].encode(), base64.b64encode(VALUE.encode())[:-4], VALUE.encode().hex().encode()
     assert not [path for path, data in files.items() if any(form in data for form in forms)]

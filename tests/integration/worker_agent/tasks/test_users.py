@@ -21,6 +21,7 @@ from coordinator.features.tasks.settings import PoolSettings
 from coordinator.features.threads.model import channel_directory_users
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.apps.large import noise
+from tests.support.files import list_files
 from tests.support.servers.brokers import RedisServer, running
 from tests.support.waiting import WAIT_S, wait_until
 
@@ -72,7 +73,7 @@ def row_keys(client: ClusterClient, user: str) -> list[str]:
 
 
 def private_entries(cluster: LocalCluster, redis: RedisServer) -> tuple[int, int]:
-    (path,) = cluster.directory.rglob("entries.db")
+    (path,) = [each for each in list_files(cluster.directory) if each.name == "entries.db"]
     with closing(sqlite3.connect(path)) as database:
         (on_disk,) = database.execute("SELECT count(*) FROM fleet_cache").fetchone()
     return len(redis.call("KEYS", "fleet_cache:user-*")), on_disk

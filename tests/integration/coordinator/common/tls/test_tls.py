@@ -18,7 +18,6 @@ from grpc import aio
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.common.config.settings import ClusterConfig, SecuritySettings
 from coordinator.common.rpc.channels import channel_options
-from coordinator.common.runtime.files import read_if_exists
 from coordinator.common.tls import tls
 from coordinator.common.tls.authorization import allowed_roles, is_allowed
 from coordinator.common.tls.certificates import (
@@ -35,6 +34,7 @@ from coordinator.common.tls.provision import ensure
 from coordinator.dev.daemons import program
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
+from tests.support.files import read_files
 from tests.support.raft.peer_port import hello
 from tests.support.waiting import WAIT_S, wait_until
 from worker_agent.data.replication.transport import OPEN_METHOD
@@ -293,11 +293,10 @@ def test_private_keys_stay_in_their_files(cluster: LocalCluster) -> None:
     keys = list(cluster.certificates.glob("*.key"))
     secrets = [line.encode() for key in keys for line in key.read_text().splitlines()[1:-1]]
     assert len(secrets) >= len(keys) >= 7
-    for path in [*cluster.directory.joinpath("logs").rglob("*"), *cluster.directory.joinpath("data").rglob("*")]:
-        if path.is_file():
-            content = read_if_exists(path) or b""
-            assert b"PRIVATE KEY" not in content, path
-            assert not any(secret in content for secret in secrets), path
+    files = read_files(cluster.directory / "logs") | read_files(cluster.directory / "data")
+    for path, content in files.items():
+        assert b"PRIVATE KEY" not in content, path
+        assert not any(secret in content for secret in secrets), path
 
 
 def test_the_worker_certificate_is_bound_to_the_role(cluster: LocalCluster, ports: list[tuple[str, Role]]) -> None:

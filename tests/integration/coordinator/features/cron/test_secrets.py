@@ -18,6 +18,7 @@ from coordinator.common.tls.credentials import load
 from coordinator.common.tls.provision import ensure
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.cluster import unique_name
+from tests.support.files import list_files
 from tests.support.forking import run_clusterctl
 from tests.support.waiting import wait_until
 
@@ -94,7 +95,7 @@ def test_files_are_private_and_logs_are_clean(cluster: LocalCluster, tmp_path: P
         assert "hunter2" not in log.read_text(), log
     clusterctl(cluster, "backup", "create", str(tmp_path / "backup"))
     data = cluster.directory / "data"
-    files = [path for path in [*data.rglob("*"), tmp_path / "backup"] if path.is_file() and "lock" not in path.name]
+    files = [path for path in [*list_files(data), tmp_path / "backup"] if "lock" not in path.name]
     for path in [*data.iterdir(), *files]:
         with suppress(FileNotFoundError):  # The daemons are running.
             assert not path.stat().st_mode & 0o077, path

@@ -22,11 +22,11 @@ from coordinator.client import CoordinatorError, ErasureIncomplete, Overloaded
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import key_hash
 from coordinator.common.model.errors import InvalidArguments
-from coordinator.common.runtime.files import read_if_exists
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
 from tests.support.cluster import Cluster
 from tests.support.faults.small_disk import small_disk
+from tests.support.files import read_files
 from tests.support.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.full
@@ -44,8 +44,7 @@ def clusterctl(cluster: LocalCluster, *arguments: str) -> str:
 
 def files_with(cluster: LocalCluster, *texts: bytes) -> set[str]:
     """Search every file of the cluster, including the masters' and the daemons' logs."""
-    paths = [Path(parent, name) for parent, _, names in os.walk(cluster.directory) for name in names]
-    contents = ((path, read_if_exists(path) or b"") for path in paths if path.is_file())
+    contents = read_files(cluster.directory).items()
     return {str(path.relative_to(cluster.directory)) for path, content in contents for text in texts if text in content}
 
 

@@ -14,6 +14,7 @@ from coordinator.client import TaskHandle
 from coordinator.common.config.sdk import BrowserSettings
 from tests.support.app_cluster import app_cluster, start_all
 from tests.support.apps.browsing import Call, click, fill
+from tests.support.files import read_files
 from tests.support.servers.web_shop import SESSION, TOKEN, WebShop, web_shop
 from tests.support.waiting import WAIT_S, wait_until
 
@@ -64,7 +65,7 @@ def browse_through_kills(shop: WebShop, settings: BrowserSettings, directory: Pa
 
         export = directory / "ann.gz"
         client.users.export("ann", export)
-        files = [each.read_bytes() for each in directory.rglob("*") if each.is_file()]
+        files = read_files(directory).values()
         recorded = f"{login.steps()} {client.threads.read('main', user='ann')}".encode()
         for content in (*files, gzip.decompress(export.read_bytes()), recorded):
             assert SESSION.encode() not in content
