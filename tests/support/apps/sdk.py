@@ -13,6 +13,7 @@ import subprocess
 import sys
 import threading
 import time
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -55,6 +56,23 @@ def increment(ctx: BlockingContext, fail_first: bool = False) -> int:
     if fail_first and ctx.attempt == 1:
         raise RetryAfter(0.01, "not yet")
     return count
+
+
+@dataclass
+class Count:
+    value: int
+
+    def plus(self, amount: int) -> int:
+        return self.value + amount
+
+
+@app.task
+async def add_in_a_step(ctx: Context) -> None:
+    """Compute the new count in a step, and let another task change the count meanwhile."""
+    count = Count(await ctx.state.get("count", 0))
+    total = await ctx.step("add", count.plus, 10)
+    await ctx.call("increment")
+    await ctx.state.put("count", total)
 
 
 @app.task

@@ -13,9 +13,10 @@ import json
 import linecache
 import re
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from contextvars import ContextVar
 from functools import lru_cache, partial
-from types import CodeType, FunctionType, ModuleType, NoneType
+from types import CodeType, FunctionType, MethodType, ModuleType, NoneType
 from typing import Any, NamedTuple
 
 from coordinator.features.tasks.json_budget import OverBudget, limited
@@ -32,6 +33,8 @@ FUNCTION_INPUT = "its function"
 VARIABLES_INPUT = "its variables"
 """The key in `CallRecord.inputs` of `fingerprint_variables`. It is compared only after a conflict on a state key,
 because a deployment may change such a variable harmlessly, as with a prompt or an API key."""
+_CARRIERS = (FunctionType, MethodType, partial)
+"""The callables that can bring values into a step without being passed them; see `_carried_values`."""
 _VARIABLE_ITEMS_MAX = 100_000
 """A larger variable, such as a search index, counts only with its type. Every step would have to convert it."""
 _FUNCTION = "()"
@@ -74,6 +77,8 @@ class CallIdentity(NamedTuple):
     """The `fingerprint` of each input, by its name. They only serve to say which input has changed."""
     function: Callable[..., Any] | None = None
     """Its signature has the names of the positional arguments."""
+    callables: Sequence[object] = ()
+    """That function and those among its arguments, for `fingerprint_variables`."""
     request: ModelRequest | None = None
     """Set for a call of `ctx.llm`."""
 
@@ -145,25 +150,38 @@ def identify(name: str, function: Callable[..., Any], args: Sequence[Any], kwarg
         is_constant=inputs.is_constant,
         inputs=fingerprints,
         function=function,
+        callables=(function, *inputs.callables),
     )
 
 
-def fingerprint_variables(function: FunctionType) -> str:
-    """Return a fingerprint of the variables that a closure uses, including those of the closures among them."""
-    # A decorator's variables, such as a rate limiter's, are its own business.
-    functions = [inspect.unwrap(function)]
+def fingerprint_variables(callables: Sequence[object]) -> str:
+    """Return a fingerprint of the values that callables carry with them, and of those of the callables among these."""
+    found = list(callables)
     described = []
-    for each in functions:  # The list grows meanwhile.
-        for cell in getattr(each, "__closure__", None) or ():
-            try:
-                value = cell.cell_contents
-            except ValueError:  # The variable has no value yet.
-                continue
-            if not isinstance(value, FunctionType):
+    for each in found:  # The list grows meanwhile.
+        for value in _carried_values(each):
+            if not isinstance(value, _CARRIERS):
                 described.append(_describe_variable(value))
-            elif inspect.unwrap(value) not in functions:
-                functions.append(inspect.unwrap(value))
+            elif value not in found:
+                found.append(value)
     return fingerprint(described)
+
+
+def _carried_values(function: object) -> list[object]:
+    """Return a method's object, the arguments of a `partial`, or the variables of a closure."""
+    if isinstance(function, MethodType):
+        return [function.__self__]
+    if isinstance(function, partial):
+        return [function.func, *function.args, *function.keywords.values()]
+    if not isinstance(function, FunctionType):
+        return []
+    # A decorator's variables, such as a rate limiter's, are its own business.
+    undecorated = inspect.unwrap(function)
+    values = []
+    for cell in getattr(undecorated, "__closure__", None) or ():
+        with suppress(ValueError):  # The variable has no value yet.
+            values.append(cell.cell_contents)
+    return values
 
 
 def _describe_variable(value: object) -> Any:
@@ -179,6 +197,7 @@ class _Inputs:
 
     is_opaque = False
     is_constant = True
+    callables: tuple[object, ...] = ()
 
     def describe(self, value: Any) -> Any:
         """Return a value's type and content, or only its type if it has no form in JSON."""
@@ -193,6 +212,8 @@ class _Inputs:
 
     def _describe_opaque(self, value: object) -> str:
         self.is_opaque = True
+        if isinstance(value, _CARRIERS):
+            self.callables += (value,)
         return _name(value)
 
 

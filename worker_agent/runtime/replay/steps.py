@@ -13,7 +13,6 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
-from types import FunctionType
 from typing import Any
 
 from coordinator.common.model.errors import InvalidRequest
@@ -135,8 +134,8 @@ class Steps:
         if REQUEST_INPUT in identity.inputs:
             self._check_agent_call(path, identity.inputs[REQUEST_INPUT])
         # Without an earlier read, no variable can hold a value that another writer changes.
-        if identity.is_opaque and self._commits.seen.since_commit and isinstance(identity.function, FunctionType):
-            variables = fingerprint_variables(identity.function)
+        if identity.is_opaque and self._commits.seen.since_commit and identity.callables:
+            variables = fingerprint_variables(identity.callables)
             call.inputs = {**identity.inputs, VARIABLES_INPUT: variables}
             self._check_variables(path, variables)
 
@@ -202,13 +201,13 @@ class Steps:
             self._journal.revise(confirmed=[recorded.number])
 
     def _check_variables(self, path: str, variables: str) -> None:
-        """After a conflict, fail the task if a finished closure's variables differ now. Otherwise confirm its entry."""
+        """After a conflict, fail the task if a finished step's variables differ now. Otherwise confirm its entry."""
         recorded = self._journal.unmatched.get(path)
         if not recorded or not recorded.stale_key or recorded.is_cancellation:
             return
         recorded_variables = (recorded.inputs or {}).get(VARIABLES_INPUT)
         if recorded_variables not in (None, variables):
-            cause = f"step {recorded.name!r} has already run with another value in a variable that it uses"
+            cause = f"step {recorded.name!r} has already run with another value in a variable or object that it uses"
             advice = "pass the step only what it needs, as arguments, or make the tasks serial"
             self._fatal.fail(stale_read(recorded.stale_key, cause, advice))
         self._journal.revise(confirmed=[recorded.number])

@@ -83,6 +83,15 @@ def test_concurrent_writers_lose_no_update_and_no_attempt(client: ClusterClient)
     assert sorted(handle.result(WAIT_S) for handle in handles) == list(range(1, 9))
 
 
+def test_a_finished_step_does_not_overwrite_a_newer_value(client: ClusterClient) -> None:
+    """The step cannot run again with the new value, so its task fails."""
+    handle = client.tasks.submit("add_in_a_step", user="overtaken")
+    handle.wait(WAIT_S)
+    assert "StaleRead" in handle.get().error
+    assert "step 'add'" in handle.get().error
+    assert client.tasks.submit("increment", user="overtaken").result(WAIT_S) == 2
+
+
 def test_permanent_errors_are_not_retried(client: ClusterClient) -> None:
     """Bad results and bad child tasks fail at once, without committing state.
 

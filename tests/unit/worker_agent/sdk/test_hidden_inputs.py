@@ -1,10 +1,12 @@
 """A conflict loses no update if a finished step has had the old value from a variable or from its own read."""
 
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from functools import partial, wraps
 from uuid import uuid4
 
 import pytest
+from pydantic import BaseModel
 
 from worker_agent import App, Context
 from worker_agent.errors import StaleRead
@@ -56,6 +58,32 @@ async def through_a_recursive_helper(ctx: Context) -> int:
     return await ctx.step("add", lambda: add(10))
 
 
+class Account(BaseModel):
+    balance: int
+
+    def plus(self, amount: int) -> int:
+        return self.balance + amount
+
+
+async def through_a_methods_object(ctx: Context) -> int:
+    account = Account(balance=await ctx.state.get("balance"))
+    return await ctx.step("add", account.plus, 10)
+
+
+async def through_a_method_in_a_variable(ctx: Context) -> int:
+    add = partial(Account(balance=await ctx.state.get("balance")).plus, 10)
+    return await ctx.step("add", lambda: int(add()))
+
+
+def with_fee(compute: Callable[[], int]) -> int:
+    return compute() - 1
+
+
+async def through_a_lambda_in_an_argument(ctx: Context) -> int:
+    balance: int = await ctx.state.get("balance")
+    return await ctx.step("add", with_fee, lambda: balance + 11)
+
+
 async def read_and_add(ctx: Context) -> int:
     return int(await ctx.state.get("balance") + 10)
 
@@ -75,6 +103,9 @@ DEPENDENT = [
     through_a_lambda,
     through_a_derived_value,
     through_a_recursive_helper,
+    through_a_methods_object,
+    through_a_method_in_a_variable,
+    through_a_lambda_in_an_argument,
     through_the_steps_own_read,
 ]
 
@@ -127,9 +158,49 @@ async def beside_a_decorator_with_state(ctx: Context) -> int:
     return balance + await ctx.step("ten", ten)
 
 
-@pytest.mark.parametrize(
-    "new_balance", [beside_an_unrelated_lambda, after_a_step_that_only_looks, beside_a_decorator_with_state]
-)
+class Exchange:
+    """Like most clients of a service, it has no form in JSON, and changes with every call."""
+
+    def __init__(self) -> None:
+        self.requests = 0
+
+    def quote(self) -> int:
+        self.requests += 1
+        return 10
+
+
+@dataclass
+class Shop:
+    currency: str
+    exchange: Exchange
+
+    def price(self) -> int:
+        return self.exchange.quote()
+
+
+SHOP = Shop("EUR", Exchange())
+
+
+async def beside_a_client(ctx: Context) -> int:
+    balance: int = await ctx.state.get("balance")
+    return balance + await ctx.step("quote", SHOP.exchange.quote)
+
+
+async def beside_a_service_with_a_client(ctx: Context) -> int:
+    balance: int = await ctx.state.get("balance")
+    return balance + await ctx.step("price", SHOP.price)
+
+
+INDEPENDENT = [
+    beside_an_unrelated_lambda,
+    after_a_step_that_only_looks,
+    beside_a_decorator_with_state,
+    beside_a_client,
+    beside_a_service_with_a_client,
+]
+
+
+@pytest.mark.parametrize("new_balance", INDEPENDENT)
 async def test_other_steps_survive_a_conflict(new_balance: NewBalance) -> None:
     tester = bank(new_balance, has_conflict=True)
     await tester.run("deposit", user="ann")
