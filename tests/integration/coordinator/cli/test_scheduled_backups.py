@@ -25,7 +25,7 @@ from coordinator.features.backups.location import Location, new_backup
 from coordinator.features.backups.settings import BackupSettings
 from coordinator.features.cron.model import CronJobSpec
 from tests.support.cluster import Cluster
-from tests.support.samples import block
+from tests.support.samples import blocks
 from tests.support.servers.brokers import ENCODED_PASSWORD, PASSWORD
 from tests.support.servers.programs import require_program
 from tests.support.servers.s3 import SEAWEEDFS, running_s3
@@ -73,7 +73,8 @@ def check_recovery(old: LocalCluster, url: str, tmp_path: Path, photo: bytes) ->
         "backup.key": key,
         "authority.crt": old.certificates / "authority.crt",
     }
-    command = [places.get(word, word) for word in block("operate/recovery.md", "On a schedule").split()[1:]]
+    recover, _ = blocks("operate/recovery.md", "On a schedule")
+    command = [places.get(word, word) for word in recover.split()[1:]]
     assert "cannot be decrypted" in clusterctl(*command).output
     key.write_text(str(KEY))
     assert "forged" in clusterctl(*command[:-1], create_ca(tmp_path / "forger", "local", datetime.now(UTC))).output

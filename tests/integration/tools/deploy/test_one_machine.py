@@ -10,6 +10,7 @@ from itertools import count
 from pathlib import Path
 from urllib.parse import urlencode
 
+import pyrage
 import pytest
 from twilio.request_validator import RequestValidator
 
@@ -202,6 +203,35 @@ def test_an_app_with_variables_under_sudo(network: Network) -> None:
     host.run("pgrep -f '/home/ann/new/bin/worker-[a]gent'")
     assert "hush" in as_ann(greet)
     assert "hush" not in host.run("journalctl _SYSTEMD_USER_UNIT=fleet.service")
+
+
+def test_a_lost_machine_is_restored_from_its_backup(network: Network) -> None:
+    """The new machine gets only what the guide says to keep. The old token works, and a waiting task goes on."""
+    key = pyrage.x25519.Identity.generate()
+    backup_table = f'[backup]\nurl = "/mnt/backups/fleet"\nrecipients = ["{key.to_public()}"]'
+    old = Account(network, "old", "root", "")
+    old.host.write("/root/my_agent.py", _APP_WITH_A_VARIABLE)
+    old.run("GREETING=hush clusterctl serve --app my_agent:app --env GREETING --install")
+    order_id = old.run(f"{CONFIG}; clusterctl tasks submit order --user ann").strip()
+    old.run(f"{CONFIG}; until clusterctl tasks list --state waiting | grep order; do sleep 1; done")
+    old.run(f"{CONFIG}; mkdir -p /mnt/backups/fleet; echo {shlex.quote(backup_table)} >> $CLUSTER_CONFIG")
+    old.run("systemctl restart fleet")
+    old.run(f"{CONFIG}; until clusterctl backup list | grep '\\.backup'; do sleep 1; done")
+    token = old.run("cat ~/.local/state/coordinator/serve/token").strip()
+    kept = "-C /root my_agent.py -C .local/state/coordinator/serve worker.env -C certificates authority.crt"
+    archive = old.run(f"systemctl stop fleet; tar -cz -C /mnt backups {kept} | base64")
+
+    new = Account(network, "new", "root", "")
+    new.host.write("/srv/archive", archive)
+    new.host.write("/root/backup.key", str(key))
+    new.run("base64 -d /srv/archive | tar -xz; mv backups /mnt")
+    recover, start = blocks("operate/recovery.md", "On a schedule")
+    new.run(f"{recover}\nmv worker.env ~/fleet\n{start}")
+
+    curl = f"curl -sSf --cacert authority.crt -H 'Authorization: Bearer {token}'"
+    assert "hush" in new.run(f"{curl} 'https://localhost:7501/v1/tasks/greet?wait_s=30' -d '{{}}'")
+    restored = "export CLUSTER_CONFIG=~/fleet/cluster.toml"
+    new.run(f"{restored}; clusterctl tasks signal {order_id} approval; clusterctl tasks result {order_id}")
 
 
 def test_a_public_address_with_caddy(network: Network) -> None:
