@@ -21,7 +21,9 @@ def shorten_worker_timers() -> None:
     from worker_agent.session import cluster_clock
     from worker_agent.tasks.owner import host
 
-    cluster_clock.STEP_AFTER_S = 0.0
+    # The masters see a jump up to two seconds apart. A worker that followed each leader at once could go forward, back
+    # and forward again, and would rightly run a daily schedule twice.
+    cluster_clock.STEP_AFTER_S = 2.0
     host.SWEEP_S_MAX = 10.0
     collector.INTERVAL_S_MAX = 10.0
 
