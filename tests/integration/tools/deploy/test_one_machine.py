@@ -229,7 +229,7 @@ def test_a_lost_machine_is_restored_from_its_backup(network: Network) -> None:
     new.run(f"{recover}\nmv worker.env ~/fleet\n{start}")
 
     curl = f"curl -sSf --cacert authority.crt -H 'Authorization: Bearer {token}'"
-    assert "hush" in new.run(f"{curl} 'https://localhost:7501/v1/tasks/greet?wait_s=30' -d '{{}}'")
+    assert "hush" in new.run(f"{curl} 'https://localhost:7501/v1/tasks/greet?user=ann&wait_s=30' -d '{{}}'")
     restored = "export CLUSTER_CONFIG=~/fleet/cluster.toml"
     new.run(f"{restored}; clusterctl tasks signal {order_id} approval; clusterctl tasks result {order_id}")
 
