@@ -9,6 +9,7 @@ import asyncio
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
 from concurrent.futures import CancelledError, Future
+from contextlib import closing
 from typing import Any, TypeVar
 
 from coordinator.common.model.errors import IndefiniteError
@@ -18,6 +19,7 @@ from coordinator.common.runtime.background import BackgroundTasks
 
 Result = TypeVar("Result")
 CLOSE_TIMEOUT_S = 2.0
+"""How long `close` waits. On a machine that is slower than that, the thread finishes closing in the background."""
 DRAIN_TIMEOUT_S = 0.5
 """How long the remaining tasks may take to finish after the connections are closed."""
 POLL_S = 0.5
@@ -44,12 +46,11 @@ class LoopThread:
             loop, thread, self._loop, self._thread = self._loop, self._thread, None, None
         if loop is None or thread is None or is_forked():
             return
-        try:
-            asyncio.run_coroutine_threadsafe(self._shut_down(), loop).result(CLOSE_TIMEOUT_S)
-        finally:
-            loop.call_soon_threadsafe(loop.stop)
-            thread.join()
-            loop.close()
+        shutdown = asyncio.run_coroutine_threadsafe(self._shut_down(), loop)
+        shutdown.add_done_callback(lambda _: loop.call_soon_threadsafe(loop.stop))
+        thread.join(CLOSE_TIMEOUT_S)
+        if shutdown.done():
+            shutdown.result()  # Raise its error, if any.
 
     async def _shut_down(self) -> None:
         """Cancel pending calls, then close the connections."""
@@ -139,7 +140,12 @@ class LoopThread:
         with self._starting:
             if self._loop is None:
                 loop = asyncio.new_event_loop()
-                thread = threading.Thread(target=loop.run_forever, name=self._name, daemon=True)
+                thread = threading.Thread(target=_run_and_close, args=[loop], name=self._name, daemon=True)
                 thread.start()
                 self._loop, self._thread = loop, thread  # Assign last, in case Ctrl-C interrupts the setup.
             return self._loop
+
+
+def _run_and_close(loop: asyncio.AbstractEventLoop) -> None:
+    with closing(loop):
+        loop.run_forever()

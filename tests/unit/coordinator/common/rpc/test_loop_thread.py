@@ -96,3 +96,27 @@ def test_call_after_fork_raises_a_clear_error(monkeypatch: pytest.MonkeyPatch) -
             with pytest.raises(InvalidRequest, match="was forked from one that had used a client"):
                 thread.run(_nothing())
         thread.run(_nothing())
+
+
+def test_a_slow_close_is_no_error_and_still_finishes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a starved machine, the end of `with connect()` must not fail a caller whose work has succeeded."""
+    monkeypatch.setattr("coordinator.common.rpc.loop_thread.CLOSE_TIMEOUT_S", 0.0)
+    may_close = threading.Event()
+    has_closed = threading.Event()
+
+    async def close_slowly() -> None:
+        await asyncio.to_thread(may_close.wait, WAIT_S)
+        has_closed.set()
+
+    async def current_thread() -> threading.Thread:
+        return threading.current_thread()
+
+    loop = LoopThread("test", close_slowly)
+    thread = loop.run(current_thread())
+    try:
+        loop.close()
+    finally:
+        may_close.set()
+    thread.join(WAIT_S)
+    assert has_closed.is_set()
+    assert not thread.is_alive()
