@@ -145,7 +145,7 @@ class ClusterClient(AdminClient):
         self.internal = InternalClient(connection)
 
     def close(self) -> None:
-        """Close all connections and stop the background thread. Safe to call more than once."""
+        """Close all connections, and wait up to 2 s for the background thread to end. Safe to call more than once."""
         self._loop.close()
 
     def __enter__(self) -> Self:

@@ -23,7 +23,7 @@ def shorten_worker_timers() -> None:
 
     # The masters see a jump up to two seconds apart. A worker that followed each leader at once could go forward, back
     # and forward again, and would rightly run a daily schedule twice.
-    cluster_clock.STEP_AFTER_S = 2.0
+    cluster_clock.STEP_AFTER_S = 3.0
     host.SWEEP_S_MAX = 10.0
     collector.INTERVAL_S_MAX = 10.0
 

@@ -34,7 +34,7 @@ VARIABLES_INPUT = "its variables"
 """The key in `CallRecord.inputs` of `fingerprint_variables`. It is compared only after a conflict on a state key,
 because a deployment may change such a variable harmlessly, as with a prompt or an API key."""
 _CARRIERS = (FunctionType, MethodType, partial)
-"""The callables that can bring values into a step without being passed them; see `_carried_values`."""
+"""The callables that can bring values into a step without being passed them; see `_variables_of`."""
 _VARIABLE_ITEMS_MAX = 100_000
 """A larger variable, such as a search index, counts only with its type. Every step would have to convert it."""
 _FUNCTION = "()"
@@ -155,11 +155,11 @@ def identify(name: str, function: Callable[..., Any], args: Sequence[Any], kwarg
 
 
 def fingerprint_variables(callables: Sequence[object]) -> str:
-    """Return a fingerprint of the values that callables carry with them, and of those of the callables among these."""
+    """Return a fingerprint of the variables of callables, including those of the callables among the variables."""
     found = list(callables)
     described = []
     for each in found:  # The list grows meanwhile.
-        for value in _carried_values(each):
+        for value in _variables_of(each):
             if not isinstance(value, _CARRIERS):
                 described.append(_describe_variable(value))
             elif value not in found:
@@ -167,10 +167,10 @@ def fingerprint_variables(callables: Sequence[object]) -> str:
     return fingerprint(described)
 
 
-def _carried_values(function: object) -> list[object]:
-    """Return a method's object, the arguments of a `partial`, or the variables of a closure."""
+def _variables_of(function: object) -> list[object]:
+    """Return the variables of a closure. Those of a method are its object and name, and of a `partial` its parts."""
     if isinstance(function, MethodType):
-        return [function.__self__]
+        return [function.__self__, _name(function)]
     if isinstance(function, partial):
         return [function.func, *function.args, *function.keywords.values()]
     if not isinstance(function, FunctionType):

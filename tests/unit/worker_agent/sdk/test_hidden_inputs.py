@@ -64,6 +64,9 @@ class Account(BaseModel):
     def plus(self, amount: int) -> int:
         return self.balance + amount
 
+    def minus(self, amount: int) -> int:
+        return self.balance - amount
+
 
 async def through_a_methods_object(ctx: Context) -> int:
     account = Account(balance=await ctx.state.get("balance"))
@@ -73,6 +76,12 @@ async def through_a_methods_object(ctx: Context) -> int:
 async def through_a_method_in_a_variable(ctx: Context) -> int:
     add = partial(Account(balance=await ctx.state.get("balance")).plus, 10)
     return await ctx.step("add", lambda: int(add()))
+
+
+async def through_the_choice_of_a_method(ctx: Context) -> int:
+    account = Account(balance=1)
+    change = account.plus if await ctx.state.get("balance") < 100 else account.minus
+    return await ctx.step("add", lambda: change(10))
 
 
 def with_fee(compute: Callable[[], int]) -> int:
@@ -105,6 +114,7 @@ DEPENDENT = [
     through_a_recursive_helper,
     through_a_methods_object,
     through_a_method_in_a_variable,
+    through_the_choice_of_a_method,
     through_a_lambda_in_an_argument,
     through_the_steps_own_read,
 ]
