@@ -37,7 +37,8 @@ _SQL_READS = (
     *(sqlite3.SQLITE_SELECT, sqlite3.SQLITE_READ, sqlite3.SQLITE_FUNCTION),
     *(sqlite3.SQLITE_RECURSIVE, sqlite3.SQLITE_TRANSACTION),
 )
-_DEBUGGER_PATHS = (os.devnull, "/dev/tty", "/dev/pts", "~/.ipython", "~/.pdb_history", "~/.config/pudb")
+_TERMINALS = () if sys.platform == "win32" else ("/dev/tty", "/dev/pts")
+_DEBUGGER_PATHS = (os.devnull, *_TERMINALS, "~/.ipython", "~/.pdb_history", "~/.config/pudb")
 
 
 class EffectGuard:
