@@ -50,7 +50,7 @@ from worker_agent.runtime.children import ChildSubmitter
 from worker_agent.runtime.invoke import invoke
 from worker_agent.runtime.metering.attribution import current_owner
 from worker_agent.runtime.replay.calls import Replay
-from worker_agent.runtime.replay.identity import CallIdentity, digest, identify
+from worker_agent.runtime.replay.identity import CallIdentity, RecordsItsReads, digest, identify
 from worker_agent.runtime.replay.inbox import Inbox, PendingMessage
 from worker_agent.runtime.replay.recorded_waits import WaitEnd
 from worker_agent.runtime.replay.records import PART
@@ -120,7 +120,7 @@ class _CacheVersions(NamedTuple):
         return await self.runtime.call(CacheInvalidate(key))
 
 
-class _TaskInfo:
+class _TaskInfo(RecordsItsReads):
     log = logging.getLogger("task")
     """A logger. Everything that a handler logs or prints is stored with its attempt."""
 

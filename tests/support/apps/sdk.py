@@ -75,6 +75,31 @@ async def add_in_a_step(ctx: Context) -> None:
     await ctx.state.put("count", total)
 
 
+class Notebook:
+    """Unlike a dataclass, it has no form in JSON."""
+
+    def __init__(self, text: str) -> None:
+        self._text = text
+
+    def with_line(self, line: str) -> str:
+        return self._text + line
+
+
+@app.task
+async def add_line(ctx: Context, line: str) -> None:
+    await ctx.state.put("notes", await ctx.state.get("notes", "") + line)
+
+
+@app.task
+async def add_line_in_a_step(ctx: Context, line_chars: int) -> None:
+    """Like `add_in_a_step`, but a replay cannot compare the step's object."""
+    notebook = Notebook(await ctx.state.get("notes", ""))
+    text = await ctx.step("add", notebook.with_line, "x" * line_chars)
+    await ctx.call("add_line", {"line": "from the other task"})
+    await ctx.state.put("notes", text)
+    await ctx.commit()
+
+
 @app.task
 async def wait_for(ctx: Context, path: str) -> int:
     """Emit the pid, wait for a file, and return the attempt that ran the step."""

@@ -4,6 +4,10 @@ The invariant: a change commits once, and only if the value that the handler had
 
 The commit points are `ctx.commit`, a wait of the handler's own (waits.py decides when), and the handler's return, whose
 changes the executor commits with the result.
+
+After a conflict, the handler is replayed with the key's new value, and finished steps keep their results. That is safe
+for a step whose inputs are all compared. Any other step may have had the old value. So after one, the handler must not
+write what it would have written before the conflict, because that would simply undo the other writer's change.
 """
 
 from __future__ import annotations
@@ -12,6 +16,7 @@ import json
 from collections.abc import Callable
 from typing import NamedTuple, NoReturn
 
+from coordinator.features.blobs.reference import WORKSPACE_KEY
 from worker_agent.errors import NonDeterministic, Released, StaleRead
 from worker_agent.runtime.replay.differences import stale_read
 from worker_agent.runtime.replay.fatal import Fatal, RequiredRequests
@@ -28,8 +33,8 @@ from worker_agent.runtime.requests import Changes, ReadState, Runtime
 from worker_agent.runtime.values.blobs import is_same_value, store_changes
 
 
-class _ReadInStep(NamedTuple):
-    """The last read of a key inside any step."""
+class _ValueDigest(NamedTuple):
+    """A value of a key, as an attempt notes it for later ones, and the step that it has to do with."""
 
     step_name: str
     value_digest: str
@@ -38,6 +43,10 @@ class _ReadInStep(NamedTuple):
 
 def _read_in_step_name(key: str) -> str:
     return f"read {digest(key)}"
+
+
+def _conflicted_write_name(key: str) -> str:
+    return f"write {digest(key)}"
 
 
 class Commits:
@@ -173,6 +182,8 @@ class Commits:
         if not self._verifies_reads:
             return False
         self._outlines.refuse_moved(self.changes, read_keys=self.seen.since_commit)
+        if self._journal.values:  # Most turns record no value, and are spared a digest of each key.
+            self._refuse_repeated_writes()
         unverified = self.seen.take_unverified(self.changes.writes)
         for read in unverified:
             current_text = await self._requests.call(ReadState(read.key))
@@ -182,26 +193,53 @@ class Commits:
                 # A commit or an approval may depend on the old value, so a retry is not safe.
                 problem = f"state key {read.key!r} changed while the task was waiting"
                 self._fatal.fail(StaleRead(f"{problem}; read it again after the wait"))
+            self._note_conflicted_write(read.key, current_text)
             await self.read_again(read.key)
-        skipped = self._skipped_reads() if self._journal.values else {}  # Most turns record no value.
+        skipped = self._skipped_reads() if self._journal.values else {}
         for key, read_in_step in skipped.items():
             await self._verify_read_in_step(key, read_in_step)
         return bool(unverified or skipped)
+
+    def _note_conflicted_write(self, key: str, current_text: str | None) -> None:
+        """Record a digest of the handler's write to a key that has changed, if a step may have had the old value."""
+        text = self.changes.writes[key]
+        if text is None and current_text is None:
+            return  # Both have deleted it.
+        if key == WORKSPACE_KEY:
+            return  # A workspace finds its conflicts file by file.
+        step_name = self.seen.uncompared_steps.get(key)
+        read_in_step = self._last_read_in_step(key)
+        if read_in_step and read_in_step.commits_passed == self.passed:
+            step_name = read_in_step.step_name
+        if step_name:
+            self._values.remember(_conflicted_write_name(key), _ValueDigest(step_name, digest(text), self.passed))
+
+    def _refuse_repeated_writes(self) -> None:
+        """Fail the task if a key's new value has had no effect on what the handler writes to that key."""
+        for key, text in self.changes.writes.items():
+            earlier = self._recall(_conflicted_write_name(key))
+            if earlier and earlier.commits_passed == self.passed and earlier.value_digest == digest(text):
+                cause = f"what this task writes to it may come from the old value, through step {earlier.step_name!r}"
+                advice = "make the tasks serial, or read the key only in the handler and after the steps"
+                self._fatal.fail(stale_read(key, cause, advice))
 
     def note_read_in_step(self, key: str, text: str | None, *, step_name: str) -> None:
         """Record a digest of what a step has read.
 
         The read itself is discarded once the step has finished, but the handler may write the step's result back.
         """
-        read = _ReadInStep(step_name, digest(text), self.passed)
+        read = _ValueDigest(step_name, digest(text), self.passed)
         if read != self._last_read_in_step(key):
             self._values.remember(_read_in_step_name(key), read)
 
-    def _last_read_in_step(self, key: str) -> _ReadInStep | None:
-        record = self._journal.values.get(_read_in_step_name(key))
-        return _ReadInStep(*json.loads(record.value)) if record else None
+    def _last_read_in_step(self, key: str) -> _ValueDigest | None:
+        return self._recall(_read_in_step_name(key))
 
-    def _skipped_reads(self) -> dict[str, _ReadInStep]:
+    def _recall(self, name: str) -> _ValueDigest | None:
+        record = self._journal.values.get(name)
+        return _ValueDigest(*json.loads(record.value)) if record else None
+
+    def _skipped_reads(self) -> dict[str, _ValueDigest]:
         """Return the reads of written keys that only a step of an earlier attempt has made."""
         skipped = {}
         for key in self.changes.writes:
@@ -211,7 +249,7 @@ class Commits:
                 skipped[key] = read
         return skipped
 
-    async def _verify_read_in_step(self, key: str, read: _ReadInStep) -> None:
+    async def _verify_read_in_step(self, key: str, read: _ValueDigest) -> None:
         current_text = await self._requests.call(ReadState(key))
         if digest(current_text) != read.value_digest:
             cause = f"step {read.step_name!r} has already read the old value"

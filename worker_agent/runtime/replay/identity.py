@@ -31,7 +31,7 @@ _LOCAL_MARK = "<"
 FUNCTION_INPUT = "its function"
 """How `differing_inputs` names a step's function, or the source of a closure."""
 VARIABLES_INPUT = "its variables"
-"""The key in `CallRecord.inputs` of `fingerprint_variables`. It is compared only after a conflict on a state key,
+"""The key in `CallRecord.inputs` of `Variables.fingerprint`. It is compared only after a conflict on a state key,
 because a deployment may change such a variable harmlessly, as with a prompt or an API key."""
 _CARRIERS = (FunctionType, MethodType, partial)
 """The callables that can bring values into a step without being passed them; see `_variables_of`."""
@@ -48,6 +48,10 @@ PATH_STAND_IN = "/workspace-5f0c7e1ab94d"
 
 current_paths: ContextVar[Sequence[str]] = ContextVar("workspace_paths", default=())
 """The paths that the workspace has had in the current attempt."""
+
+
+class RecordsItsReads:
+    """The base of the contexts. What a step reads through one is in the journal, so it has nothing else to compare."""
 
 
 class ModelRequest(NamedTuple):
@@ -78,9 +82,19 @@ class CallIdentity(NamedTuple):
     function: Callable[..., Any] | None = None
     """Its signature has the names of the positional arguments."""
     callables: Sequence[object] = ()
-    """That function and those among its arguments, for `fingerprint_variables`."""
+    """That function and those among its arguments, for `read_variables`."""
+    has_uncompared_input: bool = False
+    """Whether that function or an argument may hold a value that neither the digest nor `read_variables` sees."""
     request: ModelRequest | None = None
     """Set for a call of `ctx.llm`."""
+
+
+class Variables(NamedTuple):
+    """What a step gets besides its JSON arguments."""
+
+    fingerprint: str
+    has_uncompared_input: bool
+    """Whether the step has an input, apart from globals, that neither its digest nor this fingerprint covers."""
 
 
 def digest(value: object) -> str:
@@ -142,29 +156,35 @@ def identify(name: str, function: Callable[..., Any], args: Sequence[Any], kwarg
     fingerprints.update(zip(_POSITIONS, map(fingerprint, positional), strict=False))
     for key in sorted(keywords)[:_KEYWORDS_MAX]:
         fingerprints[key[:_KEYWORD_CHARS_MAX]] = fingerprint(keywords[key])
+    hides_inputs = _hides_inputs(function)
+    is_uncompared_function = hides_inputs and not isinstance(function, _CARRIERS)
     return CallIdentity(
         name=name,
         digest=digest([name, function_name, positional, keywords]),
-        is_opaque=_hides_inputs(function) or inputs.is_opaque,
+        is_opaque=hides_inputs or inputs.is_opaque,
         role="model" if _MODEL_MODULES.fullmatch(module) else "effect",
         is_constant=inputs.is_constant,
         inputs=fingerprints,
         function=function,
         callables=(function, *inputs.callables),
+        has_uncompared_input=is_uncompared_function or inputs.has_uncompared,
     )
 
 
-def fingerprint_variables(callables: Sequence[object]) -> str:
-    """Return a fingerprint of the variables of callables, including those of the callables among the variables."""
-    found = list(callables)
+def read_variables(identity: CallIdentity) -> Variables:
+    """Return the variables of a step's callables, including those of the callables among the variables."""
+    found = list(identity.callables)
+    variables = _Inputs()
     described = []
     for each in found:  # The list grows meanwhile.
         for value in _variables_of(each):
             if not isinstance(value, _CARRIERS):
-                described.append(_describe_variable(value))
+                described.append(variables.describe_variable(value))
             elif value not in found:
                 found.append(value)
-    return fingerprint(described)
+    has_nested_callables = bool(variables.callables)  # As in a list. Their own variables have not been read.
+    has_uncompared_input = identity.has_uncompared_input or variables.has_uncompared or has_nested_callables
+    return Variables(fingerprint(described), has_uncompared_input)
 
 
 def _variables_of(function: object) -> list[object]:
@@ -184,20 +204,13 @@ def _variables_of(function: object) -> list[object]:
     return values
 
 
-def _describe_variable(value: object) -> Any:
-    try:
-        with limited(_VARIABLE_ITEMS_MAX):
-            return _Inputs().describe(value)
-    except (Exception, OverBudget):  # The author has not passed it to us, so nothing about it may fail the step.
-        return _name(value)
-
-
 class _Inputs:
     """Describes a call's arguments as JSON, and notes what `CallIdentity` has to say about them."""
 
     is_opaque = False
     is_constant = True
     callables: tuple[object, ...] = ()
+    has_uncompared = False
 
     def describe(self, value: Any) -> Any:
         """Return a value's type and content, or only its type if it has no form in JSON."""
@@ -210,10 +223,20 @@ class _Inputs:
         except (ValueError, TypeError, RecursionError):
             return self._describe_opaque(value)
 
+    def describe_variable(self, value: object) -> Any:
+        """Like `describe`, for a value that the author has not passed to us. Nothing about it may fail the step."""
+        try:
+            with limited(_VARIABLE_ITEMS_MAX):
+                return self.describe(value)
+        except (Exception, OverBudget):
+            return self._describe_opaque(value)
+
     def _describe_opaque(self, value: object) -> str:
         self.is_opaque = True
         if isinstance(value, _CARRIERS):
             self.callables += (value,)
+        elif not isinstance(value, RecordsItsReads | ModuleType):
+            self.has_uncompared = True
         return _name(value)
 
 

@@ -26,6 +26,8 @@ class SeenValues:
     def __init__(self) -> None:
         self.since_commit: Texts = {}
         """For each key, the first value that was read since the last commit point."""
+        self.uncompared_steps: dict[str, str] = {}
+        """For keys in `since_commit`, the name of the last step since with an input that a replay cannot compare."""
         self._replayed: set[str] = set()
         """The keys in `since_commit` whose values came from the journal."""
         self._before_commit: Texts = {}
@@ -37,6 +39,10 @@ class SeenValues:
             self.since_commit[key] = text
             if is_replayed:
                 self._replayed.add(key)
+
+    def add_uncompared_step(self, name: str) -> None:
+        """Record a step that may get any value read so far, without a replay being able to tell."""
+        self.uncompared_steps = dict.fromkeys(self.since_commit, name)
 
     def has(self, key: str) -> bool:
         """Return whether this attempt has read a key."""
@@ -50,6 +56,7 @@ class SeenValues:
             if key in self._before_commit:
                 self._before_commit[key] = text
         self.since_commit = {}
+        self.uncompared_steps = {}
         self._replayed = set()
 
     def take_unverified(self, writes: Texts) -> list[UnverifiedRead]:

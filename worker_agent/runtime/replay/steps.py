@@ -27,13 +27,7 @@ from worker_agent.runtime.replay.emitter import Emitter
 from worker_agent.runtime.replay.failures import mark_restart
 from worker_agent.runtime.replay.fatal import Fatal, RequiredRequests
 from worker_agent.runtime.replay.files import StepFiles
-from worker_agent.runtime.replay.identity import (
-    VARIABLES_INPUT,
-    CallIdentity,
-    digest,
-    fingerprint_variables,
-    without_paths,
-)
+from worker_agent.runtime.replay.identity import VARIABLES_INPUT, CallIdentity, digest, read_variables, without_paths
 from worker_agent.runtime.replay.journal import Journal
 from worker_agent.runtime.replay.matching import Inspector, Matcher, now_ms
 from worker_agent.runtime.replay.model_calls import ModelCalls, Outcome
@@ -135,9 +129,12 @@ class Steps:
             self._check_agent_call(path, identity.inputs[REQUEST_INPUT])
         # Without an earlier read, no variable can hold a value that another writer changes.
         if identity.is_opaque and self._commits.seen.since_commit and identity.callables:
-            variables = fingerprint_variables(identity.callables)
-            call.inputs = {**identity.inputs, VARIABLES_INPUT: variables}
-            self._check_variables(path, variables)
+            variables = read_variables(identity)
+            call.inputs = {**identity.inputs, VARIABLES_INPUT: variables.fingerprint}
+            self._check_variables(path, variables.fingerprint)
+            # A model's client is not compared either, but the whole request is in the arguments.
+            if variables.has_uncompared_input and identity.role != "model":
+                self._commits.seen.add_uncompared_step(identity.name)
 
         async def run_and_record() -> Any:
             if self._order.is_replaying:

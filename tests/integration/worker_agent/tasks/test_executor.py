@@ -92,6 +92,18 @@ def test_a_finished_step_does_not_overwrite_a_newer_value(client: ClusterClient)
     assert client.tasks.submit("increment", user="overtaken").result(WAIT_S) == 2
 
 
+@pytest.mark.parametrize("line_chars", [1, 2 << 20], ids=["small", "blob"])
+def test_a_plain_objects_step_does_not_overwrite_a_newer_value(client: ClusterClient, line_chars: int) -> None:
+    """The replay would write the same as before the conflict, so the task fails."""
+    user = f"notes-{line_chars}"
+    handle = client.tasks.submit("add_line_in_a_step", {"line_chars": line_chars}, user=user)
+    handle.wait(WAIT_S)
+    assert re.search("StaleRead.*'notes'.*step 'add'", handle.get().error)
+    entry = client.state.get(user, "notes")
+    assert entry
+    assert json.loads(entry.value) == "from the other task"
+
+
 def test_permanent_errors_are_not_retried(client: ClusterClient) -> None:
     """Bad results and bad child tasks fail at once, without committing state.
 

@@ -93,11 +93,64 @@ async def through_a_lambda_in_an_argument(ctx: Context) -> int:
     return await ctx.step("add", with_fee, lambda: balance + 11)
 
 
+class Wallet:
+    """It has no form in JSON."""
+
+    def __init__(self, balance: int) -> None:
+        self.balance = balance
+
+    def plus(self, amount: int) -> int:
+        return self.balance + amount
+
+    __call__ = plus
+
+
+async def through_a_plain_objects_method(ctx: Context) -> int:
+    wallet = Wallet(await ctx.state.get("balance"))
+    return await ctx.step("add", wallet.plus, 10)
+
+
+async def through_a_plain_object_in_an_argument(ctx: Context) -> int:
+    wallet = Wallet(await ctx.state.get("balance"))
+    return await ctx.step("add", Wallet.plus, wallet, 10)
+
+
+async def through_a_plain_object_in_a_variable(ctx: Context) -> int:
+    wallet = Wallet(await ctx.state.get("balance"))
+    return await ctx.step("add", lambda: wallet.plus(10))
+
+
+async def through_a_callable_object(ctx: Context) -> int:
+    wallet = Wallet(await ctx.state.get("balance"))
+    return await ctx.step("add", wallet, 10)
+
+
+async def through_a_built_in_method(ctx: Context) -> int:
+    balances = {10: await ctx.state.get("balance") + 10}
+    return int(await ctx.step("add", balances.pop, 10))
+
+
+async def through_a_lambda_in_a_list(ctx: Context) -> int:
+    balance: int = await ctx.state.get("balance")
+    parts: list[Callable[[], int]] = [lambda: balance, lambda: 10]
+    return await ctx.step("add", lambda: sum(part() for part in parts))
+
+
+async def through_a_large_variable(ctx: Context) -> int:
+    amounts: list[int] = [await ctx.state.get("balance"), 10, *[0] * 200_000]
+    return await ctx.step("add", lambda: sum(amounts))
+
+
 async def read_and_add(ctx: Context) -> int:
     return int(await ctx.state.get("balance") + 10)
 
 
 async def through_the_steps_own_read(ctx: Context) -> int:
+    return await ctx.step("add", read_and_add, ctx)
+
+
+async def through_the_steps_read_after_the_handlers(ctx: Context) -> int:
+    assert await ctx.state.get("balance") > 0
     return await ctx.step("add", read_and_add, ctx)
 
 
@@ -116,7 +169,15 @@ DEPENDENT = [
     through_a_method_in_a_variable,
     through_the_choice_of_a_method,
     through_a_lambda_in_an_argument,
+    through_a_plain_objects_method,
+    through_a_plain_object_in_an_argument,
+    through_a_plain_object_in_a_variable,
+    through_a_callable_object,
+    through_a_built_in_method,
+    through_a_lambda_in_a_list,
+    through_a_large_variable,
     through_the_steps_own_read,
+    through_the_steps_read_after_the_handlers,
 ]
 
 
@@ -215,6 +276,120 @@ async def test_other_steps_survive_a_conflict(new_balance: NewBalance) -> None:
     tester = bank(new_balance, has_conflict=True)
     await tester.run("deposit", user="ann")
     assert tester.state["ann"]["balance"] == 111
+
+
+async def reset_by_a_function(ctx: Context) -> int:
+    await ctx.state.get("balance")
+    return await ctx.step("parse", int, "7")
+
+
+async def reset_by_a_lambda(ctx: Context) -> int:
+    await ctx.state.get("balance")
+    text = "7"
+    return await ctx.step("parse", lambda: int(text))
+
+
+async def reset_by_a_step_with_the_context(ctx: Context) -> int:
+    async def opening_balance(ctx: Context) -> int:
+        return int(await ctx.state.get("opening balance", 7))
+
+    await ctx.state.get("balance")
+    return await ctx.step("look up", opening_balance, ctx)
+
+
+async def reset_by_a_lambda_with_a_module(ctx: Context) -> int:
+    import math
+
+    await ctx.state.get("balance")
+    return await ctx.step("round", lambda: math.floor(7.5))
+
+
+async def reset_by_an_object_before_the_read(ctx: Context) -> int:
+    balance = await ctx.step("add", Wallet(0).plus, 7)
+    await ctx.state.get("balance")
+    return balance
+
+
+async def reset_by_an_object_before_a_commit(ctx: Context) -> int:
+    """The handler reads the key again after the wait, so the first read no longer counts."""
+    await ctx.state.get("balance")
+    balance = await ctx.step("add", Wallet(0).plus, 7)
+    await ctx.sleep(3_600)
+    await ctx.state.get("balance")
+    return balance
+
+
+RESETS = [
+    reset_by_a_function,
+    reset_by_a_lambda,
+    reset_by_a_step_with_the_context,
+    reset_by_a_lambda_with_a_module,
+    reset_by_an_object_before_the_read,
+    reset_by_an_object_before_a_commit,
+]
+
+
+@pytest.mark.parametrize("new_balance", RESETS)
+async def test_an_independent_value_overwrites_the_new_one(new_balance: NewBalance) -> None:
+    tester = bank(new_balance, has_conflict=True)
+    await tester.run("deposit", user="ann")
+    assert tester.state["ann"]["balance"] == 7
+
+
+async def test_an_item_is_not_deleted_with_a_list_that_was_sent_without_it() -> None:
+    class Digest:
+        def __init__(self, items: list[str]) -> None:
+            self.items = items
+
+        def send(self) -> None:
+            pass
+
+    app = App()
+
+    @app.task
+    async def add_item(ctx: Context) -> None:
+        await ctx.state.put("pending", [*await ctx.state.get("pending"), "late"])
+
+    @app.task
+    async def send_digest(ctx: Context) -> None:
+        await ctx.step("send", Digest(await ctx.state.get("pending")).send)
+        await ctx.call("add_item")
+        await ctx.state.delete("pending")
+
+    tester = AppTester(app)
+    tester.state["ann"]["pending"] = ["early"]
+    with pytest.raises(StaleRead, match=r"'pending'.*step 'send'"):
+        await tester.run("send_digest", user="ann")
+    assert tester.state["ann"]["pending"] == ["early", "late"]
+
+
+async def test_two_tasks_may_delete_the_same_key() -> None:
+    app = App()
+
+    @app.task
+    async def close_account(ctx: Context, is_first: bool = True) -> None:
+        await ctx.state.get("balance")
+        await ctx.step("quote", SHOP.exchange.quote)
+        if is_first:
+            await ctx.call("close_account", {"is_first": False})
+        await ctx.state.delete("balance")
+
+    tester = AppTester(app)
+    tester.state["ann"]["balance"] = 1
+    await tester.run("close_account", user="ann")
+    assert "balance" not in tester.state["ann"]
+
+
+async def test_a_client_survives_one_conflict_after_another() -> None:
+    async def new_balance(ctx: Context) -> int:
+        balance = await beside_a_client(ctx)
+        if balance > 100:  # That is, after the first conflict.
+            await ctx.call("pay_salary")
+        return balance
+
+    tester = bank(new_balance, has_conflict=True)
+    await tester.run("deposit", user="ann")
+    assert tester.state["ann"]["balance"] == 211
 
 
 async def test_the_tasks_own_commit_is_no_conflict() -> None:
