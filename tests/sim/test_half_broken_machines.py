@@ -145,6 +145,29 @@ def test_among_overloaded_workers_only_a_full_link_is_taken_out(trip_ms: float, 
     assert marked(world) == expected
 
 
+@pytest.mark.parametrize("part", ["link", "disk"])
+def test_overload_does_not_bring_a_slow_worker_back(part: str) -> None:
+    """Late timers could explain its times, but that does not show that it has been repaired."""
+    world = probed_cluster()
+    own = world.workers["w3"].metrics
+    if part == "link":
+        set_links(world, "w3", 1_000)
+    else:
+        own.sync_ms = 1_000
+    world.run_until(lambda: marked(world) == ["w3"], 30, "w3 is out")
+
+    own.probe_lateness_ms = 400
+    if part == "link":
+        for peer in ("w1", "w2"):  # They no longer share a shard with it.
+            del world.workers[peer].metrics.round_trips_ms[world.state.nodes["w3"].grpc_address]
+    world.run(60)
+    assert marked(world) == ["w3"]
+
+    set_links(world, "w3", 1)
+    own.sync_ms = 2
+    world.run_until(lambda: not marked(world), 30, "w3 returns")
+
+
 def test_only_one_worker_is_out_and_the_next_is_reported() -> None:
     """The second one's turn comes when the first is switched off."""
     world = probed_cluster(workers=5)

@@ -3,7 +3,8 @@
 A worker's share of a commit is one round trip and one sync, so those two are compared. A busy process measures long
 times on a good disk and network, and taking it out would only add load. Two rules exclude that:
 
-- A worker's times are reduced by what the lateness of its own timers can explain.
+- A worker's times are reduced by what the lateness of its own timers can explain. That ends once it is out, because
+  overload would then pass for a repair.
 - A link is only as slow as the better of the reports from its two ends.
 """
 
@@ -42,17 +43,18 @@ def find_slow_workers(reports: Mapping[Node, NodeMetrics], floor_ms: float) -> l
     return [*disks, *(finding for finding in links if finding.node_id not in named)]
 
 
-def _unexplained_ms(time_ms: float, metrics: NodeMetrics) -> float:
-    return time_ms - LATE_STEPS_PER_PROBE * metrics.probe_lateness_ms
+def _allowance_ms(node: Node, metrics: NodeMetrics) -> float:
+    """Return how much of a probe's time is put down to the worker's own load."""
+    return 0.0 if node.is_slow else LATE_STEPS_PER_PROBE * metrics.probe_lateness_ms
 
 
 def _slow_disks(reports: Mapping[Node, NodeMetrics], floor_ms: float) -> list[Finding]:
-    measured = {node.id: metrics for node, metrics in reports.items() if metrics.sync_ms > 0}
-    syncs_ms = {name: metrics.sync_ms for name, metrics in measured.items()}
+    syncs_ms = {node.id: metrics.sync_ms for node, metrics in reports.items() if metrics.sync_ms > 0}
+    allowances_ms = {node.id: _allowance_ms(node, metrics) for node, metrics in reports.items()}
     found = []
     for name in slow_outliers(syncs_ms, floor_ms):
         others_ms = [sync_ms for other, sync_ms in syncs_ms.items() if other != name]
-        if is_outlier(_unexplained_ms(syncs_ms[name], measured[name]), others_ms, floor_ms):
+        if is_outlier(syncs_ms[name] - allowances_ms[name], others_ms, floor_ms):
             usual_ms = statistics.median_high(others_ms)
             reason = f"its disk takes {syncs_ms[name]:.0f} ms to sync, and the others' {usual_ms:.0f} ms"
             found.append(Finding(name, reason))
@@ -68,7 +70,7 @@ def _slow_links(reports: Mapping[Node, NodeMetrics], floor_ms: float) -> list[Fi
             if address in ids and ids[address] != node.id:
                 pair = frozenset((node.id, ids[address]))
                 trips_ms[pair] = min(trip_ms, trips_ms.get(pair, trip_ms))
-                unexplained_ms.setdefault(pair, []).append(_unexplained_ms(trip_ms, metrics))
+                unexplained_ms.setdefault(pair, []).append(trip_ms - _allowance_ms(node, metrics))
     # A worker that is out shares no shards, so only it probes its links.
     out = {node.id for node in reports if node.is_slow}
     suspects_ms = {
