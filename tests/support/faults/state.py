@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 
 from coordinator.api import records
-from coordinator.client import AsyncClusterClient
+from coordinator.client import AsyncClusterClient, ClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.dev.local_cluster import LocalCluster, WaitTimeout
@@ -259,7 +259,6 @@ async def retried(call: Callable[[], Awaitable[object]], attempts: int = 5) -> N
 
 def leave(cluster: LocalCluster, worker_id: str) -> None:
     """Wait until a draining worker is empty, stop it, and wait until the masters record that it has left."""
-    client = cluster.client()
 
     def is_empty() -> bool:
         [view] = client.nodes.list(node_id=worker_id).nodes
@@ -268,15 +267,14 @@ def leave(cluster: LocalCluster, worker_id: str) -> None:
     def has_left() -> bool:
         return all(view.node.state == "left" for view in client.nodes.list(node_id=worker_id).nodes)
 
-    wait_until(is_empty, f"{worker_id} is empty")
-    cluster.stop([worker_id])
-    wait_until(has_left, f"{worker_id} has left")
+    with cluster.client() as client:
+        wait_until(is_empty, f"{worker_id} is empty")
+        cluster.stop([worker_id])
+        wait_until(has_left, f"{worker_id} has left")
 
 
-def unfinished(cluster: LocalCluster) -> list[str]:
+def _unfinished(client: ClusterClient, replicas: int) -> list[str]:
     """Describe the under-replicated shards and the moves in progress."""
-    client = cluster.client()
-    replicas = cluster.config.placement.replicas
     shards = [
         f"shard {shard.id} epoch {shard.epoch}: primary {shard.primary}, in sync {list(shard.in_sync)}, joining "
         f"{list(shard.joining)}, absent {list(shard.absent)}"
@@ -292,11 +290,13 @@ def wait_whole(cluster: LocalCluster) -> None:
 
     def look() -> bool:
         nonlocal left
-        left = unfinished(cluster)
+        left = _unfinished(client, cluster.config.placement.replicas)
         return not left
 
-    try:
-        wait_until(look, "every shard has its replicas")
-    except WaitTimeout as error:
-        nodes = [str(node).replace("\n", " ") for node in cluster.client().nodes.list().nodes]
-        raise AssertionError("\n".join([str(error), *left, *nodes])) from None
+    # Each open client has a thread, and a campaign calls this hundreds of times.
+    with cluster.client() as client:
+        try:
+            wait_until(look, "every shard has its replicas")
+        except WaitTimeout as error:
+            nodes = [str(node).replace("\n", " ") for node in client.nodes.list().nodes]
+            raise AssertionError("\n".join([str(error), *left, *nodes])) from None
