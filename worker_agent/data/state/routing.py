@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import enum
+import math
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, TypeVar, cast
@@ -33,7 +34,7 @@ from coordinator.common.rpc.workers import WorkerLink, WorkerLinks
 from worker_agent.data.state.interface import Elsewhere, HostedShard, NodeAddress, ShardHost
 
 ASSIGNMENT_WAIT_S = 1.0
-"""How long a request waits for an assignment that the sender seems to have already."""
+"""How long a request waits, in total, for an assignment that the sender seems to have already."""
 RETRY_DELAY_S = 0.05
 """Delay before retrying on a shard that rejected the request but still reports that it is serving."""
 HELD_MAX = 10_000
@@ -109,6 +110,8 @@ class Forward:
 
     primary: NodeAddress
     hint: ShardHint
+    has_replica: bool
+    """Whether this worker has one. Only then will an assignment tell it of another primary."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,8 +151,10 @@ def choose_route(found: HostedShard | Elsewhere, scope: Routing, node_id: str) -
         return Hold(Wait.FOR_ASSIGNMENT, _not_primary(found, node_id))
     if scope.is_forwarded or not primary.address or primary.node_id == node_id:
         return _not_primary(found, node_id)
+    if isinstance(found, Elsewhere):
+        return Forward(primary, ShardHint(shard_id, found.epoch), has_replica=False)
     # A successor may not know of the handoff yet. Sending the next epoch makes it hold the request.
-    return Forward(primary, ShardHint(shard_id, found.epoch if isinstance(found, Elsewhere) else found.primary_epoch))
+    return Forward(primary, ShardHint(shard_id, found.primary_epoch), has_replica=True)
 
 
 def _not_primary(found: HostedShard | Elsewhere, node_id: str) -> NotPrimary:
@@ -187,19 +192,30 @@ class Router:
         or Expired if no primary is reached in time.
         """
         earlier: CoordinatorError | None = None
+        assignment_due_s = math.inf
         while True:
             route = choose_route(self._host.locate(key_hash), scope, self._node_id)
             try:
                 match route:
                     case Forward():
-                        if (response := await self._forward(route, scope, request)) is not None:
-                            return cast("Response", response)
+                        outcome = await self._forward(route, scope, request)
+                        if not isinstance(outcome, Hold):
+                            return cast("Response", outcome)
+                        hold = outcome
                     case Hold():
-                        await self._hold(route, scope)
+                        hold = route
                     case NotPrimary():
                         raise route
                     case _:
                         return await run_locally(route)
+                wait_s = math.inf
+                if hold.wait is Wait.FOR_ASSIGNMENT:
+                    # A change of any shard ends a wait, so the next one must not start the time anew.
+                    now_s = asyncio.get_running_loop().time()
+                    assignment_due_s = min(assignment_due_s, now_s + ASSIGNMENT_WAIT_S)
+                    wait_s = assignment_due_s - now_s
+                if wait_s <= 0 or not await self._wait(scope, wait_s, hold.error):
+                    raise hold.error
             except Reroute as reroute:
                 if isinstance(reroute.cause, IndefiniteError):
                     if not scope.is_idempotent:
@@ -214,22 +230,20 @@ class Router:
                 raise
 
     async def _forward(self, route: Forward, scope: Routing, request: Any) -> Any:
-        """Return the primary's response.
-
-        If it is unreachable, wait for a shard change and return None. Raises NotPrimary if no change comes.
-        """
+        """Return the primary's response. If it is unreachable, return a `Hold` or raise NotPrimary."""
         primary, shard_id = route.primary, route.hint.shard_id
         left_s = scope.deadline_s - asyncio.get_running_loop().time()
         try:
             link = await self._links.connect(primary.address, left_s)
             return await self._send(link, route.hint, scope, request)
         except Unreachable as error:
-            # Nothing was sent. If the primary is dead, a new assignment will name its successor.
+            # Nothing was sent.
             not_primary = NotPrimary(
                 f"{error}; it is {primary.node_id}, primary of shard {shard_id}", shard_id=shard_id
             )
-        await self._hold(Hold(Wait.FOR_ASSIGNMENT, not_primary), scope)
-        return None
+        if not route.has_replica:
+            raise not_primary
+        return Hold(Wait.FOR_ASSIGNMENT, not_primary)
 
     async def _send(self, link: WorkerLink, hint: ShardHint, scope: Routing, request: Any) -> Any:
         left_s = scope.deadline_s - asyncio.get_running_loop().time()
@@ -248,16 +262,6 @@ class Router:
         if not getattr(request, "stale", False):  # Any replica serves stale reads, so they need no redirect.
             response.answered_by = link.address
         return response
-
-    async def _hold(self, hold: Hold, scope: Routing) -> None:
-        """Wait for the next shard change. Raises `hold.error` on timeout."""
-        match hold.wait:
-            case Wait.UNTIL_DEADLINE:
-                wait_s = float("inf")
-            case Wait.FOR_ASSIGNMENT:
-                wait_s = ASSIGNMENT_WAIT_S
-        if not await self._wait(scope, wait_s, hold.error):
-            raise hold.error
 
     async def _wait(self, scope: Routing, wait_s: float, error: CoordinatorError) -> bool:
         """Wait for a shard change and return False on timeout. Raises Overloaded if too many requests are held."""

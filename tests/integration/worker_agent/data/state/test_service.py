@@ -551,6 +551,36 @@ async def test_request_waits_for_the_successor_of_an_unreachable_primary(monkeyp
         await reading
 
 
+async def test_a_worker_without_a_replica_does_not_wait_for_a_successor(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its last known primary has restarted at another address, and no assignment will tell it so."""
+    monkeypatch.setattr(routing, "ASSIGNMENT_WAIT_S", SOON_S)
+    host = FakeHost()
+    host.elsewhere = Elsewhere(1, 3, NodeAddress("w9", "127.0.0.1:9"))
+    async with fake_workers(host) as [worker]:
+        with pytest.raises(NotPrimary, match="it is w9, primary of shard 1"):
+            await worker.core.read(get("a"), scope())
+        assert not host.waits.is_set()
+
+
+async def test_changes_of_other_shards_do_not_prolong_a_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    """During a rebalancing they never stop, and the request would use up its time at the wrong worker."""
+    monkeypatch.setattr(routing, "ASSIGNMENT_WAIT_S", SOON_S)
+    host = FakeHost()
+
+    async def keep_changing() -> None:
+        while True:
+            await host.waits.wait()
+            host.tell()
+
+    async with fake_workers(host) as [worker], asyncio.TaskGroup() as tasks:
+        changing = tasks.create_task(keep_changing())
+        forwarded = scope(forwarded=True)
+        with pytest.raises(NotPrimary, match="refresh the shard map"):
+            await worker.core.read(get("a"), forwarded)
+        changing.cancel()
+        assert asyncio.get_running_loop().time() < forwarded.deadline_s - SOON_S
+
+
 async def test_waiting_requests_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """What waits is bounded in number and in bytes; the rest is refused, definitely, and may come again."""
     monkeypatch.setattr(routing, "HELD_MAX", 2)
