@@ -173,11 +173,17 @@ class Router:
         self._host = host
         self._links = links
         self._node_id = node_id
-        self.held = 0
-        """Requests currently waiting."""
+        self._is_stopping = False
+        self._timeouts: set[asyncio.Timeout] = set()
+        """One for each request that waits."""
         self.held_bytes = 0
         self.forwarded = 0
         """Requests forwarded since startup."""
+
+    @property
+    def held(self) -> int:
+        """The number of requests that wait."""
+        return len(self._timeouts)
 
     async def route(
         self,
@@ -193,6 +199,7 @@ class Router:
         """
         earlier: CoordinatorError | None = None
         assignment_due_s = math.inf
+        retry_cause: CoordinatorError | None = None  # Set right after the local shard has rejected the request.
         while True:
             route = choose_route(self._host.locate(key_hash), scope, self._node_id)
             try:
@@ -206,8 +213,13 @@ class Router:
                         hold = route
                     case NotPrimary():
                         raise route
+                    case _ if retry_cause:
+                        await self._wait(scope, RETRY_DELAY_S, retry_cause)
+                        retry_cause = None
+                        continue
                     case _:
                         return await run_locally(route)
+                retry_cause = None
                 wait_s = math.inf
                 if hold.wait is Wait.FOR_ASSIGNMENT:
                     # A change of any shard ends a wait, so the next one must not start the time anew.
@@ -221,13 +233,18 @@ class Router:
                     if not scope.is_idempotent:
                         raise reroute.cause from None
                     earlier = reroute.cause
-                next_route = choose_route(self._host.locate(key_hash), scope, self._node_id)
-                if not isinstance(next_route, Forward | Hold | NotPrimary):
-                    await self._wait(scope, RETRY_DELAY_S, reroute.cause)
+                retry_cause = reroute.cause
             except CoordinatorError as error:
                 if earlier is not None:
                     raise combine_retry_errors(earlier, error) from None
                 raise
+
+    def stop_holding(self) -> None:
+        """Fail the requests that wait, now and in future. A worker that has left gets no further assignments."""
+        self._is_stopping = True
+        for timeout in self._timeouts:
+            if not timeout.expired():
+                timeout.reschedule(asyncio.get_running_loop().time())
 
     async def _forward(self, route: Forward, scope: Routing, request: Any) -> Any:
         """Return the primary's response. If it is unreachable, return a `Hold` or raise NotPrimary."""
@@ -264,20 +281,27 @@ class Router:
         return response
 
     async def _wait(self, scope: Routing, wait_s: float, error: CoordinatorError) -> bool:
-        """Wait for a shard change and return False on timeout. Raises Overloaded if too many requests are held."""
+        """Wait for a shard change and return False on timeout. Raises Expired, NotPrimary or Overloaded."""
+        self._refuse_if_stopping()
         now_s = asyncio.get_running_loop().time()
         if scope.deadline_s <= now_s:
             raise Expired(f"deadline exceeded before the request started: {error}")
         if self.held >= HELD_MAX or (self.held and self.held_bytes + scope.size > HELD_BYTES_MAX):
             raise Overloaded(f"{self.held} requests are already waiting for shards on {self._node_id}; try again later")
-        self.held += 1
+        timeout = asyncio.timeout_at(min(scope.deadline_s, now_s + wait_s))
+        self._timeouts.add(timeout)
         self.held_bytes += scope.size
         try:
-            async with asyncio.timeout_at(min(scope.deadline_s, now_s + wait_s)):
+            async with timeout:
                 await self._host.changed()
         except TimeoutError:
+            self._refuse_if_stopping()
             return False
         finally:
-            self.held -= 1
+            self._timeouts.remove(timeout)
             self.held_bytes -= scope.size
         return True
+
+    def _refuse_if_stopping(self) -> None:
+        if self._is_stopping:
+            raise NotPrimary(f"{self._node_id} is shutting down; refresh the shard map")

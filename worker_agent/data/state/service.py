@@ -100,6 +100,7 @@ class StateService(state_pb2_grpc.StateServiceServicer):
     async def close(self) -> None:
         """Drain the pipelines and close the connections to other workers."""
         self._is_closed = True
+        self.router.stop_holding()
         await asyncio.gather(*(pipeline.finish(DRAIN_TIMEOUT_S) for pipeline in self._pipelines))
         await self._links.close()
 

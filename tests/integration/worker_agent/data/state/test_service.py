@@ -443,6 +443,19 @@ async def test_in_flight_write_is_retried_when_the_shard_stops() -> None:
             assert (await writing).version == 1
 
 
+async def test_indefinite_write_stays_so_if_it_cannot_wait_for_its_retry(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The shard serves again at once, but there is no room for the pause before the second try."""
+    monkeypatch.setattr(routing, "HELD_MAX", 0)
+    async with one_worker() as (shard, worker):
+        shard.is_held = True
+        writing = asyncio.create_task(worker.core.write(put("a", request_id="r1"), scope()))
+        await shard.has_submitted.wait()
+        shard.stop_serving(OutcomeUnknown("stopped"))
+        shard.is_serving = shard.is_primary = True
+        with pytest.raises(OutcomeUnknown, match="already waiting"):
+            await writing
+
+
 async def test_indefinite_write_never_ends_in_a_definite_error() -> None:
     """A write whose first try may have been applied does not end in a definite error because nobody could be asked."""
     shard = FakeShard(Rows())
@@ -579,6 +592,21 @@ async def test_changes_of_other_shards_do_not_prolong_a_wait(monkeypatch: pytest
             await worker.core.read(get("a"), forwarded)
         changing.cancel()
         assert asyncio.get_running_loop().time() < forwarded.deadline_s - SOON_S
+
+
+async def test_a_stopping_worker_lets_its_waiting_requests_go() -> None:
+    """It has left the cluster, so it would never learn who has its shards now."""
+    shard = FakeShard(Rows())
+    host = FakeHost(shard)
+    async with fake_workers(host) as [worker]:
+        shard.is_serving = False
+        reading = asyncio.create_task(worker.core.read(get("a"), scope()))
+        await host.waits.wait()
+        await worker.service.close()
+        with pytest.raises(NotPrimary, match="w1 is shutting down"):
+            await reading
+        with pytest.raises(NotPrimary, match="w1 is shutting down"):
+            await worker.core.read(get("a"), scope())
 
 
 async def test_waiting_requests_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
