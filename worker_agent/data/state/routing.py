@@ -110,8 +110,6 @@ class Forward:
 
     primary: NodeAddress
     hint: ShardHint
-    has_replica: bool
-    """Whether this worker has one. Only then will an assignment tell it of another primary."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,10 +149,8 @@ def choose_route(found: HostedShard | Elsewhere, scope: Routing, node_id: str) -
         return Hold(Wait.FOR_ASSIGNMENT, _not_primary(found, node_id))
     if scope.is_forwarded or not primary.address or primary.node_id == node_id:
         return _not_primary(found, node_id)
-    if isinstance(found, Elsewhere):
-        return Forward(primary, ShardHint(shard_id, found.epoch), has_replica=False)
     # A successor may not know of the handoff yet. Sending the next epoch makes it hold the request.
-    return Forward(primary, ShardHint(shard_id, found.primary_epoch), has_replica=True)
+    return Forward(primary, ShardHint(shard_id, found.epoch if isinstance(found, Elsewhere) else found.primary_epoch))
 
 
 def _not_primary(found: HostedShard | Elsewhere, node_id: str) -> NotPrimary:
@@ -174,8 +170,8 @@ class Router:
         self._links = links
         self._node_id = node_id
         self._is_stopping = False
-        self._timeouts: set[asyncio.Timeout] = set()
-        """One for each request that waits."""
+        self._waiting: set[asyncio.Timeout] = set()
+        """The timeout of each request that waits."""
         self.held_bytes = 0
         self.forwarded = 0
         """Requests forwarded since startup."""
@@ -183,7 +179,7 @@ class Router:
     @property
     def held(self) -> int:
         """The number of requests that wait."""
-        return len(self._timeouts)
+        return len(self._waiting)
 
     async def route(
         self,
@@ -198,69 +194,80 @@ class Router:
         or Expired if no primary is reached in time.
         """
         earlier: CoordinatorError | None = None
-        assignment_due_s = math.inf
-        retry_cause: CoordinatorError | None = None  # Set right after the local shard has rejected the request.
+        rejection: CoordinatorError | None = None
         while True:
-            route = choose_route(self._host.locate(key_hash), scope, self._node_id)
             try:
-                match route:
-                    case Forward():
-                        outcome = await self._forward(route, scope, request)
-                        if not isinstance(outcome, Hold):
-                            return cast("Response", outcome)
-                        hold = outcome
-                    case Hold():
-                        hold = route
-                    case NotPrimary():
-                        raise route
-                    case _ if retry_cause:
-                        await self._wait(scope, RETRY_DELAY_S, retry_cause)
-                        retry_cause = None
-                        continue
-                    case _:
-                        return await run_locally(route)
-                retry_cause = None
-                wait_s = math.inf
-                if hold.wait is Wait.FOR_ASSIGNMENT:
-                    # A change of any shard ends a wait, so the next one must not start the time anew.
-                    now_s = asyncio.get_running_loop().time()
-                    assignment_due_s = min(assignment_due_s, now_s + ASSIGNMENT_WAIT_S)
-                    wait_s = assignment_due_s - now_s
-                if wait_s <= 0 or not await self._wait(scope, wait_s, hold.error):
-                    raise hold.error
+                if rejection is not None:
+                    await self._pause_before_local_retry(key_hash, scope, rejection)
+                return await self._attempt(key_hash, scope, run_locally, request)
             except Reroute as reroute:
-                if isinstance(reroute.cause, IndefiniteError):
+                rejection = reroute.cause
+                if isinstance(rejection, IndefiniteError):
                     if not scope.is_idempotent:
-                        raise reroute.cause from None
-                    earlier = reroute.cause
-                retry_cause = reroute.cause
+                        raise rejection from None
+                    earlier = rejection
             except CoordinatorError as error:
                 if earlier is not None:
                     raise combine_retry_errors(earlier, error) from None
                 raise
 
     def stop_holding(self) -> None:
-        """Fail the requests that wait, now and in future. A worker that has left gets no further assignments."""
+        """Fail the requests that wait, now and in future, so that their clients try another worker.
+
+        Most wait for an assignment, and a worker that has left gets none.
+        """
         self._is_stopping = True
-        for timeout in self._timeouts:
+        for timeout in self._waiting:
             if not timeout.expired():
                 timeout.reschedule(asyncio.get_running_loop().time())
 
+    async def _pause_before_local_retry(self, key_hash: int, scope: Routing, rejection: CoordinatorError) -> None:
+        route = choose_route(self._host.locate(key_hash), scope, self._node_id)
+        if not isinstance(route, Forward | Hold | NotPrimary):
+            await self._wait(scope, RETRY_DELAY_S, rejection)
+
+    async def _attempt(
+        self,
+        key_hash: int,
+        scope: Routing,
+        run_locally: Callable[[HostedShard], Awaitable[Response]],
+        request: Any,
+    ) -> Response:
+        """Hold a request until there is a primary, and run it there once."""
+        # A change of any shard ends a wait, so the next wait only gets the rest of the time.
+        assignment_left_s = ASSIGNMENT_WAIT_S
+        while True:
+            found = self._host.locate(key_hash)
+            route = choose_route(found, scope, self._node_id)
+            match route:
+                case Forward():
+                    try:
+                        return cast("Response", await self._forward(route, scope, request))
+                    except Unreachable as error:  # Nothing was sent.
+                        problem = f"{error}; it is {route.primary.node_id}, primary of shard {found.shard_id}"
+                        hold = Hold(Wait.FOR_ASSIGNMENT, NotPrimary(problem, shard_id=found.shard_id))
+                    if isinstance(found, Elsewhere):
+                        raise hold.error  # Only a shard's replicas are told of the successor.
+                case Hold():
+                    hold = route
+                case NotPrimary():
+                    raise route
+                case _:
+                    return await run_locally(route)
+
+            loop = asyncio.get_running_loop()
+            started_s = loop.time()
+            wait_s = assignment_left_s if hold.wait is Wait.FOR_ASSIGNMENT else math.inf
+            if wait_s <= 0 or not await self._wait(scope, wait_s, hold.error):
+                raise hold.error
+            if hold.wait is Wait.FOR_ASSIGNMENT:
+                assignment_left_s -= loop.time() - started_s
+
     async def _forward(self, route: Forward, scope: Routing, request: Any) -> Any:
-        """Return the primary's response. If it is unreachable, return a `Hold` or raise NotPrimary."""
-        primary, shard_id = route.primary, route.hint.shard_id
+        """Return the primary's response. Raises Unreachable if nothing was sent."""
         left_s = scope.deadline_s - asyncio.get_running_loop().time()
-        try:
-            link = await self._links.connect(primary.address, left_s)
-            return await self._send(link, route.hint, scope, request)
-        except Unreachable as error:
-            # Nothing was sent.
-            not_primary = NotPrimary(
-                f"{error}; it is {primary.node_id}, primary of shard {shard_id}", shard_id=shard_id
-            )
-        if not route.has_replica:
-            raise not_primary
-        return Hold(Wait.FOR_ASSIGNMENT, not_primary)
+        link = await self._links.connect(route.primary.address, left_s)
+        return await self._send(link, route.hint, scope, request)
 
     async def _send(self, link: WorkerLink, hint: ShardHint, scope: Routing, request: Any) -> Any:
         left_s = scope.deadline_s - asyncio.get_running_loop().time()
@@ -289,7 +296,7 @@ class Router:
         if self.held >= HELD_MAX or (self.held and self.held_bytes + scope.size > HELD_BYTES_MAX):
             raise Overloaded(f"{self.held} requests are already waiting for shards on {self._node_id}; try again later")
         timeout = asyncio.timeout_at(min(scope.deadline_s, now_s + wait_s))
-        self._timeouts.add(timeout)
+        self._waiting.add(timeout)
         self.held_bytes += scope.size
         try:
             async with timeout:
@@ -298,7 +305,7 @@ class Router:
             self._refuse_if_stopping()
             return False
         finally:
-            self._timeouts.remove(timeout)
+            self._waiting.remove(timeout)
             self.held_bytes -= scope.size
         return True
 
