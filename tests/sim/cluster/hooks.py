@@ -125,5 +125,5 @@ def _install_checks(patch: pytest.MonkeyPatch, world: WorkerSide) -> None:
     hook(shard, "find_store", find_store)
     hook(WorkerSession, "_step", validate)
     hook(AssignmentTracker, "on_persisted", validate)
-    hook(Router, "_hold", partial(count, "held"))
+    hook(Router, "_wait", partial(count, "held"))
     hook(retained.RetainedCopies, "_take", partial(count, "copies deleted"))
