@@ -157,14 +157,29 @@ def test_overload_does_not_bring_a_slow_worker_back(part: str) -> None:
     world.run_until(lambda: marked(world) == ["w3"], 30, "w3 is out")
 
     own.probe_lateness_ms = 400
-    if part == "link":
-        for peer in ("w1", "w2"):  # They no longer share a shard with it.
-            del world.workers[peer].metrics.round_trips_ms[world.state.nodes["w3"].grpc_address]
     world.run(60)
     assert marked(world) == ["w3"]
 
     set_links(world, "w3", 1)
     own.sync_ms = 2
+    world.run_until(lambda: not marked(world), 30, "w3 returns")
+
+
+@pytest.mark.parametrize("own_pings", ["slow", "unanswered"])
+def test_a_narrow_link_is_not_repaired_by_being_idle(own_pings: str) -> None:
+    """The peers' small pings are fast once the queue has emptied. Only those of the worker that is out are padded."""
+    world = probed_cluster()
+    set_links(world, "w3", 1_000)
+    world.run_until(lambda: marked(world) == ["w3"], 30, "w3 is out")
+
+    for peer in ("w1", "w2"):
+        world.workers[peer].metrics.round_trips_ms[world.state.nodes["w3"].grpc_address] = 20
+    if own_pings == "unanswered":
+        world.workers["w3"].metrics.round_trips_ms.clear()
+    world.run(60)
+    assert marked(world) == ["w3"]
+
+    set_links(world, "w3", 1)
     world.run_until(lambda: not marked(world), 30, "w3 returns")
 
 

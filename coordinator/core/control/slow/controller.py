@@ -36,6 +36,11 @@ MARK = "mark"
 """Proposal subject of SetNodeSlow. DropReplica uses the shard id."""
 
 
+def _is_measured(metrics: session_pb2.NodeMetrics | None) -> bool:
+    """Return whether a worker has reported its disk and a link. One that is too slow to answer has no time."""
+    return metrics is not None and metrics.sync_ms > 0 and bool(metrics.round_trips_ms)
+
+
 class SlowWorkerControl:
     """Proposes SetNodeSlow, and DropReplica for the marked worker. It has no timer while every worker is fast."""
 
@@ -118,7 +123,7 @@ class SlowWorkerControl:
         if marked is None:
             actions = self._mark_one(now)
         else:
-            is_fast = marked in probes and probes[marked].sync_ms > 0 and marked.id not in self._slow_since
+            is_fast = _is_measured(probes.get(marked)) and marked.id not in self._slow_since
             self._fast_since = (self._fast_since or now) if is_fast else None
             reason = self._reason_to_return(now, marked)
             if reason:

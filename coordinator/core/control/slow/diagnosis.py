@@ -5,7 +5,8 @@ times on a good disk and network, and taking it out would only add load. Two rul
 
 - A worker's times are reduced by what the lateness of its own timers can explain. That ends once it is out, because
   overload would then pass for a repair.
-- A link is only as slow as the better of the reports from its two ends.
+- A link is only as slow as the better of the reports from its two ends. Once one end is out, only its report counts,
+  because only its pings are padded, and a narrow link that is idle answers the others at once.
 """
 
 from __future__ import annotations
@@ -63,16 +64,16 @@ def _slow_disks(reports: Mapping[Node, NodeMetrics], floor_ms: float) -> list[Fi
 
 def _slow_links(reports: Mapping[Node, NodeMetrics], floor_ms: float) -> list[Finding]:
     ids = {node.grpc_address: node.id for node in reports}
+    out = {node.id for node in reports if node.is_slow}
     trips_ms: dict[Pair, float] = {}
     unexplained_ms: dict[Pair, list[float]] = {}
     for node, metrics in reports.items():
         for address, trip_ms in metrics.round_trips_ms.items():
-            if address in ids and ids[address] != node.id:
-                pair = frozenset((node.id, ids[address]))
+            peer_id = ids.get(address)
+            if peer_id and peer_id != node.id and peer_id not in out:
+                pair = frozenset((node.id, peer_id))
                 trips_ms[pair] = min(trip_ms, trips_ms.get(pair, trip_ms))
                 unexplained_ms.setdefault(pair, []).append(trip_ms - _allowance_ms(node, metrics))
-    # A worker that is out shares no shards, so only it probes its links.
-    out = {node.id for node in reports if node.is_slow}
     suspects_ms = {
         pair: min(times_ms)
         for pair, times_ms in unexplained_ms.items()
