@@ -43,6 +43,9 @@ from worker_agent.testing import AppTester, Hold, HttpError, ModelReply, ModelRe
 from worker_agent.testing.state import StateView
 
 TURN_COUNT = 1_000
+SHORT_TURN_COUNT = 140
+TURNS_PER_SUMMARY = 60
+"""The history grows and shrinks about this often, so fewer turns say little."""
 NOTES = "The user is Ann."
 each_framework = pytest.mark.parametrize("framework", FRAMEWORKS)
 each_agent = pytest.mark.parametrize("framework", [*FRAMEWORKS, pytest.param("deepagents", marks=pytest.mark.full)])
@@ -492,6 +495,14 @@ async def test_state_outlasts_summaries_and_follows_rewinds(make_turn: Any, monk
         assert await chat.say("g") == ["g"]
 
 
+async def measure_turn_cpu_s(chat: Chat, user_id: str, number: int) -> float:
+    started_s = time.thread_time()
+    await chat.result(await chat.post("chat", f"{user_id} {number}: " + "word" * 400, user=user_id, thread="a"))
+    cpu_s = time.thread_time() - started_s
+    chat.model.requests.clear()
+    return cpu_s
+
+
 @pytest.mark.campaign
 @pytest.mark.timeout(1_800)
 @each_agent
@@ -501,20 +512,20 @@ async def test_a_long_thread_is_cached_and_costs_a_bounded_time(
     """A turn's CPU time follows the length of the history, which the summaries bound, and not that of the thread."""
     # Keep `AppTester.state` empty. It compares a whole log at each access, which a cluster does not do.
     monkeypatch.setattr(StateView, "load", lambda *_: None)
-    cpu_s = []
+    long_cpu_s, short_cpu_s = [], []
     async with Chat(TURNS[framework], replay=False) as chat:
         for number in range(TURN_COUNT):
-            started_s = time.thread_time()
-            await chat.say(f"{number}: " + "word" * 400)
-            cpu_s.append(time.thread_time() - started_s)
-            chat.model.requests.clear()
+            long_cpu_s.append(await measure_turn_cpu_s(chat, "ann", number))
+            # The two threads take turns, because the machine's speed varies by half within minutes.
+            if number >= TURN_COUNT - SHORT_TURN_COUNT:
+                short_cpu_s.append(await measure_turn_cpu_s(chat, "bob", number))
     usages = [each.usage for each in chat.model_calls]
     cached_share = sum(each.cached_tokens for each in usages) / sum(each.input_tokens for each in usages)
-    # The history grows and shrinks about every 60 turns, so single turns say little.
-    means_s = [mean(cpu_s[5:15]), mean(cpu_s[80:140]), mean(cpu_s[-60:])]
-    logging.warning("cached: %.3f; CPU seconds of the tenth, the middle and the last turns: %s", cached_share, means_s)
+    long_mean_s = mean(long_cpu_s[-TURNS_PER_SUMMARY:])
+    short_mean_s = mean(short_cpu_s[-TURNS_PER_SUMMARY:])
+    logging.warning("cached: %.3f; CPU seconds: %.3f (long), %.3f (short)", cached_share, long_mean_s, short_mean_s)
     assert cached_share >= 0.9
-    assert mean(cpu_s[-60:]) <= 1.5 * mean(cpu_s[80:140])
+    assert long_mean_s <= 1.5 * short_mean_s
 
 
 @each_framework
