@@ -209,6 +209,8 @@ def test_recovering_a_lost_shard(cluster: LocalCluster) -> None:
         cluster.kill("w1")
         shutil.rmtree(cluster.directory / "data" / "w1")
         cluster.start(["w1", "w2"])
+        # Until then, the status shows the copies that w2 listed before it was killed.
+        wait_until(lambda: client.nodes.list(node_id="w2").nodes[0].connected, "w2 has a new session")
         wait_until(lambda: re.search("is lost.*w2 at", " ".join(client.status().problems)), "w2 has the only copy")
         terminal.run(block("operate/recovery.md", "Lost and outdated disks").replace(" 17 ", " 1 "))
         assert client.state.get_many("ann", ["name"])["name"].value == value
