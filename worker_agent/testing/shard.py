@@ -95,7 +95,8 @@ class MemoryShard:
         return UserSize(len(self.rows[user]), self._bytes[user])
 
     def size_before(self, user: str, end_key: str) -> UserSize:
-        sizes = [item_bytes(key, item.value) for key, item in self.rows[user].items() if key < end_key]
+        keys = self._keys[user][: bisect_left(self._keys[user], end_key)]
+        sizes = [item_bytes(item.key, item.value) for item in self.get(user, keys)]
         return UserSize(len(sizes), sum(sizes))
 
     def transaction(self) -> AbstractContextManager[None]:
