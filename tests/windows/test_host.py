@@ -37,6 +37,8 @@ def log(tmp_path: Path) -> Iterator[Path]:
     manager.start(ID)
     yield tmp_path / LOG_NAME
     manager.uninstall(ID)
+    # Windows only marks it for deletion, and the next test needs its name.
+    wait_until(lambda: ID not in manager.states(), "the service is deleted")
 
 
 def wait_started(log: Path, count: int = 1) -> list[int]:
