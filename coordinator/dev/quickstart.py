@@ -35,6 +35,8 @@ from coordinator.features.quotas.policy import DEV_PROFILE
 
 MARKER_NAME = "quickstart.json"
 READY_TIMEOUT_S = 60.0
+START_TIMEOUT_S = 180.0
+"""For all daemons to start. Where opening a file is slow, their imports alone take almost a minute on two cores."""
 _EXAMPLE_LOOPS = (
     ("*/5 * * * *", "high", "call_again"),
     ("*/10 * * * *", "high", "check_mail"),
@@ -188,7 +190,7 @@ def wait_serving(cluster: LocalCluster, client: ClusterClient, worker_ids: Seque
         return True
 
     try:
-        wait_until(is_serving, READY_TIMEOUT_S, "the cluster is not ready")
+        wait_until(is_serving, START_TIMEOUT_S, "the cluster is not ready")
     except WaitTimeout as error:
         lines = (cluster.process(each).last_log_line() for each in (*cluster.master_ids, *worker_ids))
         logs = f"the logs in {cluster.directory / 'logs'} end with:"

@@ -215,7 +215,7 @@ def test_a_failed_start_names_its_cause(tmp_path: Path) -> None:
     save_directory(tmp_path / "dev", make_config(1, 1))
     script = (
         "from coordinator.cli.main import main; from coordinator.dev import local_cluster, quickstart;"
-        "quickstart.READY_TIMEOUT_S, local_cluster.STOP_TIMEOUT_S = 8, 0.5; main()"
+        "quickstart.START_TIMEOUT_S, local_cluster.STOP_TIMEOUT_S = 8, 0.5; main()"
     )
     command = [sys.executable, "-c", script, "dev", "--dir=dev", "--app=stuck:app"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=WAIT_S, check=False)
