@@ -7,6 +7,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 import os
 import sys
@@ -75,9 +76,8 @@ async def inject_faults(directory: Path, seconds: float) -> None:
     log.info("faults: %s", ", ".join(f"{count} {name}" for name, count in sorted(faults.done.items())))
 
 
-async def change_everything(cluster: LocalCluster, clients: StateClients) -> None:
+async def change_everything(operator: Operator, clients: StateClients) -> None:
     """Perform each planned operation once, waiting for one to finish before starting the next."""
-    operator = Operator(cluster)
     for change in (
         operator.has_a_worker_join,
         operator.changes_a_weight,
@@ -98,7 +98,7 @@ async def change_everything(cluster: LocalCluster, clients: StateClients) -> Non
 async def test_planned_changes_fail_no_request(tmp_path: Path) -> None:
     """No request fails during a join, a leave, moves, a drain, splits, merges, or restarts of all daemons."""
     async with clients_at_work(tmp_path, SEED, workers=2) as (cluster, clients):
-        await change_everything(cluster, clients)
+        await change_everything(Operator(cluster), clients)
     assert clients.history.errors == []
 
 
@@ -115,6 +115,9 @@ async def test_planned_campaign(tmp_path: Path) -> None:
     """No request fails while the planned changes repeat for STATE_CHAOS_SECONDS."""
     end_s = time.monotonic() + CAMPAIGN_S
     async with clients_at_work(tmp_path, SEED) as (cluster, clients):
+        operator = Operator(cluster)
         while time.monotonic() < end_s and not clients.history.errors:
-            await change_everything(cluster, clients)
+            await change_everything(operator, clients)
+            # Each client collects garbage when a worker has left. Visiting the history would stall all their calls.
+            gc.freeze()
     assert clients.history.errors == []
