@@ -1,0 +1,1 @@
+"""What real chat clients and products show of a conversation."""

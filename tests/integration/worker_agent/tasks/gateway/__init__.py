@@ -1,0 +1,1 @@
+"""The HTTP gateway: its API, its tokens and its downloads."""
