@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from dataclasses import replace
 
 from coordinator.api.v1 import replication_pb2
 from coordinator.common.model import Monotonic
@@ -215,22 +216,7 @@ class Cluster:
         for name in names or (*view.in_sync, *view.joining):
             role = ReplicaRole.JOINING if name in view.joining else ReplicaRole.IN_SYNC
             role = ReplicaRole.PRIMARY if name == view.primary else role
-            own = ShardView(
-                view.shard_id,
-                view.lo,
-                view.hi,
-                view.epoch,
-                role,
-                view.primary,
-                view.in_sync,
-                view.joining,
-                view.is_initialized,
-                view.handoff_to,
-                view.is_sealed,
-                view.parents,
-                view.move_id,
-            )
-            self.nodes[name].assign(own)
+            self.nodes[name].assign(replace(view, role=role))
 
     def form(self, primary: str, *others: str) -> Node:
         """Initialize a new shard and return its primary once it is serving."""

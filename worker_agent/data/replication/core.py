@@ -66,7 +66,8 @@ class Protections:
 class Disk:
     """The replica's model of its store.
 
-    Invariant: position.applied <= applying <= last; position.last <= last unless a truncation is pending.
+    Invariant: position.applied <= applying <= last; position.last <= last unless a truncation is pending. While a
+    BeginCopy is pending, `position` describes the store that the copy replaces, which may be ahead (see `Fork`).
     """
 
     def __init__(self, emit: Callable[[StoreOperation], object]) -> None:

@@ -55,6 +55,7 @@ from worker_agent.data.replication.primary import Primary
 from worker_agent.data.storage.operations import (
     AppendRecords,
     ApplyLog,
+    BeginCopy,
     Flushed,
     ReadChunk,
     ReadLog,
@@ -166,7 +167,8 @@ class Replica:
     def validate(self) -> None:
         """Assert the invariants."""
         disk = self._core.disk
-        assert disk.position.applied <= disk.applying <= disk.last, "applied <= applying <= last"
+        assert disk.applying <= disk.last, "only records in the log are applied"
+        assert disk.position.applied <= disk.applying or disk.pending(BeginCopy), "only a copy undoes applied records"
         assert not (self._lost_reason and self._role), "a lost replica must have no role"
         if self._role:
             self._role.validate()

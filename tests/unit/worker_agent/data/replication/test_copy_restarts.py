@@ -7,11 +7,12 @@ import random
 import pytest
 
 from coordinator.common.model import Monotonic
+from coordinator.common.model.shard import Fork
 from tests.sim.replica.store import LOG_RECORDS_KEPT, SimStore
-from tests.support.drivers.replica import TIMES, Cluster, Node
+from tests.support.drivers.replica import PROMISE_S, SHARD, TIMES, Cluster, Node
 from worker_agent.data.replication.interface import PeerMessage
 from worker_agent.data.replication.streams import CHUNK_TIMEOUT_FACTOR
-from worker_agent.data.storage.operations import BeginCopy
+from worker_agent.data.storage.operations import BeginCopy, StoreFailed
 
 
 def start_copy(rows: int) -> tuple[Cluster, Node, Node]:
@@ -108,6 +109,47 @@ def test_a_receiver_may_take_long_to_set_its_old_copy_aside() -> None:
     receiver.is_stuck = False
     cluster.pass_time(1.0)
     assert primary.report.caught_up == ("w2",)
+
+
+def start_copy_over_rolled_back_write() -> tuple[Cluster, Node, Node]:
+    """Like `start_copy`, but the replica is the former primary. It has applied a write that a recovery rolled back."""
+    cluster = Cluster("w1", "w2")
+    receiver, primary = cluster.form("w1", "w2"), cluster.nodes["w2"]
+    receiver.submit(1, "kept")
+    cluster.pass_time(1.0)
+    cluster.cut("w1", "w2")
+    cluster.assign(cluster.view(2, "w1"))
+    receiver.submit(2, "rolled back")
+    cluster.pass_time(1.0)
+    assert receiver.store.position().applied == 2
+
+    fork = Fork(SHARD, epoch=3, last_sequence=1, last_epoch=1)
+    cluster.assign(cluster.view(3, "w2", forks=(fork,)))
+    cluster.pass_time(PROMISE_S + 0.1)
+    cluster.assign(cluster.view(4, "w2", joining=("w1",), forks=(fork,)))
+    return cluster, primary, receiver
+
+
+@pytest.mark.parametrize("is_disk_failing", [False, True])
+def test_a_copy_replaces_a_write_that_was_rolled_back(is_disk_failing: bool) -> None:
+    """New records arrive while the old store is still in place, and they reuse the sequence of that write."""
+    cluster, primary, receiver = start_copy_over_rolled_back_write()
+    hang_at_first_chunk(cluster, primary, receiver)
+    primary.submit(3, "new")
+    cluster.pass_time(1.0)
+    assert not primary.report.caught_up
+
+    if is_disk_failing:
+        begin_copy = receiver.queue[0]
+        receiver.queue.clear()
+        receiver.feed(StoreFailed(begin_copy, OSError("I/O error"), receiver.store.position()))
+    receiver.is_stuck = False
+    for token in range(4, 10):
+        cluster.pass_time(0.5)
+        primary.submit(token, f"k{token}")
+    cluster.pass_time(CHUNK_TIMEOUT_FACTOR * TIMES.lag_timeout_s + 1.0)
+    assert primary.report.caught_up == ("w1",)
+    assert receiver.store.digest() == primary.store.digest()
 
 
 def test_an_empty_receiver_whose_disk_hangs_is_given_up() -> None:
