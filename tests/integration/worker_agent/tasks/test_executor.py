@@ -28,7 +28,8 @@ from worker_agent.tasks.executor.monitor import BLOCKED_S_MAX
 
 pytestmark = pytest.mark.behaviour
 
-MEMORY_BYTES_MAX = 200 << 20
+MEMORY_BYTES_MAX = 400 << 20
+"""A process briefly needs over 200 MiB to encode and refuse the result that is too large."""
 
 
 @pytest.fixture(scope="module")
