@@ -116,14 +116,18 @@ def files_with_marker(name: str) -> list[str]:
 def suite_steps(pytest: Sequence[str], tier: str) -> list[NamedCommand]:
     """Return the groups of tests that run at the same time, the longest first."""
     half = f"--numprocesses={CORES // 2 if CORES >= 4 else 0}"
-    computing = [*pytest, "-m", tier, half, "--dist=worksteal"]
+    # The unit tests end last, and a single process would leave the other core idle.
+    several = f"--numprocesses={max(2, CORES // 2)}"
+    computing = [*pytest, "-m", tier, "--dist=worksteal"]
     waiting = [*pytest, "-m", f"{tier} and not cpu_bound", "--dist=loadfile", "--no-loadscope-reorder"]
     most = [f"--numprocesses={INTEGRATION_PROCESSES}", "--ports=1/2", f"--ignore={SDK_TESTS}", "tests/integration"]
     return [
         NamedCommand("integration tests", [*waiting, *most]),
         NamedCommand("integration tests of the SDK", [*waiting, half, "--ports=2/2", SDK_TESTS]),
-        NamedCommand("unit tests", [*computing, "tests/unit"], COMPUTING_NICE),
-        NamedCommand("property and simulation tests", [*computing, "tests/property", "tests/sim"], COMPUTING_NICE),
+        NamedCommand("unit tests", [*computing, several, "tests/unit"], COMPUTING_NICE),
+        NamedCommand(
+            "property and simulation tests", [*computing, half, "tests/property", "tests/sim"], COMPUTING_NICE
+        ),
     ]
 
 
