@@ -75,8 +75,8 @@ from worker_agent.data.users.service import UserService
 from worker_agent.link.client import Links
 from worker_agent.link.relay import Relays
 from worker_agent.process.confinement.plan import app_directory, plan_confinement
+from worker_agent.protocol.settings import SdkSettings
 from worker_agent.quotas.service import QuotaService
-from worker_agent.runtime.resources import SdkSettings
 from worker_agent.server import LINK_METHODS, WorkerServer
 from worker_agent.session.assignments import AssignmentTracker, Stored, decode
 from worker_agent.session.cluster_clock import ClusterClock

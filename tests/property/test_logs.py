@@ -26,8 +26,8 @@ from worker_agent.data.state import limits, logs, writes
 from worker_agent.data.storage.buffer import WriteBuffer
 from worker_agent.data.storage.interface import LogRecord, UserSize
 from worker_agent.data.storage.store import ShardStore, create_store
+from worker_agent.protocol.requests import Invocation, ReadKeys, ReadLog
 from worker_agent.runtime.replay.calls import Replay
-from worker_agent.runtime.requests import Invocation, ReadKeys, ReadLog
 from worker_agent.sdk.state import State
 from worker_agent.tasks.executor.user_state import Reads, add_logs, read_keys, read_log
 from worker_agent.testing import AppTester

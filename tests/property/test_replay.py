@@ -20,8 +20,8 @@ from tests.support.examples import examples
 from worker_agent import App, Context
 from worker_agent.errors import NonDeterministic
 from worker_agent.handler.runner import Runner
-from worker_agent.runtime.requests import Append, Invocation, JournalEntry, ReadJournal
-from worker_agent.runtime.resources import SdkSettings
+from worker_agent.protocol.requests import Append, Invocation, JournalEntry, ReadJournal
+from worker_agent.protocol.settings import SdkSettings
 
 SETTINGS = SdkSettings.from_config(ClusterConfig(), Path("unused"))
 Program = list[tuple[str, Any]]

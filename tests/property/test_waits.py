@@ -20,7 +20,7 @@ from tests.support.examples import examples
 from worker_agent import App, Context
 from worker_agent.errors import Released, Suspended
 from worker_agent.handler.runner import Runner
-from worker_agent.runtime.requests import (
+from worker_agent.protocol.requests import (
     Append,
     Changes,
     Commit,

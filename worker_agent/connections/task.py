@@ -19,9 +19,9 @@ from coordinator.common.model.errors import TaskFinished, TaskNotFound
 from coordinator.features.connections import model
 from worker_agent.connections import oauth
 from worker_agent.errors import Outage, PermanentError
+from worker_agent.protocol.requests import Now
 from worker_agent.runtime.connections import http
 from worker_agent.runtime.connections.store import ConnectionStore
-from worker_agent.runtime.requests import Now
 from worker_agent.sdk.connections import Action, Outcome
 from worker_agent.sdk.context import Context
 

@@ -9,9 +9,9 @@ from types import TracebackType
 
 from coordinator.common.model.errors import TaskCancelled
 from worker_agent.errors import RetryAfter, user_facing
+from worker_agent.protocol.requests import Invocation
 from worker_agent.runtime.app_code import FRAMEWORK_PATHS
 from worker_agent.runtime.logs import FAILURE_LOGGER
-from worker_agent.runtime.requests import Invocation
 
 
 def log_failure(error: BaseException, invocation: Invocation) -> None:

@@ -42,7 +42,16 @@ from worker_agent.errors import (
     Throttled,
     user_facing,
 )
-from worker_agent.handler.commands import (
+from worker_agent.handler.data_files import DataFileReporter
+from worker_agent.handler.error_tracking import log_failure
+from worker_agent.handler.loader import format_traceback, load_app, locate_error, skip_breakpoints
+from worker_agent.handler.log_pipe import LogWriter
+from worker_agent.handler.pinning import PinnedCode
+from worker_agent.handler.preload import Preload
+from worker_agent.handler.runner import Runner, describe_error
+from worker_agent.handler.webhooks import serve_webhook
+from worker_agent.protocol.channel import ENDPOINT_VARIABLE, RuntimeChannel
+from worker_agent.protocol.commands import (
     SPARE_ARGUMENT,
     SPARE_OUTDATED,
     AdmitCall,
@@ -68,25 +77,7 @@ from worker_agent.handler.commands import (
     TakeSnapshot,
     VerifyWebhook,
 )
-from worker_agent.handler.data_files import DataFileReporter
-from worker_agent.handler.error_tracking import log_failure
-from worker_agent.handler.loader import format_traceback, load_app, locate_error, skip_breakpoints
-from worker_agent.handler.log_pipe import LogWriter
-from worker_agent.handler.pinning import PinnedCode
-from worker_agent.handler.preload import Preload
-from worker_agent.handler.runner import Runner, describe_error
-from worker_agent.handler.webhooks import serve_webhook
-from worker_agent.runtime import metrics
-from worker_agent.runtime.channel import ENDPOINT_VARIABLE, RuntimeChannel
-from worker_agent.runtime.llm import health
-from worker_agent.runtime.llm.chat.loading import import_clients
-from worker_agent.runtime.llm.intercept import meter_clients
-from worker_agent.runtime.logs import AttemptLog, capture_output, current_logs
-from worker_agent.runtime.metering.attribution import PROCESS
-from worker_agent.runtime.outages import classify
-from worker_agent.runtime.replay.failures import is_replayed
-from worker_agent.runtime.replay.timeouts import track_timeouts
-from worker_agent.runtime.requests import (
+from worker_agent.protocol.requests import (
     Append,
     AwaitProvider,
     Changes,
@@ -98,7 +89,16 @@ from worker_agent.runtime.requests import (
     Result,
     Wait,
 )
-from worker_agent.runtime.resources import SdkSettings
+from worker_agent.protocol.settings import SdkSettings
+from worker_agent.runtime import metrics
+from worker_agent.runtime.llm import health
+from worker_agent.runtime.llm.chat.loading import import_clients
+from worker_agent.runtime.llm.intercept import meter_clients
+from worker_agent.runtime.logs import AttemptLog, capture_output, current_logs
+from worker_agent.runtime.metering.attribution import PROCESS
+from worker_agent.runtime.outages import classify
+from worker_agent.runtime.replay.failures import is_replayed
+from worker_agent.runtime.replay.timeouts import track_timeouts
 from worker_agent.runtime.thread_context import carry_context
 from worker_agent.sdk.app import App
 
@@ -127,7 +127,7 @@ class _RemoteRuntime(NamedTuple):
 
 
 class _Service:
-    """Serves the executor's commands. See commands.py for their meaning."""
+    """Serves the executor's commands. See protocol/commands.py for their meaning."""
 
     def __init__(
         self,

@@ -19,6 +19,8 @@ from coordinator.features.tasks.model import ERROR_CHARS_MAX
 from worker_agent.errors import NonDeterministic, PermanentError, RetryAfter, Suspended, Throttled
 from worker_agent.handler.argument_trial import ArgumentDecoder
 from worker_agent.handler.leftovers import describe_leftovers
+from worker_agent.protocol.requests import Changes, Invocation, Runtime
+from worker_agent.protocol.settings import SdkSettings
 from worker_agent.runtime.app_code import handler_package
 from worker_agent.runtime.batching import TaskBatcher
 from worker_agent.runtime.browser.pool import BrowserPool
@@ -40,8 +42,7 @@ from worker_agent.runtime.replay.failures import explain_replayed
 from worker_agent.runtime.replay.inbox import Inbox
 from worker_agent.runtime.replay.matching import Inspector
 from worker_agent.runtime.replay.timeouts import track_timeouts
-from worker_agent.runtime.requests import Changes, Invocation, Runtime
-from worker_agent.runtime.resources import Resources, SdkSettings
+from worker_agent.runtime.resources import Resources
 from worker_agent.runtime.thread_context import carry_context
 from worker_agent.runtime.values.blobs import TaskBlobs, store_changes
 from worker_agent.runtime.workspace.copies import Copies

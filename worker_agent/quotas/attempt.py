@@ -20,8 +20,8 @@ from coordinator.common.rpc.retry import may_retry
 from coordinator.features.quotas.model import USD_DIGITS
 from coordinator.features.tasks.model import CLASSES
 from coordinator.features.tasks.model_calls import ModelCall
+from worker_agent.protocol.requests import ReserveTokens
 from worker_agent.quotas.rates import Rates
-from worker_agent.runtime.requests import ReserveTokens
 
 T = TypeVar("T")
 REALLOCATE_S = 0.2

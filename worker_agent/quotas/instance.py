@@ -19,9 +19,9 @@ from coordinator.common.model.usage import Usage
 from coordinator.features.quotas.client import AsyncQuotasClient
 from coordinator.features.quotas.model import BUDGETS, TASK_RESOURCES, TTL_S_MAX
 from coordinator.features.quotas.policy import Amounts, Subject
+from worker_agent.protocol.requests import ReserveTokens
 from worker_agent.quotas.attempt import BudgetSpent
 from worker_agent.quotas.rates import USERS_MAX, UserRates
-from worker_agent.runtime.requests import ReserveTokens
 
 TTL_LEASES = 3
 """A reservation lives for this many task leases, and is renewed once per lease."""

@@ -27,10 +27,7 @@ from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.features.blobs.reference import RESIDENT_PREFIX
 from coordinator.features.secrets.model import check_name
 from worker_agent.errors import NeedsResident, Outage, Released, ResidentError, Throttled
-from worker_agent.residents.connections import LeaseGate, ProgramLog, http_client
-from worker_agent.runtime.llm.proxy.server import Proxy
-from worker_agent.runtime.llm.proxy.upstream import QUOTA_WAIT_S
-from worker_agent.runtime.requests import (
+from worker_agent.protocol.requests import (
     EVICT,
     LEAVE,
     Append,
@@ -43,7 +40,10 @@ from worker_agent.runtime.requests import (
     ResidentState,
     Wait,
 )
-from worker_agent.runtime.resources import SdkSettings
+from worker_agent.protocol.settings import SdkSettings
+from worker_agent.residents.connections import LeaseGate, ProgramLog, http_client
+from worker_agent.runtime.llm.proxy.server import Proxy
+from worker_agent.runtime.llm.proxy.upstream import QUOTA_WAIT_S
 from worker_agent.runtime.workspace.blocks import borrow
 from worker_agent.sandbox.client import Child, SandboxEnded
 from worker_agent.sdk.context import Context

@@ -12,9 +12,9 @@ from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge, Too
 from coordinator.common.model.keys import SCHEDULES_MAX
 from coordinator.features.schedules.model import check_name
 from coordinator.features.schedules.rate import check_rate, runs_per_minute
+from worker_agent.protocol.requests import CheckSubmission, ListSchedules, Now, Runtime, Submission, Submit
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.changes import WRITE_BYTES_MAX
-from worker_agent.runtime.requests import CheckSubmission, ListSchedules, Now, Runtime, Submission, Submit
 
 CHILD_OVERHEAD_BYTES = 300
 """The id, key and options of a child."""

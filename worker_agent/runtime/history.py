@@ -16,9 +16,9 @@ from coordinator.features.threads.budget import HistoryLimits, first_kept, short
 from coordinator.features.threads.history import LEFT_OUT, SUMMARY_OPENING, Turn, turns_of
 from coordinator.features.threads.model import PAGE_EVENTS_MAX, View
 from worker_agent.errors import StaleRead
+from worker_agent.protocol.requests import ReadThread
 from worker_agent.runtime.llm.windows import history_limits
 from worker_agent.runtime.replay.calls import Replay
-from worker_agent.runtime.requests import ReadThread
 from worker_agent.runtime.resources import Resources
 
 

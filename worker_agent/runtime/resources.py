@@ -1,51 +1,13 @@
-"""The settings of a handler process, and the resources that its tasks share, such as connection pools."""
+"""The resources that the tasks of a handler process share, such as connection pools."""
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Callable
 from contextlib import AsyncExitStack
-from dataclasses import dataclass
-from pathlib import Path
-from typing import Protocol, Self, TypeVar, cast
+from typing import Protocol, TypeVar, cast
 
-from coordinator.common.config.sdk import (
-    BrowserSettings,
-    CacheSettings,
-    LlmSettings,
-    SandboxSettings,
-    WorkspaceSettings,
-)
-from coordinator.common.config.settings import ClusterConfig
-
-
-@dataclass(frozen=True)
-class SdkSettings:
-    """The configuration that `ctx` needs. It holds secrets, so the worker sends it over the private channel."""
-
-    cluster_name: str
-    directory: str
-    """Where handlers may keep files on this worker."""
-    llm: LlmSettings
-    cache: CacheSettings
-    browser: BrowserSettings
-    workspace: WorkspaceSettings
-    sandbox: SandboxSettings
-    hash_seed: int
-
-    @classmethod
-    def from_config(cls, config: ClusterConfig, directory: Path) -> Self:
-        """Select the settings for handlers that keep their files in `directory`."""
-        return cls(
-            cluster_name=config.name,
-            directory=str(directory.absolute()),
-            llm=config.llm,
-            cache=config.cache,
-            browser=config.browser,
-            workspace=config.workspace,
-            sandbox=config.sandbox,
-            hash_seed=config.tasks.hash_seed,
-        )
+from worker_agent.protocol.settings import SdkSettings
 
 
 class Resource(Protocol):

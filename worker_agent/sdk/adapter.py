@@ -17,6 +17,7 @@ from coordinator.features.tasks.waits import WAIT_S_MAX
 from coordinator.features.threads.history import TextMessage
 from coordinator.features.threads.model import OWN_PREFIX
 from worker_agent.errors import PermanentError
+from worker_agent.protocol.requests import Append, Changes, JournalEntry, ReadKeys, ReadLog, ReadState
 from worker_agent.runtime.history import ThreadHistory
 from worker_agent.runtime.llm.chat.references import without_references
 from worker_agent.runtime.llm.documents import DocumentTexts
@@ -24,7 +25,6 @@ from worker_agent.runtime.replay.agent_calls import REQUEST_INPUT
 from worker_agent.runtime.replay.identity import CallIdentity, digest
 from worker_agent.runtime.replay.records import FileChanges, Role
 from worker_agent.runtime.replay.scopes import acts_for_handler
-from worker_agent.runtime.requests import Append, Changes, JournalEntry, ReadKeys, ReadLog, ReadState
 from worker_agent.runtime.values.blobs import TaskBlobs, store_changes
 from worker_agent.runtime.values.payloads import ResultType, encode
 from worker_agent.sdk.caller_history import ClientMessage, client_message

@@ -12,11 +12,12 @@ from coordinator.features.connections.model import POOL as CONNECTIONS_POOL
 from coordinator.features.cron.schedule.parser import schedule_error
 from coordinator.features.tasks import model
 from coordinator.features.tasks.notices import NoticeKind, parse_notices
+from worker_agent.protocol.webhooks import Reply
 from worker_agent.sdk.context import Context
 from worker_agent.sdk.decorators import Async, BatchDecorator, Declared, P, T, TaskDecorator
 from worker_agent.sdk.handler import Handler
 from worker_agent.webhooks.endpoint import Webhook
-from worker_agent.webhooks.model import Outcome, Reply, Verifier, WebhookRequest
+from worker_agent.webhooks.model import Outcome, Verifier, WebhookRequest
 
 if TYPE_CHECKING:
     from worker_agent.residents.api import Resident

@@ -12,10 +12,10 @@ from functools import partial
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.blobs import transfer
 from coordinator.features.blobs.reference import NAME_PREFIX, BlobInfo, Reference, name_key, parse_reference
+from worker_agent.protocol.requests import ListBlobs, ReadState, Runtime
 from worker_agent.runtime.blocking import BlockingView, blocking
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.changes import add_write
-from worker_agent.runtime.requests import ListBlobs, ReadState, Runtime
 from worker_agent.runtime.unawaited import must_be_awaited
 from worker_agent.runtime.values.blobs import TaskBlobs
 

@@ -17,10 +17,10 @@ from coordinator.features.connections import model
 from coordinator.features.tasks.waits import USER
 from coordinator.features.threads.codes import find_code
 from worker_agent.errors import NotConnected, Outage, PermanentError
+from worker_agent.protocol.requests import Now, Result, Submission, Submit
 from worker_agent.runtime.blocking import BlockingView, blocking
 from worker_agent.runtime.connections.store import ConnectionStore
 from worker_agent.runtime.replay.identity import CallIdentity, digest
-from worker_agent.runtime.requests import Now, Result, Submission, Submit
 from worker_agent.runtime.unawaited import must_be_awaited
 from worker_agent.runtime.values.payloads import ResultType
 from worker_agent.sdk.threads import UserApprovals
@@ -28,10 +28,10 @@ from worker_agent.sdk.threads import UserApprovals
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
+    from worker_agent.protocol.requests import Invocation, Runtime
     from worker_agent.runtime.replay.calls import Replay
     from worker_agent.runtime.replay.inbox import Inbox
     from worker_agent.runtime.replay.recorded_waits import WaitEnd
-    from worker_agent.runtime.requests import Invocation, Runtime
 
 Action = Literal["link", "exchange", "confirm", "refresh", "disconnect", "clean"]
 

@@ -44,17 +44,7 @@ from coordinator.features.tasks.waits import (
     new_signal,
     sender_rules,
 )
-from worker_agent.runtime.blocking import BlockingView, blocking
-from worker_agent.runtime.cache.tuning import CacheTuning
-from worker_agent.runtime.children import ChildSubmitter
-from worker_agent.runtime.invoke import invoke
-from worker_agent.runtime.metering.attribution import current_owner
-from worker_agent.runtime.replay.calls import Replay
-from worker_agent.runtime.replay.identity import CallIdentity, RecordsItsReads, digest, identify
-from worker_agent.runtime.replay.inbox import Inbox, PendingMessage
-from worker_agent.runtime.replay.recorded_waits import WaitEnd
-from worker_agent.runtime.replay.records import PART
-from worker_agent.runtime.requests import (
+from worker_agent.protocol.requests import (
     CacheInvalidate,
     CacheVersion,
     Invocation,
@@ -64,6 +54,16 @@ from worker_agent.runtime.requests import (
     Signal,
     Submission,
 )
+from worker_agent.protocol.settings import CacheTuning
+from worker_agent.runtime.blocking import BlockingView, blocking
+from worker_agent.runtime.children import ChildSubmitter
+from worker_agent.runtime.invoke import invoke
+from worker_agent.runtime.metering.attribution import current_owner
+from worker_agent.runtime.replay.calls import Replay
+from worker_agent.runtime.replay.identity import CallIdentity, RecordsItsReads, digest, identify
+from worker_agent.runtime.replay.inbox import Inbox, PendingMessage
+from worker_agent.runtime.replay.recorded_waits import WaitEnd
+from worker_agent.runtime.replay.records import PART
 from worker_agent.runtime.unawaited import must_be_awaited
 from worker_agent.runtime.values.blobs import TaskBlobs
 from worker_agent.runtime.values.payloads import ResultType, decoder, encode, encode_arguments

@@ -18,6 +18,7 @@ from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.tasks.differences import Difference
 from coordinator.features.threads.model import PHONE_THREAD
 from worker_agent.errors import NonDeterministic, Throttled
+from worker_agent.protocol.requests import JournalEntry
 from worker_agent.runtime.blocking import BlockingView, blocking
 from worker_agent.runtime.llm.accounts import OPENAI
 from worker_agent.runtime.llm.chat.fallback import first_reply
@@ -47,7 +48,6 @@ from worker_agent.runtime.metering.meter import Meter
 from worker_agent.runtime.metrics import record
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.identity import CallIdentity, digest
-from worker_agent.runtime.requests import JournalEntry
 from worker_agent.runtime.unawaited import must_be_awaited
 from worker_agent.runtime.values.payloads import ResultType
 from worker_agent.sdk.cache import TTL_S_MAX, Cache

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from coordinator.features.quotas.usage import check_model, usage_of_total
+from worker_agent.protocol.requests import ReserveTokens, Runtime
 from worker_agent.runtime.blocking import BlockingView, blocking
 from worker_agent.runtime.metering.reservations import Reservation, hold, open_reservation
 from worker_agent.runtime.replay.calls import Replay
-from worker_agent.runtime.requests import ReserveTokens, Runtime
 from worker_agent.runtime.unawaited import must_be_awaited
 
 

@@ -24,11 +24,11 @@ from coordinator.common.model.logs import (
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX
 from coordinator.features.blobs.transfer import load_value
 from worker_agent.errors import StaleRead
+from worker_agent.protocol.requests import LogChange, ReadKeys, ReadLog, ReadState, Runtime
 from worker_agent.runtime.blocking import BlockingView, blocking
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.changes import WRITE_BYTES_MAX, WRITE_KEYS_MAX, add_write
 from worker_agent.runtime.replay.identity import digest
-from worker_agent.runtime.requests import LogChange, ReadKeys, ReadLog, ReadState, Runtime
 from worker_agent.runtime.unawaited import must_be_awaited
 from worker_agent.runtime.values.blobs import TaskBlobs
 from worker_agent.runtime.values.payloads import encode

@@ -15,6 +15,7 @@ from coordinator.common.model.keys import check_key
 from coordinator.common.runtime.backoff import backoff_s
 from coordinator.features.tasks.waits import check_duration
 from worker_agent.errors import OutcomeUnknown, PermanentError, StepTimeout
+from worker_agent.protocol.requests import Now
 from worker_agent.runtime.blocking import run_for
 from worker_agent.runtime.invoke import current_caller
 from worker_agent.runtime.llm.errors import ModelRefusal
@@ -22,7 +23,6 @@ from worker_agent.runtime.outages import classify
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.failures import is_replayed, restore_failure, store_failure
 from worker_agent.runtime.replay.pending import Pending
-from worker_agent.runtime.requests import Now
 
 BACKOFF_S, BACKOFF_S_MAX = 1.0, 60.0
 

@@ -19,6 +19,7 @@ from coordinator.features.threads import model
 from coordinator.features.threads.calls import File
 from coordinator.features.threads.history import ARGUMENTS_LEFT_OUT, TextMessage, unasked_messages
 from coordinator.features.threads.search import MATCHES_DEFAULT, new_search
+from worker_agent.protocol.requests import Invocation, JournalEntry, ListThreads, ReadThread, Runtime, SearchThreads
 from worker_agent.runtime.attachments import AnyAttachment, ChatMessages, name_part, workspace_path
 from worker_agent.runtime.blocking import BlockingView, blocking
 from worker_agent.runtime.history import ThreadHistory, ThreadReading, read_history, recorded_limits
@@ -28,7 +29,6 @@ from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.identity import CallIdentity, digest
 from worker_agent.runtime.replay.inbox import Inbox
 from worker_agent.runtime.replay.recorded_waits import WaitEnd
-from worker_agent.runtime.requests import Invocation, JournalEntry, ListThreads, ReadThread, Runtime, SearchThreads
 from worker_agent.runtime.unawaited import must_be_awaited
 from worker_agent.runtime.values.blobs import TaskBlobs
 from worker_agent.runtime.values.payloads import ResultType

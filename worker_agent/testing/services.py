@@ -13,9 +13,9 @@ from coordinator.api.v1.quota_pb2 import ReserveQuota
 from coordinator.common.model.errors import QuotaExceeded
 from coordinator.common.model.usage import Usage
 from coordinator.features.blobs.reference import Reference
+from worker_agent.protocol.requests import ReserveTokens
+from worker_agent.protocol.settings import CacheTuning
 from worker_agent.quotas.buckets import Buckets
-from worker_agent.runtime.cache.tuning import CacheTuning
-from worker_agent.runtime.requests import ReserveTokens
 from worker_agent.testing.blobs import MemoryBlobs
 from worker_agent.testing.state import StateView
 

@@ -49,9 +49,9 @@ from coordinator.features.tasks.waits import new_signal, set_sender
 from coordinator.features.threads.calls import File
 from coordinator.features.threads.model import PAGE_EVENTS_MAX, View, message_to_repeat, new_rewind, turn_submission
 from worker_agent.handler.runner import Runner, describe_error
-from worker_agent.runtime.cache.tuning import CacheTuning
-from worker_agent.runtime.requests import Wait
-from worker_agent.runtime.resources import SdkSettings
+from worker_agent.protocol.requests import Wait
+from worker_agent.protocol.settings import CacheTuning, SdkSettings
+from worker_agent.protocol.webhooks import BODY_BYTES_MAX, Reply
 from worker_agent.runtime.values.payloads import encode
 from worker_agent.sandbox.service import Sandboxes
 from worker_agent.sdk.app import App
@@ -70,7 +70,7 @@ from worker_agent.testing.process.transport import Transport
 from worker_agent.testing.services import MemoryBlobRouter, MemoryLedger, MemoryVersions
 from worker_agent.testing.stand_in.model import StandInModel
 from worker_agent.testing.stand_in.redirect import redirected_to
-from worker_agent.webhooks.model import BODY_BYTES_MAX, Outcome, Reply, WebhookRequest
+from worker_agent.webhooks.model import Outcome, WebhookRequest
 
 
 class AppTester:

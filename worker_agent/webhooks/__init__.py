@@ -1,7 +1,8 @@
 """Turn signed HTTP requests from other services into tasks. See tools/docs/calling/webhooks.md."""
 
+from worker_agent.protocol.webhooks import Reply
 from worker_agent.webhooks.google import GooglePubSub
-from worker_agent.webhooks.model import Outcome, Reply, Submit, Verifier, WebhookRequest
+from worker_agent.webhooks.model import Outcome, Submit, Verifier, WebhookRequest
 from worker_agent.webhooks.standard import StandardWebhooks
 from worker_agent.webhooks.twilio import Twilio
 

@@ -13,28 +13,15 @@ from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
 from coordinator.features.tasks.functions import check_arguments
 from coordinator.features.tasks.json_budget import OverBudget, limited
 from coordinator.features.tasks.model import WEBHOOK_KEY_PREFIX, parse_priority
+from worker_agent.protocol.webhooks import NO_CONTENT, Reply, Routed
 from worker_agent.runtime.invoke import invoke
 from worker_agent.runtime.values.payloads import encode
-from worker_agent.webhooks.model import Outcome, Reply, Submit, Verifier, WebhookRequest
+from worker_agent.webhooks.model import Outcome, Submit, Verifier, WebhookRequest
 
-NO_CONTENT = Reply(status=204)
 ARGUMENTS_BYTES_MAX = 4 * PAYLOAD_INLINE_BYTES_MAX
 """Fits the largest body, also if every byte has to be escaped."""
 CHECKED_ITEMS_MAX = 20_000
 """Encoding this many takes about 10 ms."""
-
-
-@dataclass(frozen=True)
-class Routed:
-    """A `Submit` in the form that crosses to the worker."""
-
-    name: str
-    arguments: str
-    user: str
-    priority: str
-    idempotency_key: str
-    remember_s: float
-    wait_s: float
 
 
 @dataclass(frozen=True)

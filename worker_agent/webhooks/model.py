@@ -13,8 +13,6 @@ from urllib.parse import parse_qsl
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.options import DAY_S
 
-BODY_BYTES_MAX = 256 << 10
-"""Bodies are read before the sender is known, and a port has up to 512 such connections: 128 MiB in all."""
 WAIT_S_MAX = 45.0
 """A response must arrive within the 60 s that proxies allow."""
 FIELDS_MAX = 500
@@ -129,13 +127,3 @@ class Outcome:
     """A task that was cancelled or has expired counts as failed."""
     result: Any = None
     """As plain JSON, if it has succeeded."""
-
-
-@dataclass(frozen=True)
-class Reply:
-    """An HTTP response."""
-
-    body: str = ""
-    content_type: str = "text/plain"
-    """Without a charset, which is always UTF-8."""
-    status: int = 200

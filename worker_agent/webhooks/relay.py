@@ -3,22 +3,9 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from dataclasses import dataclass
 
+from worker_agent.protocol.webhooks import AdmittedCall
 from worker_agent.webhooks.model import Verifier, WebhookRequest
-
-
-@dataclass(frozen=True)
-class AdmittedCall:
-    """A call whose caller has proved who they are."""
-
-    user: str
-    task: str
-    """The task that takes the turns."""
-    after: int
-    """The events of the user's thread after this position are spoken."""
-    greeting: str
-    """What to say first. May be empty."""
 
 
 class RelayVerifier(Verifier):

@@ -25,8 +25,8 @@ from coordinator.common.config.sdk import BrowserSettings
 from coordinator.common.config.settings import ClusterConfig
 from tools.benchmarks.result import OURS, Emit
 from tools.dev import chromium
+from worker_agent.protocol.settings import SdkSettings
 from worker_agent.runtime.browser.pool import BrowserPool
-from worker_agent.runtime.resources import SdkSettings
 
 RESPONSE_DELAY_S = 0.05
 PAUSE_S = 1.0

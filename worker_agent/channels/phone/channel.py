@@ -18,11 +18,12 @@ from worker_agent.channels.phone.menu import Menu
 from worker_agent.channels.phone.model import Progress, Stage, Ticket, Verdict, Waiter
 from worker_agent.channels.phone.tasks import PhoneLinks, Receptionist, Switchboard
 from worker_agent.errors import OutcomeUnknown
+from worker_agent.protocol.webhooks import AdmittedCall
 from worker_agent.sdk.app import App
 from worker_agent.sdk.context import Context, current_context
 from worker_agent.sdk.steps import Step
 from worker_agent.webhooks import Outcome, Reply, Submit, WebhookRequest
-from worker_agent.webhooks.relay import AdmittedCall, RelayVerifier
+from worker_agent.webhooks.relay import RelayVerifier
 
 API_TIMEOUT_S = 30
 RING_S = 30

@@ -15,7 +15,7 @@ import aiohttp
 
 from coordinator.features.threads.calls import File
 from worker_agent.errors import Outage, PermanentError
-from worker_agent.runtime.resources import SdkSettings
+from worker_agent.protocol.settings import SdkSettings
 from worker_agent.sdk.context import current_context
 
 TIMEOUT_S = 30

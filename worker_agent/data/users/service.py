@@ -21,9 +21,9 @@ from worker_agent.data.state.routing import Routing
 from worker_agent.data.state.writes import check_user
 from worker_agent.data.storage.interface import Reader
 from worker_agent.data.users.rows import erase_step
+from worker_agent.protocol.settings import SdkSettings
 from worker_agent.runtime.cache.private import erase_entries
 from worker_agent.runtime.connections.http import revoke
-from worker_agent.runtime.resources import SdkSettings
 from worker_agent.tasks.owner.host import Owners
 
 WORK_S = 2.0

@@ -30,7 +30,13 @@ _DATA_MODULES = (
 )
 """Their classes only hold data. The constructors of other libraries' models may download and run code."""
 _LIBRARY_DIRECTORIES = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
-_OWN_MODULES = ("worker_agent.sdk.", "worker_agent.runtime.", "worker_agent.integrations.", "coordinator.")
+_OWN_MODULES = (
+    "worker_agent.sdk.",
+    "worker_agent.runtime.",
+    "worker_agent.protocol.",
+    "worker_agent.integrations.",
+    "coordinator.",
+)
 
 
 class StrictSerializer(JsonPlusSerializer):

@@ -12,12 +12,13 @@ from cachetools import LRUCache
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.extras import requires_extra
 from coordinator.features.threads.model import PHONE_THREAD
+from worker_agent.protocol.settings import SdkSettings
 from worker_agent.runtime.llm.accounts import Account, ModelName
 from worker_agent.runtime.llm.chat.loading import chat_client
 from worker_agent.runtime.llm.chat.request import NO_THINKING, ChatRequest, Tool
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.outages import find_outage
-from worker_agent.runtime.resources import Resources, SdkSettings
+from worker_agent.runtime.resources import Resources
 from worker_agent.sdk.context import current_context
 
 with requires_extra("llm", "ConfiguredModel"):

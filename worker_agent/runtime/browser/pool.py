@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from coordinator.common.model.errors import ConfigError, CoordinatorError
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.shielding import shield
+from worker_agent.protocol.settings import SdkSettings
 from worker_agent.runtime.browser.process import BrowserProcess
 from worker_agent.runtime.browser.sessions import Sessions
 from worker_agent.runtime.browser.tabs import Tab
-from worker_agent.runtime.resources import SdkSettings
 from worker_agent.sandbox.network import Network
 from worker_agent.sandbox.policy import EgressPolicy
 

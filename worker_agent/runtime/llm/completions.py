@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 from weakref import WeakValueDictionary
 
+from worker_agent.protocol.settings import SdkSettings
 from worker_agent.runtime.batching import TaskBatcher
 from worker_agent.runtime.llm.accounts import OPENAI, Account
 from worker_agent.runtime.llm.defaults import PLAIN_TOKENS
@@ -21,7 +22,6 @@ from worker_agent.runtime.llm.reading import MALFORMED, PartialReply
 from worker_agent.runtime.metering.attribution import already_metered
 from worker_agent.runtime.metering.meter import Meter
 from worker_agent.runtime.metrics import record
-from worker_agent.runtime.resources import SdkSettings
 
 BATCH_WAIT_S = 0.01
 

@@ -20,7 +20,7 @@ from cachetools import TTLCache
 from coordinator.common.model.extras import install_advice
 from coordinator.features.threads.history import TEXT_FILE_CHARS_MAX
 from worker_agent.process.exec_limited import command_line
-from worker_agent.runtime.resources import SdkSettings
+from worker_agent.protocol.settings import SdkSettings
 
 PDF_TYPE = "application/pdf"
 WORD_TYPE = "application/vnd.openxmlformats-officedocument.wordprocessingml.document"

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.extras import requires_extra
+from worker_agent.protocol.settings import SdkSettings
 from worker_agent.runtime.llm.accounts import NO_KEY, OPENAI, Accounts
 from worker_agent.runtime.llm.providers import KeyOwner, Providers
 from worker_agent.runtime.llm.recognition import environment_keys, keys_of
-from worker_agent.runtime.resources import SdkSettings
 
 if TYPE_CHECKING:
     import httpx2

@@ -14,8 +14,8 @@ from typing import Any
 
 from cachetools import LRUCache
 
+from worker_agent.protocol.settings import SdkSettings
 from worker_agent.runtime.replay.records import compact_json
-from worker_agent.runtime.resources import SdkSettings
 
 ENTRIES_MAX = 10_000
 

@@ -26,6 +26,7 @@ from coordinator.features.quotas.usage import check_model
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
 from coordinator.features.tasks.model_calls import ModelCall
 from worker_agent.errors import Outage
+from worker_agent.protocol.requests import Append, JournalEntry, ReportUsage, ReserveTokens, Runtime, SettleTokens
 from worker_agent.runtime.metering.call import CallRefused, ModelRequest, ModelResponse
 from worker_agent.runtime.metering.cutoffs import note_response
 from worker_agent.runtime.metering.message_text import message_text
@@ -35,7 +36,6 @@ from worker_agent.runtime.metering.reservations import holds_reservation, open_r
 from worker_agent.runtime.metering.spans import model_span
 from worker_agent.runtime.metering.thread_ranges import ThreadParts
 from worker_agent.runtime.replay.calls import Replay
-from worker_agent.runtime.requests import Append, JournalEntry, ReportUsage, ReserveTokens, Runtime, SettleTokens
 from worker_agent.runtime.resources import Resources
 
 REPORT_INTERVAL_S = 0.25

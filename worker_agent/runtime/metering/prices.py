@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING
 from coordinator.common.config.sdk import PriceSettings
 from coordinator.common.model.extras import requires_extra
 from coordinator.common.model.usage import Usage
+from worker_agent.protocol.settings import SdkSettings
 from worker_agent.runtime.metering.call import ModelRequest, ModelResponse
-from worker_agent.runtime.resources import SdkSettings
 
 if TYPE_CHECKING:
     from genai_prices.data_snapshot import DataSnapshot

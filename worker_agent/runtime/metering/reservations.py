@@ -13,8 +13,8 @@ from coordinator.common.model.usage import Usage
 from coordinator.common.runtime.shielding import shield
 from coordinator.features.quotas.usage import usage_of_total
 from worker_agent.errors import Throttled
+from worker_agent.protocol.requests import ReserveOutcome, ReserveTokens, Runtime, SettleTokens
 from worker_agent.runtime.replay.calls import Replay
-from worker_agent.runtime.requests import ReserveOutcome, ReserveTokens, Runtime, SettleTokens
 from worker_agent.runtime.unawaited import must_be_awaited
 
 POLL_S_MIN = 0.5

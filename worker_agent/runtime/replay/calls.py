@@ -14,6 +14,7 @@ from typing import NoReturn
 
 from coordinator.features.tasks.json_budget import count_items
 from worker_agent.errors import NeedsOwnProcess, NonDeterministic
+from worker_agent.protocol.requests import Changes, Invocation, JournalEntry, Linger, ReadJournal, Runtime
 from worker_agent.runtime.invoke import current_caller
 from worker_agent.runtime.logs import current_logs
 from worker_agent.runtime.replay.branches import Branches
@@ -38,7 +39,6 @@ from worker_agent.runtime.replay.values import RecordedValues
 from worker_agent.runtime.replay.waits import Waits
 from worker_agent.runtime.replay.work import Work, current_work
 from worker_agent.runtime.replay.writer import JournalWriter
-from worker_agent.runtime.requests import Changes, Invocation, JournalEntry, Linger, ReadJournal, Runtime
 from worker_agent.runtime.values.argument_cost import SHARED_ITEMS_MAX
 
 CHARS_PER_ITEM = 64

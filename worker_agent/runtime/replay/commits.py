@@ -18,6 +18,7 @@ from typing import NamedTuple, NoReturn
 
 from coordinator.features.blobs.reference import WORKSPACE_KEY
 from worker_agent.errors import NonDeterministic, Released, StaleRead
+from worker_agent.protocol.requests import Changes, ReadState, Runtime
 from worker_agent.runtime.replay.differences import stale_read
 from worker_agent.runtime.replay.fatal import Fatal, RequiredRequests
 from worker_agent.runtime.replay.identity import digest
@@ -29,7 +30,6 @@ from worker_agent.runtime.replay.scopes import Scopes
 from worker_agent.runtime.replay.seen import SeenValues
 from worker_agent.runtime.replay.values import RecordedValues
 from worker_agent.runtime.replay.writer import JournalWriter
-from worker_agent.runtime.requests import Changes, ReadState, Runtime
 from worker_agent.runtime.values.blobs import is_same_value, store_changes
 
 

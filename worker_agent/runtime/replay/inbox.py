@@ -24,12 +24,12 @@ from typing import Any, NamedTuple, TypedDict
 from coordinator.common.model.errors import InvalidArguments, InvalidRequest
 from coordinator.features.blobs.transfer import load_value
 from coordinator.features.tasks.model import TAKEN_MAX
+from worker_agent.protocol.requests import Invocation, Runtime, StopForMessage, TakePending
 from worker_agent.runtime.invoke import ignore_outcome, invoke
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.identity import CallIdentity, digest
 from worker_agent.runtime.replay.order import settle
 from worker_agent.runtime.replay.records import CallRecord
-from worker_agent.runtime.requests import Invocation, Runtime, StopForMessage, TakePending
 from worker_agent.runtime.values.blobs import TaskBlobs
 from worker_agent.runtime.values.payloads import ResultType
 

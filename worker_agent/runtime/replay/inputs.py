@@ -12,7 +12,7 @@ from typing import Any
 
 from msgspec.structs import astuple
 
-from worker_agent.runtime.requests import (
+from worker_agent.protocol.requests import (
     Append,
     CheckSubmission,
     Commit,

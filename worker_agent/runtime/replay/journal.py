@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Sequence
 
+from worker_agent.protocol.requests import EntryKind, JournalEntry
 from worker_agent.runtime.replay.records import (
     AcceptedRequest,
     CallRecord,
@@ -19,7 +20,6 @@ from worker_agent.runtime.replay.records import (
     to_entry,
 )
 from worker_agent.runtime.replay.retries import Revision, forget_failures
-from worker_agent.runtime.requests import EntryKind, JournalEntry
 
 _UNCHANGED = "0"
 """Stored in place of a read's value if the previous read with that name had the same value."""

@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import Protocol, TypeVar
 
+from worker_agent.protocol.requests import EntryKind
 from worker_agent.runtime.replay.emitter import Emitter
 from worker_agent.runtime.replay.failures import restore_failure, store_failure
 from worker_agent.runtime.replay.fatal import Fatal, RequiredRequests
@@ -23,7 +24,6 @@ from worker_agent.runtime.replay.order import Order
 from worker_agent.runtime.replay.records import CallRecord, Role
 from worker_agent.runtime.replay.scopes import CallScope, Scopes
 from worker_agent.runtime.replay.waits import Waits
-from worker_agent.runtime.requests import EntryKind
 
 T = TypeVar("T")
 

@@ -30,12 +30,12 @@ from typing import NamedTuple
 
 from coordinator.features.tasks.differences import Difference, difference_id
 from worker_agent.errors import NonDeterministic
+from worker_agent.protocol.requests import Invocation
 from worker_agent.runtime.replay.differences import ADVICE
 from worker_agent.runtime.replay.identity import CallIdentity, ModelRequest, differing_inputs
 from worker_agent.runtime.replay.journal import Journal
 from worker_agent.runtime.replay.records import AcceptedRequest, CallRecord, RecordedRequest, parent_path
 from worker_agent.runtime.replay.scopes import CallScope
-from worker_agent.runtime.requests import Invocation
 
 STREAM_INPUT = "stream"
 """The name in `CallIdentity.inputs` of whether the reply is shown."""

@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.tasks.waits import WAITS_MAX, admits
+from worker_agent.protocol.requests import Activity, Signal, Wait, Wakeup
 from worker_agent.runtime.replay.work import Work
-from worker_agent.runtime.requests import Activity, Signal, Wait, Wakeup
 
 WaitOutcome = Signal | str | None
 """A signal, the id of a task that has ended, or None at the end time."""

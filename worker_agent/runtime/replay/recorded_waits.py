@@ -14,6 +14,7 @@ from contextlib import nullcontext
 from functools import partial
 from typing import NamedTuple, Protocol
 
+from worker_agent.protocol.requests import ForgetReads, JournalEntry, Now, Signal
 from worker_agent.runtime.replay.commits import Commits
 from worker_agent.runtime.replay.fatal import RequiredRequests
 from worker_agent.runtime.replay.identity import digest
@@ -25,7 +26,6 @@ from worker_agent.runtime.replay.scopes import Scopes
 from worker_agent.runtime.replay.waits import Waits
 from worker_agent.runtime.replay.work import current_work
 from worker_agent.runtime.replay.writer import JournalWriter
-from worker_agent.runtime.requests import ForgetReads, JournalEntry, Now, Signal
 
 
 class WaitEnd(NamedTuple):

@@ -17,9 +17,9 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from worker_agent.errors import ProviderOutage
+from worker_agent.protocol.requests import AwaitProvider, EndProviderWait, Now, Runtime
 from worker_agent.runtime.invoke import ignore_outcome
 from worker_agent.runtime.replay.work import Work
-from worker_agent.runtime.requests import AwaitProvider, EndProviderWait, Now, Runtime
 
 WAIT_S_MAX = 3_600.0
 DELAY_S_MIN = 1.0

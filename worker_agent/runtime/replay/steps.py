@@ -19,6 +19,7 @@ from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.blobs.reference import VALUE_BYTES_MAX
 from coordinator.features.tasks.differences import Difference
 from worker_agent.errors import NonDeterministic, StaleRead, Throttled
+from worker_agent.protocol.requests import Checkpoint, JournalEntry, Runtime, StartStep
 from worker_agent.runtime.invoke import current_caller
 from worker_agent.runtime.replay.agent_calls import REQUEST_INPUT, must_ask_again
 from worker_agent.runtime.replay.commits import Commits
@@ -40,7 +41,6 @@ from worker_agent.runtime.replay.scopes import CallScope, Scopes, branch_name
 from worker_agent.runtime.replay.waits import Waits
 from worker_agent.runtime.replay.work import Work, current_work
 from worker_agent.runtime.replay.writer import JournalWriter
-from worker_agent.runtime.requests import Checkpoint, JournalEntry, Runtime, StartStep
 from worker_agent.runtime.values.payloads import ResultType, first_problem
 
 StepFunction = Callable[[], Awaitable[Any]]

@@ -17,6 +17,7 @@ from typing import Any
 
 from coordinator.features.tasks.waits import SIGNALS_MAX
 from worker_agent.errors import Released, Suspended
+from worker_agent.protocol.requests import DropSignals, Result, Runtime, Wait, Wakeup
 from worker_agent.runtime.replay.branches import Branches
 from worker_agent.runtime.replay.commits import Commits
 from worker_agent.runtime.replay.fatal import Fatal, RequiredRequests
@@ -26,7 +27,6 @@ from worker_agent.runtime.replay.pending import Pending, WaitOutcome, first_due,
 from worker_agent.runtime.replay.timeouts import has_deadline, open_timeouts
 from worker_agent.runtime.replay.work import Work
 from worker_agent.runtime.replay.writer import JournalWriter
-from worker_agent.runtime.requests import DropSignals, Result, Runtime, Wait, Wakeup
 
 CHILD_DELAY_S = 0.05
 """A shorter wait for a child never starts the monitor."""

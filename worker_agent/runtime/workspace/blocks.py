@@ -20,10 +20,10 @@ from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.hosts import HostRule
 from coordinator.features.blobs.reference import WORKSPACE_KEY
 from worker_agent.errors import StaleRead, WorkspaceTooLarge
+from worker_agent.protocol.requests import ReadState, Runtime
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.changes import add_write
 from worker_agent.runtime.replay.records import FileChanges
-from worker_agent.runtime.requests import ReadState, Runtime
 from worker_agent.runtime.resources import Resources
 from worker_agent.runtime.values.blobs import TaskBlobs
 from worker_agent.runtime.workspace import transfer

@@ -14,7 +14,7 @@ from coordinator.common.model.hosts import HostRule
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.shielding import shield
 from worker_agent.errors import WorkspaceTooLarge
-from worker_agent.runtime.requests import FreezeSandbox, Runtime, StartSandbox, StopSandbox, UseNetwork
+from worker_agent.protocol.requests import FreezeSandbox, Runtime, StartSandbox, StopSandbox, UseNetwork
 from worker_agent.runtime.workspace.tree import Limits
 from worker_agent.sandbox.client import Child, SandboxClient
 from worker_agent.sandbox.direct import DirectClient

@@ -7,7 +7,7 @@ from typing import assert_never
 
 from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.common.model.errors import CoordinatorError, TaskCancelled
-from worker_agent.runtime.requests import FreezeSandbox, Response, SandboxRequest, StartSandbox, StopSandbox
+from worker_agent.protocol.requests import FreezeSandbox, Response, SandboxRequest, StartSandbox, StopSandbox
 from worker_agent.sandbox.bubblewrap import StartError
 from worker_agent.sandbox.host import Payer, Sandbox
 from worker_agent.sandbox.service import Sandboxes
@@ -37,7 +37,7 @@ class AttemptSandbox:
         return self._sandbox.idle_s if self._sandbox else 0
 
     async def serve(self, request: SandboxRequest) -> Response:
-        """Perform a request. See ../requests.py."""
+        """Perform a request. See protocol/requests.py."""
         match request:
             case StartSandbox():
                 return request.respond(await self._start(request))

@@ -20,7 +20,7 @@ from coordinator.common.rpc.retry import may_retry
 from coordinator.features.blobs.client import PAGE_NAMES
 from coordinator.features.blobs.reference import Reference, split_reference
 from coordinator.features.blobs.transfer import sha256
-from worker_agent.runtime.requests import (
+from worker_agent.protocol.requests import (
     BlobRequest,
     FinishBlob,
     ListBlobs,
@@ -71,7 +71,7 @@ class AttemptBlobs:
         self._user = user
 
     async def serve(self, request: BlobRequest) -> Response:
-        """Perform a request. See runtime/requests.py."""
+        """Perform a request. See protocol/requests.py."""
         store = self._blobs_of(self._user if request.user is None else request.user)
         match request:
             case OpenBlob():

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Mapping
 
 from coordinator import __version__
 from coordinator.common.model.errors import ConfigError
-from worker_agent.handler.commands import CodeSnapshot
+from worker_agent.protocol.commands import CodeSnapshot
 from worker_agent.tasks.executor.process import HandlerProcess, LoadedApp
 from worker_agent.tasks.executor.source import AppEnvironment
 

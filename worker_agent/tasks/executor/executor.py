@@ -31,12 +31,11 @@ from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.sources import TERMINAL_VARIABLE
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.runtime.ticks import next_tick
-from worker_agent.handler.commands import CodeSnapshot
 from worker_agent.process.cgroup_limits import read_limits, usable_cores
 from worker_agent.process.confinement.plan import NO_CONFINEMENT, Confinement, app_directory
+from worker_agent.protocol.commands import CodeSnapshot
+from worker_agent.protocol.settings import CacheTuning, SdkSettings
 from worker_agent.quotas.instance import InstanceQuotas
-from worker_agent.runtime.cache.tuning import CacheTuning
-from worker_agent.runtime.resources import SdkSettings
 from worker_agent.sandbox.service import Sandboxes
 from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt
 from worker_agent.tasks.executor.attempt.state import Services

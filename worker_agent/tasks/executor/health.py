@@ -9,8 +9,8 @@ import asyncio
 from contextlib import suppress
 
 from coordinator.common.model.errors import CoordinatorError
-from worker_agent.handler.commands import CheckDependencies, Ping
-from worker_agent.runtime.channel import ChannelClosed
+from worker_agent.protocol.channel import ChannelClosed
+from worker_agent.protocol.commands import CheckDependencies, Ping
 from worker_agent.tasks.executor.process import HandlerProcess
 from worker_agent.tasks.executor.supervisor import Supervisor
 

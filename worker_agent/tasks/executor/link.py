@@ -1,4 +1,4 @@
-"""Serve the requests of a handler that concern its task's owner. See runtime/requests.py for their meaning.
+"""Serve the requests of a handler that concern its task's owner. See protocol/requests.py for their meaning.
 
 Invariant: every call ends with the owner's answer, or with TaskCancelled once the attempt is revoked. A change of owner
 only delays it, because holder.py sends again whatever is unanswered.
@@ -31,7 +31,7 @@ from coordinator.api.v1.thread_pb2 import ThreadListRange, ThreadRange, ThreadSe
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import Refused, TaskCancelled, WaitCycle, WouldMissDeadline
 from coordinator.common.rpc.errors import error_of_detail
-from worker_agent.runtime.requests import (
+from worker_agent.protocol.requests import (
     Append,
     Changes,
     CheckSubmission,

@@ -32,7 +32,13 @@ from coordinator.common.model.errors import ConfigError, InvalidRequest, TaskCan
 from coordinator.common.runtime.files import TEMPORARY_VARIABLES, remove_tree
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.runtime.ticks import Activity
-from worker_agent.handler.commands import (
+from worker_agent.handler.log_pipe import LogReader
+from worker_agent.process.child import RunProcess, describe_exit
+from worker_agent.process.confinement.plan import Confinement
+from worker_agent.process.temporary import create_directory
+from worker_agent.process.watchdog import Watchdog
+from worker_agent.protocol.channel import ENDPOINT_VARIABLE, ChannelClosed, RuntimeChannel
+from worker_agent.protocol.commands import (
     SPARE_ARGUMENT,
     AnnounceMessage,
     Cancel,
@@ -50,14 +56,7 @@ from worker_agent.handler.commands import (
     Start,
     TakeSnapshot,
 )
-from worker_agent.handler.log_pipe import LogReader
-from worker_agent.process.child import RunProcess, describe_exit
-from worker_agent.process.confinement.plan import Confinement
-from worker_agent.process.temporary import create_directory
-from worker_agent.process.watchdog import Watchdog
-from worker_agent.quotas.process_limits import limit_process
-from worker_agent.runtime.channel import ENDPOINT_VARIABLE, ChannelClosed, RuntimeChannel
-from worker_agent.runtime.requests import (
+from worker_agent.protocol.requests import (
     CheckSubmission,
     Commit,
     Invocation,
@@ -70,6 +69,7 @@ from worker_agent.runtime.requests import (
     SettleTokens,
     Submit,
 )
+from worker_agent.quotas.process_limits import limit_process
 from worker_agent.tasks.executor.growth import ProcessLoad
 from worker_agent.tasks.executor.monitor import BLOCKED_S_MAX, MONITOR_INTERVAL_S, ProcessMonitor
 from worker_agent.tasks.executor.source import AppEnvironment

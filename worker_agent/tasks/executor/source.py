@@ -12,7 +12,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.runtime.files import named_working_directory
 from worker_agent.process.environment import without_secrets
-from worker_agent.runtime.resources import SdkSettings
+from worker_agent.protocol.settings import SdkSettings
 
 LLM_PREFIX = f"{PREFIX}LLM__"
 

@@ -16,9 +16,9 @@ from typing import NamedTuple
 from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model.errors import ConfigError, TimedOut
 from coordinator.common.runtime.backoff import Backoff
-from worker_agent.handler.commands import SPARE_OUTDATED, CodeSnapshot, ForgetUser
 from worker_agent.process.confinement.plan import Confinement
 from worker_agent.process.watchdog import Watchdog
+from worker_agent.protocol.commands import SPARE_OUTDATED, CodeSnapshot, ForgetUser
 from worker_agent.tasks.executor.candidate import SHARED, WEBHOOKS, Candidate, group_sizes
 from worker_agent.tasks.executor.isolation import IsolatedProcesses
 from worker_agent.tasks.executor.outdated import OutdatedProcesses

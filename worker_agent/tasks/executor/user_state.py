@@ -16,7 +16,7 @@ from coordinator.api.v1.state_pb2 import Item, LogChange, LogPage, LogRange, Mut
 from coordinator.common.model.keys import SCHEDULE_PREFIX
 from coordinator.features.schedules.rate import runs_per_minute
 from worker_agent.data.state.writes import SCAN_ITEMS_MAX
-from worker_agent.runtime.requests import Changes, ReadLog
+from worker_agent.protocol.requests import Changes, ReadLog
 
 Send = Callable[[ReadRequest | ScanRequest], Awaitable[Any]]
 

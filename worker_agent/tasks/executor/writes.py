@@ -15,7 +15,7 @@ from coordinator.api.v1.dispatch_pb2 import AttemptWrite, ChildRequest, TurnChan
 from coordinator.api.v1.state_pb2 import Item, Mutation
 from coordinator.features.blobs.reference import parse_reference
 from coordinator.features.threads.model import attachment_key
-from worker_agent.runtime.requests import Append, Changes, JournalEntry, Submission
+from worker_agent.protocol.requests import Append, Changes, JournalEntry, Submission
 from worker_agent.tasks.executor.user_state import add_logs
 
 

@@ -35,15 +35,13 @@ from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX, parse
 from coordinator.features.blobs.transfer import load_value, store_value
 from coordinator.features.tasks.model import parse_priority
 from coordinator.features.tasks.router import TaskRouter
-from worker_agent.handler.commands import AdmitCall, AnswerWebhook, RawRequest, RouteWebhook, VerifyWebhook
-from worker_agent.runtime.channel import ChannelClosed
-from worker_agent.runtime.requests import R, Request
+from worker_agent.protocol.channel import ChannelClosed
+from worker_agent.protocol.commands import AdmitCall, AnswerWebhook, RawRequest, RouteWebhook, VerifyWebhook
+from worker_agent.protocol.requests import R, Request
+from worker_agent.protocol.webhooks import BODY_BYTES_MAX, NO_CONTENT, AdmittedCall, Reply, Routed
 from worker_agent.tasks.executor.process import HandlerProcess
 from worker_agent.tasks.gateway.calls.sockets import CallSockets
 from worker_agent.tasks.gateway.routes import TaskRoutes
-from worker_agent.webhooks.endpoint import NO_CONTENT, Routed
-from worker_agent.webhooks.model import BODY_BYTES_MAX, Reply
-from worker_agent.webhooks.relay import AdmittedCall
 
 SMALL_BYTES_MAX = 8 << 10
 SMALL_CHECKS_MAX = 32

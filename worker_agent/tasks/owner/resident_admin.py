@@ -13,7 +13,7 @@ from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refus
 from coordinator.common.model.keys import key_hash
 from coordinator.features.tasks.model import LIST_RESIDENTS_MAX, LIST_TASKS_DEFAULT, RESIDENT_CURSOR_SEPARATOR
 from worker_agent.data.storage.key_index import IndexedKey
-from worker_agent.runtime.requests import ResidentState
+from worker_agent.protocol.requests import ResidentState
 from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.dispatcher.obstacles import ended_attempts
 from worker_agent.tasks.owner.machine import Owner

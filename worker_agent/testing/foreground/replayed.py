@@ -34,15 +34,15 @@ from coordinator.features.tasks.cli.conversation import ReplyPrinter
 from coordinator.features.tasks.cli.run import Job
 from coordinator.features.tasks.history import FAILED_OUTCOMES, shorten
 from worker_agent.handler.runner import Runner
-from worker_agent.runtime import requests
+from worker_agent.protocol import requests
+from worker_agent.protocol.requests import R, Request
+from worker_agent.protocol.settings import SdkSettings
 from worker_agent.runtime.locations import app_frames
 from worker_agent.runtime.replay.fatal import Fatal
 from worker_agent.runtime.replay.inputs import INPUT_BYTES_MAX, RECORDED, decode_inputs, question
 from worker_agent.runtime.replay.journal import Journal
 from worker_agent.runtime.replay.order import Order
 from worker_agent.runtime.replay.records import CallRecord
-from worker_agent.runtime.requests import R, Request
-from worker_agent.runtime.resources import SdkSettings
 from worker_agent.runtime.values.blobs import TaskBlobs
 from worker_agent.sdk.app import App
 from worker_agent.testing.foreground.effects import EffectGuard

@@ -17,9 +17,9 @@ from coordinator.api.v1.thread_pb2 import ThreadRange
 from coordinator.features.blobs.transfer import load_value
 from coordinator.features.deployments.rehearsal import reads
 from coordinator.features.tasks.children import Child
-from worker_agent.runtime import requests
+from worker_agent.protocol import requests
+from worker_agent.protocol.requests import Invocation, JournalEntry, Runtime
 from worker_agent.runtime.replay.inbox import STEP_NAME
-from worker_agent.runtime.requests import Invocation, JournalEntry, Runtime
 from worker_agent.runtime.values.blobs import TaskBlobs
 from worker_agent.testing.blobs import MemoryBlobs
 

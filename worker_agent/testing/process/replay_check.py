@@ -8,8 +8,8 @@ from typing import Any, cast
 from coordinator.common.model.errors import TaskCancelled
 from worker_agent.errors import NonDeterministic
 from worker_agent.handler.runner import Runner, describe_error
-from worker_agent.runtime import requests
-from worker_agent.runtime.requests import Invocation, R, Request
+from worker_agent.protocol import requests
+from worker_agent.protocol.requests import Invocation, R, Request
 from worker_agent.testing.process.transport import OUTPUT_KINDS, Transport
 
 

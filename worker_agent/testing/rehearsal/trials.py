@@ -19,8 +19,8 @@ from coordinator.features.deployments.rehearsal.job import Job, Verdict
 from coordinator.features.deployments.rehearsal.reads import GetTask
 from coordinator.features.tasks import model
 from worker_agent.handler.runner import Runner
+from worker_agent.protocol.settings import SdkSettings
 from worker_agent.runtime.locations import locate_here
-from worker_agent.runtime.resources import SdkSettings
 from worker_agent.sdk.app import App
 from worker_agent.testing.foreground.stored import StoredTask
 from worker_agent.testing.rehearsal.command import Command, ReadFailed

@@ -6,10 +6,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from worker_agent.runtime.channel import resolved
+from worker_agent.protocol.channel import resolved
+from worker_agent.protocol.requests import Append
 from worker_agent.runtime.pacing import INTERVAL_S_MAX, StreamPace
 from worker_agent.runtime.replay.calls import Replay
-from worker_agent.runtime.requests import Append
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 

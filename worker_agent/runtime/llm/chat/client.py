@@ -32,6 +32,7 @@ from pydantic_ai.settings import ModelSettings
 
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest
+from worker_agent.protocol.settings import SdkSettings
 from worker_agent.runtime.llm.accounts import NO_KEY, Account, Api, ModelName, Provider
 from worker_agent.runtime.llm.chat import conversation, models
 from worker_agent.runtime.llm.chat.private_parts import PrivateParts
@@ -48,7 +49,6 @@ from worker_agent.runtime.llm.recognition import meterable
 from worker_agent.runtime.metering.attribution import already_metered
 from worker_agent.runtime.metering.meter import Meter
 from worker_agent.runtime.pacing import stream_pace
-from worker_agent.runtime.resources import SdkSettings
 
 MODELS_MAX = 64
 _RESOURCES = {

@@ -21,10 +21,10 @@ from coordinator.api.v1.dispatch_pb2 import AttemptNotice, AttemptResult, Attemp
 from coordinator.api.v1.journal_pb2 import Interruption
 from coordinator.common.model.errors import CoordinatorError, QuotaExceeded, QuotaTooSmall, TaskCancelled
 from coordinator.features.tasks.history import FAILED_OUTCOMES
-from worker_agent.handler.commands import AnnounceMessage
+from worker_agent.protocol.channel import ChannelClosed
+from worker_agent.protocol.commands import AnnounceMessage
+from worker_agent.protocol.requests import Changes, Response, RuntimeRequest
 from worker_agent.quotas.attempt import AttemptQuotas
-from worker_agent.runtime.channel import ChannelClosed
-from worker_agent.runtime.requests import Changes, Response, RuntimeRequest
 from worker_agent.tasks.executor.attempt.log import AttemptLog
 from worker_agent.tasks.executor.attempt.messages import (
     invocation_of,

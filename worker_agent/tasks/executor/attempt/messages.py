@@ -9,10 +9,10 @@ from coordinator.api.v1.dispatch_pb2 import AttemptResult, AttemptWrite, TaskAss
 from coordinator.common.model.errors import InvalidRequest, QuotaExceeded, Refused
 from coordinator.features.tasks import differences, model
 from worker_agent.errors import user_facing
-from worker_agent.handler.commands import HandlerResult
+from worker_agent.protocol.commands import HandlerResult
+from worker_agent.protocol.requests import Invocation
 from worker_agent.quotas.attempt import AttemptQuotas, BudgetSpent
 from worker_agent.quotas.instance import InstanceFull
-from worker_agent.runtime.requests import Invocation
 
 PATIENCE_S = 3.0
 """See `Invocation.patience_s`."""

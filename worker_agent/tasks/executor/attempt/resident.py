@@ -9,8 +9,8 @@ import math
 from functools import partial
 
 from coordinator.api.v1.dispatch_pb2 import AttemptWrite
+from worker_agent.protocol.requests import EVICT, LEAVE
 from worker_agent.quotas.attempt import AttemptQuotas
-from worker_agent.runtime.requests import EVICT, LEAVE
 from worker_agent.tasks.executor.attempt.log import RESIDENT_LOG_BYTES_MAX, AttemptLog
 from worker_agent.tasks.executor.attempt.messages import with_model_usage
 from worker_agent.tasks.executor.attempt.reporter import Reporter

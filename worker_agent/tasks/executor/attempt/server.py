@@ -1,4 +1,4 @@
-"""Serve the requests of one attempt's handler. runtime/requests.py says what each one means.
+"""Serve the requests of one attempt's handler. protocol/requests.py says what each one means.
 
 Invariant: once an attempt has been stopped, its handler can cause nothing new. The requests in progress are cancelled
 and later ones raise TaskCancelled, except those that stop its programs or pay for a model call that it has made.
@@ -17,10 +17,8 @@ from coordinator.api.v1.thread_pb2 import TurnUsage
 from coordinator.common.model.errors import GrantExpired, QuotaExceeded, Refused, TaskCancelled
 from coordinator.features.blobs.reference import split_reference
 from coordinator.features.tasks.router import task_result
-from worker_agent.quotas.attempt import AttemptQuotas, BudgetSpent
-from worker_agent.runtime.channel import resolved
-from worker_agent.runtime.replay.inputs import InputRecorder
-from worker_agent.runtime.requests import (
+from worker_agent.protocol.channel import resolved
+from worker_agent.protocol.requests import (
     Append,
     AwaitProvider,
     BlobRequest,
@@ -73,6 +71,8 @@ from worker_agent.runtime.requests import (
     WriteBrowserProfile,
     WriteConnection,
 )
+from worker_agent.quotas.attempt import AttemptQuotas, BudgetSpent
+from worker_agent.runtime.replay.inputs import InputRecorder
 from worker_agent.runtime.workspace.serving import AttemptSandbox
 from worker_agent.tasks.executor.attempt.log import AttemptLog
 from worker_agent.tasks.executor.attempt.messages import with_model_usage

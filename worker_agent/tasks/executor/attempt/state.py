@@ -12,8 +12,8 @@ from typing import Protocol
 from coordinator.api.v1.dispatch_pb2 import AttemptResult
 from coordinator.common.model import Clock
 from coordinator.features.tasks.settings import TaskSettings
+from worker_agent.protocol.requests import Wait
 from worker_agent.quotas.attempt import Ledger
-from worker_agent.runtime.requests import Wait
 from worker_agent.runtime.workspace.serving import AttemptSandbox
 from worker_agent.sandbox.service import Sandboxes
 from worker_agent.tasks.executor.blobs import BlobRouter

@@ -7,8 +7,8 @@ fill the pool, and the children would never start.
 from __future__ import annotations
 
 from coordinator.api.v1.task_pb2 import Task
+from worker_agent.protocol.requests import Wait, Wakeup
 from worker_agent.quotas.attempt import AttemptQuotas
-from worker_agent.runtime.requests import Wait, Wakeup
 from worker_agent.tasks.executor.attempt.messages import PATIENCE_S
 from worker_agent.tasks.executor.attempt.provider import ProviderWaits
 from worker_agent.tasks.executor.attempt.reporter import Reporter

@@ -24,8 +24,8 @@ from coordinator.features.tasks.router import TaskRouter
 from coordinator.features.tasks.waits import new_answer
 from coordinator.features.threads.calls import ThreadCalls
 from coordinator.features.threads.model import PHONE_THREAD
+from worker_agent.protocol.webhooks import AdmittedCall
 from worker_agent.tasks.gateway.calls.dialogue import Action, Answer, Change, Dialogue, Post, ReportHeard, Speak, Stop
-from worker_agent.webhooks.relay import AdmittedCall
 
 SETUP_TIMEOUT_S = 10.0
 PING_INTERVAL_S = 20.0

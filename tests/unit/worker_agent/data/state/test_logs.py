@@ -16,7 +16,7 @@ from coordinator.common.model.logs import LOG_MARKER
 from tests.support.fakes.state import FakeHost, FakeShard, LocalState, Rows
 from worker_agent.data.state import limits, logs
 from worker_agent.data.state.upkeep import Upkeep
-from worker_agent.runtime.requests import ReadLog
+from worker_agent.protocol.requests import ReadLog
 from worker_agent.tasks.executor.user_state import Reads, read_log
 
 SETTINGS = StateSettings(user_keys_max=2, user_bytes_max=100_000)

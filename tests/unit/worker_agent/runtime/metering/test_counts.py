@@ -11,11 +11,11 @@ import pytest
 from coordinator.common.config.sdk import LlmSettings, PriceSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.usage import Usage
+from worker_agent.protocol.settings import SdkSettings
 from worker_agent.runtime.llm.formats import describe
 from worker_agent.runtime.metering.call import ModelResponse
 from worker_agent.runtime.metering.counts import ProviderCounts
 from worker_agent.runtime.metering.prices import Prices
-from worker_agent.runtime.resources import SdkSettings
 
 GATEWAY = "http://gateway/v1"
 OPENROUTER = "https://openrouter.ai/api/v1"

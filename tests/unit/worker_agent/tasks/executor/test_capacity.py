@@ -7,7 +7,7 @@ import pytest
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0, TASK_PRIORITY_P3, TASK_PRIORITY_P5
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.dev import demo
-from worker_agent.handler.commands import PoolNeeds
+from worker_agent.protocol.commands import PoolNeeds
 from worker_agent.tasks.executor.capacity import Capacity
 from worker_agent.tasks.executor.growth import BUSY_S, CALM_S, Growth, ProcessLoad
 from worker_agent.tasks.executor.permits import Claimant, Permits

@@ -8,9 +8,9 @@ from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.model.clock import ManualClock
 from coordinator.features.tasks.model import DEFAULT_PRIORITY
 from coordinator.features.tasks.settings import TaskSettings
-from worker_agent.handler.commands import PoolNeeds
+from worker_agent.protocol.commands import PoolNeeds
+from worker_agent.protocol.requests import AwaitProvider, EndProviderWait
 from worker_agent.quotas.attempt import AttemptQuotas
-from worker_agent.runtime.requests import AwaitProvider, EndProviderWait
 from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt
 from worker_agent.tasks.executor.capacity import Capacity
 from worker_agent.tasks.executor.holder import Held

@@ -1,7 +1,7 @@
 """The requests that `ctx` makes of whatever runs its attempt: the executor, or `AppTester`. Values are JSON text.
 
 To add a request, define its class here and add it to `RuntimeRequest`. mypy then reports each `match` that lacks it.
-Class names and field order are also the wire format; see worker_agent/runtime/channel.py.
+Class names and field order are also the wire format; see worker_agent/protocol/channel.py.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import msgspec
 from coordinator.common.model.usage import Usage
 from coordinator.features.tasks.model import Priority
 from coordinator.features.tasks.model_calls import ModelCall
-from worker_agent.runtime.cache.tuning import CacheTuning
+from worker_agent.protocol.settings import CacheTuning
 
 R = TypeVar("R")
 

@@ -24,7 +24,7 @@ import msgspec
 from coordinator.common.model import errors
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
 from worker_agent.link.frames import FrameProtocol
-from worker_agent.runtime.requests import R, Request, Response
+from worker_agent.protocol.requests import R, Request, Response
 
 ENDPOINT_VARIABLE = "TASK_EXECUTOR_ENDPOINT"
 """Holds "PORT:TOKEN". The handler process connects on loopback, which works on every platform, and sends the token.

@@ -1,4 +1,4 @@
-"""The requests that the executor makes of a handler process. The opposite ones are in ../runtime/requests.py."""
+"""The requests that the executor makes of a handler process. The opposite ones are in requests.py."""
 
 from __future__ import annotations
 
@@ -9,14 +9,12 @@ import msgspec
 
 from coordinator.api.v1 import dispatch_pb2, task_pb2
 from coordinator.features.tasks.differences import Difference
-from worker_agent.runtime.requests import Changes, Invocation, Request
-from worker_agent.runtime.resources import SdkSettings
-from worker_agent.webhooks.endpoint import Routed
-from worker_agent.webhooks.model import Reply
-from worker_agent.webhooks.relay import AdmittedCall
+from worker_agent.protocol.requests import Changes, Invocation, Request
+from worker_agent.protocol.settings import SdkSettings
+from worker_agent.protocol.webhooks import AdmittedCall, Reply, Routed
 
 SPARE_ARGUMENT = "--spare"
-"""Makes a handler process import the app's libraries while it waits. See preload.py."""
+"""Makes a handler process import the app's libraries while it waits. See handler/preload.py."""
 SPARE_OUTDATED = "the spare process has imported other libraries than the app needs"
 
 
@@ -66,7 +64,7 @@ class Load(Request[tuple[str, dict[str, PoolNeeds]]]):
 
 @dataclass(frozen=True)
 class CodeSnapshot:
-    """One version of an app's code. See pinning.py."""
+    """One version of an app's code. See handler/pinning.py."""
 
     version: str
     roots: list[str]

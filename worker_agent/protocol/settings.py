@@ -1,0 +1,56 @@
+"""The settings that the daemon gives a handler process."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple, Self
+
+from coordinator.common.config.sdk import (
+    BrowserSettings,
+    CacheSettings,
+    LlmSettings,
+    SandboxSettings,
+    WorkspaceSettings,
+)
+from coordinator.common.config.settings import ClusterConfig
+
+
+@dataclass(frozen=True)
+class SdkSettings:
+    """The configuration that `ctx` needs. It holds secrets, so the worker sends it over the private channel."""
+
+    cluster_name: str
+    directory: str
+    """Where handlers may keep files on this worker."""
+    llm: LlmSettings
+    cache: CacheSettings
+    browser: BrowserSettings
+    workspace: WorkspaceSettings
+    sandbox: SandboxSettings
+    hash_seed: int
+
+    @classmethod
+    def from_config(cls, config: ClusterConfig, directory: Path) -> Self:
+        """Select the settings for handlers that keep their files in `directory`."""
+        return cls(
+            cluster_name=config.name,
+            directory=str(directory.absolute()),
+            llm=config.llm,
+            cache=config.cache,
+            browser=config.browser,
+            workspace=config.workspace,
+            sandbox=config.sandbox,
+            hash_seed=config.tasks.hash_seed,
+        )
+
+
+class CacheTuning(NamedTuple):
+    """Trades CPU time and memory for less network and disk traffic. Processes may differ in their tuning."""
+
+    compress: bool = False
+    """Compress the values sent to Redis and PostgreSQL."""
+    memory_factor: int = 1
+    """Multiplies `cache.memory_entries_max`."""
+    write_behind: bool = False
+    """Write to the lower tiers in the background. Invalidation stays synchronous."""
