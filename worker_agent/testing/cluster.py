@@ -40,6 +40,7 @@ from coordinator.features.tasks import model
 from coordinator.features.tasks.schema import find_problem
 from worker_agent.data.state.writes import PendingWrite
 from worker_agent.data.storage.interface import Reader
+from worker_agent.rehearsal.blobs import MemoryBlobs
 from worker_agent.sdk.app import App
 from worker_agent.tasks.dispatcher.machine import Dispatcher
 from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt
@@ -56,7 +57,6 @@ from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.journal import read_arguments
 from worker_agent.tasks.owner.store.live import OwnerAttempt
 from worker_agent.tasks.owner.store.rows import LIVE, TASK
-from worker_agent.testing.blobs import MemoryBlobs
 from worker_agent.testing.shard import MemoryShard
 from worker_agent.testing.state import StateView
 

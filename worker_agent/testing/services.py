@@ -16,7 +16,7 @@ from coordinator.features.blobs.reference import Reference
 from worker_agent.protocol.requests import ReserveTokens
 from worker_agent.protocol.settings import CacheTuning
 from worker_agent.quotas.buckets import Buckets
-from worker_agent.testing.blobs import MemoryBlobs
+from worker_agent.rehearsal.blobs import MemoryBlobs
 from worker_agent.testing.state import StateView
 
 

@@ -23,7 +23,7 @@ from coordinator.features.blobs.layout import HEAD
 from coordinator.features.blobs.reference import NAME_PREFIX, parse_reference
 from worker_agent.data.state import writes
 from worker_agent.data.storage.interface import Reader
-from worker_agent.testing.blobs import MemoryBlobs
+from worker_agent.rehearsal.blobs import MemoryBlobs
 from worker_agent.testing.shard import MemoryShard
 
 

@@ -24,10 +24,10 @@ from coordinator.features.tasks.cli.conversation import ReplyPrinter
 from coordinator.features.tasks.cli.run import Job
 from worker_agent.errors import Throttled
 from worker_agent.handler.loader import add_app_directory, format_traceback, load_app
+from worker_agent.rehearsal.effects import EffectGuard
 from worker_agent.runtime.locations import app_frames
 from worker_agent.runtime.logs import LOG_FORMAT
 from worker_agent.runtime.thread_context import carry_context
-from worker_agent.testing.foreground.effects import EffectGuard
 from worker_agent.testing.foreground.live import run_task
 from worker_agent.testing.foreground.replayed import replay_task, stop_replay
 

@@ -37,6 +37,8 @@ from worker_agent.handler.runner import Runner
 from worker_agent.protocol import requests
 from worker_agent.protocol.requests import R, Request
 from worker_agent.protocol.settings import SdkSettings
+from worker_agent.rehearsal.effects import EffectGuard
+from worker_agent.rehearsal.stored import GRAPH_RUN_PREFIX, Reader, StoredTask
 from worker_agent.runtime.locations import app_frames
 from worker_agent.runtime.replay.fatal import Fatal
 from worker_agent.runtime.replay.inputs import INPUT_BYTES_MAX, RECORDED, decode_inputs, question
@@ -45,8 +47,6 @@ from worker_agent.runtime.replay.order import Order
 from worker_agent.runtime.replay.records import CallRecord
 from worker_agent.runtime.values.blobs import TaskBlobs
 from worker_agent.sdk.app import App
-from worker_agent.testing.foreground.effects import EffectGuard
-from worker_agent.testing.foreground.stored import GRAPH_RUN_PREFIX, Reader, StoredTask
 
 VALUE_CHARS_MAX = 100
 

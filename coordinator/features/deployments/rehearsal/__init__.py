@@ -6,7 +6,7 @@
 | `rehearse.py` | Lists the tasks, and has them replayed. **Start here** |
 | `local_worker.py` | Decides whether a worker's code may run here, and as whom |
 | `sample.py` | Chooses the tasks |
-| `process.py` | Runs `worker_agent.testing.rehearsal`, which imports the app, and reads from the cluster for it |
+| `process.py` | Runs `worker_agent.rehearsal`, which imports the app, and reads from the cluster for it |
 | `job.py`, `reads.py` | What that process is given, asks for and answers |
 | `report.py` | Counts its answers, and decides whether they refuse a deployment |
 """

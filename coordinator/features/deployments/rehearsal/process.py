@@ -86,7 +86,7 @@ def _start(
     if account and sys.platform != "win32":
         os.chown(scratch, account.user_id, account.group_id)
     return subprocess.Popen(
-        [job.code.interpreter, "-P", "-m", "worker_agent.testing.rehearsal"],
+        [job.code.interpreter, "-P", "-m", "worker_agent.rehearsal"],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=errors,

@@ -11,7 +11,7 @@ from worker_agent.process.restrictions import kernel
 
 SETUP = """
 import ctypes, io, os, pathlib, shutil, socket, sqlite3, struct, subprocess, sys, tempfile, threading
-from worker_agent.testing.foreground.effects import EffectGuard
+from worker_agent.rehearsal.effects import EffectGuard
 
 def stop(reason):
     reasons.append(reason)

@@ -19,9 +19,9 @@ from coordinator.features.deployments.rehearsal import reads
 from coordinator.features.tasks.children import Child
 from worker_agent.protocol import requests
 from worker_agent.protocol.requests import Invocation, JournalEntry, Runtime
+from worker_agent.rehearsal.blobs import MemoryBlobs
 from worker_agent.runtime.replay.inbox import STEP_NAME
 from worker_agent.runtime.values.blobs import TaskBlobs
-from worker_agent.testing.blobs import MemoryBlobs
 
 T = TypeVar("T")
 

@@ -1,4 +1,4 @@
-"""The blobs of `AppTester`, in memory."""
+"""Blobs in memory, for a replay that may store nothing, and for `AppTester`."""
 
 from __future__ import annotations
 

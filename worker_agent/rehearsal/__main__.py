@@ -16,13 +16,13 @@ from coordinator.common.runtime.files import TEMPORARY_VARIABLES
 from coordinator.features.deployments.rehearsal.job import AppCode, Failure, Job
 from worker_agent.handler.loader import add_app_directory, load_app
 from worker_agent.process.environment import is_secret
+from worker_agent.rehearsal.command import Command
+from worker_agent.rehearsal.effects import EffectGuard
+from worker_agent.rehearsal.hooks import run_startup_hooks
+from worker_agent.rehearsal.trials import Trials, refuse_effect
 from worker_agent.runtime.llm.intercept import meter_clients
 from worker_agent.runtime.thread_context import carry_context
 from worker_agent.sdk.app import App
-from worker_agent.testing.foreground.effects import EffectGuard
-from worker_agent.testing.rehearsal.command import Command
-from worker_agent.testing.rehearsal.hooks import run_startup_hooks
-from worker_agent.testing.rehearsal.trials import Trials, refuse_effect
 
 
 def main(job: Job, command: Command) -> None:

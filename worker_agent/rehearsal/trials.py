@@ -20,11 +20,11 @@ from coordinator.features.deployments.rehearsal.reads import GetTask
 from coordinator.features.tasks import model
 from worker_agent.handler.runner import Runner
 from worker_agent.protocol.settings import SdkSettings
+from worker_agent.rehearsal.command import Command, ReadFailed
+from worker_agent.rehearsal.stored import StoredTask
+from worker_agent.rehearsal.trial import Trial
 from worker_agent.runtime.locations import locate_here
 from worker_agent.sdk.app import App
-from worker_agent.testing.foreground.stored import StoredTask
-from worker_agent.testing.rehearsal.command import Command, ReadFailed
-from worker_agent.testing.rehearsal.trial import Trial
 
 LOADS_IN_FLIGHT_MAX = 16
 TURN_S = 0.25
