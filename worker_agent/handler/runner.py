@@ -28,7 +28,7 @@ from worker_agent.runtime.cache.private import key_prefix
 from worker_agent.runtime.cache.tiered import TieredCache
 from worker_agent.runtime.invoke import invoke
 from worker_agent.runtime.llm.chat.loading import preload
-from worker_agent.runtime.llm.intercept import meter_clients
+from worker_agent.runtime.llm.metered_http.intercept import meter_clients
 from worker_agent.runtime.locations import locate_definition, locate_raise
 from worker_agent.runtime.logs import warn_in_task_log
 from worker_agent.runtime.metering import cutoffs

@@ -20,7 +20,7 @@ from worker_agent.rehearsal.command import Command
 from worker_agent.rehearsal.effects import EffectGuard
 from worker_agent.rehearsal.hooks import run_startup_hooks
 from worker_agent.rehearsal.trials import Trials, refuse_effect
-from worker_agent.runtime.llm.intercept import meter_clients
+from worker_agent.runtime.llm.metered_http.intercept import meter_clients
 from worker_agent.runtime.thread_context import carry_context
 from worker_agent.sdk.app import App
 

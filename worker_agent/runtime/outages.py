@@ -15,7 +15,6 @@ from typing import Any, TypeAlias
 
 from coordinator.common.model.errors import Forbidden, InvalidRequest
 from worker_agent.errors import Outage, PermanentError, RetryAfter, Throttled
-from worker_agent.runtime.llm import requests_adapter
 from worker_agent.runtime.llm.errors import (
     ModelError,
     ModelOutage,
@@ -25,6 +24,7 @@ from worker_agent.runtime.llm.errors import (
     status_error,
     transport_error,
 )
+from worker_agent.runtime.llm.metered_http import requests_adapter
 from worker_agent.runtime.llm.recognition import billed_api, environment_keys, keys_of, meterable
 from worker_agent.runtime.replay.failures import is_replayed, restarts_step
 

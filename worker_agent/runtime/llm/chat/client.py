@@ -41,9 +41,9 @@ from worker_agent.runtime.llm.chat.streams import MergedBody, PacedBody
 from worker_agent.runtime.llm.defaults import PLAIN_TOKENS
 from worker_agent.runtime.llm.endpoint import http_options
 from worker_agent.runtime.llm.errors import ModelError, ModelRefusal
-from worker_agent.runtime.llm.exchange import Exchange
 from worker_agent.runtime.llm.formats import describe
 from worker_agent.runtime.llm.messages import Reply
+from worker_agent.runtime.llm.metered_http.exchange import Exchange
 from worker_agent.runtime.llm.providers import KeyOwner
 from worker_agent.runtime.llm.recognition import meterable
 from worker_agent.runtime.metering.attribution import already_metered

@@ -13,7 +13,7 @@ from worker_agent.runtime.llm.accounts import OPENAI, Account, Api
 from worker_agent.runtime.llm.defaults import is_openai_reasoning_model, reply_tokens
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.errors import ModelOutage, ModelRefusal, refusal_json
-from worker_agent.runtime.llm.exchange import Exchange
+from worker_agent.runtime.llm.metered_http.exchange import Exchange
 from worker_agent.runtime.llm.providers import KeyOwner
 from worker_agent.runtime.llm.proxy import rules
 from worker_agent.runtime.llm.proxy.routes import BETA_QUERY, Models, Route, error_body

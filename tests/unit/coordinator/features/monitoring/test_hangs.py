@@ -20,8 +20,8 @@ from worker_agent.runtime import metrics
 from worker_agent.runtime.llm import health
 from worker_agent.runtime.llm.errors import ModelError
 from worker_agent.runtime.llm.formats import describe
+from worker_agent.runtime.llm.metered_http.receiver import Receiver
 from worker_agent.runtime.llm.providers import KeyOwner
-from worker_agent.runtime.llm.receiver import Receiver
 from worker_agent.telemetry.recorded import RecordedMetrics
 
 

@@ -9,8 +9,8 @@ import pytest
 
 from worker_agent.runtime.llm.errors import ModelOutage, ModelRefusal
 from worker_agent.runtime.llm.formats import describe
+from worker_agent.runtime.llm.metered_http.receiver import Receiver
 from worker_agent.runtime.llm.providers import KeyOwner
-from worker_agent.runtime.llm.receiver import Receiver
 
 DONE = "[DONE]"
 USAGE = {"choices": [], "usage": {"prompt_tokens": 3, "completion_tokens": 2}}

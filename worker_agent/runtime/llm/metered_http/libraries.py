@@ -6,7 +6,7 @@ import sys
 from datetime import timedelta
 from typing import Any
 
-from worker_agent.runtime.llm import requests_adapter
+from worker_agent.runtime.llm.metered_http import requests_adapter
 
 
 def library_of(value: object) -> Any:

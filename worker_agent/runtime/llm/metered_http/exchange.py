@@ -23,7 +23,6 @@ from typing import Any
 from coordinator.common.model.errors import TaskCancelled
 from coordinator.common.model.usage import Usage
 from worker_agent.errors import Throttled
-from worker_agent.runtime.llm.charge import Charge, Failure, call_soon
 from worker_agent.runtime.llm.errors import (
     ModelOutage,
     ModelRefusal,
@@ -32,11 +31,12 @@ from worker_agent.runtime.llm.errors import (
     status_error,
     transport_error,
 )
-from worker_agent.runtime.llm.libraries import connection_error, make_response
+from worker_agent.runtime.llm.metered_http.charge import Charge, Failure, call_soon
+from worker_agent.runtime.llm.metered_http.libraries import connection_error, make_response
+from worker_agent.runtime.llm.metered_http.receiver import Receiver
+from worker_agent.runtime.llm.metered_http.recording import Recording
+from worker_agent.runtime.llm.metered_http.relay import Relay
 from worker_agent.runtime.llm.providers import KeyOwner, record_rate_limit
-from worker_agent.runtime.llm.receiver import Receiver
-from worker_agent.runtime.llm.recording import Recording
-from worker_agent.runtime.llm.relay import Relay
 from worker_agent.runtime.metering.call import ModelRequest
 from worker_agent.runtime.metering.meter import Meter
 from worker_agent.runtime.replay.resending import DELAY_S_MAX, WAIT_S_MAX

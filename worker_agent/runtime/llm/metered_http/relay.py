@@ -17,11 +17,11 @@ from functools import cache, partial
 from typing import Any
 
 from coordinator.common.model.errors import TaskCancelled
-from worker_agent.runtime.llm import requests_adapter
-from worker_agent.runtime.llm.charge import Charge, Failure, call_soon
 from worker_agent.runtime.llm.errors import ModelRefusal, is_sent, transport_error
-from worker_agent.runtime.llm.libraries import connection_error, library_of
-from worker_agent.runtime.llm.receiver import Receiver
+from worker_agent.runtime.llm.metered_http import requests_adapter
+from worker_agent.runtime.llm.metered_http.charge import Charge, Failure, call_soon
+from worker_agent.runtime.llm.metered_http.libraries import connection_error, library_of
+from worker_agent.runtime.llm.metered_http.receiver import Receiver
 
 DRAIN_S = 5.0
 """How long to wait for a reply's usage report after the caller has closed the stream."""

@@ -12,11 +12,11 @@ from functools import cache, partial, wraps
 from typing import Any
 
 from worker_agent.runtime.imports import patch_on_import
-from worker_agent.runtime.llm import requests_adapter
 from worker_agent.runtime.llm.defaults import PLAIN_TOKENS
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
-from worker_agent.runtime.llm.exchange import Exchange
 from worker_agent.runtime.llm.formats import describe, without_invalid_counts
+from worker_agent.runtime.llm.metered_http import requests_adapter
+from worker_agent.runtime.llm.metered_http.exchange import Exchange
 from worker_agent.runtime.llm.recognition import billed_api, meterable
 from worker_agent.runtime.metering.attribution import already_metered, current_owner, is_metered
 from worker_agent.runtime.metering.call import CallRefused

@@ -24,8 +24,8 @@ from coordinator.common.model.errors import TaskCancelled
 from worker_agent.errors import Suspended, Throttled
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.health import watch_request
-from worker_agent.runtime.llm.receiver import Receiver
-from worker_agent.runtime.llm.recording import Recording
+from worker_agent.runtime.llm.metered_http.receiver import Receiver
+from worker_agent.runtime.llm.metered_http.recording import Recording
 from worker_agent.runtime.metering.meter import Meter
 from worker_agent.runtime.metrics import record
 

@@ -7,7 +7,7 @@ import hashlib
 import zlib
 from typing import Any
 
-from worker_agent.runtime.llm.libraries import make_response
+from worker_agent.runtime.llm.metered_http.libraries import make_response
 from worker_agent.runtime.replay.calls import Replay
 
 STORED_CHARS_MAX = 512 << 10

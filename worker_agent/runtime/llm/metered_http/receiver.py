@@ -7,9 +7,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from worker_agent.runtime.llm.ending import Ending
 from worker_agent.runtime.llm.errors import ModelError, cut_off_error, early_end_error, event_error
-from worker_agent.runtime.llm.framing import Framing
+from worker_agent.runtime.llm.metered_http.ending import Ending
+from worker_agent.runtime.llm.metered_http.framing import Framing
 from worker_agent.runtime.llm.providers import KeyOwner, host_of
 from worker_agent.runtime.llm.reading import MALFORMED, PartialReply
 from worker_agent.runtime.metering.call import ModelRequest
