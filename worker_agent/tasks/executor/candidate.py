@@ -8,8 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from coordinator import __version__
 from coordinator.common.model.errors import ConfigError
 from worker_agent.protocol.commands import CodeSnapshot
-from worker_agent.tasks.executor.process import HandlerProcess, LoadedApp
-from worker_agent.tasks.executor.source import AppEnvironment
+from worker_agent.tasks.executor.process import AppEnvironment, HandlerProcess, LoadedApp
 
 SHARED = ""
 """The process group of the pools that have no processes of their own."""

@@ -47,9 +47,9 @@ from worker_agent.tasks.executor.health import AppChecks
 from worker_agent.tasks.executor.holder import Held, Holder, Listener
 from worker_agent.tasks.executor.process import CANCEL_GRACE_S, HandlerProcess, LoadedApp, ProcessLimits
 from worker_agent.tasks.executor.registration import Registration
-from worker_agent.tasks.executor.reload import AppReloader
+from worker_agent.tasks.executor.reloading.reload import AppReloader
+from worker_agent.tasks.executor.reloading.source import AppSource, LoadConfig
 from worker_agent.tasks.executor.residents import Residents
-from worker_agent.tasks.executor.source import AppSource, LoadConfig
 from worker_agent.tasks.executor.stream import Streams
 from worker_agent.tasks.executor.supervisor import Supervisor
 from worker_agent.tasks.executor.terminal import Terminal

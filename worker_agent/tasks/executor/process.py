@@ -20,6 +20,7 @@ import secrets
 import sys
 import time
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
@@ -69,10 +70,10 @@ from worker_agent.protocol.requests import (
     SettleTokens,
     Submit,
 )
+from worker_agent.protocol.settings import SdkSettings
 from worker_agent.quotas.process_limits import limit_process
 from worker_agent.tasks.executor.growth import ProcessLoad
 from worker_agent.tasks.executor.monitor import BLOCKED_S_MAX, MONITOR_INTERVAL_S, ProcessMonitor
-from worker_agent.tasks.executor.source import AppEnvironment
 from worker_agent.telemetry.recorded import RecordedMetrics
 
 IMPORT_TIMEOUT_S = 120.0
@@ -106,6 +107,17 @@ class ProcessLimits(NamedTuple):
 
     cpu_cores: float | None = None
     memory_gb: float | None = None
+
+
+@dataclass(frozen=True)
+class AppEnvironment:
+    """What all processes of one version start with, even if the links and files change afterwards."""
+
+    directory: str
+    variables: dict[str, str] = field(repr=False)
+    sdk: SdkSettings = field(repr=False)
+    needs_restart: tuple[str, ...] = field(default=(), compare=False)
+    """The names of the changed variables that this version does not get."""
 
 
 class LoadedApp(NamedTuple):

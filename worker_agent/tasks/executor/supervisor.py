@@ -22,8 +22,7 @@ from worker_agent.protocol.commands import SPARE_OUTDATED, CodeSnapshot, ForgetU
 from worker_agent.tasks.executor.candidate import SHARED, WEBHOOKS, Candidate, group_sizes
 from worker_agent.tasks.executor.isolation import IsolatedProcesses
 from worker_agent.tasks.executor.outdated import OutdatedProcesses
-from worker_agent.tasks.executor.process import HandlerProcess, LoadedApp, ProcessLimits
-from worker_agent.tasks.executor.source import AppEnvironment
+from worker_agent.tasks.executor.process import AppEnvironment, HandlerProcess, LoadedApp, ProcessLimits
 from worker_agent.telemetry.recorded import RecordedMetrics
 
 NOT_LOADED = "the app is not loaded"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 
 from coordinator.common.config.env_file import EnvironmentFile
 from coordinator.common.config.environment import PREFIX
@@ -13,22 +13,12 @@ from coordinator.common.model.errors import ConfigError
 from coordinator.common.runtime.files import named_working_directory
 from worker_agent.process.environment import without_secrets
 from worker_agent.protocol.settings import SdkSettings
+from worker_agent.tasks.executor.process import AppEnvironment
 
 LLM_PREFIX = f"{PREFIX}LLM__"
 
 LoadConfig = Callable[[Mapping[str, str]], ClusterConfig]
 """Reads the worker's configuration again, with the overrides in an environment."""
-
-
-@dataclass(frozen=True)
-class AppEnvironment:
-    """What all processes of one version start with, even if the links and files change afterwards."""
-
-    directory: str
-    variables: dict[str, str] = field(repr=False)
-    sdk: SdkSettings = field(repr=False)
-    needs_restart: tuple[str, ...] = field(default=(), compare=False)
-    """The names of the changed variables that this version does not get."""
 
 
 class AppSource:

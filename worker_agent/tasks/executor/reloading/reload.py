@@ -25,7 +25,7 @@ from worker_agent.tasks.executor.candidate import Candidate
 from worker_agent.tasks.executor.health import AppChecks
 from worker_agent.tasks.executor.process import LoadedApp
 from worker_agent.tasks.executor.registration import Registration
-from worker_agent.tasks.executor.source import AppSource
+from worker_agent.tasks.executor.reloading.source import AppSource
 from worker_agent.tasks.executor.supervisor import Supervisor
 
 WARM_UP_DELAY_S = 1.0
