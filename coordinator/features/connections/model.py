@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 import secrets
 from collections.abc import Iterable
-from urllib.parse import urlsplit
 
 from coordinator.api.v1.connection_pb2 import OAuthGrant
 from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.model.normalization import split_url
 
 STATE_TTL_S = 600
 """How long after its creation a link can bring a browser back."""
@@ -61,7 +61,7 @@ def missing_scopes(required: Iterable[str], grant: OAuthGrant) -> list[str]:
 def is_secure_url(url: str) -> bool:
     """Return whether tokens may be sent to a URL: it uses TLS, or stays on this machine."""
     try:
-        parts = urlsplit(url)
+        parts = split_url(url)
     except ValueError:
         return False
     if parts.scheme == "http":

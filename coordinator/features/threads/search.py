@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import re
-import unicodedata
 
 from coordinator.api.v1.thread_pb2 import ThreadSearch
 from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.model.normalization import normalize
 from coordinator.features.threads.model import check_thread_id
 
 QUERY_CHARS_MAX = 200
@@ -63,4 +63,4 @@ class Query:
 
 def _fold(text: str) -> str:
     """Remove the differences of case, and between the encodings of one letter."""
-    return unicodedata.normalize("NFKC", text).casefold()
+    return normalize(text).casefold()

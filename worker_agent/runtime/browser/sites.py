@@ -7,8 +7,8 @@ their subdomains to strangers. A look-alike in another alphabet is another site 
 from __future__ import annotations
 
 import re
-from urllib.parse import urlsplit
 
+from coordinator.common.model.normalization import split_url
 from coordinator.features.threads.quoting import typed_text
 
 _HOST = re.compile(r"[a-z0-9_-]+(\.[a-z0-9_-]+)*|[0-9a-f:]+")
@@ -35,7 +35,7 @@ def site_of(url: str) -> str:
     """Return the site of an http: or https: URL, or "" for anything else."""
     try:
         # A browser reads a backslash as a slash, so it would find another host in "https://a.com\@b.com".
-        parsed = urlsplit(url.strip().replace("\\", "/"))
+        parsed = split_url(url.strip().replace("\\", "/"))
         host = (parsed.hostname or "").encode("idna").decode().removesuffix(".")
     except ValueError:
         return ""
@@ -48,7 +48,7 @@ def origin_of(url: str) -> str:
     """Return the origin of a URL that the browser has reported, or "" if it has no site."""
     if not site_of(url):
         return ""
-    parsed = urlsplit(url)
+    parsed = split_url(url)
     return f"{parsed.scheme}://{parsed.netloc.rpartition('@')[2]}"
 
 

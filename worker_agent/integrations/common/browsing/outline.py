@@ -19,8 +19,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
-from urllib.parse import urljoin
 
+from coordinator.common.model.normalization import join_url
 from worker_agent.runtime.browser.sites import site_of
 
 PART_CHARS_MAX = 12_000
@@ -170,7 +170,7 @@ def _target(href: str, base_url: str) -> str:
     if not href or href == "#":
         return ""
     try:
-        url = urljoin(base_url, _one_line(href))
+        url = join_url(base_url, _one_line(href))
     except ValueError:
         return ""
     return url if site_of(url) else ""

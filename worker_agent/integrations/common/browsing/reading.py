@@ -5,8 +5,8 @@ from __future__ import annotations
 import secrets
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
-from urllib.parse import urljoin
 
+from coordinator.common.model.normalization import join_url
 from worker_agent.integrations.common.browsing.permissions import profile_store
 from worker_agent.runtime.browser.sites import site_of
 from worker_agent.runtime.llm.documents import DocumentTexts
@@ -80,5 +80,5 @@ async def _read_source(tab: Tab, url: str) -> Reading:
             return Reading(await response.text())
         if response.status >= 400 or "location" not in response.headers:
             raise ConnectionError(f"{url} returned HTTP {response.status}")
-        url = urljoin(url, response.headers["location"])
+        url = join_url(url, response.headers["location"])
     raise ConnectionError(f"{url} is reached by more than {REDIRECTS_MAX} redirects")
