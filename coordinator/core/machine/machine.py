@@ -97,7 +97,12 @@ _VERSION_1: dict[str, Handler] = {
     "admit_master": masters.admit_master,
     "set_members": masters.set_members,
 }
-_CORE = MachinePart(handlers={1: _VERSION_1})
+_CORE = MachinePart(handlers={1: _VERSION_1, 3: {}})
+
+_PROPOSED_FROM_VERSION_3 = frozenset({"add_secrets_key", "reset_watermark", "set_node_slow"})
+"""These were registered under versions that were already in use, so some masters of version 2 do not know them.
+Existing logs have them at those versions, where they must still apply. Do not add to this set.
+"""
 
 
 @cache
@@ -125,15 +130,30 @@ def require_supported(version: int) -> None:
         )
 
 
+def version_to_propose(operation: str) -> int:
+    """Return the lowest cluster version at which every master knows an operation."""
+    if operation in _PROPOSED_FROM_VERSION_3:
+        return 3
+    version, _ = handlers().get(operation, (0, None))
+    return version
+
+
 def refusal_if_disabled(command: command_pb2.Command, cluster_version: int) -> Refused | None:
     """Return a refusal if the command needs a higher cluster version.
 
     Call this before proposing: once the command is in the log, it stops every master that does not know it.
     """
     operation = command.WhichOneof("operation") or ""
-    required, _ = handlers().get(operation, (0, None))
+    if operation == "set_node_slow" and not command.set_node_slow.is_slow:
+        # The mark is in the log already, and the shards may need that worker back before the upgrade ends.
+        return None
+    required = version_to_propose(operation)
     if required <= cluster_version:
         return None
+    return _version_refusal(operation, required, cluster_version)
+
+
+def _version_refusal(operation: str, required: int, cluster_version: int) -> Refused:
     return Refused(
         RefusalReason.PRECONDITION,
         f"{operation} needs cluster version {required}, but the cluster is at version {cluster_version}; "
@@ -235,8 +255,8 @@ def _run(draft: Draft, command: command_pb2.Command) -> None:
             raise UpgradeRequired(f"unknown command ({unknown}); install a newer release")
         raise Refused(RefusalReason.INVALID, "the command has no operation")
     version, handler = known
-    if version > draft.cluster_version and (refusal := refusal_if_disabled(command, draft.cluster_version)):
-        raise refusal
+    if version > draft.cluster_version:
+        raise _version_refusal(operation or "", version, draft.cluster_version)
     handler(draft, getattr(command, operation or ""))
     if draft.settings.replicas_max:
         follow_workers(draft)
