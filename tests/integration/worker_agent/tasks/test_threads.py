@@ -146,6 +146,14 @@ def test_a_user_edits_regenerates_renames_searches_and_resets(chats: Chats) -> N
     assert other.request("GET", f"/v1/threads/a/search?q=my&user={user.name}").status_code == 403
 
 
+def test_a_message_of_combining_marks_is_searched(chats: Chats) -> None:
+    """Normalizing it in one piece would stop the worker until it has lost its shards."""
+    user = chats.user(tasks=["echo"])
+    finish(user, post(user, "echo", "a" + "\u0301" * 50_000 + "\u0316" * 50_000 + " needle"))
+    matches = user.request("GET", "/v1/threads/-/search?q=needle").json()["matches"]
+    assert len(matches) == 2
+
+
 def test_threads_run_side_by_side_and_stop_keeps_the_text(chats: Chats) -> None:
     user, threads = chats.user(), chats.cluster.client().threads
     chats.model.hold(f"{user.name}/model/0")
