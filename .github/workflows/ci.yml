@@ -20,6 +20,9 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          fetch-depth: 0  # The upgrade tests run earlier commits.
+      - name: Let git read the checkout, which belongs to a user outside the container
+        run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: mamba-org/setup-micromamba@v2
       - name: Install the tools with which the tests cut networks and watch processes
         run: apt-get update && apt-get install --yes iproute2 nftables procps strace

@@ -11,6 +11,7 @@ import pytest
 
 from coordinator.cli.main import run
 from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import Refused
 from coordinator.core.machine.machine import supported_version
 from coordinator.dev.daemons import Daemon
 from coordinator.dev.quickstart import wait_serving
@@ -50,7 +51,7 @@ def production(config: ClusterConfig) -> ClusterConfig:
 
 
 def test_no_request_fails_during_an_upgrade(previous: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Old and new clients see no error and lose no write while each daemon restarts on the new code."""
+    """Old and new clients see no error and lose no write while each daemon is upgraded, and one is rolled back."""
     upgraded: set[str] = set()
 
     def command(daemon: Daemon) -> list[str]:
@@ -60,10 +61,13 @@ def test_no_request_fails_during_an_upgrade(previous: Path, tmp_path: Path, monk
 
     def upgrade(daemon_id: str) -> None:
         upgraded.add(daemon_id)
+        restart(daemon_id)
+
+    def restart(daemon_id: str) -> None:
         assert not cluster.stop([daemon_id])
         cluster.start([daemon_id])
         assert run(["wait", "--wait-timeout", "60"]) == 0
-        sys.stdout.write(f"upgraded {daemon_id} after {old_load() + new_load()} rounds\n")
+        sys.stdout.write(f"restarted {daemon_id} after {old_load() + new_load()} rounds\n")
 
     monkeypatch.setattr(Daemon, "command", property(command))
     monkeypatch.chdir(tmp_path)
@@ -81,6 +85,15 @@ def test_no_request_fails_during_an_upgrade(previous: Path, tmp_path: Path, monk
             running_load(["env", f"PYTHONPATH={ROOT}"]) as new_load,
         ):
             upgrade("m1")
+            wait_until(lambda: client.masters.transfer("m1"), "the new release leads")
+            # The baseline lacks this command. In the log, it would stop every master that runs the baseline.
+            with pytest.raises(Refused, match="needs cluster version"):
+                cluster.client(["m1"]).secrets.rotate_key()
+            upgraded.remove("m1")
+            restart("m1")
+            wait_until(lambda: client.masters.transfer("m1"), "the master that was rolled back leads")
+
+            upgrade("m1")
             # Both releases lead the other, and each remaining master is stopped while it leads.
             wait_until(lambda: client.masters.transfer("m1"), "the new release leads")
             for master_id in ("m2", "m3"):
@@ -92,4 +105,5 @@ def test_no_request_fails_during_an_upgrade(previous: Path, tmp_path: Path, monk
             for worker_id in cluster.worker_ids:
                 upgrade(worker_id)
         assert client.join_tokens.create()
+        assert client.secrets.rotate_key()
         assert not cluster.exited()
