@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from importlib.machinery import ModuleSpec
@@ -9,6 +10,7 @@ from types import ModuleType
 from typing import Any
 
 _patches: dict[str, Callable[[Any], None]] = {}
+_log = logging.getLogger(__name__)
 
 
 def patch_on_import(patches: Mapping[str, Callable[[Any], None]]) -> None:
@@ -16,10 +18,23 @@ def patch_on_import(patches: Mapping[str, Callable[[Any], None]]) -> None:
     if not _patches:
         sys.meta_path.insert(0, _PatchingFinder())
     _patches.update(patches)
-    for name, patch in patches.items():
+    for name in patches:
         module = sys.modules.get(name)
         if module:
-            patch(module)
+            _apply(name, module)
+
+
+def _apply(name: str, module: ModuleType) -> None:
+    try:
+        _patches[name](module)
+    except AttributeError as error:
+        # The app chooses these libraries' versions, and its import must not fail because of us.
+        _log.warning(
+            "this release of %s is not supported (%s), so calls through it are not metered or checked; "
+            "install an earlier one, or upgrade fleet-coordinator",
+            name,
+            error,
+        )
 
 
 class _PatchingFinder:
@@ -35,7 +50,7 @@ class _PatchingFinder:
             def execute_and_patch(module: ModuleType) -> None:
                 execute(module)
                 if module.__name__ == name:
-                    _patches[name](module)
+                    _apply(name, module)
 
             loader.exec_module = execute_and_patch
         return spec

@@ -10,11 +10,11 @@ from functools import partial
 from typing import Any, cast
 
 import agents
+import openai
 from agents import Agent, Model, ModelResponse, RunConfig
 from agents.items import TResponseOutputItem, TResponseStreamEvent
 from agents.run_internal import run_loop
 from agents.run_internal.turn_preparation import get_model
-from openai._models import construct_type
 from pydantic import BaseModel, TypeAdapter
 from pydantic_core import to_jsonable_python
 
@@ -29,6 +29,13 @@ from worker_agent.sdk.adapter import Adapter, ToolCall
 
 _LOCAL_TOOLS = (agents.ComputerTool, agents.LocalShellTool, agents.ApplyPatchTool, agents.CustomTool)
 _USAGE = TypeAdapter(agents.Usage)
+
+
+class _Recorded(openai.BaseModel):  # type: ignore[misc]
+    """`construct` rebuilds these like the client, without validation, because providers deviate from the schema."""
+
+    output: list[TResponseOutputItem]
+    events: list[TResponseStreamEvent]
 
 
 def install() -> None:
@@ -65,8 +72,7 @@ class _StepModel(Model):
         request = _request_digest(system_instructions, input, *args, **kwargs)
         fields = await self._step(self._name, partial(self._send, call, input), place=place, request=request)
         response = ModelResponse(**fields | {"output": [], "usage": _USAGE.validate_python(fields["usage"])})
-        # Like the client, do not validate: providers deviate from the schema.
-        response.output = cast(Any, construct_type(value=fields["output"], type_=list[TResponseOutputItem]))
+        response.output = _Recorded.construct(output=fields["output"]).output
         await self._save_calls(response.output)
         return response
 
@@ -111,7 +117,7 @@ class _StepModel(Model):
         finally:
             step.cancel()
         for fields in step.result()[live_count:]:  # In a replay, that is all of them.
-            event = construct_type(value=fields, type_=TResponseStreamEvent)
+            (event,) = _Recorded.construct(events=[fields]).events
             if event.type == "response.completed":
                 await self._save_calls(event.response.output)
             yield event

@@ -14,7 +14,6 @@ from functools import partial
 from typing import Any
 
 import uvloop
-from grpc._cython.cygrpc import PollerCompletionQueue  # type: ignore[import-not-found]
 
 PEEK_BYTES = 1 << 10
 
@@ -40,4 +39,8 @@ def call_for_each_byte(source: socket.socket, read_byte: Callable[[], None]) -> 
 
 
 def _is_grpc_callback(callback: Callable[..., Any]) -> bool:
-    return isinstance(callback, partial) and isinstance(getattr(callback.func, "__self__", None), PollerCompletionQueue)
+    if not isinstance(callback, partial):
+        return False
+    # The class is private, so it is not imported. If a release renames it, its callback runs as on any other loop.
+    owner = getattr(callback.func, "__self__", None)
+    return type(owner).__name__ == "PollerCompletionQueue"

@@ -84,9 +84,12 @@ def _patch_google_genai(module: Any) -> None:
         return
 
     def uses_aiohttp(self: Any) -> bool:
-        options = self._http_options
-        is_configured = getattr(options, "aiohttp_client", None) or options.async_client_args
-        has_no_httpx = self._async_httpx_client is None  # So it is with a client certificate.
+        try:
+            options = self._http_options
+            is_configured = getattr(options, "aiohttp_client", None) or options.async_client_args
+            has_no_httpx = self._async_httpx_client is None  # So it is with a client certificate.
+        except AttributeError:  # These are private too.
+            return bool(prefers_aiohttp(self))
         return bool((is_configured or has_no_httpx) and prefers_aiohttp(self))
 
     module.BaseApiClient._use_aiohttp = uses_aiohttp

@@ -1,0 +1,112 @@
+"""A library's new release cannot break an installation through a name that is private or patched."""
+
+from __future__ import annotations
+
+import ast
+import re
+import runpy
+import sys
+import tomllib
+from collections.abc import Iterator
+from fnmatch import fnmatchcase
+from importlib import import_module
+from itertools import chain
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import pytest
+from packaging.requirements import Requirement
+
+from tools.dev.environment import ROOT
+from worker_agent.runtime.llm.metered_http.intercept import _PATCHES, meter_clients
+
+LIST = "tests/data/library_internals.toml"
+LIBRARIES = tomllib.loads((ROOT / LIST).read_text())
+ENTRIES = list(chain.from_iterable(LIBRARIES.values()))
+PACKAGES = ("coordinator", "worker_agent")
+IMPORT = re.compile(r"^ *(from \w[\w.]* import (?:\([^)]*\)|.+)|import [\w.]+)", re.MULTILINE)
+"""Parsing whole files would take seconds."""
+
+
+def imported_names(path: Path) -> Iterator[str]:
+    """Yield the full names that a file imports from other distributions."""
+    for statement in IMPORT.findall(path.read_text(encoding="utf-8")):
+        package = statement.split()[1].partition(".")[0]
+        if package in PACKAGES or package in sys.stdlib_module_names or "_" not in statement:
+            continue
+        match ast.parse(statement).body:
+            case [ast.ImportFrom(module=module, names=names)]:
+                yield from (f"{module}.{each.name}" for each in names)
+            case [ast.Import(names=names)]:
+                yield from (each.name for each in names)
+
+
+def entries_of(name: str) -> Iterator[dict[str, Any]]:
+    """Yield the entries that list a name, or one of its members."""
+    for entry in ENTRIES:
+        if any(fnmatchcase(name, listed) or listed.startswith(f"{name}.") for listed in entry["names"]):
+            yield entry
+
+
+def test_every_private_import_is_bounded() -> None:
+    """An import fails outright when the name is gone. gRPC's generated code guards its own."""
+    paths = [path for package in PACKAGES for path in (ROOT / package).rglob("*.py") if "_pb2" not in path.name]
+    private = {name for path in paths for name in imported_names(path) if re.search(r"\._(?!_)", name)}
+    assert private
+    unbounded = [name for name in private if not any("bound" in entry for entry in entries_of(name))]
+    assert not unbounded, f"use public names, or list these with a bound in {LIST}"
+
+
+@pytest.mark.parametrize("library", LIBRARIES)
+def test_every_entry_is_bounded_or_guarded(library: str) -> None:
+    """A bound is on each requirement of the library, whichever extra installs it."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    lines = chain(project["dependencies"], *project["optional-dependencies"].values())
+    requirements = [each for each in map(Requirement, lines) if each.name == library]
+    for entry in LIBRARIES[library]:
+        assert entry["reason"]
+        if "guard" in entry:
+            continue
+        assert requirements, f"require {library}{entry['bound']} in pyproject.toml"
+        for requirement in requirements:
+            assert entry["bound"] in map(str, requirement.specifier), f"{requirement} lacks its bound in {LIST}"
+
+
+@pytest.mark.parametrize("name", sorted(_PATCHES.keys() - {"http.client"}))
+def test_every_metered_library_is_listed(name: str) -> None:
+    """These are patched without an import."""
+    assert any(entries_of(name)), f"list what is patched in {LIST}"
+
+
+def test_an_app_can_import_a_release_that_cannot_be_patched(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A warning says that its calls are not metered."""
+    meter_clients()
+    import_module("httpx")  # So that it is put back afterwards.
+    (tmp_path / "httpx.py").write_text("class Client: ...\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.delitem(sys.modules, "httpx")
+    assert import_module("httpx").Client
+    assert "this release of httpx is not supported" in caplog.text
+
+
+def test_googles_client_works_without_its_private_attributes() -> None:
+    """It keeps its own choice of transport."""
+
+    class BaseApiClient:
+        def _use_aiohttp(self) -> bool:
+            return True
+
+    module: Any = ModuleType("google.genai._api_client")
+    module.BaseApiClient = BaseApiClient
+    _PATCHES[module.__name__](module)
+    assert BaseApiClient()._use_aiohttp()
+
+
+def test_a_daemons_loop_needs_no_private_module_of_grpc(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every daemon imports the loop at its start."""
+    pytest.importorskip("uvloop")
+    monkeypatch.setitem(sys.modules, "grpc._cython.cygrpc", None)
+    assert "GrpcEventLoop" in runpy.run_path(str(ROOT / "coordinator/common/runtime/grpc/event_loop.py"))
