@@ -1,0 +1,1 @@
+"""Make the files in tests/data/frozen, and run clusters on them."""
