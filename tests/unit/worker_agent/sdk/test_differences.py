@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import linecache
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
@@ -49,6 +50,39 @@ async def test_it_names_the_arguments_that_differ_and_the_line() -> None:
     assert difference.summary == "step 'pay' differs from the recorded call in: amount, currency"
     assert (difference.step, difference.inputs) == ("pay", ("amount", "currency"))
     assert source_line(difference).startswith('await ctx.step("pay"')
+
+
+@pytest.mark.parametrize("passed_by", ["step", "partial", "default"])
+async def test_a_keyword_argument_alone_makes_a_step_differ(passed_by: str) -> None:
+    """Otherwise a payment in dollars would get the recorded result of one in euros."""
+    currencies = ["USD", "EUR"]
+
+    async def handler(ctx: Context) -> None:
+        currency = currencies.pop()
+        if passed_by == "step":
+            await ctx.step("pay", pay, SECRET, 1, currency=currency)
+        elif passed_by == "partial":
+            await ctx.step("pay", partial(pay, currency=currency), SECRET, 1)
+        else:
+
+            def pay_in(*, currency: str = currency) -> None:
+                pay(SECRET, 1, currency=currency)
+
+            await ctx.step("pay", pay_in)
+
+    assert (await pause_of(handler)).difference.inputs == ("currency",)
+
+
+async def test_the_same_value_under_another_keyword_makes_a_step_differ() -> None:
+    changes = [{"debit": 5}, {"credit": 5}]
+
+    def book(**amounts: int) -> None:
+        pass
+
+    def handler(ctx: BlockingContext) -> None:
+        ctx.step("book", book, **changes.pop())
+
+    assert (await pause_of(handler)).difference.inputs == ("debit", "credit")
 
 
 async def test_it_names_the_line_of_a_plain_handler() -> None:

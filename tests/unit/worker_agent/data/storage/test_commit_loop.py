@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import os
 import random
 import shutil
 import sqlite3
+import sys
 import threading
 from contextlib import closing
 from pathlib import Path
@@ -83,6 +85,36 @@ async def test_shards_share_one_sync(tmp_path: Path) -> None:
     assert not (tmp_path / COMMIT_LOG_NAME).exists()
     for shard_id in range(1, 6):
         assert await recovered_keys(image, shard_id) == await recovered_keys(tmp_path, shard_id) == ["a"]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems sync with other calls")
+async def test_an_acknowledged_write_survives_a_power_cut(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The log keeps only what it had at its last sync, and exists only if its directory was synced with it."""
+    log = tmp_path / COMMIT_LOG_NAME
+    synced_content = b""
+    is_name_synced = False
+
+    def sync(descriptor: int) -> None:
+        nonlocal synced_content, is_name_synced
+        path = Path(f"/proc/self/fd/{descriptor}").resolve()
+        if path == log:
+            synced_content = log.read_bytes()
+        elif path == tmp_path:
+            is_name_synced = log.exists()
+
+    # Beforehand, because creating a store syncs the directory too.
+    create_store(tmp_path / "1.sqlite", 1, 0, HASH_SPACE).close()
+    monkeypatch.setattr(os, "fsync", sync)
+    monkeypatch.setattr(os, "fdatasync", sync)
+    async with queued_stores(tmp_path, 1) as [store]:
+        acknowledged = []
+        for key in ("a", "b", "c"):
+            await store.append({key: b"1"})
+            acknowledged.append(key)
+            surviving_log = synced_content if is_name_synced else b""
+            image = crash_image(tmp_path, f"crash-{key}")
+            (image / COMMIT_LOG_NAME).write_bytes(surviving_log)
+            assert await recovered_keys(image) == acknowledged
 
 
 @pytest.mark.parametrize("seed", range(3))

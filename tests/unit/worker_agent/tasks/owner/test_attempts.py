@@ -121,6 +121,25 @@ def test_a_write_that_is_sent_again_applies_once(fleet: Fleet, task: str, is_sto
     assert fleet.assigned[0].assignment.journal == [b"first", b"second"]
 
 
+@pytest.mark.parametrize("lost", [1, 2])
+def test_a_write_after_a_gap_waits_for_the_missing_ones(fleet: Fleet, task: str, lost: int) -> None:
+    """A write can reach a new owner on a stream whose earlier writes went to the former one."""
+    (attempt,) = fleet.assigned
+    steps = [b"first", b"second", b"third"]
+    attempt.instance.is_frozen = True
+    for step in steps:
+        attempt.write(steps=[step])
+    for _ in range(lost):
+        attempt.instance.streams[fleet.worker].messages.popleft()
+    attempt.instance.is_frozen = False
+    fleet.settle()
+    assert len(attempt.held.unacked) == len(steps)
+
+    fleet.failover()
+    attempt.finish("RELEASED")
+    assert fleet.assigned[0].assignment.journal == steps
+
+
 def test_a_step_needs_a_recent_answer_and_a_lease_ends_without_one(fleet: Fleet, task: str) -> None:
     """An owner that cannot show that it is current confirms nothing."""
     (attempt,), holder = fleet.assigned, fleet.instances["w1"].holder
