@@ -10,6 +10,7 @@ import faulthandler
 import gc
 import os
 import sys
+import time
 from collections import Counter
 from collections.abc import Generator
 from pathlib import Path
@@ -40,6 +41,7 @@ settings.load_profile("untimed")
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--ports", default="1/1", metavar="K/N", help="use only the Kth of N parts of the port range")
+    parser.addoption("--durations-file", metavar="PATH", help="append each test's seconds, CPU seconds and name")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -81,6 +83,21 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
         return (yield)
     finally:
         faulthandler.cancel_dump_traceback_later()
+
+
+@pytest.hookimpl(wrapper=True, specname="pytest_runtest_protocol")
+def pytest_record_duration(item: pytest.Item) -> Generator[None, object, object]:
+    """Append a line for each test as it ends, so that a run that is cut off has its durations too."""
+    started_s = time.monotonic()
+    started_cpu_s = time.process_time()
+    result = yield
+    duration_s = time.monotonic() - started_s
+    cpu_s = time.process_time() - started_cpu_s
+    path = item.config.getoption("durations_file")
+    if path:
+        with open(path, "a", encoding="utf-8") as file:
+            file.write(f"{duration_s:.3f}\t{cpu_s:.3f}\t{item.nodeid}\n")
+    return result
 
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:

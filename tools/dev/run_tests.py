@@ -70,6 +70,11 @@ def main(arguments: list[str]) -> int:
     pytest = [sys.executable, "-m", "pytest"]
     if options.durations is not None:
         pytest.append(f"--durations={options.durations}")
+    if not options.checks and options.markers != "windows":  # Wine has other paths.
+        descriptor, durations_file = tempfile.mkstemp(prefix="test-durations-", suffix=".tsv")
+        os.close(descriptor)
+        pytest.append(f"--durations-file={durations_file}")
+        print(f"each test's duration goes to {durations_file}")
 
     started_s = time.monotonic()
     quick, slow = ([], []) if options.tests else ([*QUICK_CHECKS], [TYPE_CHECK])
