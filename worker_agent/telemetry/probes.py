@@ -11,7 +11,7 @@ import aiohttp
 
 from coordinator.common.config.addresses import split_address
 from coordinator.common.discovery.interface import LayerCheck
-from coordinator.features.tasks.balancing.health import LayerHealth, Verdict, layers
+from coordinator.features.tasks.balancing.health import HEALTHY, STARTING_INTERVAL_S, LayerHealth, Verdict, layers
 from coordinator.features.tasks.balancing.settings import HealthSettings
 
 WORKER_PATH = "/health/worker"
@@ -73,6 +73,7 @@ class HealthProbes:
             group.create_task(self._repeat("application", self._probe_application))
             await self._has_started.wait()  # Dependency checks may use what the startup hooks create.
             group.create_task(self._repeat("dependencies", self._probe_dependencies))
+            await self._publish_until_healthy(heartbeat_s)
             while True:
                 self._was_published.clear()
                 try:
@@ -80,6 +81,17 @@ class HealthProbes:
                         await self._was_published.wait()
                 except TimeoutError:
                     self.publish(self._verdict())
+
+    async def _publish_until_healthy(self, heartbeat_s: float) -> None:
+        """Publish often for one heartbeat interval, or a new instance would get no tasks until its next heartbeat.
+
+        Its session opens and its app is registered just after the probes have passed.
+        """
+        for _ in range(round(heartbeat_s / STARTING_INTERVAL_S)):
+            await asyncio.sleep(STARTING_INTERVAL_S)
+            if self._published == HEALTHY:
+                return
+            self.publish(self._verdict())
 
     async def _repeat(self, name: str, probe: Callable[[], Awaitable[str]]) -> None:
         check, loop = self._checks[name], asyncio.get_running_loop()
