@@ -17,6 +17,7 @@ from tests.support.app_cluster import app_cluster, start_all
 from tests.support.files import read_files
 from tests.support.gateway import gateway_address
 from tests.support.owners import owner_of
+from tests.support.providers import openai_environment
 from tests.support.servers.programs import require_program
 from tests.support.servers.proxies import HAPROXY, NGINX, Proxy
 from tests.support.waiting import WAIT_S, eventually, wait_until
@@ -62,7 +63,7 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
         return replace(config, workers=workers, tasks=replace(config.tasks, pools=pools))
 
     with StandInModel() as model, Exchange() as exchange, pytest.MonkeyPatch.context() as patch:
-        for name, value in (model.environment | {"TWILIO_API": exchange.url}).items():
+        for name, value in (openai_environment(model) | {"TWILIO_API": exchange.url}).items():
             patch.setenv(name, value)
         directory = tmp_path_factory.mktemp("cluster")
         with app_cluster(directory, "tests.support.apps.calls:app", workers=4, change=change) as cluster:

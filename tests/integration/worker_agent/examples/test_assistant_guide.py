@@ -17,6 +17,7 @@ from coordinator.common.rpc.locator import quickstart_config
 from coordinator.dev.local_cluster import make_config
 from coordinator.dev.ports import free_ports
 from coordinator.dev.quickstart import save_directory
+from tests.support.providers import openai_environment
 from tests.support.samples import block
 from tests.support.servers.mail import MailServers, running_mail_servers
 from tests.support.servers.messaging import BOT_TOKEN, BotApi, Sent
@@ -102,7 +103,7 @@ def test_the_assistant_answers_speaks_first_and_asks_before_it_sends_mail(
 ) -> None:
     with (
         StandInModel() as model,
-        linked_assistant(home, model.environment | mail_variables(mail)) as bot,
+        linked_assistant(home, openai_environment(model) | mail_variables(mail)) as bot,
         connect() as cluster,
     ):
         model.script += [ToolCall("shell", {"command": "echo $((6 * 7))"}), "Done."]

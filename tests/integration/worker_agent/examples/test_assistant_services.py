@@ -19,6 +19,7 @@ from coordinator.common.config.sdk import BrowserSettings
 from coordinator.dev.ports import free_ports
 from tests.support.app_cluster import app_cluster
 from tests.support.gateway import gateway_address
+from tests.support.providers import openai_environment
 from tests.support.servers.mail import MailServers, running_mail_servers
 from tests.support.servers.oauth import CLIENT_ID, CLIENT_SECRET, OAuthServer, running_mcp_server, running_oauth_server
 from tests.support.servers.web_shop import web_shop
@@ -84,7 +85,7 @@ def world(tmp_path_factory: pytest.TempPathFactory, chromium_binary: Path) -> It
     ):
         mailbox = mail.mailbox("any")
         mail_servers = {"imap": mailbox.imap, "smtp": mailbox.smtp, "ca_file": mailbox.ca_file}
-        variables = model.environment | {
+        variables = openai_environment(model) | {
             "PUBLIC_URL": telephone.PUBLIC_URL,
             "GOOGLE_CLIENT_ID": CLIENT_ID,
             "GOOGLE_CLIENT_SECRET": CLIENT_SECRET,

@@ -15,6 +15,7 @@ from coordinator.dev.local_cluster import LocalCluster
 from tests.support.access import clusterctl
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.owners import owner_of
+from tests.support.providers import openai_environment
 from tests.support.waiting import WAIT_S, wait_until
 from worker_agent.testing import Hold, ModelReply, ModelRequest, StandInModel, ToolCall
 
@@ -76,7 +77,7 @@ def answer(request: ModelRequest) -> str | ToolCall:
 @pytest.fixture(scope="module")
 def model() -> Iterator[StandInModel]:
     with StandInModel(default=answer) as running, pytest.MonkeyPatch.context() as patch:
-        for name, value in running.environment.items():
+        for name, value in openai_environment(running).items():
             patch.setenv(name, value)
         yield running
 

@@ -15,6 +15,7 @@ from coordinator.features.tasks.client import TaskHandle
 from tests.support.app_cluster import app_cluster
 from tests.support.apps.whole_agents import RECEIPT
 from tests.support.cluster import unique_name
+from tests.support.providers import openai_environment
 from tests.support.waiting import wait_until
 from worker_agent.testing import HttpError, ModelReply, ModelRequest, StandInModel, ToolCall
 
@@ -63,7 +64,7 @@ def open_shop(directory: Path) -> Iterator[Shop]:
         bank.setblocking(False)
         shop = Shop(bank)
         with shop.model:
-            for name, value in {**shop.model.environment, "TEST_BANK_PORT": str(bank.getsockname()[1])}.items():
+            for name, value in {**openai_environment(shop.model), "TEST_BANK_PORT": str(bank.getsockname()[1])}.items():
                 patch.setenv(name, value)
             app = "tests.support.apps.whole_agents:app"
             with app_cluster(directory, app, workers=1, change=configure, step_grace_s=600.0) as shop.cluster:

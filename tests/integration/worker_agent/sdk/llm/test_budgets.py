@@ -14,6 +14,7 @@ from coordinator.dev.local_cluster import LocalCluster
 from tests.support.access import clusterctl
 from tests.support.app_cluster import app_cluster
 from tests.support.dashboard import Visitor
+from tests.support.providers import openai_environment
 from tests.support.waiting import WAIT_S, wait_until
 from worker_agent.testing import ModelReply, StandInModel
 
@@ -32,7 +33,7 @@ def cluster(model: StandInModel, tmp_path_factory: pytest.TempPathFactory) -> It
         return replace(config, monitoring=replace(config.monitoring, interval_s=0.5))
 
     with pytest.MonkeyPatch.context() as patch:
-        for name, value in model.environment.items():
+        for name, value in openai_environment(model).items():
             patch.setenv(name, value)
         directory = tmp_path_factory.mktemp("budgets")
         with app_cluster(directory, "tests.support.apps.budgets:app", workers=1, change=change) as running:

@@ -15,6 +15,7 @@ from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.tasks.notices import DEFAULTS
 from tests.support.app_cluster import app_cluster
 from tests.support.gateway import gateway_address
+from tests.support.providers import openai_environment
 from tests.support.waiting import WAIT_S, wait_until
 from worker_agent.sdk.caller_history import CLIENT_NOTE
 from worker_agent.tasks.gateway.completions import QUIET_S
@@ -42,7 +43,7 @@ def model() -> Iterator[StandInModel]:
 @pytest.fixture(scope="module")
 def cluster(model: StandInModel, tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     with pytest.MonkeyPatch.context() as patch:
-        for name, value in model.environment.items():
+        for name, value in openai_environment(model).items():
             patch.setenv(name, value)
         directory = tmp_path_factory.mktemp("chat_clients")
         with app_cluster(directory, "tests.support.apps.chat_clients:app", workers=1) as running:

@@ -18,6 +18,7 @@ from playwright.async_api import Page, async_playwright, expect
 from tests.support.app_cluster import app_cluster
 from tests.support.gateway import gateway_address
 from tests.support.pdf import pdf_with_text
+from tests.support.providers import openai_environment
 from tests.support.waiting import wait_until
 from worker_agent.testing import Hold, HttpError, ModelReply, ModelRequest, StandInModel
 
@@ -62,7 +63,7 @@ def url(script: Script, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iter
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     with StandInModel(default=script) as model:
-        for name, value in model.environment.items():
+        for name, value in openai_environment(model).items():
             monkeypatch.setenv(name, value)
         with app_cluster(tmp_path / "cluster", "tests.support.apps.chat_clients:app", workers=1) as cluster:
             guide = {
