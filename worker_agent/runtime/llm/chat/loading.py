@@ -7,7 +7,9 @@ Without either, no call to that provider can succeed, so nothing is loaded.
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+import gc
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from importlib import import_module
 from typing import TYPE_CHECKING
 
@@ -35,7 +37,8 @@ def import_clients(settings: LlmSettings) -> list[Provider]:
     accounts = Accounts(settings)
     for provider in PROVIDERS:
         if accounts.is_configured(provider):
-            with suppress(ConfigError):  # The app may use other clients. If it does call `ctx.llm`, that reports it.
+            # The app may use other clients. If it does call `ctx.llm`, that reports the error.
+            with suppress(ConfigError), _without_garbage_collection():
                 _import(provider)
     return list(_imported)
 
@@ -62,3 +65,16 @@ def _import(provider: Provider) -> None:
         for module in (*_COMMON_MODULES, _MODULES[provider]):
             import_module(module)
     _imported.add(provider)
+
+
+@contextmanager
+def _without_garbage_collection() -> Iterator[None]:
+    """Pause the collector. The imports leave almost no garbage, and looking for it takes a tenth of their time."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()  # Otherwise the next collection would do the work that was saved.
+        if was_enabled:
+            gc.enable()
