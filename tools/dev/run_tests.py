@@ -44,20 +44,20 @@ class NamedCommand(NamedTuple):
 
 
 COMPUTING_NICE = 19
-"""Work that only computes uses the CPU time that the integration tests leave, so that it does not disturb them."""
-QUICK_CHECKS = (
+"""Work that only computes uses the CPU time that the steps beside it leave, so that it does not delay them."""
+CHECKS = (
     NamedCommand("ruff", ("ruff", "check", ".")),
     NamedCommand("ruff format", ("ruff", "format", "--check", ".")),
     NamedCommand("import layers", ("lint-imports", "--no-cache", "--no-logo")),
     NamedCommand("generated code", (sys.executable, "-m", "tools.dev.generate", "--check")),
+    NamedCommand("mypy --strict", ("mypy",)),
 )
-TYPE_CHECK = NamedCommand("mypy --strict", ("mypy",), COMPUTING_NICE)
 
 
 def main(arguments: list[str]) -> int:
     """Run every step, even after a failure, and return 0 if all passed."""
     parser = argparse.ArgumentParser(prog="tools/test", description=__doc__, allow_abbrev=False)
-    parser.add_argument("--all", action="store_true", help="also run the tests marked `full`, as CI does")
+    parser.add_argument("--all", action="store_true", help="also run the tests marked `full`")
     parser.add_argument("--durations", type=int, metavar="N", help="show the N slowest tests of each group (0: all)")
     parser.add_argument("-m", dest="markers", default="", help="select by pytest markers, such as `campaign`")
     only = parser.add_mutually_exclusive_group()
@@ -77,16 +77,18 @@ def main(arguments: list[str]) -> int:
         print(f"each test's duration goes to {durations_file}")
 
     started_s = time.monotonic()
-    quick, slow = ([], []) if options.tests else ([*QUICK_CHECKS], [TYPE_CHECK])
+    checks = () if options.tests else CHECKS
     if options.markers == "windows":
         failed = run_steps([windows_step(pytest, ["-m", tier, *rest])])
     elif options.checks:
-        failed = run_steps(quick + slow)
+        failed = run_steps(checks)
     elif rest or options.markers:
-        failed = run_steps([*quick, *slow, NamedCommand("tests", [*pytest, "-m", tier, *rest])])
+        failed = run_steps([*checks, NamedCommand("tests", [*pytest, "-m", tier, *rest])])
     else:
-        integration, *others = suite_steps(pytest, tier)
-        failed = run_steps([*quick, integration], beside=slow + others)
+        # Most mistakes fail one of these, so they report before any cluster starts.
+        failed = run_steps(checks, beside=[unit_step(pytest, tier)])
+        integration, *others = slow_steps(pytest, tier)
+        failed += run_steps([integration], beside=others)
         if options.all:
             alone = [*pytest, "-m", f"{tier} and cpu_bound", *files_with_marker("cpu_bound")]
             failed += run_steps([NamedCommand("CPU-bound integration tests", alone)])
@@ -118,21 +120,25 @@ def files_with_marker(name: str) -> list[str]:
     return [path.relative_to(ROOT).as_posix() for path in files]
 
 
-def suite_steps(pytest: Sequence[str], tier: str) -> list[NamedCommand]:
-    """Return the groups of tests that run at the same time, the longest first."""
-    half = f"--numprocesses={CORES // 2 if CORES >= 4 else 0}"
-    # The unit tests end last, and a single process would leave the other core idle.
+def unit_step(pytest: Sequence[str], tier: str) -> NamedCommand:
+    """Return the step that runs the unit tests."""
+    # They outlast the static checks, and a single process would then leave the other core idle.
     several = f"--numprocesses={max(2, CORES // 2)}"
+    return NamedCommand("unit tests", [*pytest, "-m", tier, "--dist=worksteal", several, "tests/unit"], COMPUTING_NICE)
+
+
+def slow_steps(pytest: Sequence[str], tier: str) -> list[NamedCommand]:
+    """Return the other groups of tests, which run at the same time, the longest first."""
+    half = f"--numprocesses={CORES // 2 if CORES >= 4 else 0}"
     computing = [*pytest, "-m", tier, "--dist=worksteal"]
     waiting = [*pytest, "-m", f"{tier} and not cpu_bound", "--dist=loadfile", "--no-loadscope-reorder"]
     most = [f"--numprocesses={INTEGRATION_PROCESSES}", "--ports=1/2", f"--ignore={SDK_TESTS}", "tests/integration"]
     return [
         NamedCommand("integration tests", [*waiting, *most]),
         NamedCommand("integration tests of the SDK", [*waiting, half, "--ports=2/2", SDK_TESTS]),
-        NamedCommand("unit tests", [*computing, several, "tests/unit"], COMPUTING_NICE),
-        NamedCommand(
-            "property and simulation tests", [*computing, half, "tests/property", "tests/sim"], COMPUTING_NICE
-        ),
+        # These end last. As two groups, they then use two cores.
+        NamedCommand("property tests", [*computing, half, "tests/property"], COMPUTING_NICE),
+        NamedCommand("simulations", [*computing, half, "tests/sim"], COMPUTING_NICE),
     ]
 
 
