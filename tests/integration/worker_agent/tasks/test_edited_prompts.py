@@ -92,9 +92,17 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, model: StandInModel) -> It
             yield running
 
 
+@pytest.fixture
+def one_worker(tmp_path: Path, model: StandInModel) -> Iterator[LocalCluster]:
+    """For tests that deploy often and need no failover. Every restart imports the model's client again."""
+    (tmp_path / "prompts.py").write_text(APP)
+    with app_cluster(tmp_path, "prompts:app", workers=1, stop_grace_s=0.1) as running:
+        yield running
+
+
 def deploy(cluster: LocalCluster, source: str) -> None:
     (cluster.directory / "prompts.py").write_text(source)
-    for worker in "w1", "w2":
+    for worker in cluster.worker_ids:
         cluster.restart(worker)
         wait_for_instances(cluster)
 
@@ -171,10 +179,9 @@ def test_an_operator_lets_paused_tasks_keep_their_replies(cluster: LocalCluster,
     wait_until(lambda: shipping.get().is_paused, "the task with the renamed step is still paused")
 
 
-def test_an_acceptance_covers_the_tasks_that_are_still_asleep(cluster: LocalCluster, model: StandInModel) -> None:
+def test_an_acceptance_covers_the_tasks_that_are_still_asleep(one_worker: LocalCluster, model: StandInModel) -> None:
     """It lasts through a later deployment, and leaves the tasks of other names alone."""
-    client = cluster.client()
-    deploy(cluster, APP)
+    client = one_worker.client()
     model.requests.clear()
     early, late = (client.tasks.submit("summarize", {"texts": ["a"]}, user=user) for user in ("gus", "hal"))
     other = client.tasks.submit("ship", user="ivy")
@@ -182,7 +189,7 @@ def test_an_acceptance_covers_the_tasks_that_are_still_asleep(cluster: LocalClus
         wait_for_signal(task, "first")
     wait_until(lambda: late.get().state == "waiting", "it has left memory")
     edited = APP.replace("Summarize:", "Sum up:")
-    deploy(cluster, edited)
+    deploy(one_worker, edited)
     early.signal("first")
     wait_until(lambda: early.get().is_paused, "the task that has woken is paused")
     assert not late.get().is_paused
@@ -193,7 +200,7 @@ def test_an_acceptance_covers_the_tasks_that_are_still_asleep(cluster: LocalClus
     wait_for_signal(late, "first")
     assert not other.get().accepted_differences
 
-    deploy(cluster, edited.replace("Be fair.", "Be just."))
+    deploy(one_worker, edited.replace("Be fair.", "Be just."))
     late.signal("first")
     for task in early, late:
         task.signal("second")
@@ -202,27 +209,28 @@ def test_an_acceptance_covers_the_tasks_that_are_still_asleep(cluster: LocalClus
     other.cancel()
 
 
-def test_an_acceptance_covers_only_the_requests_that_were_accepted(cluster: LocalCluster, model: StandInModel) -> None:
+def test_an_acceptance_covers_only_the_requests_that_were_accepted(
+    one_worker: LocalCluster, model: StandInModel
+) -> None:
     """A corrected typo stays accepted through an unrelated deployment. A later swap pauses the task."""
-    client = cluster.client()
-    deploy(cluster, APP)
+    client = one_worker.client()
     model.requests.clear()
     task = client.tasks.submit("review", user="flo")
     wait_for_signal(task, "monday")
 
     corrected = APP.replace('"Prise it", "Critisize it"', '"Praise it", "Criticize it"')
-    deploy(cluster, corrected)
+    deploy(one_worker, corrected)
     task.signal("monday")
     wait_until(lambda: task.get().is_paused, "the correction pauses it")
     client.tasks.keep_replies([task.id])
     wait_for_signal(task, "tuesday")
 
-    deploy(cluster, corrected.replace('"Praise it", "Criticize it"', '"Criticize it", "Praise it"'))
+    deploy(one_worker, corrected.replace('"Praise it", "Criticize it"', '"Criticize it", "Praise it"'))
     task.signal("tuesday")
     wait_until(lambda: task.get().is_paused or "wednesday" in task.get().wait.signals, "it has been replayed")
     assert task.get().is_paused
 
-    deploy(cluster, corrected.replace("Be fair.", "Be just."))
+    deploy(one_worker, corrected.replace("Be fair.", "Be just."))
     task.signal("wednesday")
     assert task.result(WAIT_S) == {"Praise it": "Prise it", "Criticize it": "Critisize it"}
     assert len(model.requests) == 2
