@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from dataclasses import replace
-from urllib.parse import unquote, urlsplit
 
 from google.protobuf.message import DecodeError
 
@@ -13,16 +12,15 @@ from coordinator.api.v1 import enrolment_pb2 as api
 from coordinator.api.v1.cluster_pb2 import CONSISTENCY_LINEARIZABLE, CONSISTENCY_STALE
 from coordinator.api.v1.command_pb2 import Command
 from coordinator.api.v1.enrolment_pb2_grpc import EnrolmentServiceServicer, add_EnrolmentServiceServicer_to_server
-from coordinator.api.v1.enrolment_types_pb2 import Enrolment, RevokeJoinToken, WorkerConstraints
+from coordinator.api.v1.enrolment_types_pb2 import Enrolment, RevokeJoinToken
 from coordinator.common.config.loader import render, worker_settings
-from coordinator.common.config.schema import list_options
-from coordinator.common.config.settings import ClusterConfig, DiscoverySettings, SecuritySettings
+from coordinator.common.config.settings import ClusterConfig, SecuritySettings
 from coordinator.common.model.errors import ConfigError, Forbidden, InvalidRequest, Refused, Unauthenticated
 from coordinator.common.runtime.shielding import shield
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.tls import audit
 from coordinator.common.tls.certificates import key_hash, requested_key
-from coordinator.common.tls.constraints import complete_constraints, validate_constraints, with_constraints
+from coordinator.common.tls.constraints import complete_constraints, validate_constraints
 from coordinator.common.tls.interceptor import peer_of
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Call, Master, ServerPart, Service
@@ -36,10 +34,8 @@ from coordinator.features.auth.enrolment.machine import (
 )
 from coordinator.features.auth.enrolment.signing import read_ca_hash, read_ca_key, sign_worker
 from coordinator.features.auth.enrolment.token import JOIN_PATH, is_signed_by
-from coordinator.features.blobs.settings import BlobSettings
+from coordinator.features.auth.enrolment.worker_config import worker_config
 
-MASTER_SECTIONS = ("alerts", "backup", "bottlenecks", "scaling", "provisioner", "provisioners", "workers")
-"""Sections that workers do not receive. Some contain secrets."""
 ANONYMOUS_READ_INTERVAL_S = 0.2
 
 _log = logging.getLogger(__name__)
@@ -99,37 +95,6 @@ class EnrolmentService(EnrolmentServiceServicer):
         shared = replace(shared, workers=())  # Those tables are about this machine.
         ca_key = await in_thread(read_ca_key, config)
         return api.ExportMasterFilesResponse(toml=render(shared, all_secrets=True), ca_key=ca_key)
-
-
-def worker_config(config: ClusterConfig, node_id: str, constraints: WorkerConstraints | None) -> ClusterConfig:
-    """Return the configuration to send to a joining worker, with that worker's own settings in [worker]."""
-    settings = worker_settings(config, node_id)
-    if constraints is not None:
-        settings = with_constraints(settings, constraints)
-        config = config if constraints.holds_shards else without_shard_secrets(config)
-    return replace(
-        config,
-        cron=replace(config.cron, jobs=()),
-        worker=settings,
-        **{option.name: option.default for option in list_options(ClusterConfig) if option.name in MASTER_SECTIONS},
-    )
-
-
-def without_shard_secrets(config: ClusterConfig) -> ClusterConfig:
-    """Remove the credentials that an instance must not have: those of the brokers, the blob bucket and Consul."""
-    discovery = DiscoverySettings() if config.discovery.consul.token else config.discovery
-    tasks, cache = replace(config.tasks, sources=()), config.cache
-    if cache.redis_url and any(_shares_login(cache.redis_url, each.url) for each in config.tasks.sources):
-        _log.warning("instances get no cache.redis_url, because its login also opens a source; give the cache its own")
-        cache = replace(cache, redis_url="")
-    return replace(config, tasks=tasks, discovery=discovery, cache=cache, blobs=BlobSettings())
-
-
-def _shares_login(cache_url: str, source_url: str) -> bool:
-    cache, source = urlsplit(cache_url), urlsplit(source_url)
-    if cache.password or source.password:
-        return unquote(cache.password or "") == unquote(source.password or "")
-    return (cache.hostname, cache.port or 6379) == (source.hostname, source.port or 6379)
 
 
 class _AnonymousReads:

@@ -6,10 +6,10 @@ from coordinator.api.v1.catalog_pb2 import RegisterAppRequest, TaskDefinition, T
 from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.common.config.loader import render
 from coordinator.common.config.sdk import CacheSettings
-from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.model.clock import ManualClock
 from coordinator.common.model.errors import Forbidden
-from coordinator.features.auth.enrolment.server import worker_config
+from coordinator.features.auth.enrolment.worker_config import worker_config
 from coordinator.features.backups.settings import BackupSettings
 from coordinator.features.blobs.settings import BlobSettings
 from coordinator.features.tasks.ownership import require_names
@@ -28,6 +28,16 @@ def test_an_instance_gets_no_credential_of_a_source_or_the_bucket(password: str)
     text = render(worker_config(config, "a1", WorkerConstraints(weight=1)), all_secrets=True)
     assert ("hunter2" in text, "separate" in text) == (False, password == "separate")
     assert "for-masters" not in text + render(worker_config(config, "w1", None), all_secrets=True)
+
+
+def test_an_instance_has_the_protections_of_every_listed_worker() -> None:
+    """A worker with a table of its own keeps its settings."""
+    strict = WorkerSettings("w1", gateway_tls=True, hidden_paths=("/backups",))
+    trusted = WorkerSettings("w2", confine=False)
+    config = ClusterConfig(worker=WorkerSettings(confine=False, hidden_paths=("/keys",)), workers=(strict, trusted))
+    instance = worker_config(config, "a1", WorkerConstraints(weight=1)).worker
+    assert (instance.gateway_tls, instance.confine, instance.hidden_paths) == (True, True, ("/keys", "/backups"))
+    assert worker_config(config, "w2", None).worker == trusted
 
 
 def test_each_user_and_generation_has_a_key() -> None:

@@ -15,7 +15,7 @@ from coordinator.api.v1.alert_types_pb2 import ChangeAlertRules
 from coordinator.common.config.loader import load, render, shared_digest
 from coordinator.common.model.errors import ConfigError, InvalidRequest
 from coordinator.core.machine.state import State
-from coordinator.features.auth.enrolment.server import worker_config
+from coordinator.features.auth.enrolment.worker_config import worker_config
 from coordinator.features.monitoring.alerts.cli.rule_file import load_rules, to_entry
 from coordinator.features.monitoring.alerts.rules import BUILT_IN, validate_change
 from tools.dev.environment import ROOT
