@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from coordinator.api.v1.catalog_pb2 import Catalog
+from coordinator.api.v1.catalog_pb2 import AppInstance, Catalog
 from coordinator.common.config.addresses import check_address
+from coordinator.common.model.formatting import format_names
 from coordinator.common.model.options import check_id
 
 PROXY_KEY_PREFIX = "edge-"
@@ -49,9 +50,36 @@ class Edge:
 def select_backends(catalog: Catalog) -> tuple[Backend, ...]:
     """Return the live gateways that are not draining, sorted by id.
 
-    An nginx upstream cannot mix HTTP and HTTPS. While `gateway_tls` is being rolled out, the larger group is used.
+    If any gateway has TLS, even one that is down, those without are left out. Neither a failure nor a scale-out may
+    make a proxy send tokens unencrypted.
     """
-    serving = [
+    uses_tls = bool(_tls_gateways(catalog))
+    serving = [instance for instance in _serving(catalog) if instance.gateway_tls == uses_tls]
+    scale = min([UNIT_WEIGHT, *(WEIGHT_MAX / instance.weight for instance in serving if instance.weight)])
+    return tuple(
+        Backend(instance.id, instance.gateway_address, max(1, round(instance.weight * scale)), uses_tls)
+        for instance in serving
+    )
+
+
+def describe_left_out(catalog: Catalog) -> str:
+    """Name the gateways that get no traffic because they lack TLS. Return "" if there are none."""
+    with_tls = _tls_gateways(catalog)
+    without_tls = [instance.id for instance in _serving(catalog) if not instance.gateway_tls]
+    if not with_tls or not without_tls:
+        return ""
+    return (
+        f"left out {format_names(without_tls)}: gateway_tls is off there, but on for {format_names(with_tls)}; "
+        "give all workers the same setting, and remove any that are gone with `clusterctl nodes remove`"
+    )
+
+
+def _tls_gateways(catalog: Catalog) -> list[str]:
+    return sorted(each.id for each in catalog.instances.values() if each.gateway_address and each.gateway_tls)
+
+
+def _serving(catalog: Catalog) -> list[AppInstance]:
+    return [
         instance
         for _, instance in sorted(catalog.instances.items())
         if instance.is_alive and not instance.is_draining
@@ -59,10 +87,3 @@ def select_backends(catalog: Catalog) -> tuple[Backend, ...]:
         if not check_id(instance.id) and not check_address(instance.gateway_address)
         if "%" not in instance.gateway_address  # An IPv6 zone can be any text.
     ]
-    uses_tls = 2 * sum(instance.gateway_tls for instance in serving) >= len(serving)
-    scale = min([UNIT_WEIGHT, *(WEIGHT_MAX / instance.weight for instance in serving if instance.weight)])
-    return tuple(
-        Backend(instance.id, instance.gateway_address, max(1, round(instance.weight * scale)), uses_tls)
-        for instance in serving
-        if instance.gateway_tls == uses_tls
-    )

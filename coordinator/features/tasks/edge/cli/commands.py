@@ -12,6 +12,7 @@ from pathlib import Path
 import click
 
 from coordinator.api.conversion import to_proto
+from coordinator.api.v1.catalog_pb2 import Catalog
 from coordinator.common.console.output import echo, multiline
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.model.errors import CoordinatorError
@@ -19,7 +20,7 @@ from coordinator.common.rpc.retry import may_retry
 from coordinator.common.tls.certificates import Role, role_dns_name
 from coordinator.features.tasks.client import TasksClient
 from coordinator.features.tasks.edge.config_file import ConfigFile, ReloadFailed
-from coordinator.features.tasks.edge.model import Edge, select_backends
+from coordinator.features.tasks.edge.model import Edge, describe_left_out, select_backends
 from coordinator.features.tasks.edge.render import RENDERERS
 
 POLL_S = 1.0
@@ -67,9 +68,14 @@ def render(session: Session, proxy: str, listen: str, certificate: str | None, c
       clusterctl lb render nginx
       clusterctl lb render haproxy --listen 443 --certificate /etc/ssl/site.pem
     """
-    edge = _with_backends(session, _configure(session, listen, certificate, ca_file))
+    edge = _configure(session, listen, certificate, ca_file)
+    catalog = _read_catalog(session)
+    edge = replace(edge, backends=select_backends(catalog))
     text = RENDERERS[proxy](edge)
-    if not edge.backends:
+    left_out = describe_left_out(catalog)
+    if left_out:
+        echo(f"warning: {left_out}", err=True)
+    elif not edge.backends:
         echo(f"warning: {NO_GATEWAYS}", err=True)
     session.show(
         {"backends": [asdict(backend) for backend in edge.backends], "config": text}, lambda: multiline(text.rstrip())
@@ -98,10 +104,14 @@ def watch(
     with suppress(KeyboardInterrupt):
         while True:
             try:
-                edge = _with_backends(session, edge)
+                catalog = _read_catalog(session)
+                edge = replace(edge, backends=select_backends(catalog))
                 if config_file.update(RENDERERS[proxy](edge)):
                     _report_update(session, file, edge)
-                last_warning = ""
+                left_out = describe_left_out(catalog)
+                if left_out and left_out != last_warning:
+                    echo(f"warning: {left_out}", err=True)
+                last_warning = left_out
             except OSError as error:
                 raise CoordinatorError(f"cannot write {file}: {error.strerror}; check --file") from None
             except CoordinatorError as error:
@@ -128,8 +138,9 @@ def _proxy_path(path: str | Path) -> str:
     return absolute
 
 
-def _with_backends(session: Session, edge: Edge) -> Edge:
-    return replace(edge, backends=select_backends(to_proto(session.client(TasksClient).catalog())))
+def _read_catalog(session: Session) -> Catalog:
+    catalog: Catalog = to_proto(session.client(TasksClient).catalog())
+    return catalog
 
 
 def _report_update(session: Session, file: Path, edge: Edge) -> None:

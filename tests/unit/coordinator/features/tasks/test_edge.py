@@ -27,12 +27,18 @@ def select(**instances: dict[str, Any]) -> tuple[Backend, ...]:
         {"gateway_address": ""},
         {"gateway_address": "a; include secrets; server b:80"},
         {"gateway_address": "[::1%a; include secrets]:80"},
-        {"gateway_tls": True},
+        {"gateway_address": "", "gateway_tls": True},
     ],
 )
 def test_unusable_gateways_are_left_out(fields: dict[str, Any]) -> None:
-    """Only live gateways with a plain address and the majority's protocol get traffic."""
+    """Only live gateways with a plain address get traffic."""
     assert [backend.id for backend in select(c={}, b=fields, a={})] == ["a", "c"]
+
+
+def test_traffic_never_falls_back_to_plain_http() -> None:
+    """Gateways without TLS get none, even if they are the majority or the only ones alive."""
+    assert [backend.id for backend in select(a={}, b={"gateway_tls": True}, c={})] == ["b"]
+    assert not select(a={}, b={"gateway_tls": True, "is_alive": False})
 
 
 def test_weights_stay_within_the_proxies_limits() -> None:
