@@ -41,6 +41,7 @@ EXIT_TIMEOUT_S = 3.0
 GC_THRESHOLD = 10_000
 """Python's default of 700 triggers a collection every few requests."""
 
+_LoadConfig = Callable[[Mapping[str, str]], ClusterConfig]
 _log = logging.getLogger(__name__)
 
 
@@ -79,6 +80,7 @@ def _load_env_file(_context: click.Context, _parameter: click.Parameter, path: P
     type=click.Path(file_okay=False, path_type=Path),
     help="With --join: where to keep the key and data (default: ~/.local/state/coordinator/workers/ID).",
 )
+@_option("--local", "local_record", type=click.Path(path_type=Path), hidden=True)  # Set by the local provisioner.
 @_option("--app", default="", metavar="MODULE:APP", help="Run this application's tasks. Overrides worker.app.")
 @_option("--pool", "pools", multiple=True, metavar="NAME", help="Serve only this pool of the app. Repeatable.")
 @_option("--stateless", is_flag=True, help="Only run tasks, and take no shards or cron jobs.")
@@ -100,6 +102,7 @@ def main(
     join: str | None,
     token: str,
     directory: Path | None,
+    local_record: Path | None,
     app: str,
     pools: tuple[str, ...],
     stateless: bool,
@@ -124,7 +127,19 @@ def main(
     config_path = find_daemon_config(config_path)
     try:
         check_extra("worker", "a worker")
-        config = _join(join, token, worker_id, directory) if join else load(config_path)
+        if join and local_record:
+            load_config, env_file = _join_locally(
+                local_record, worker_id, partial(_join, join, token, worker_id, directory)
+            )
+            config = load_config(os.environ)
+        elif join:
+            config = _join(join, token, worker_id, directory)
+            load_config = partial(_join, join, "", worker_id, directory)
+        else:
+            config = load(config_path)
+            # A deployment may replace the working directory, so a relative path would lead into the old one.
+            named_path = Path(named_working_directory(), config_path) if config_path else None
+            load_config = partial(load, named_path)
         settings = worker_settings(config, worker_id)
         settings = replace(
             settings, app=app or settings.app, pools=pools or settings.pools, stateless=stateless or settings.stateless
@@ -135,9 +150,6 @@ def main(
             settings = replace(settings, hidden_paths=(*settings.hidden_paths, str(env_file.path)))
         settings = _with_certified_constraints(config, settings)
         raise_open_file_limit()
-        # A deployment may replace the working directory, so a relative path would lead into the old one.
-        named_path = Path(named_working_directory(), config_path) if config_path else None
-        load_config = partial(_join, join, "", worker_id, directory) if join else partial(load, named_path)
         source = Path(config.data_directory).with_name("join.json") if join else config_path
         end = _run(config, settings, accept_cluster, load_config, source, env_file)
     except (CoordinatorError, OSError) as error:
@@ -158,6 +170,20 @@ def _join(
 
     directory = directory or state_directory() / "workers" / worker_id
     return join_cluster(addresses, token, worker_id, directory, environment=environment)
+
+
+def _join_locally(record: Path, worker_id: str, join: _LoadConfig) -> tuple[_LoadConfig, EnvironmentFile | None]:
+    """Join as an instance on a master's machine. Return what reads its configuration, and its environment file."""
+    from coordinator.features.scaling.provisioning.local_instance import LocalInstance
+    from worker_agent.process.confinement.policy import secrets_of_worker
+
+    instance = LocalInstance.read(record)
+    env_file = load_env_file(instance.env_path, instance.fixed_names) if instance.env_path else None
+    joined = join(instance.pool_overrides(os.environ))
+    # The instance's own configuration names neither the machine's keys nor the secret files of its cron jobs.
+    hidden_paths = secrets_of_worker(load(instance.config_path), joined.worker, instance.config_path)
+    joined = replace(joined, worker=replace(joined.worker, hidden_paths=tuple(hidden_paths)))
+    return partial(instance.load_config, worker_id, joined), env_file
 
 
 def _with_certified_constraints(config: ClusterConfig, settings: WorkerSettings) -> WorkerSettings:
@@ -181,7 +207,7 @@ def _run(
     config: ClusterConfig,
     settings: WorkerSettings,
     accept_cluster: str,
-    load_config: Callable[[Mapping[str, str]], ClusterConfig],
+    load_config: _LoadConfig,
     source: Path | None,
     env_file: EnvironmentFile | None,
 ) -> End:
@@ -193,7 +219,7 @@ async def _run_agent(
     config: ClusterConfig,
     settings: WorkerSettings,
     accept_cluster: str,
-    load_config: Callable[[Mapping[str, str]], ClusterConfig],
+    load_config: _LoadConfig,
     source: Path | None,
     env_file: EnvironmentFile | None,
 ) -> End:

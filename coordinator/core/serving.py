@@ -15,6 +15,7 @@ from grpc import aio
 from prometheus_client import CollectorRegistry
 
 from coordinator.api.v1 import cluster_pb2, command_pb2, session_pb2
+from coordinator.common.config.machine_files import MachineFiles
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.feature_list import load_parts
 from coordinator.common.model import Clock, WallMs
@@ -48,6 +49,11 @@ class Master(Protocol):
     @property
     def config(self) -> ClusterConfig:
         """The configuration that the master started with, but with the current masters."""
+        ...
+
+    @property
+    def machine(self) -> MachineFiles:
+        """The files that this master's local instances read."""
         ...
 
     @property

@@ -25,6 +25,7 @@ from coordinator import __version__
 from coordinator.api.v1 import access_pb2_grpc, cluster_pb2, cluster_pb2_grpc, session_pb2, session_pb2_grpc
 from coordinator.common.config.addresses import split_address
 from coordinator.common.config.loader import master_settings, with_masters
+from coordinator.common.config.machine_files import MachineFiles
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.discovery import make_discovery
 from coordinator.common.discovery.interface import Registration
@@ -81,7 +82,9 @@ _log = logging.getLogger(__name__)
 class MasterDaemon:
     """One master, running on the current event loop."""
 
-    def __init__(self, config: ClusterConfig, self_id: str, clock: Clock | None = None) -> None:
+    def __init__(
+        self, config: ClusterConfig, self_id: str, clock: Clock | None = None, *, machine: MachineFiles | None = None
+    ) -> None:
         """Load this master's certificate. Raises ConfigError if it or `self_id` is invalid."""
         self._config = config
         self._settings = master_settings(config, self_id)
@@ -116,6 +119,7 @@ class MasterDaemon:
             heartbeat=lambda node_id: self._driver.heartbeat(node_id),
             starved=lambda: self._driver.control.starved() if self._driver.control else [],
             credentials=self._credentials,
+            machine=machine or MachineFiles(),
             count_proposal=self._metrics.count_proposal,
         )
         access = self._master.shared(AccessService)

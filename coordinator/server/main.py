@@ -18,12 +18,15 @@ from typing import TYPE_CHECKING
 import click
 
 from coordinator import __version__
-from coordinator.common.config.loader import find_daemon_config, load, master_settings
+from coordinator.common.config.env_file import load_env_file
+from coordinator.common.config.loader import find_daemon_config, load, master_settings, worker_settings
+from coordinator.common.config.machine_files import MachineFiles
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError, MasterRemoved
 from coordinator.common.model.extras import check_extra
 from coordinator.common.runtime import logs
 from coordinator.common.runtime.entry_point import fail, new_event_loop, on_stop_signal
+from coordinator.common.runtime.files import named_working_directory
 from coordinator.common.runtime.open_files import raise_open_file_limit
 from coordinator.common.runtime.reload import Reloader
 
@@ -60,22 +63,44 @@ _log = logging.getLogger(__name__)
     show_envvar=True,
     help="This master's id in the configuration, for example m1.",
 )
+@click.option(
+    "--env-file",
+    "env_path",
+    type=click.Path(dir_okay=False, path_type=Path),
+    envvar="COORDINATOR_ENV_FILE",
+    show_envvar=True,
+    help="File of NAME=value lines, which override the environment. Local instances read it themselves.",
+)
+@click.option(
+    "--worker",
+    "worker_id",
+    default="",
+    metavar="ID",
+    envvar="COORDINATOR_WORKER",
+    show_envvar=True,
+    help="The worker on this machine. Local instances listen only on interfaces that it listens on.",
+)
 @click.version_option(__version__, prog_name="coordinator")
-def main(config_path: Path | None, master_id: str) -> None:
+def main(config_path: Path | None, master_id: str, env_path: Path | None, worker_id: str) -> None:
     """Run one master of a cluster. The masters (usually three or five) replicate state with Raft.
 
     SIGTERM or Ctrl-C starts a clean shutdown, in which a leader first transfers leadership. A second signal exits
     immediately. SIGHUP reloads the certificates, the Consul token and the log level.
     """
-    config_path = find_daemon_config(config_path)
     try:
         check_extra("server", "a master")
+        env_file = load_env_file(env_path) if env_path else None
+        config_path = find_daemon_config(config_path)
         config = load(config_path)
         master_settings(config, master_id)
+        if worker_id:
+            worker_settings(config, worker_id)
+        named_path = Path(named_working_directory(), config_path) if config_path else None
+        machine = MachineFiles(named_path, env_file, worker_id)
         logs.configure(config.logging, master_id)
         raise_open_file_limit()
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
-            runner.run(_run(config, master_id, partial(load, config_path)))
+            runner.run(_run(config, master_id, partial(load, config_path), machine=machine))
             _exit_process()
     except MasterRemoved as removal:
         _log.info("%s", removal)
@@ -86,7 +111,9 @@ def main(config_path: Path | None, master_id: str) -> None:
         fail("coordinator", f"internal error: {type(error).__name__}: {error}")
 
 
-async def _run(config: ClusterConfig, master_id: str, load_config: Callable[[], ClusterConfig]) -> None:
+async def _run(
+    config: ClusterConfig, master_id: str, load_config: Callable[[], ClusterConfig], *, machine: MachineFiles
+) -> None:
     """Run the master until a signal or a fatal error."""
     reloader = Reloader(load_config)
     # Imported here: `--version`, `--help` and a faulty configuration should not wait for gRPC.
@@ -94,7 +121,7 @@ async def _run(config: ClusterConfig, master_id: str, load_config: Callable[[], 
 
     stop_requested = asyncio.Event()
     on_stop_signal(lambda _: stop_requested.set())
-    master = MasterDaemon(config, master_id)
+    master = MasterDaemon(config, master_id, machine=machine)
     await master.start()
     _shorten_collections()
     collecting = asyncio.create_task(_collect_all(master))

@@ -12,6 +12,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from coordinator.common.runtime.files import make_private_directory, replace_file
+from coordinator.features.scaling.provisioning.local_instance import WORKER_PREFIX, listening_options
 from coordinator.features.scaling.provisioning.provisioners.interface import ProvisionerError
 from coordinator.features.scaling.provisioning.provisioners.local import ARGUMENTS, LocalProvisioner
 from coordinator.windows.model import ACCOUNTS, LOG_NAME, Service
@@ -26,6 +27,12 @@ class ServiceProvisioner(LocalProvisioner):
 
     def start(self, instance_id: str, environment: Mapping[str, str]) -> None:
         directory = self._root / instance_id
+        # Its account cannot read the master's files, so it gets the configuration from the masters.
+        options = listening_options(self._scope.config, self._scope.machine.worker_id)
+        defaults = self._scope.config.worker
+        overrides = {
+            WORKER_PREFIX + name.upper(): value for name, value in options.items() if value != getattr(defaults, name)
+        }
         service = Service(
             instance_id,
             role="worker",
@@ -33,7 +40,7 @@ class ServiceProvisioner(LocalProvisioner):
             arguments=[*ARGUMENTS, str(directory)],
             directory=str(directory),
             working_directory=os.getcwd(),
-            environment={**self._free_ports(), **environment},
+            environment={**overrides, **environment},
             stop_timeout_s=self._scope.stop_timeout_s,
         )
         with _provisioner_errors(), self._lock:

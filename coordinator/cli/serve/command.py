@@ -112,7 +112,7 @@ def serve(
     try:
         directory = (directory or state_directory() / "serve").expanduser().absolute()
         if (directory / ENV_NAME).exists():
-            # For the app's first import, for overrides of the configuration, and for the master.
+            # For the app's first import, and for overrides of the configuration.
             os.environ.update(read_env_file(directory / ENV_NAME) | variables)
         machine = prepare(directory, app=app, host=host, join=join, token=token, install=install)
         machine.save_variables(variables)
@@ -141,7 +141,10 @@ def _open(machine: Machine, shell: dict[str, str]) -> Iterator[tuple[MachineClus
     """Yield the machine's daemons, which are not started yet, and a client."""
     config = load(machine.config_path)
     with MachineCluster(machine, config) as cluster:
-        # The worker reads the file itself, so that a variable is gone once its line is.
+        # Each daemon reads the file itself, so that a variable is gone once its line is.
+        master = cluster.process(machine.master_id)
+        master.arguments = ("--env-file", str(machine.env_path), "--worker", machine.worker_id)
+        master.environment = shell
         worker = cluster.process(machine.worker_id)
         worker.arguments = ("--env-file", str(machine.env_path))
         worker.environment = shell

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import io
 import os
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 
 from dotenv.parser import parse_stream
@@ -56,12 +56,16 @@ def with_variables(text: str, variables: Mapping[str, str]) -> str:
 class EnvironmentFile:
     """A file whose variables override a process's own, and that can be read again after an edit."""
 
-    def __init__(self, path: Path, inherited: Mapping[str, str]) -> None:
-        """Read the file for a process that was started with the variables `inherited`. Raises ConfigError."""
+    def __init__(self, path: Path, inherited: Mapping[str, str], fixed_names: Collection[str] = ()) -> None:
+        """Read the file for a process that was started with the variables `inherited`. Raises ConfigError.
+
+        The file does not override those in `fixed_names`.
+        """
         self.path = path.absolute()
         variables = read_env_file(self.path)
         # A service manager may have loaded the same file. Those variables must also go when their lines are removed.
-        self._inherited = {name: value for name, value in inherited.items() if variables.get(name) != value}
+        self.inherited = {name: value for name, value in inherited.items() if variables.get(name) != value}
+        self._fixed = {name: inherited[name] for name in fixed_names if name in inherited}
 
     def read_environment(self) -> dict[str, str]:
         """Return the whole environment, with the file as it is now. It lacks a variable whose line was removed.
@@ -69,11 +73,11 @@ class EnvironmentFile:
         Raises:
             ConfigError: As `read_env_file`.
         """
-        return self._inherited | read_env_file(self.path)
+        return self.inherited | read_env_file(self.path) | self._fixed
 
 
-def load_env_file(path: Path) -> EnvironmentFile:
+def load_env_file(path: Path, fixed_names: Collection[str] = ()) -> EnvironmentFile:
     """Add a file's variables to this process's environment, and return the file. Raises ConfigError."""
-    file = EnvironmentFile(path, os.environ)
+    file = EnvironmentFile(path, os.environ, fixed_names)
     os.environ.update(file.read_environment())
     return file

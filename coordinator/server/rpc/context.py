@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 from grpc import aio
 
 from coordinator.api.v1 import cluster_pb2, command_pb2, session_pb2
+from coordinator.common.config.machine_files import MachineFiles
 from coordinator.common.config.settings import ClusterConfig, MasterSettings
 from coordinator.common.model import UNSET_MS, Clock, WallMs
 from coordinator.common.model.errors import (
@@ -74,6 +75,7 @@ class MasterContext:
     stopping: asyncio.Event
     """Set when shutdown begins, which ends all streams."""
     credentials: Credentials | None = None
+    machine: MachineFiles = field(default_factory=MachineFiles)
     heartbeat: Callable[[str], session_pb2.NodeMetrics | None] = lambda node_id: None
     """See `Master.heartbeat`."""
     starved: Callable[[], list[str]] = list

@@ -86,7 +86,7 @@ class Reconciler:
         counts = {pool.name: pool.desired for pool in MANAGED_POOLS.sorted_rows(state)} | self._desired
         for name, desired in counts.items():
             if name not in self._pools:
-                scope = PoolScope(self._master.config, state.cluster_id, name)
+                scope = PoolScope(self._master.config, state.cluster_id, name, machine=self._master.machine)
                 self._pools[name] = _PoolDriver(self._master, scope, self._make_provisioner(scope))
             try:
                 await self._pools[name].reconcile(state, desired)

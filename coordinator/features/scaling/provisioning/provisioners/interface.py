@@ -5,10 +5,11 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Protocol
 
 from coordinator.common.config.environment import PREFIX
+from coordinator.common.config.machine_files import MachineFiles
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.feature_list import resolve
 from coordinator.common.model.errors import IndefiniteError
@@ -36,6 +37,7 @@ class PoolScope:
     config: ClusterConfig
     cluster_id: str
     pool: str
+    machine: MachineFiles = field(default_factory=MachineFiles)
 
     @property
     def settings(self) -> ProvisionerSettings:

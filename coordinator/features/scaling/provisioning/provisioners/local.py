@@ -19,10 +19,10 @@ from pathlib import Path
 
 import psutil
 
-from coordinator.common.config.addresses import is_loopback
 from coordinator.common.runtime import signals
 from coordinator.common.runtime.files import make_private_directory
-from coordinator.features.scaling.provisioning.provisioners.interface import PoolScope, inherited_environment
+from coordinator.features.scaling.provisioning.local_instance import LocalInstance
+from coordinator.features.scaling.provisioning.provisioners.interface import PoolScope
 
 DIRECTORY = "_instances"
 """Not a valid id, so it cannot be a daemon's data directory."""
@@ -47,13 +47,24 @@ class LocalProvisioner:
 
     def start(self, instance_id: str, environment: Mapping[str, str]) -> None:
         directory = self._root / instance_id
+        machine = self._scope.machine
+        instance = LocalInstance(
+            config_path=machine.config_path,
+            env_path=machine.env_file.path if machine.env_file else None,
+            machine_worker_id=machine.worker_id,
+            fixed_names=tuple(environment),
+        )
+        record_path = directory / "instance.json"
+        # Leave out what the master has from the environment file, or a removed line would live on.
+        inherited = machine.env_file.inherited if machine.env_file else os.environ
         with self._lock:
             make_private_directory(self._root)
             directory.mkdir()
+            instance.write(record_path)
             with open(f"{directory}.log", "ab") as log:
                 child = subprocess.Popen(
                     [sys.executable, "-P", *ARGUMENTS, str(directory)],
-                    env={**inherited_environment(), **self._free_ports(), **environment},
+                    env={**inherited, **environment, "WORKER_AGENT_LOCAL": str(record_path)},
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=subprocess.STDOUT,
@@ -83,18 +94,6 @@ class LocalProvisioner:
             running = {path for path, process in self._processes.items() if is_alive(process)}
         # The log may quote the application's secrets, so only name it.
         return {path.name: "" if path in running else f"exited; see {path}.log" for path in directories | running}
-
-    def _free_ports(self) -> dict[str, str]:
-        """Override the fixed ports in [worker], which instances on one machine cannot share."""
-        overrides = {}
-        for name in [f"{kind}_{end}" for end in ("address", "bind") for kind in ("grpc", "http", "gateway", "peer")]:
-            host, _, port = getattr(self._scope.config.worker, name).rpartition(":")
-            if host and int(port):
-                overrides[f"CLUSTER__WORKER__{name.upper()}"] = f"{host}:0"
-                # "127.0.0.1:0" alone would select the address that reaches the masters.
-                if is_loopback(f"{host}:0") and name in ("http_address", "gateway_address"):
-                    overrides[f"CLUSTER__WORKER__{name.upper().replace('ADDRESS', 'BIND')}"] = f"{host}:0"
-        return overrides
 
 
 def find_processes(parent: Path) -> dict[Path, psutil.Process]:
