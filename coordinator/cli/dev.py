@@ -153,12 +153,12 @@ def stop_signals() -> list[int]:
     return [signal.SIGINT, signal.SIGTERM]
 
 
-def stop_cluster(cluster: LocalCluster, daemon_ids: Sequence[str] | None = None) -> None:
+def stop_cluster(cluster: LocalCluster) -> None:
     """Stop the daemons. Raises LocalError if one had to be killed, unless that would hide the error being raised."""
     # An interrupted shutdown would leave daemons behind that hold the ports.
     for number in stop_signals():
         signal.signal(number, signal.SIG_IGN)
-    if (killed := cluster.stop(daemon_ids)) and sys.exception() is None:
+    if (killed := cluster.stop()) and sys.exception() is None:
         raise LocalError(f"killed {', '.join(killed)} after the stop timed out; see the logs")
 
 

@@ -29,6 +29,7 @@ from coordinator.dev.daemons import STOP_TIMEOUT_S, Daemon
 from coordinator.dev.ports import free_ports
 from coordinator.features.backups.settings import BackupSettings
 from coordinator.features.scaling.provisioning.provisioners.local import stop_instances
+from coordinator.features.scaling.provisioning.stopping import announce_stop
 from coordinator.features.tasks.settings import TaskSettings
 
 READY_TIMEOUT_S = 30.0
@@ -160,23 +161,35 @@ class LocalCluster:
 
     def stop(self, daemon_ids: Iterable[str] | None = None) -> list[str]:
         """Stop the given daemons (default: all) gracefully, workers first. Return those that had to be killed."""
-        chosen = list(self._daemons) if daemon_ids is None else list(daemon_ids)
+        if daemon_ids is None:
+            return self._stop_everything(is_hurried=True)
+        return self._stop_daemons(list(daemon_ids), is_hurried=False)
+
+    def _stop_everything(self, *, is_hurried: bool) -> list[str]:
+        data_directory = self.directory / self.config.data_directory
+        with announce_stop(data_directory):
+            # The instances go first, because their tasks need the workers' shards to finish.
+            stop_instances(data_directory, self._stop_timeout_s(is_hurried=is_hurried))
+            killed = self._stop_daemons(list(self._daemons), is_hurried=is_hurried)
+            stop_instances(data_directory, 0)  # A start may have been under way at the announcement.
+        return killed
+
+    def _stop_daemons(self, chosen: Sequence[str], *, is_hurried: bool) -> list[str]:
         masters = [self._daemons[daemon_id] for daemon_id in chosen if daemon_id in self.master_ids]
         workers = [self._daemons[daemon_id] for daemon_id in chosen if daemon_id not in self.master_ids]
         killed = []
-        timeout_s = STOP_TIMEOUT_S + (0 if daemon_ids is None else self.config.worker.step_grace_s)
-        if daemon_ids is None:
-            self._stop_instances(STOP_TIMEOUT_S)
+        timeout_s = self._stop_timeout_s(is_hurried=is_hurried)
         for group in (workers, masters):
             for daemon in group:
-                daemon.request_stop(is_hurried=daemon_ids is None and group is workers)
+                daemon.request_stop(is_hurried=is_hurried and group is workers)
             killed += [daemon.id for daemon in group if not daemon.wait(timeout_s)]
-        if daemon_ids is None:
-            self._stop_instances(0)  # The leader may have replaced some in the meantime.
         return killed
 
-    def _stop_instances(self, timeout_s: float) -> None:
-        stop_instances(self.directory / self.config.data_directory, timeout_s)
+    def _stop_timeout_s(self, *, is_hurried: bool) -> float:
+        return STOP_TIMEOUT_S if is_hurried else STOP_TIMEOUT_S + self.config.worker.step_grace_s
+
+    def _kill_instances(self) -> None:
+        stop_instances(self.directory / self.config.data_directory, 0)
 
     def kill(self, daemon_id: str) -> None:
         """Kill a daemon with SIGKILL."""
@@ -278,7 +291,7 @@ class LocalCluster:
         self._clients.clear()
         for daemon in self._daemons.values():
             daemon.kill()
-        self._stop_instances(0)
+        self._kill_instances()
 
     def __enter__(self) -> Self:
         return self

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import subprocess
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
@@ -51,8 +51,14 @@ class MachineCluster(LocalCluster):
         workers = (worker_settings(config, machine.worker_id),)
         super().__init__(machine.directory, existing=replace(config, masters=masters, workers=workers))
 
-    def _stop_instances(self, timeout_s: float) -> None:
-        """Leave autoscaled instances running, as a master's restart does."""
+    def stop(self, daemon_ids: Iterable[str] | None = None) -> list[str]:
+        """Stop as `LocalCluster` does, but always give running steps their full grace period."""
+        if daemon_ids is None:
+            return self._stop_everything(is_hurried=False)
+        return super().stop(daemon_ids)
+
+    def _kill_instances(self) -> None:
+        """Leave them at `close`, because `serve --install` also opens the directory of a running service."""
 
 
 class Machine:

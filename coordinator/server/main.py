@@ -29,6 +29,7 @@ from coordinator.common.runtime.entry_point import fail, new_event_loop, on_stop
 from coordinator.common.runtime.files import named_working_directory
 from coordinator.common.runtime.open_files import raise_open_file_limit
 from coordinator.common.runtime.reload import Reloader
+from coordinator.features.scaling.provisioning.stopping import withdraw_stop
 
 if TYPE_CHECKING:
     from coordinator.server.daemon import MasterDaemon
@@ -99,6 +100,7 @@ def main(config_path: Path | None, master_id: str, env_path: Path | None, worker
         machine = MachineFiles(named_path, env_file, worker_id)
         logs.configure(config.logging, master_id)
         raise_open_file_limit()
+        withdraw_stop(Path(config.data_directory))
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
             runner.run(_run(config, master_id, partial(load, config_path), machine=machine))
             _exit_process()

@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from coordinator.dev.daemons import program, running_with
+from coordinator.features.scaling.provisioning.provisioners.local import stop_instances
 from tests.support.waiting import WAIT_S, wait_until
 
 APP = "worker_agent.examples.agent:app"
@@ -85,6 +86,7 @@ class Served:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(process_id, signal.SIGKILL)
         wait_until(lambda: not self.daemons(), f"the daemons of {self.host} end")
+        stop_instances(self.directory / "data", 0)
 
     def chat(self, user: str, message: str, token: str | None = None) -> tuple[int, str]:
         """Call the example agent. See `post`."""

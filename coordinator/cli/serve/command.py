@@ -256,7 +256,7 @@ def _run(machine: Machine, cluster: MachineCluster, client: ClusterClient) -> bo
     except KeyboardInterrupt:
         echo("stopping")
     finally:
-        stop_cluster(cluster, [daemon.id for daemon in daemons])
+        stop_cluster(cluster)
     return False
 
 

@@ -9,12 +9,14 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 
 from coordinator.api.v1.cluster_pb2 import CONSISTENCY_LINEARIZABLE
 from coordinator.api.v1.command_pb2 import Command
 from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.api.v1.provisioning_types_pb2 import ReplaceInstance
 from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.runtime.threads import in_thread
 from coordinator.common.runtime.ticks import IDLE_INTERVAL_S
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Master
@@ -30,6 +32,7 @@ from coordinator.features.scaling.provisioning.provisioners.interface import (
     Provisioner,
     make_provisioner,
 )
+from coordinator.features.scaling.provisioning.stopping import is_stopping
 
 ROUND_S, SETTLED_ROUND_S = 0.5, 2.0
 LIST_S, SETTLED_LIST_S = 1.0, 10.0
@@ -76,6 +79,8 @@ class Reconciler:
 
     async def reconcile(self) -> None:
         """Run one round for every pool. A round that cannot be committed is logged and has no effect."""
+        if await in_thread(is_stopping, Path(self._master.config.data_directory)):
+            return
         problem = ""
         try:
             state = await self._master.read(CONSISTENCY_LINEARIZABLE, None)
