@@ -30,7 +30,6 @@ from typing import TYPE_CHECKING, Any
 
 import psutil
 
-from coordinator import __version__
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.env_file import EnvironmentFile
@@ -43,6 +42,7 @@ from coordinator.common.model.clock import CLOCK_OFFSET_WARN_S, LEASE_MARGIN
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.workers import InProcessWorker
 from coordinator.common.runtime.background import BackgroundTasks
+from coordinator.common.runtime.build import build_version
 from coordinator.common.runtime.endpoints import local_address, worker_endpoints
 from coordinator.common.runtime.files import read_if_exists
 from coordinator.common.runtime.http.server import HttpServer
@@ -360,7 +360,7 @@ class WorkerAgent:
             id=self._settings.id,
             zone=self._settings.zone,
             weight=self._settings.weight,
-            version=__version__,
+            version=build_version(),
             incarnation=secrets.token_hex(8),
             labels=dict(self._settings.labels),
             min_in_sync=self._config.state.min_in_sync,
@@ -526,7 +526,7 @@ class WorkerAgent:
             "jobs": str(len(self._assignments.jobs_owned)),
             "primaries": str(sum(shard.role is ReplicaRole.PRIMARY for shard in held)),
             "shards": str(len(held)),
-            "version": __version__,
+            "version": build_version(),
             "weight": f"{self._settings.weight:g}",
             "zone": self._settings.zone,
         }
@@ -647,7 +647,7 @@ class WorkerAgent:
         return WorkerStatus(
             worker_id=self._settings.id,
             zone=self._settings.zone,
-            version=__version__,
+            version=build_version(),
             phase=self._session.phase,
             leader_id=self._session.leader_id,
             lease_left_s=self._session.lease_until - self._clock.monotonic(),

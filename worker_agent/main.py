@@ -19,13 +19,13 @@ from typing import Any
 
 import click
 
-from coordinator import __version__
 from coordinator.common.config.env_file import EnvironmentFile, load_env_file, read_env_file
 from coordinator.common.config.loader import find_daemon_config, load, worker_settings
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.model.errors import ConfigError, CoordinatorError
 from coordinator.common.model.extras import check_extra
 from coordinator.common.runtime import logs
+from coordinator.common.runtime.build import build_version, version_option
 from coordinator.common.runtime.entry_point import fail, new_event_loop, on_stop_signal
 from coordinator.common.runtime.files import named_working_directory
 from coordinator.common.runtime.open_files import raise_open_file_limit
@@ -94,7 +94,7 @@ def _load_env_file(_context: click.Context, _parameter: click.Parameter, path: P
         "shards/before-CLUSTER_ID."
     ),
 )
-@click.version_option(__version__, prog_name="worker-agent")
+@version_option("worker-agent")
 def main(
     config_path: Path | None,
     env_file: EnvironmentFile | None,
@@ -150,6 +150,7 @@ def main(
             settings = replace(settings, hidden_paths=(*settings.hidden_paths, str(env_file.path)))
         settings = _with_certified_constraints(config, settings)
         raise_open_file_limit()
+        build_version()  # Reads files, so not on the event loop.
         source = Path(config.data_directory).with_name("join.json") if join else config_path
         end = _run(config, settings, accept_cluster, load_config, source, env_file)
     except (CoordinatorError, OSError) as error:

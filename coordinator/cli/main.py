@@ -14,9 +14,9 @@ from pathlib import Path
 
 import click
 
-import coordinator
 from coordinator.common.console.options import output_option
 from coordinator.common.feature_list import FEATURES, CliCommand, resolve
+from coordinator.common.runtime.build import version_option
 
 COMMANDS = (
     CliCommand("status", "coordinator.cli.status:status", "Show the cluster's health and a summary of its resources."),
@@ -109,7 +109,7 @@ class RootGroup(click.Group):
 @click.option(
     "--timeout", type=click.FloatRange(min=0.1), default=10.0, show_default=True, help="Request timeout in seconds."
 )
-@click.version_option(coordinator.__version__, prog_name="clusterctl")
+@version_option("clusterctl")
 @click.pass_context
 def cli(
     context: click.Context,

@@ -21,7 +21,6 @@ from grpc import ChannelConnectivity, aio
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
-from coordinator import __version__
 from coordinator.api.v1 import access_pb2_grpc, cluster_pb2, cluster_pb2_grpc, session_pb2, session_pb2_grpc
 from coordinator.common.config.addresses import split_address
 from coordinator.common.config.loader import master_settings, with_masters
@@ -34,6 +33,7 @@ from coordinator.common.model import Clock, Members, SystemClock
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.channels import server_options
 from coordinator.common.runtime.background import BackgroundTasks
+from coordinator.common.runtime.build import build_version
 from coordinator.common.runtime.endpoints import check_master
 from coordinator.common.runtime.grpc.errors import ErrorInterceptor
 from coordinator.common.runtime.grpc.handlers import generic_handlers_only
@@ -363,7 +363,7 @@ class MasterDaemon:
         meta = {
             "id": self._settings.id,
             "cluster": self._config.name,
-            "version": __version__,
+            "version": build_version(),
             "grpc_address": self._settings.grpc_address,
             "http_address": self._settings.http_address,
             "peer_address": self._settings.peer_address,

@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING
 
 import click
 
-from coordinator import __version__
 from coordinator.common.config.env_file import load_env_file
 from coordinator.common.config.loader import find_daemon_config, load, master_settings, worker_settings
 from coordinator.common.config.machine_files import MachineFiles
@@ -25,6 +24,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError, MasterRemoved
 from coordinator.common.model.extras import check_extra
 from coordinator.common.runtime import logs
+from coordinator.common.runtime.build import build_version, version_option
 from coordinator.common.runtime.entry_point import fail, new_event_loop, on_stop_signal
 from coordinator.common.runtime.files import named_working_directory
 from coordinator.common.runtime.open_files import raise_open_file_limit
@@ -81,7 +81,7 @@ _log = logging.getLogger(__name__)
     show_envvar=True,
     help="The worker on this machine. Local instances listen only on interfaces that it listens on.",
 )
-@click.version_option(__version__, prog_name="coordinator")
+@version_option("coordinator")
 def main(config_path: Path | None, master_id: str, env_path: Path | None, worker_id: str) -> None:
     """Run one master of a cluster. The masters (usually three or five) replicate state with Raft.
 
@@ -100,6 +100,7 @@ def main(config_path: Path | None, master_id: str, env_path: Path | None, worker
         machine = MachineFiles(named_path, env_file, worker_id)
         logs.configure(config.logging, master_id)
         raise_open_file_limit()
+        build_version()  # Reads files, so not on the event loop.
         withdraw_stop(Path(config.data_directory))
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
             runner.run(_run(config, master_id, partial(load, config_path), machine=machine))

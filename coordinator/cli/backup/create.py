@@ -10,7 +10,6 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import BinaryIO
 
-from coordinator import __version__
 from coordinator.api.v1 import snapshot_pb2, state_pb2
 from coordinator.cli.backup.encryption import Recipient
 from coordinator.cli.backup.file import BackupFile, FullBackupWriter, Report, ignore_progress, write_backup
@@ -26,6 +25,7 @@ from coordinator.common.model.errors import (
     Refused,
     UpgradeRequired,
 )
+from coordinator.common.runtime.build import build_version
 from coordinator.common.runtime.lock import DirectoryLock, DirectoryLocked
 from coordinator.core.machine.backup import decode_backup, encode_backup
 from coordinator.core.raft.storage.files import ADVICE
@@ -125,7 +125,7 @@ def back_up_directory(directory: Path, path: Path, recipients: Sequence[Recipien
         term=found.term,
         taken_unix_ms=found.state.time_ms,
         master_id=found.master_id,
-        software_version=__version__,
+        software_version=build_version(),
     )
     return write_backup(path, lambda file: file.write(encode_backup(header, found.state)), recipients)
 

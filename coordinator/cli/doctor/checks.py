@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Literal
 
-from coordinator import __version__
 from coordinator.cli.doctor.survey import ClockSample, DaemonFacts, Survey
 from coordinator.common.config.addresses import is_loopback
 from coordinator.common.model.clock import CLOCK_OFFSET_MAX_S, CLOCK_OFFSET_WARN_S, format_offset
@@ -152,17 +151,17 @@ def _disks(survey: Survey) -> Results:
 
 def _versions(survey: Survey) -> Results:
     yield from _not_checked([each for each in survey.daemons if not each.version])
-    users = {__version__: ["this client"]}
+    users = {survey.client_version: ["this client"]}
     for daemon in survey.daemons:
         if daemon.version:
             users.setdefault(daemon.version, []).append(daemon.id)
     if len(users) > 1:
         versions = "; ".join(f"{version} on {format_names(names)}" for version, names in sorted(users.items()))
-        yield "warning", f"mixed releases ({versions}); finish the upgrade"
+        yield "warning", f"mixed builds ({versions}); finish the upgrade"
     status = survey.status
     if (newest := max((each.cluster_version_max for each in status.masters), default=0)) > status.cluster_version:
         yield "warning", f"cluster version {newest} is not enabled yet; upgrade and start every master"
-    yield "ok", f"all run {__version__}, cluster version {status.cluster_version}"
+    yield "ok", f"all run {survey.client_version}, cluster version {status.cluster_version}"
 
 
 def _queues(survey: Survey) -> Results:

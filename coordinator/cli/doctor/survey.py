@@ -19,6 +19,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.console.session import Session
 from coordinator.common.model.clock import TIME_HEADER
 from coordinator.common.model.errors import CoordinatorError, Forbidden, Unreachable
+from coordinator.common.runtime.build import build_version
 from coordinator.common.tls.certificates import Identity, Role, describe, id_dns_name, role_dns_name
 from coordinator.common.tls.credentials import Credentials
 from coordinator.common.tls.tls import reason_of
@@ -78,6 +79,7 @@ class Survey:
     queues: list[QueueSummary] = field(default_factory=list)
     queues_error: str = ""
     lacks_hash_seed: bool = False
+    client_version: str = field(default_factory=build_version)
 
 
 def take_survey(session: Session) -> Survey:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 
-from coordinator import __version__
 from coordinator.api.v1 import cluster_pb2, command_pb2, snapshot_pb2
 from coordinator.api.v1.access_types_pb2 import Revocation
 from coordinator.common.config.addresses import is_loopback
@@ -18,6 +17,7 @@ from coordinator.common.config.loader import validate, with_masters
 from coordinator.common.model import AdmittedMaster
 from coordinator.common.model.codec import member_from_proto
 from coordinator.common.model.errors import ConfigError, InvalidRequest, Overloaded, RefusalReason, Refused
+from coordinator.common.runtime.build import build_version
 from coordinator.common.tls.certificates import Role
 from coordinator.core.machine.backup import encode_backup
 from coordinator.core.raft.interface import encode_throttled
@@ -213,7 +213,7 @@ class ClusterMasters:
             term=master.raft.term,
             taken_unix_ms=master.clock.wall_ms(),
             master_id=master.self_id,
-            software_version=__version__,
+            software_version=build_version(),
         )
         data = await asyncio.to_thread(encode_backup, header, state, encode_throttled)
         return data, cluster_pb2.BackupResponse(file_bytes=len(data), index=state.index, cluster_id=state.cluster_id)

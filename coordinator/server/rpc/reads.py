@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 
-from coordinator import __version__
 from coordinator.api.v1 import cluster_pb2, session_pb2
 from coordinator.common.config.loader import shared_digest
 from coordinator.common.config.settings import MasterSettings
@@ -22,6 +21,7 @@ from coordinator.common.model.codec import (
     shard_to_proto,
 )
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest
+from coordinator.common.runtime.build import build_version
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.interceptor import caller_of
 from coordinator.core.control.shards.stats import CorruptCopy
@@ -163,7 +163,7 @@ class ClusterReads:
             log_entries=status.log_entries,
             log_bytes=status.log_bytes,
             connected_peers=sorted(status.connected_peers),
-            version=__version__,
+            version=build_version(),
             cluster_version_max=supported_version(),
             started_unix_ms=self._master.started_ms,
             cluster_id=self._master.raft.cluster_id,

@@ -13,8 +13,8 @@ from typing import Any
 
 import psutil
 
-from coordinator import __version__
 from coordinator.common.model import WallMs
+from coordinator.common.runtime.build import build_version
 from coordinator.core.machine.state import State
 from coordinator.core.raft import RaftStatus
 from coordinator.core.serving import server_parts
@@ -80,7 +80,7 @@ def health_document(
         },
         **{key: value for part in server_parts() for key, value in part.health(state).items()},
         "cluster": view.cluster_name,
-        "version": __version__,
+        "version": build_version(),
         "role": raft.role,
         "leader": view.leader_id,
         "term": raft.term,

@@ -20,7 +20,6 @@ from grpc import aio
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
 
-from coordinator import __version__
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.common.config.loader import render
 from coordinator.common.config.settings import (
@@ -31,6 +30,7 @@ from coordinator.common.config.settings import (
     WorkerSettings,
 )
 from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.runtime.build import build_version
 from coordinator.dev import local_cluster
 from coordinator.dev.daemons import Daemon
 from tests.support.fakes.leader import FakeMaster, FakeSession
@@ -153,7 +153,7 @@ async def test_worker_sends_hello_and_obtains_a_lease(tmp_path: Path, master: Fa
         assert dict(hello.node.labels) == {"disk": "fast"}
         assert (hello.node.grpc_address, hello.node.http_address) == (agent.grpc_address, agent.http_address)
         assert not agent.grpc_address.endswith(":0")
-        assert (hello.cluster_name, hello.node.version, hello.applied_generation) == ("test", __version__, 0)
+        assert (hello.cluster_name, hello.node.version, hello.applied_generation) == ("test", build_version(), 0)
         sequences = [(await session.next("heartbeat")).sequence for _ in range(3)]
         assert sequences == [1, 2, 3]
         metrics = (await session.next("heartbeat")).metrics

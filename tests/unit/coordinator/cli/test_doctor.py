@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from coordinator import __version__
 from coordinator.api import records
 from coordinator.cli.doctor.checks import DAY_MS, evaluate
 from coordinator.cli.doctor.survey import ClockSample, DaemonFacts, Survey
+from coordinator.common.runtime.build import build_version
 from coordinator.common.tls.certificates import Role
 from coordinator.features.tasks.summary import QueueSummary
 
@@ -17,7 +17,7 @@ WORKER = DaemonFacts(
     Role.WORKER,
     "w1",
     {"gRPC": "host:1", "HTTP": "host:2"},
-    version=__version__,
+    version=build_version(),
     certificate_expires_ms=90 * DAY_MS,
     disk_percent=10,
     clock=ClockSample(0, 0.001),
@@ -59,7 +59,7 @@ def problem(survey: Survey) -> str:
         ({"disk_percent": 90}, "disks warning"),
         ({"disk_percent": 99}, "disks failed"),
         ({"unwritable_shards": 1}, "disks failed"),
-        ({"version": "0.0.0"}, "versions warning: mixed releases (0.0.0 on w1"),
+        ({"version": "0.0.0"}, "versions warning: mixed builds (0.0.0 on w1"),
         ({"consul_state": "unreachable"}, "consul failed: unreachable: w1"),
     ],
 )
