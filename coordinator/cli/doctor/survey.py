@@ -79,6 +79,9 @@ class Survey:
     queues: list[QueueSummary] = field(default_factory=list)
     queues_error: str = ""
     lacks_hash_seed: bool = False
+    nodes: list[records.NodeView] = field(default_factory=list)
+    config: ClusterConfig = field(default_factory=ClusterConfig)
+    """This machine's, or the defaults."""
     client_version: str = field(default_factory=build_version)
 
 
@@ -87,7 +90,7 @@ def take_survey(session: Session) -> Survey:
     credentials = session.credentials()
     # With --address, a configuration that happens to be here may be another cluster's.
     config = (None if session.addresses and not session.config_path else session.load_config()) or ClusterConfig()
-    survey = Survey(time.time_ns() // 1_000_000)
+    survey = Survey(time.time_ns() // 1_000_000, config=config)
     survey.lacks_hash_seed = bool(config.masters) and not config.tasks.hash_seed
     if credentials:
         ca_expires_ms = round(describe(credentials.files.ca).valid_until.timestamp() * 1_000)
@@ -112,11 +115,10 @@ def take_survey(session: Session) -> Survey:
 
 
 def _ask_masters(client: ClusterClient, survey: Survey) -> None:
-    nodes: list[records.NodeView] = []
     for stale in (False, True):
         try:
             survey.status = client.status(stale=stale)
-            nodes = list(client.nodes.list(stale=stale).nodes)
+            survey.nodes = list(client.nodes.list(stale=stale).nodes)
             break
         except Forbidden:
             raise
@@ -155,7 +157,7 @@ def _ask_masters(client: ClusterClient, survey: Survey) -> None:
             confinement_gaps=tuple(view.metrics.confinement_gaps),
             has_session=None if survey.error else view.connected and not view.node.suspect_since_unix_ms,
         )
-        for view in nodes
+        for view in survey.nodes
         if view.node.state != "left"
     ]
 

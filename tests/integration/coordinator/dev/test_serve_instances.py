@@ -117,6 +117,19 @@ def test_instances_read_the_environment_file_themselves(machine: Served, client:
     assert call(client, "variables") == ["hush-2", None, "hush-pool"]
 
 
+def test_a_bug_report_names_each_build_and_no_secret(machine: Served, client: ClusterClient, tmp_path: Path) -> None:
+    """The master, the worker and the instance report the build that --version and the status show."""
+    wait_for_instance(client)
+    version = run_clusterctl("--version").stdout.split()[-1]
+    assert "+" in version
+    assert version in run_clusterctl("--config", machine.config, "status").stdout
+    path = tmp_path / "report.json"
+    run_clusterctl("--config", machine.config, "doctor", "--report", path)
+    assert "hush" not in path.read_text()
+    report = json.loads(path.read_text())
+    assert [each["version"] for each in report["masters"] + report["workers"]] == [version] * 3
+
+
 def test_ctrl_c_stops_the_instances_and_starts_none(machine: Served, client: ClusterClient, tmp_path: Path) -> None:
     """The master outlives the instance while a task ends, and replaces it only after the next start."""
     stopped = wait_for_instance(client)

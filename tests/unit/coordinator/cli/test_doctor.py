@@ -1,5 +1,6 @@
 """The checks of `clusterctl doctor`."""
 
+import json
 from dataclasses import replace
 from typing import Any
 
@@ -7,9 +8,13 @@ import pytest
 
 from coordinator.api import records
 from coordinator.cli.doctor.checks import DAY_MS, evaluate
+from coordinator.cli.doctor.report import build_report
 from coordinator.cli.doctor.survey import ClockSample, DaemonFacts, Survey
+from coordinator.common.config.sdk import LlmSettings
+from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.runtime.build import build_version
 from coordinator.common.tls.certificates import Role
+from coordinator.features.tasks.settings import TaskSettings
 from coordinator.features.tasks.summary import QueueSummary
 
 MASTERS = ("m1", "m2", "m3")
@@ -86,3 +91,19 @@ def test_a_silent_shard_is_reported_once(survey: Survey) -> None:
     """Every pool sees the same outage."""
     survey.queues = [QueueSummary(pool, "high", 0, 0, 0, 0, 0, 0, None, [7]) for pool in "ab"]
     assert problem(survey).startswith("queues failed: tasks are missing from counts and lists: shard 7 did not answer")
+
+
+def test_a_report_has_no_free_text(survey: Survey) -> None:
+    """A secret stays out wherever it is: in a URL's login, path or query, in a label, or in an error of the app."""
+    survey.config = ClusterConfig(
+        data_directory="/home/hush",
+        llm=LlmSettings(api_key="hush", base_url="https://ann:hush@host/hush?key=hush"),
+        tasks=TaskSettings(hash_seed=987654321),
+        workers=(WorkerSettings("w1", slots=7, labels=(("hush", "hush"),)),),
+    )
+    survey.status = replace(survey.status, problems=["user hush is over budget"], app_errors={"w1": "hush"})
+    survey.nodes = [records.NodeView(metrics=records.NodeMetrics(app_error="hush", health_reasons=["hush"]))]
+    report = build_report(survey, evaluate(survey))
+    assert "hush" not in json.dumps(report)
+    assert "987654321" not in json.dumps(report)
+    assert report["changed_options"]["workers"] == [{"slots": "7", "labels": "(set)"}]
