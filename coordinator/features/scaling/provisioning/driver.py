@@ -33,6 +33,7 @@ from coordinator.features.scaling.provisioning.provisioners.interface import (
     make_provisioner,
 )
 from coordinator.features.scaling.provisioning.stopping import is_stopping
+from coordinator.features.tasks.catalog import INSTANCES
 
 ROUND_S, SETTLED_ROUND_S = 0.5, 2.0
 LIST_S, SETTLED_LIST_S = 1.0, 10.0
@@ -140,8 +141,9 @@ class _PoolDriver:
                 )
             command = Command(update_instances=plan.update, cause=f"provisioning/{self._scope.pool}/{state.index}")
             await self._master.submit(command, "", None)
+            needs_tls = _has_tls_gateway(state)
             for name, token in tokens.items():
-                self._starts.add(name, partial(self._start, name, plan.update.pool.app, token))
+                self._starts.add(name, partial(self._start, name, plan.update.pool.app, token, needs_tls=needs_tls))
         self._stopped = {name: self._stopped[name] for name in plan.stop if name in self._stopped}
         for name in plan.stop:
             if name not in self._stopped or now_s - self._stopped[name][0] >= RETRY_S:
@@ -167,7 +169,7 @@ class _PoolDriver:
         error = self._list_error or next(stop_errors, "")
         return PlannerInputs(self._master.heartbeat, self._listed, self._starts.pending, self._start_results, error)
 
-    def _start(self, instance_id: str, app: str, token: JoinToken) -> None:
+    def _start(self, instance_id: str, app: str, token: JoinToken, *, needs_tls: bool) -> None:
         config = self._scope.config
         environment = {
             **dict(self._scope.settings.environment),
@@ -178,4 +180,15 @@ class _PoolDriver:
             "WORKER_AGENT_POOL": self._scope.pool,
             "WORKER_AGENT_STATELESS": "true",
         }
+        if needs_tls:
+            environment.setdefault("CLUSTER__WORKER__GATEWAY_TLS", "true")
         self._provisioner.start(instance_id, environment)
+
+
+def _has_tls_gateway(state: State) -> bool:
+    """Return whether a shard worker serves HTTPS, which it may have from a file or variable that the masters lack.
+
+    Stateless workers do not count, or they would pass TLS on to each other after the operator has turned it off.
+    """
+    nodes = (state.nodes.get(each.id) for each in INSTANCES.of(state).values() if each.gateway_tls)
+    return any(node is not None and not node.is_stateless for node in nodes)

@@ -31,7 +31,8 @@ class ProvisionerSettings:
     network: str = ""
     """Docker: the network to attach containers to; empty for the default bridge."""
     start_command: tuple[str, ...] = field(default=(), repr=False)
-    """Command: starts worker-agent somewhere with the WORKER_AGENT_* variables that it is given, then exits."""
+    """Command: starts worker-agent somewhere with the WORKER_AGENT_* and CLUSTER__* variables that it is given, then
+    exits."""
     stop_command: tuple[str, ...] = field(default=(), repr=False)
     """Command: removes the instance $WORKER_AGENT_ID."""
     list_command: tuple[str, ...] = field(default=(), repr=False)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import queue
 import random
 import threading
 from dataclasses import replace
@@ -15,6 +16,7 @@ from coordinator.api.v1.session_pb2 import NodeMetrics
 from coordinator.common.config.settings import ClusterConfig, SecuritySettings, WorkerSettings
 from coordinator.common.model import NodeState
 from coordinator.common.model.errors import OutcomeUnknown
+from coordinator.common.runtime.threads import in_thread
 from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.features.auth.enrolment.machine import JOIN_TOKENS
 from coordinator.features.scaling.provisioning.driver import Reconciler
@@ -23,6 +25,7 @@ from coordinator.features.scaling.provisioning.model import ROLLING
 from coordinator.features.scaling.provisioning.planner import Plan, PlannerInputs, PoolPlanner
 from coordinator.features.scaling.provisioning.status import PoolStatus, pool_status, problems
 from tests.support.drivers.machine import MachineDriver
+from tests.support.waiting import WAIT_S
 
 
 class Fleet(MachineDriver):
@@ -262,6 +265,21 @@ async def test_nothing_starts_without_a_confirmed_commit() -> None:
     assert (master.submit.call_count, provisioner.start.call_count) == (1, 0)
     fleet.converge(0)
     assert not JOIN_TOKENS.of(fleet.state)
+
+
+async def test_an_instance_gets_tls_if_a_shard_worker_has_it() -> None:
+    """The masters' configuration need not say so."""
+    fleet = Fleet()
+    fleet.add_worker("w1")
+    instance = {"id": "w1", "incarnation": "1", "app": "agent:app", "gateway_tls": True}
+    fleet.accept(register_app={"app": {"instance": instance}})
+    started = queue.Queue[dict[str, str]]()
+    provisioner = Mock(list=dict, start=lambda _, environment: started.put(environment))
+    reconciler = Reconciler(master_of(fleet), lambda scope: provisioner)
+    reconciler.set_desired({"gpt": 1})
+    await reconciler.reconcile()
+    environment = await in_thread(started.get, timeout=WAIT_S)
+    assert environment["CLUSTER__WORKER__GATEWAY_TLS"] == "true"
 
 
 def test_a_lost_session_does_not_excuse_a_successors_failed_check() -> None:
