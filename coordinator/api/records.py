@@ -430,6 +430,9 @@ class Catalog(Record, proto="catalog.Catalog"):
     """The cron jobs that fan out and are not paused, by task."""
     is_on_hold: bool = False
     """`Settings.is_on_hold`: start no task, fire no timer and consume no source."""
+    is_autoscaled: Mapping[str, bool] = field(default_factory=dict)
+    """Whether a pool is autoscaled, if `clusterctl config apply` has decided that. Otherwise the worker's file
+    does."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

@@ -222,6 +222,13 @@ FEATURES: tuple[Feature, ...] = (
         "backups", server="coordinator.features.backups.server:PART", roles="coordinator.features.backups.roles:ROLES"
     ),
     Feature(
+        "policy",
+        machine="coordinator.features.policy.machine:PART",
+        server="coordinator.features.policy.server:PART",
+        roles="coordinator.features.policy.roles:ROLES",
+        event_kinds=("config",),
+    ),
+    Feature(
         "autoscaling",
         machine="coordinator.features.scaling.autoscaling.machine:PART",
         server="coordinator.features.scaling.autoscaling.server:PART",

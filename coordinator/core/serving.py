@@ -48,7 +48,10 @@ class Master(Protocol):
 
     @property
     def config(self) -> ClusterConfig:
-        """The configuration that the master started with, but with the current masters."""
+        """The configuration that the master started with, but with the current masters.
+
+        For scaling and the backups' schedule, pass it to `features.policy.machine.effective_config`.
+        """
         ...
 
     @property

@@ -15,6 +15,7 @@ from coordinator.api.v1 import catalog_pb2 as _catalog_pb2
 from coordinator.api.v1 import command_pb2 as _command_pb2
 from coordinator.api.v1 import enrolment_types_pb2 as _enrolment_types_pb2
 from coordinator.api.v1 import keys_pb2 as _keys_pb2
+from coordinator.api.v1 import policy_pb2 as _policy_pb2
 from coordinator.api.v1 import provisioning_types_pb2 as _provisioning_types_pb2
 from coordinator.api.v1 import quota_types_pb2 as _quota_types_pb2
 from coordinator.api.v1 import scaling_types_pb2 as _scaling_types_pb2
@@ -129,6 +130,7 @@ class Snapshot(_message.Message):
     APP_INSTANCES_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     POOL_SCALES_FIELD_NUMBER: _builtins.int
+    APPLIED_POLICY_FIELD_NUMBER: _builtins.int
     BOTTLENECKS_FIELD_NUMBER: _builtins.int
     REMEDIATIONS_FIELD_NUMBER: _builtins.int
     JOIN_TOKENS_FIELD_NUMBER: _builtins.int
@@ -222,6 +224,10 @@ class Snapshot(_message.Message):
         """Desired pool sizes, sorted by pool."""
 
     @_builtins.property
+    def applied_policy(self) -> _containers.RepeatedCompositeFieldContainer[_policy_pb2.AppliedPolicy]:
+        """At most one."""
+
+    @_builtins.property
     def bottlenecks(self) -> _containers.RepeatedCompositeFieldContainer[_bottleneck_types_pb2.ActiveBottleneck]:
         """Sorted by signature and subject."""
 
@@ -311,6 +317,7 @@ class Snapshot(_message.Message):
         app_instances: _abc.Iterable[_catalog_pb2.AppInstance] | None = ...,
         cluster_version: _builtins.int = ...,
         pool_scales: _abc.Iterable[_scaling_types_pb2.PoolScale] | None = ...,
+        applied_policy: _abc.Iterable[_policy_pb2.AppliedPolicy] | None = ...,
         bottlenecks: _abc.Iterable[_bottleneck_types_pb2.ActiveBottleneck] | None = ...,
         remediations: _abc.Iterable[_bottleneck_types_pb2.Remediation] | None = ...,
         join_tokens: _abc.Iterable[_enrolment_types_pb2.JoinTokenRecord] | None = ...,
@@ -330,7 +337,7 @@ class Snapshot(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alert_groups", b"alert_groups", "alert_rules", b"alert_rules", "alerts", b"alerts", "app_instances", b"app_instances", "bottlenecks", b"bottlenecks", "cluster_id", b"cluster_id", "cluster_keys", b"cluster_keys", "cluster_version", b"cluster_version", "ended_moves", b"ended_moves", "enrolments", b"enrolments", "events", b"events", "format_version", b"format_version", "index", b"index", "jobs", b"jobs", "join_tokens", b"join_tokens", "launches", b"launches", "managed_instances", b"managed_instances", "managed_pools", b"managed_pools", "masters", b"masters", "members", b"members", "moves", b"moves", "next_event_sequence", b"next_event_sequence", "next_move_id", b"next_move_id", "next_shard_id", b"next_shard_id", "nodes", b"nodes", "pipelines", b"pipelines", "pool_scales", b"pool_scales", "pools", b"pools", "quota_rules", b"quota_rules", "remediations", b"remediations", "results", b"results", "revocations", b"revocations", "settings", b"settings", "shards", b"shards", "silences", b"silences", "task_definitions", b"task_definitions", "time_unix_ms", b"time_unix_ms", "tokens", b"tokens", "trust_bundles", b"trust_bundles"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alert_groups", b"alert_groups", "alert_rules", b"alert_rules", "alerts", b"alerts", "app_instances", b"app_instances", "applied_policy", b"applied_policy", "bottlenecks", b"bottlenecks", "cluster_id", b"cluster_id", "cluster_keys", b"cluster_keys", "cluster_version", b"cluster_version", "ended_moves", b"ended_moves", "enrolments", b"enrolments", "events", b"events", "format_version", b"format_version", "index", b"index", "jobs", b"jobs", "join_tokens", b"join_tokens", "launches", b"launches", "managed_instances", b"managed_instances", "managed_pools", b"managed_pools", "masters", b"masters", "members", b"members", "moves", b"moves", "next_event_sequence", b"next_event_sequence", "next_move_id", b"next_move_id", "next_shard_id", b"next_shard_id", "nodes", b"nodes", "pipelines", b"pipelines", "pool_scales", b"pool_scales", "pools", b"pools", "quota_rules", b"quota_rules", "remediations", b"remediations", "results", b"results", "revocations", b"revocations", "settings", b"settings", "shards", b"shards", "silences", b"silences", "task_definitions", b"task_definitions", "time_unix_ms", b"time_unix_ms", "tokens", b"tokens", "trust_bundles", b"trust_bundles"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

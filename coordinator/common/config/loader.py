@@ -68,6 +68,12 @@ def load(path: pathlib.Path | None, environment: Mapping[str, str] = os.environ)
         document, report = Table(), Report("environment")
         apply_overrides(document, report, environment)
         return _resolve_paths(_read(document, report), pathlib.Path.cwd())
+    text = read_text(path)
+    return _resolve_paths(parse(text, str(path), environment=environment), path.parent.resolve())
+
+
+def read_text(path: pathlib.Path) -> str:
+    """Return the text of a configuration file. Raises ConfigError."""
     try:
         content = path.read_bytes()
     except FileNotFoundError:
@@ -76,12 +82,11 @@ def load(path: pathlib.Path | None, environment: Mapping[str, str] = os.environ)
         raise ConfigError([f"{path}: cannot be read: {error.strerror}"]) from None
     try:
         # Some Windows editors write a byte order mark.
-        text = content.decode("utf-8-sig")
+        return content.decode("utf-8-sig")
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
         byte = content[error.start]
         raise ConfigError([f"{path}:{line}: is not UTF-8: found the byte {byte:#04x}; save it as UTF-8"]) from None
-    return _resolve_paths(parse(text, str(path), environment=environment), path.parent.resolve())
 
 
 def _resolve_paths(config: ClusterConfig, parent: pathlib.Path) -> ClusterConfig:
@@ -96,15 +101,20 @@ def _resolve_paths(config: ClusterConfig, parent: pathlib.Path) -> ClusterConfig
 
 def parse(text: str, source: str, *, environment: Mapping[str, str] | None = None) -> ClusterConfig:
     """Parse TOML text, with the overrides in `environment`. `source` names the file in errors. Raises ConfigError."""
-    try:
-        document = tomllib.loads(text)
-    except (ValueError, RecursionError) as error:
-        # Huge numbers and deeply nested arrays do not raise TOMLDecodeError.
-        raise ConfigError([_syntax_problem(text, source, error)]) from None
+    document = parse_toml(text, source)
     report = Report(source, text + "\n")
     if environment:
         apply_overrides(document, report, environment)
     return _read(document, report)
+
+
+def parse_toml(text: str, source: str) -> Table:
+    """Parse TOML text without checking its keys. Raises ConfigError."""
+    try:
+        return tomllib.loads(text)
+    except (ValueError, RecursionError) as error:
+        # Huge numbers and deeply nested arrays do not raise TOMLDecodeError.
+        raise ConfigError([_syntax_problem(text, source, error)]) from None
 
 
 def validate(config: ClusterConfig) -> None:
@@ -122,11 +132,17 @@ def render(config: ClusterConfig, *, complete: bool = False, all_secrets: bool =
     return "\n".join(format_table(_to_document(config, complete, all_secrets))).lstrip() + "\n"
 
 
-def _read(document: Table, report: Report) -> ClusterConfig:
+def read_sections(document: Table, report: Report) -> ClusterConfig:
+    """Read a document that need not define a whole cluster. An invalid option is reported, and gets its default."""
     reader = Reader(report)
     values = reader.read_options(_CLUSTER_OPTIONS, document.get("cluster", {}), ("cluster",))
     config = ClusterConfig(**values, **reader.read_options(_SECTIONS, document, (), extra_keys=["cluster"]))
     reader.compare_options()
+    return config
+
+
+def _read(document: Table, report: Report) -> ClusterConfig:
+    config = read_sections(document, report)
     check_daemons(config, report)
     report.raise_if_invalid()
     return config
@@ -142,7 +158,7 @@ def _to_document(config: ClusterConfig, complete: bool = False, all_secrets: boo
 def shared_digest(config: ClusterConfig) -> str:
     """Hash the settings that all masters must agree on, including cron jobs.
 
-    Per-process, provisioner and worker settings are excluded. So are the masters: the Raft log is
+    Per-process, backup, provisioner and worker settings are excluded. So are the masters: the Raft log is
     authoritative for those, and files may be updated later. Job environment values are excluded because every role can
     read the digest and could use it to test guesses.
     """
@@ -153,7 +169,7 @@ def shared_digest(config: ClusterConfig) -> str:
     shared = dataclasses.replace(
         config,
         data_directory="",
-        backup=dataclasses.replace(config.backup, url=""),
+        backup=ClusterConfig().backup,
         alerts=config.alerts.without_secrets(),
         masters=(),
         masters_changed=False,

@@ -16,6 +16,7 @@ from coordinator.common.tls.constraints import allows_gateway, require_pools
 from coordinator.common.tls.interceptor import caller_of, constraints_of_caller
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Call, Master, ServerPart, Service, require_leader
+from coordinator.features.policy.machine import POLICY
 from coordinator.features.tasks import catalog
 from coordinator.features.tasks.ownership import require_cross_user, require_names, require_stages
 
@@ -61,7 +62,7 @@ class CatalogService(CatalogServiceServicer):
 
     def _encode(self, state: State) -> catalog_pb2.GetCatalogResponse:
         """Return the catalog, which is built once per change."""
-        tables = (*catalog.PART.tables, catalog.LOOPS)
+        tables = (*catalog.PART.tables, catalog.LOOPS, POLICY)
         sources = (
             state.nodes,
             state.settings.cron_paused,

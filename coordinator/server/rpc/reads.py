@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from dataclasses import replace
 
 from coordinator.api.v1 import cluster_pb2, session_pb2
 from coordinator.common.config.loader import shared_digest
@@ -32,6 +33,8 @@ from coordinator.core.placement import Planner, ShardMap
 from coordinator.core.placement.plan import Plan
 from coordinator.core.raft.protocol.clocks import ClockStatus
 from coordinator.core.serving import Call, server_parts
+from coordinator.features.policy.machine import stored_policy
+from coordinator.features.policy.model import Policy
 from coordinator.server.rpc.base import ClusterParts, not_found, planned_move_to_proto, progress_to_proto
 from coordinator.server.rpc.shard_listing import ShardListing
 from coordinator.server.telemetry.status import StatusInputs, fill_status
@@ -49,6 +52,7 @@ class ClusterReads:
         self._parts = parts
         self._master = parts.master
         self._settings_digest = shared_digest(parts.master.config)
+        self._digested_scaling = parts.master.config.scaling
         self._mapped_next_id = 0
         self._shard_map = ShardMap(())
         self._listing = ShardListing(parts.master.budget)
@@ -145,6 +149,15 @@ class ClusterReads:
                 problem=str(error),
             )
 
+    def _digest_settings(self) -> str:
+        """Hash the shared settings that this master's file still governs. Files may differ in an applied table."""
+        config = self._master.config
+        scaling = Policy.of_config(config).without(stored_policy(self._master.raft.state).policy).scaling
+        if scaling != self._digested_scaling:
+            self._digested_scaling = scaling
+            self._settings_digest = shared_digest(replace(config, scaling=scaling))
+        return self._settings_digest
+
     def _local_status(self) -> cluster_pb2.Master:
         settings = self._master.me
         status, stats = self._master.raft.status(), self._master.raft.stats()
@@ -172,7 +185,7 @@ class ClusterReads:
             clock_is_skewed=clock.is_skewed,
             refuses_to_lead=clock.refuses_to_lead,
             certificate_expires_unix_ms=self._master.certificate_expires_ms,
-            settings_digest=self._settings_digest,
+            settings_digest=self._digest_settings(),
             rejected_per_s=self._parts.admission.rejected_per_s,
             sync_ms=self._master.raft.recent_sync_ms(),
         )

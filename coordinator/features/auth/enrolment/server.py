@@ -35,6 +35,7 @@ from coordinator.features.auth.enrolment.machine import (
 from coordinator.features.auth.enrolment.signing import read_ca_hash, read_ca_key, sign_worker
 from coordinator.features.auth.enrolment.token import JOIN_PATH, is_signed_by
 from coordinator.features.auth.enrolment.worker_config import worker_config
+from coordinator.features.policy.machine import effective_config
 
 ANONYMOUS_READ_INTERVAL_S = 0.2
 
@@ -89,7 +90,7 @@ class EnrolmentService(EnrolmentServiceServicer):
         token = JOIN_TOKENS.of(state).get(enrolment.token_id) if enrolment and is_enrolled else None
         if not (token and token.admits_master and token.expires_unix_ms > self._master.clock.wall_ms()):
             raise Forbidden("a master needs an unexpired token from `clusterctl nodes tokens create --role master`")
-        config = self._master.config
+        config = effective_config(self._master.config, state)
         security = replace(config.security, directory=SecuritySettings().directory)
         shared = replace(config, data_directory=ClusterConfig().data_directory, security=security, masters_changed=True)
         shared = replace(shared, workers=())  # Those tables are about this machine.

@@ -17,12 +17,14 @@ from coordinator.core.machine.state import State
 from coordinator.core.serving import Master, wait_out_hold
 from coordinator.features.monitoring.monitor import Monitor
 from coordinator.features.monitoring.registry import Subject
+from coordinator.features.policy.machine import effective_config
 from coordinator.features.scaling.autoscaling import prediction
 from coordinator.features.scaling.autoscaling.autoscaler import Autoscaler, ScalingInputs
 from coordinator.features.scaling.autoscaling.limits import Fleet
 from coordinator.features.scaling.autoscaling.machine import CLUSTER_VERSION, POOL_SCALES, require_scale
 from coordinator.features.scaling.autoscaling.model import Decision
 from coordinator.features.scaling.autoscaling.requests import commit_decision, describe_fleet
+from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 from coordinator.features.scaling.provisioning.driver import Reconciler, replace_instance
 from coordinator.features.scaling.provisioning.machine import MANAGED_INSTANCES, MANAGED_POOLS
 from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
@@ -63,10 +65,15 @@ class ScalingLeader:
         self.decisions: dict[str, Decision] = {}
         """The latest evaluation of each pool in this term."""
         self.forecasts: dict[str, DemandForecast] = {}
+        self._settings: dict[str, PoolScalingSettings] = {}
+        self._autoscalers: dict[str, Autoscaler] = {}
+        self._predictors: dict[str, prediction.Predictor] = {}
+        self._has_new_predictor = asyncio.Event()
 
     async def run(self) -> None:
         """Scale the configured pools until cancelled at the end of the term."""
-        self.decisions, self.forecasts = {}, {}
+        for by_pool in (self.decisions, self.forecasts, self._settings, self._autoscalers, self._predictors):
+            by_pool.clear()
         await wait_out_hold(self._master)  # A copy would start instances, and stop those of its original.
         reconciler = Reconciler(self._master)
         async with asyncio.TaskGroup() as group:
@@ -79,14 +86,13 @@ class ScalingLeader:
         return await self._master.read(CONSISTENCY_STALE, None)
 
     async def _scale_pools(self, reconciler: Reconciler) -> None:
-        autoscalers = {settings.name: Autoscaler(settings) for settings in self._master.config.scaling.pools}
+        autoscalers = self._autoscalers
         managed: dict[str, int] = {}
         grace_ends_s = self._master.clock.monotonic() + STARTUP_GRACE_S
         while True:
             await asyncio.sleep(INTERVAL_S)
             state = await self._state()
-            if not autoscalers and not POOL_SCALES.of(state):
-                return  # Pools come only from the configuration.
+            self._follow_settings(state)
             if state.cluster_version < CLUSTER_VERSION:
                 continue
             is_settled = self._master.clock.monotonic() >= grace_ends_s
@@ -104,6 +110,32 @@ class ScalingLeader:
                 except CoordinatorError as error:
                     _log.info("pool %s: scaling decision failed and will be made again: %s", pool, error)
                 await asyncio.sleep(0)  # Let Raft run between pools.
+
+    def _follow_settings(self, state: State) -> None:
+        """Start afresh for each pool whose table has changed, as after a failover. Its cooldowns are kept in Raft."""
+        previous = self._settings
+        self._settings = {each.name: each for each in effective_config(self._master.config, state).scaling.pools}
+        for pool in previous.keys() - self._settings.keys():
+            del self._autoscalers[pool]
+            self.decisions.pop(pool, None)
+            self._drop_forecast(pool)
+            self._monitor.publish(
+                Subject("pool", pool), desired_instances=None, pending_instances=None, start_failures=None
+            )
+        for pool, settings in self._settings.items():
+            before = previous.get(pool)
+            if settings != before:
+                self._autoscalers[pool] = Autoscaler(settings)
+            if before and before.forecast != settings.forecast:
+                self._drop_forecast(pool)
+            if settings.forecast != "off" and pool not in self._predictors:
+                self._predictors[pool] = prediction.Predictor(settings)
+                self._has_new_predictor.set()
+
+    def _drop_forecast(self, pool: str) -> None:
+        self._predictors.pop(pool, None)
+        self.forecasts.pop(pool, None)
+        self._monitor.publish(Subject("pool", pool), demand_forecast=None)
 
     def _provisioner(self, pool: str) -> ProvisionerSettings:
         config = self._master.config
@@ -154,10 +186,9 @@ class ScalingLeader:
         return max(0, scale.desired - len(status.unmanaged))
 
     async def _forecast_pools(self) -> None:
-        pools = self._master.config.scaling.pools
-        predictors = {each.name: prediction.Predictor(each) for each in pools if each.forecast != "off"}
-        while predictors:
-            for pool, predictor in predictors.items():
+        while True:
+            self._has_new_predictor.clear()
+            for pool, predictor in list(self._predictors.items()):
                 subject, now_ms = Subject("pool", pool), self._master.clock.wall_ms()
                 start_ms = now_ms - prediction.HISTORY_S * 1_000
                 try:
@@ -168,6 +199,10 @@ class ScalingLeader:
                 except Exception as error:  # A forecast is optional, so a numerical failure must not stop the master.
                     _log.warning("pool %s: cannot forecast: %s", pool, error)
                     forecast = DemandForecast(absent_reason=str(error))
+                if self._predictors.get(pool) is not predictor:
+                    continue  # The table has changed meanwhile.
                 self.forecasts[pool] = forecast
                 self._monitor.publish(subject, demand_forecast=forecast.slots if forecast.HasField("slots") else None)
-            await asyncio.sleep(prediction.STEP_S)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(prediction.STEP_S):
+                    await self._has_new_predictor.wait()

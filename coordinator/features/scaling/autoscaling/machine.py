@@ -30,7 +30,7 @@ POOL_SCALES = Table[str, PoolScale](
 
 def not_autoscaled(pool: str) -> Refused:
     """Return the error for a pool that the autoscaler does not manage."""
-    advice = "see `clusterctl scale status`, or add a [scaling.pools.NAME] table to every master's cluster.toml"
+    advice = "see `clusterctl scale status`, or add a [scaling.pools.NAME] table with `clusterctl config apply`"
     return Refused(RefusalReason.NOT_FOUND, f"pool {pool[:64]!r} is not autoscaled; {advice}")
 
 

@@ -9,6 +9,7 @@ from coordinator.api.v1.command_pb2 import Command
 from coordinator.api.v1.scaling_types_pb2 import ScalePool
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Master
+from coordinator.features.policy.machine import effective_config
 from coordinator.features.scaling.autoscaling.limits import Bound, Fleet, limit_scale_out
 from coordinator.features.scaling.autoscaling.machine import not_autoscaled, require_scale
 from coordinator.features.scaling.autoscaling.model import Cause, Decision, Limit, PoolScale
@@ -19,9 +20,10 @@ from coordinator.features.scaling.provisioning.status import PoolStatus, pool_st
 from coordinator.features.tasks.catalog import INSTANCES
 
 
-def require_settings(master: Master, pool: str) -> PoolScalingSettings:
+def require_settings(master: Master, state: State, pool: str) -> PoolScalingSettings:
     """Return a pool's settings. Raises Refused if it is not autoscaled."""
-    if (settings := master.config.scaling.pool(pool)) is None:
+    settings = effective_config(master.config, state).scaling.pool(pool)
+    if settings is None:
         raise not_autoscaled(pool)
     return settings
 

@@ -9,6 +9,7 @@ from coordinator.api.v1.scaling_pb2_grpc import ScalingServiceServicer, add_Scal
 from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Call, Master, ServerPart, Service, require_leader
+from coordinator.features.policy.machine import effective_config
 from coordinator.features.scaling.autoscaling.leader import ScalingLeader
 from coordinator.features.scaling.autoscaling.limits import minimum_size, scale_in_at_ms, scale_out_at_ms
 from coordinator.features.scaling.autoscaling.machine import POOL_SCALES
@@ -43,11 +44,11 @@ class ScalingService(ScalingServiceServicer):
         self, request: scaling_pb2.SetPoolSizeRequest, context: Call
     ) -> scaling_pb2.SetPoolSizeResponse:
         pool, size = request.pool, request.instances
-        settings = require_settings(self._master, pool)
         state = await self._master.read(CONSISTENCY_LINEARIZABLE, context)
+        settings = require_settings(self._master, state, pool)
         low = minimum_size(settings, describe_fleet(state, pool_status(state, pool)))
         if not low <= size <= settings.instances_max:
-            advice = f"change the limits in [scaling.pools.{pool}]"
+            advice = f"change the limits in [scaling.pools.{pool}] and run `clusterctl config apply`"
             if settings.instances_min <= size < low:
                 advice = "drain the workers that were started by hand"
             raise InvalidRequest(
@@ -62,8 +63,9 @@ class ScalingService(ScalingServiceServicer):
     async def SetScalingPaused(
         self, request: scaling_pb2.SetScalingPausedRequest, context: Call
     ) -> scaling_pb2.SetScalingPausedResponse:
-        pool = require_settings(self._master, request.pool).name
-        if pool not in POOL_SCALES.of(await self._master.read(CONSISTENCY_LINEARIZABLE, context)):
+        state = await self._master.read(CONSISTENCY_LINEARIZABLE, context)
+        pool = require_settings(self._master, state, request.pool).name
+        if pool not in POOL_SCALES.of(state):
             message = f"pool {pool} has no desired size yet; try again in a few seconds, or use `clusterctl scale set`"
             raise Refused(RefusalReason.PRECONDITION, message)
         command = Command(set_scaling_paused=scaling_types_pb2.SetScalingPaused(pool=pool, paused=request.paused))
@@ -72,11 +74,12 @@ class ScalingService(ScalingServiceServicer):
 
     def _select(self, state: State, pool: str) -> list[PoolScale]:
         """Return the state of one configured pool, or of all. It is empty before a pool's first decision."""
-        chosen = [require_settings(self._master, pool)] if pool else self._master.config.scaling.pools
+        scaling = effective_config(self._master.config, state).scaling
+        chosen = [require_settings(self._master, state, pool)] if pool else scaling.pools
         return [POOL_SCALES.of(state).get(each.name) or PoolScale(each.name, 0) for each in chosen]
 
     def _status(self, state: State, scale: PoolScale) -> scaling_pb2.ScalingStatus:
-        settings, instances = require_settings(self._master, scale.pool), pool_status(state, scale.pool)
+        settings, instances = require_settings(self._master, state, scale.pool), pool_status(state, scale.pool)
         leader = self._master.shared(ScalingLeader)
         decision = leader.decisions.get(scale.pool)
         change = next((each for each in reversed(scale.decisions) if each.after != each.before), None)

@@ -102,7 +102,7 @@ class PoolScalingSettings:
 
 @dataclass(frozen=True, slots=True)
 class ScalingSettings:
-    """Autoscaling; see tools/docs/scale/autoscaling.md. Give every master the same tables."""
+    """Autoscaling; see tools/docs/scale/autoscaling.md. `clusterctl config apply` changes it without a restart."""
 
     pools: tuple[PoolScalingSettings, ...] = ()
 

@@ -12,6 +12,7 @@ from coordinator.api.v1.command_pb2 import Command
 from coordinator.common.model.errors import CoordinatorError, NoLeader
 from coordinator.core.serving import Call, Master, ServerPart, Service, require_leader
 from coordinator.features.monitoring.monitor import Monitor
+from coordinator.features.policy.machine import effective_config
 from coordinator.features.scaling.bottlenecks.detector import Detector
 from coordinator.features.scaling.bottlenecks.machine import CLUSTER_VERSION, REMEDIATIONS
 from coordinator.features.scaling.bottlenecks.pipelines import analyze_pipelines
@@ -66,7 +67,8 @@ class BottleneckService(BottleneckServiceServicer):
             found += bottlenecks
             transitions += due
             await asyncio.sleep(0)  # Let Raft run between signatures.
-        actions = plan_remediations(master.config, state, self._monitor, found, master.clock.wall_ms())
+        config = effective_config(master.config, state)
+        actions = plan_remediations(config, state, self._monitor, found, master.clock.wall_ms())
         self._latest = found
         commands = [
             *(

@@ -17,7 +17,7 @@ from coordinator.features.scaling.autoscaling.client import ScalingClient
 from coordinator.features.scaling.autoscaling.model import DECISIONS_KEPT, Decision
 from coordinator.features.scaling.provisioning.cli.commands import list_instances, replace_instance, roll
 
-NO_POOLS = "No pool is autoscaled. Add a [scaling.pools.NAME] table to cluster.toml and restart the masters."
+NO_POOLS = "No pool is autoscaled. Add a [scaling.pools.NAME] table to cluster.toml and run `clusterctl config apply`."
 
 
 @click.group(cls=Group, commands=[simulate, list_instances, roll, replace_instance])

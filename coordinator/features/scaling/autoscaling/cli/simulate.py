@@ -13,8 +13,10 @@ from coordinator.common.console.formatting import duration
 from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.console.table import Column, paragraph, table
+from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.extras import requires_extra
 from coordinator.common.model.options import DAY_S
+from coordinator.features.policy.client import PolicyClient
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 from coordinator.features.scaling.autoscaling.simulation.model import (
     BAND_PERCENT,
@@ -43,7 +45,7 @@ CHART_FORMATS = (".png", ".svg", ".pdf")
 @click.command(cls=Command, context_settings={"show_default": True})
 @click.argument("path", metavar="TRACE", type=click.Path(path_type=Path))
 @click.option("--policy", "policies", type=click.Choice(POLICIES), multiple=True, help="Repeatable (default: all).")
-@click.option("--pool", metavar="NAME", help="Use [scaling.pools.NAME] of the configuration instead of the defaults.")
+@click.option("--pool", metavar="NAME", help="Use [scaling.pools.NAME] of the file, or else of the running cluster.")
 @click.option("--min", "low", type=click.IntRange(0, 100_000), help="Override instances_min.")
 @click.option("--max", "high", type=click.IntRange(1, 100_000), help="Override instances_max.")
 @click.option("--target", type=click.IntRange(10, 95), help="Override target_percent.")
@@ -144,16 +146,25 @@ def simulate(
 def _choose_settings(
     session: Session, pool: str | None, low: int | None, high: int | None, target: int | None
 ) -> PoolScalingSettings:
-    settings: PoolScalingSettings | None = PoolScalingSettings()
-    if pool:
-        config = session.load_config()
-        settings = config.scaling.pool(pool) if config else None
-    if settings is None:
-        raise click.BadParameter(f"the configuration has no [scaling.pools.{pool}]; see --config", param_hint="--pool")
+    settings = _find_settings(session, pool) if pool else PoolScalingSettings()
     low, high = settings.instances_min if low is None else low, high or settings.instances_max
     if low > high:
         raise click.UsageError(f"the minimum of {low} exceeds the maximum of {high}; change --min or --max")
     return replace(settings, instances_min=low, instances_max=high, target_percent=target or settings.target_percent)
+
+
+def _find_settings(session: Session, pool: str) -> PoolScalingSettings:
+    """Return a pool's table. The file comes first, so that a change can be simulated before it is applied."""
+    config = session.load_config()
+    settings = config.scaling.pool(pool) if config else None
+    problem = f"the configuration has no [scaling.pools.{pool}]; see --config"
+    try:
+        settings = settings or session.client(PolicyClient).get().effective.pools.get(pool)
+    except CoordinatorError as error:
+        problem += f"; the cluster cannot be asked for it: {error}"
+    if settings is None:
+        raise click.BadParameter(problem, param_hint="--pool")
+    return settings
 
 
 def _format_outcomes(outcomes: Mapping[str, PolicyScore], sla_s: float) -> str:

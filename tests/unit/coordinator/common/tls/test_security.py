@@ -30,6 +30,7 @@ from coordinator.api.v1 import (
     launch_pb2,
     link_pb2,
     metrics_pb2,
+    policy_pb2,
     provisioning_pb2,
     quota_pb2,
     replication_pb2,
@@ -207,6 +208,7 @@ def services() -> list[ServiceDescriptor]:
         user_pb2,
         bottleneck_pb2,
         scaling_pb2,
+        policy_pb2,
         schedule_pb2,
         alert_pb2,
         quota_pb2,
@@ -233,7 +235,7 @@ def test_role_table_matches_the_rules_for_every_method() -> None:
     changes |= {"CreateJoinToken", "ListJoinTokens", "RevokeJoinToken", "ReplaceInstance"}
     changes |= {"ReleaseShard", "DiscardCopies", "RecoverShard", "ReadOutput", "SetQuota", "GetLatestFrames"}
     changes |= {"RevokeCertificates", "SetTrustBundle", "InstallCaKey", "ListAuditRecords"}
-    changes |= {"SetPoolSize", "SetScalingPaused"}
+    changes |= {"SetPoolSize", "SetScalingPaused", "SetPolicy", "TakeBackup"}
     changes |= {"ChangeAlertRules", "CreateSilence", "DeleteSilence", "TestAlertChannels"}
     changes |= {"ChangeSettings", "AbortMove", "ApplyJobs", "DeleteJob", "SetJobPaused", "TransferLeadership", "Backup"}
     changes |= {"ReplaceMaster", "CancelLaunches", "FinishRestore", "CreateToken", "ListTokens", "RevokeToken"}

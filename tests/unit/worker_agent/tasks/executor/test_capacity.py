@@ -38,6 +38,14 @@ def test_an_autoscaled_pool_keeps_ten_slots_on_a_shard_worker() -> None:
     assert [capacity.slots(pool, NEEDS) for pool in (demo.POOL, "default")] == [10, 500]
 
 
+def test_applied_tables_override_the_file() -> None:
+    """A pool that is no longer autoscaled becomes elastic, and the reverse."""
+    capacity = Capacity(demo.configure(ClusterConfig()), WorkerSettings(), 8 * GIB)
+    capacity.adopt({demo.POOL: NEEDS, "default": NEEDS})
+    assert capacity.follow_policy({demo.POOL: False, "default": True}) == {demo.POOL: 500, "default": 10}
+    assert capacity.elastic_pools == {demo.POOL}
+
+
 def use_memory(capacity: Capacity, percent: float) -> None:
     """Let other programs fill a machine of 8 GiB."""
     capacity.note_memory(own_bytes=0, host_available_bytes=8 * GIB * (100 - percent) / 100)
