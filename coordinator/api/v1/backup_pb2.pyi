@@ -27,22 +27,26 @@ class ScheduledBackup(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     CLUSTER_FIELD_NUMBER: _builtins.int
     TAKEN_UNIX_MS_FIELD_NUMBER: _builtins.int
+    IS_UNFINISHED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Its name."""
     cluster: _builtins.str
     """The name of its cluster, a hyphen, and the start of that cluster's id."""
     taken_unix_ms: _builtins.int
     """When it was begun."""
+    is_unfinished: _builtins.bool
+    """It is still being taken, and may yet fail."""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         cluster: _builtins.str = ...,
         taken_unix_ms: _builtins.int = ...,
+        is_unfinished: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "name", b"name", "taken_unix_ms", b"taken_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "is_unfinished", b"is_unfinished", "name", b"name", "taken_unix_ms", b"taken_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -54,12 +58,17 @@ class ListBackupsRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    IS_LOCAL_FIELD_NUMBER: _builtins.int
+    is_local: _builtins.bool
+    """Only those at the destination of the called master."""
     def __init__(
         self,
+        *,
+        is_local: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_local", b"is_local"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -88,3 +97,120 @@ class ListBackupsResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ListBackupsResponse: _TypeAlias = ListBackupsResponse  # noqa: Y015
+
+@_typing.final
+class BackupDestination(_message.Message):
+    """A master that can take backups, and its schedule. The URL is left out, because it can hold a secret."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MASTER_ID_FIELD_NUMBER: _builtins.int
+    INTERVAL_S_FIELD_NUMBER: _builtins.int
+    KEEP_FIELD_NUMBER: _builtins.int
+    master_id: _builtins.str
+    """The master."""
+    interval_s: _builtins.float
+    """Its `backup.interval_s`, or the applied one."""
+    keep: _builtins.int
+    """Its `backup.keep`, or the applied one."""
+    def __init__(
+        self,
+        *,
+        master_id: _builtins.str = ...,
+        interval_s: _builtins.float = ...,
+        keep: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["interval_s", b"interval_s", "keep", b"keep", "master_id", b"master_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BackupDestination: _TypeAlias = BackupDestination  # noqa: Y015
+
+@_typing.final
+class ListBackupDestinationsRequest(_message.Message):
+    """Asks which masters can take backups."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IS_LOCAL_FIELD_NUMBER: _builtins.int
+    is_local: _builtins.bool
+    """Only about the called master."""
+    def __init__(
+        self,
+        *,
+        is_local: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_local", b"is_local"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListBackupDestinationsRequest: _TypeAlias = ListBackupDestinationsRequest  # noqa: Y015
+
+@_typing.final
+class ListBackupDestinationsResponse(_message.Message):
+    """The masters that can take backups."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DESTINATIONS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def destinations(self) -> _containers.RepeatedCompositeFieldContainer[Global___BackupDestination]:
+        """The first one has the schedule that counts: the shortest interval of a running master."""
+
+    def __init__(
+        self,
+        *,
+        destinations: _abc.Iterable[Global___BackupDestination] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["destinations", b"destinations"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListBackupDestinationsResponse: _TypeAlias = ListBackupDestinationsResponse  # noqa: Y015
+
+@_typing.final
+class TakeBackupRequest(_message.Message):
+    """Asks for a backup now."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TakeBackupRequest: _TypeAlias = TakeBackupRequest  # noqa: Y015
+
+@_typing.final
+class TakeBackupResponse(_message.Message):
+    """The backup is stored."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BACKUP_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def backup(self) -> Global___ScheduledBackup:
+        """The new file."""
+
+    def __init__(
+        self,
+        *,
+        backup: Global___ScheduledBackup | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TakeBackupResponse: _TypeAlias = TakeBackupResponse  # noqa: Y015

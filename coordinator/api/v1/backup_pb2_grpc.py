@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class BackupServiceStub:
-    """Served by the leader.
+    """The leader answers for the cluster, by asking each master about its own `backup.url`.
     """
 
     def __init__(self, channel):
@@ -40,14 +40,38 @@ class BackupServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_backup__pb2.ListBackupsRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_backup__pb2.ListBackupsResponse.FromString,
                 _registered_method=True)
+        self.ListBackupDestinations = channel.unary_unary(
+                '/coordinator.api.v1.BackupService/ListBackupDestinations',
+                request_serializer=coordinator_dot_api_dot_v1_dot_backup__pb2.ListBackupDestinationsRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_backup__pb2.ListBackupDestinationsResponse.FromString,
+                _registered_method=True)
+        self.TakeBackup = channel.unary_unary(
+                '/coordinator.api.v1.BackupService/TakeBackup',
+                request_serializer=coordinator_dot_api_dot_v1_dot_backup__pb2.TakeBackupRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_backup__pb2.TakeBackupResponse.FromString,
+                _registered_method=True)
 
 
 class BackupServiceServicer:
-    """Served by the leader.
+    """The leader answers for the cluster, by asking each master about its own `backup.url`.
     """
 
     def ListBackups(self, request, context):
-        """Lists the backups at `backup.url`, and the one that is being taken.
+        """Lists the stored backups, and the one that is being taken.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListBackupDestinations(self, request, context):
+        """Lists the masters that have a `backup.url`.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def TakeBackup(self, request, context):
+        """Makes this master take a backup, and returns once it is stored. Cancelling the call abandons the backup.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -61,6 +85,16 @@ def add_BackupServiceServicer_to_server(servicer, server):
                     request_deserializer=coordinator_dot_api_dot_v1_dot_backup__pb2.ListBackupsRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_backup__pb2.ListBackupsResponse.SerializeToString,
             ),
+            'ListBackupDestinations': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListBackupDestinations,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_backup__pb2.ListBackupDestinationsRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_backup__pb2.ListBackupDestinationsResponse.SerializeToString,
+            ),
+            'TakeBackup': grpc.unary_unary_rpc_method_handler(
+                    servicer.TakeBackup,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_backup__pb2.TakeBackupRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_backup__pb2.TakeBackupResponse.SerializeToString,
+            ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
             'coordinator.api.v1.BackupService', rpc_method_handlers)
@@ -70,7 +104,7 @@ def add_BackupServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class BackupService:
-    """Served by the leader.
+    """The leader answers for the cluster, by asking each master about its own `backup.url`.
     """
 
     @staticmethod
@@ -90,6 +124,60 @@ class BackupService:
             '/coordinator.api.v1.BackupService/ListBackups',
             coordinator_dot_api_dot_v1_dot_backup__pb2.ListBackupsRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_backup__pb2.ListBackupsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListBackupDestinations(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.BackupService/ListBackupDestinations',
+            coordinator_dot_api_dot_v1_dot_backup__pb2.ListBackupDestinationsRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_backup__pb2.ListBackupDestinationsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def TakeBackup(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.BackupService/TakeBackup',
+            coordinator_dot_api_dot_v1_dot_backup__pb2.TakeBackupRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_backup__pb2.TakeBackupResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -27,25 +27,33 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class BackupServiceStub:
-    """Served by the leader."""
+    """The leader answers for the cluster, by asking each master about its own `backup.url`."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> BackupServiceAsyncStub: ...
     ListBackups: _grpc.UnaryUnaryMultiCallable[_backup_pb2.ListBackupsRequest, _backup_pb2.ListBackupsResponse]
-    """Lists the backups at `backup.url`, and the one that is being taken."""
+    """Lists the stored backups, and the one that is being taken."""
+    ListBackupDestinations: _grpc.UnaryUnaryMultiCallable[_backup_pb2.ListBackupDestinationsRequest, _backup_pb2.ListBackupDestinationsResponse]
+    """Lists the masters that have a `backup.url`."""
+    TakeBackup: _grpc.UnaryUnaryMultiCallable[_backup_pb2.TakeBackupRequest, _backup_pb2.TakeBackupResponse]
+    """Makes this master take a backup, and returns once it is stored. Cancelling the call abandons the backup."""
 
 @_typing.type_check_only
 class BackupServiceAsyncStub(BackupServiceStub):
-    """Served by the leader."""
+    """The leader answers for the cluster, by asking each master about its own `backup.url`."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     ListBackups: _aio.UnaryUnaryMultiCallable[_backup_pb2.ListBackupsRequest, _backup_pb2.ListBackupsResponse]  # type: ignore[assignment]
-    """Lists the backups at `backup.url`, and the one that is being taken."""
+    """Lists the stored backups, and the one that is being taken."""
+    ListBackupDestinations: _aio.UnaryUnaryMultiCallable[_backup_pb2.ListBackupDestinationsRequest, _backup_pb2.ListBackupDestinationsResponse]  # type: ignore[assignment]
+    """Lists the masters that have a `backup.url`."""
+    TakeBackup: _aio.UnaryUnaryMultiCallable[_backup_pb2.TakeBackupRequest, _backup_pb2.TakeBackupResponse]  # type: ignore[assignment]
+    """Makes this master take a backup, and returns once it is stored. Cancelling the call abandons the backup."""
 
 class BackupServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by the leader."""
+    """The leader answers for the cluster, by asking each master about its own `backup.url`."""
 
     @_abc_1.abstractmethod
     def ListBackups(
@@ -53,6 +61,22 @@ class BackupServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _backup_pb2.ListBackupsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_backup_pb2.ListBackupsResponse, _abc.Awaitable[_backup_pb2.ListBackupsResponse]]:
-        """Lists the backups at `backup.url`, and the one that is being taken."""
+        """Lists the stored backups, and the one that is being taken."""
+
+    @_abc_1.abstractmethod
+    def ListBackupDestinations(
+        self,
+        request: _backup_pb2.ListBackupDestinationsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_backup_pb2.ListBackupDestinationsResponse, _abc.Awaitable[_backup_pb2.ListBackupDestinationsResponse]]:
+        """Lists the masters that have a `backup.url`."""
+
+    @_abc_1.abstractmethod
+    def TakeBackup(
+        self,
+        request: _backup_pb2.TakeBackupRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_backup_pb2.TakeBackupResponse, _abc.Awaitable[_backup_pb2.TakeBackupResponse]]:
+        """Makes this master take a backup, and returns once it is stored. Cancelling the call abandons the backup."""
 
 def add_BackupServiceServicer_to_server(servicer: BackupServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -134,7 +134,7 @@ def verify(session: Session, file: Path, identity_path: Path | None) -> None:
 def list_backups(session: Session, location: str) -> None:
     """List the scheduled backups, oldest first. The names are for the --name of `backup recover` and `users restore`.
 
-    By default the leader lists its backup.url, and includes a backup that it is still taking. With LOCATION, which is
+    By default the masters list their backup.url, and include a backup that is being taken. With LOCATION, which is
     a directory or a bucket's URL, the command needs no cluster.
 
     \b
@@ -147,7 +147,7 @@ def list_backups(session: Session, location: str) -> None:
         advice = "check the location"
     else:
         backups = session.client(BackupsClient).scheduled()
-        advice = "set backup.url in the masters' cluster.toml; if it is set, `clusterctl status` shows what failed"
+        advice = "set backup.url in a master's cluster.toml; if it is set, `clusterctl status` shows what failed"
     lines = [f"{each.name}  taken {local_time(each.taken_unix_ms)}" for each in backups]
     text = join_lines(*lines) if lines else f"no scheduled backups; {advice}"
     session.show({"backups": [to_plain(each) for each in backups]}, lambda: text)

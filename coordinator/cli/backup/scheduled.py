@@ -1,4 +1,4 @@
-"""Take one scheduled backup, and delete the oldest. The leader runs this module (features/backups/server.py).
+"""Take one scheduled backup, and delete the oldest. A master runs this module (features/backups/destination.py).
 
 The arguments are the master's id, and the backup's `cluster` and `name`. The configuration comes on standard input.
 """

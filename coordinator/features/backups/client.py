@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
-from coordinator.api.v1.backup_pb2 import ListBackupsRequest, ScheduledBackup
+from coordinator.api.v1.backup_pb2 import (
+    BackupDestination,
+    ListBackupDestinationsRequest,
+    ListBackupsRequest,
+    ScheduledBackup,
+)
 from coordinator.api.v1.backup_pb2_grpc import BackupServiceStub
 from coordinator.common.rpc.blocking import blocking
 from coordinator.common.rpc.connection import BlockingNamespace, Namespace
@@ -16,6 +21,12 @@ class AsyncBackupsClient(Namespace):
         found = await self._masters.call(lambda link: link.stub(BackupServiceStub).ListBackups, ListBackupsRequest())
         return list(found.backups)
 
+    async def destinations(self) -> list[BackupDestination]:
+        """Return the masters that have a `backup.url`, the one whose schedule counts first."""
+        request = ListBackupDestinationsRequest()
+        found = await self._masters.call(lambda link: link.stub(BackupServiceStub).ListBackupDestinations, request)
+        return list(found.destinations)
+
 
 class BackupsClient(BlockingNamespace[AsyncBackupsClient]):
     """The blocking form of `AsyncBackupsClient`."""
@@ -23,3 +34,4 @@ class BackupsClient(BlockingNamespace[AsyncBackupsClient]):
     _ASYNC = AsyncBackupsClient
 
     scheduled = blocking(AsyncBackupsClient.scheduled)
+    destinations = blocking(AsyncBackupsClient.destinations)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
@@ -35,6 +35,11 @@ def is_postdated(backup: ScheduledBackup) -> bool:
     return backup.taken_unix_ms > 1_000 * time.time()
 
 
+def oldest_first(backups: Iterable[ScheduledBackup]) -> list[ScheduledBackup]:
+    """Sort backups by age. Those dated in the future count as the oldest."""
+    return sorted(backups, key=lambda backup: (not is_postdated(backup), backup.taken_unix_ms))
+
+
 class Location:
     """The place that `backup.url` names. Methods raise CoordinatorError, whose message has no secret."""
 
@@ -56,7 +61,7 @@ class Location:
                 taken = datetime.strptime(match["time"], _TIME_FORMAT).replace(tzinfo=UTC)
                 if cluster_name in ("", match["cluster"].rpartition("-")[0]):
                     found.append(new_backup(match["cluster"], 1_000 * int(taken.timestamp())))
-        return sorted(found, key=lambda backup: (not is_postdated(backup), backup.taken_unix_ms))
+        return oldest_first(found)
 
     def upload(self, path: Path) -> None:
         """Copy a file into the bucket, where it appears once it is complete."""

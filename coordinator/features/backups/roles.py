@@ -1,5 +1,11 @@
-"""Which roles may list the scheduled backups."""
+"""Which roles may call the methods of scheduled backups."""
 
-from coordinator.common.tls.authorization import READERS
+from coordinator.common.tls.authorization import OPERATORS, READERS
 
-ROLES = {"/coordinator.api.v1.BackupService/ListBackups": READERS}
+_BACKUPS = "/coordinator.api.v1.BackupService/"
+
+ROLES = {
+    _BACKUPS + "ListBackups": READERS,
+    _BACKUPS + "ListBackupDestinations": READERS,
+    _BACKUPS + "TakeBackup": OPERATORS,
+}

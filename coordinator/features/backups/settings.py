@@ -19,10 +19,11 @@ PUBLIC_KEY = matches(
 
 @dataclass(frozen=True, slots=True)
 class BackupSettings:
-    """Scheduled backups, which the leader takes. They include the CA's key and the configuration."""
+    """Scheduled backups, which a master with a `url` takes. They include the CA's key and the configuration.
+    `clusterctl config apply` changes `interval_s` and `keep` without a restart."""
 
     url: Annotated[str, LOCATION] = field(default="", repr=False)
-    """An absolute directory that all masters share, or a bucket in the form of `blobs.url`; empty for no backups."""
+    """An absolute directory, or a bucket in the form of `blobs.url`; empty if this master takes no backups."""
     recipients: Annotated[tuple[str, ...], PUBLIC_KEY] = field(default=(), repr=False)
     """The age or SSH public keys to encrypt to. Keep the private keys off the cluster's machines."""
     interval_s: Annotated[float, Range(1, 366 * DAY_S)] = 86_400.0

@@ -11,9 +11,9 @@ WORKER = "worker_agent.main"
 
 
 def shorten_master_timers() -> None:
-    from coordinator.features.backups import server
+    from coordinator.features.backups import schedule
 
-    server.WAIT_S_MAX = 20.0
+    schedule.WAIT_S_MAX = 20.0
 
 
 def shorten_worker_timers() -> None:

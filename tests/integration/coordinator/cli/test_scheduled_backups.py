@@ -1,4 +1,4 @@
-"""The leader takes backups by itself, and one command restores the newest onto an empty machine."""
+"""The masters take backups by themselves, and one command restores the newest onto an empty machine."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from click.testing import CliRunner, Result
 from coordinator.api import records
 from coordinator.cli.main import cli
 from coordinator.client import ClusterClient
-from coordinator.common.config.loader import load, parse
+from coordinator.common.config.loader import load, parse, render
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import SystemClock
 from coordinator.common.model.errors import ConfigError
@@ -126,6 +126,31 @@ def test_backups_go_to_a_directory_through_a_failover(tmp_path: Path) -> None:
     shown = clusterctl("backup", "verify", newest, "--identity", tmp_path / "key", "-o", "json").output
     assert "authority.key" in shown
     assert len(shown) < 1_000
+
+
+def test_a_master_with_a_destination_backs_up_whichever_leads(tmp_path: Path) -> None:
+    """The leader has no [backup], m2's directory is not mounted, and m3 takes the backups until it dies."""
+    url = str(tmp_path / "backups")
+    with backing_up(tmp_path / "old", "", masters=3) as cluster:
+        cluster.start(["m1", "w1"])
+        for master_id, own_url in (("m2", str(tmp_path / "unmounted" / "backups")), ("m3", url)):
+            own_file = cluster.directory / f"{master_id}.toml"
+            own_file.write_text(render(replace(cluster.config, backup=replace(cluster.config.backup, url=own_url))))
+            cluster.restart_with(master_id, "--config", str(own_file))
+        cluster.wait_leader()
+        client = cluster.client()
+        wait_until(lambda: client.status().master_failures_survived, "all masters vote")
+        if cluster.wait_leader() != "m1":
+            client.masters.transfer("m1")
+
+        name = wait_for_backup(url)
+        assert name in clusterctl("--config", cluster.config_path, "backup", "list").output
+        wait_until(lambda: client.metrics.current()[""].get("backup_age"), "the leader knows their age")
+        wait_until(lambda: not any("backup" in each for each in client.status().problems), "nothing is missed")
+
+        cluster.kill("m3")
+        wait_until(lambda: any("m3: unreachable" in each for each in client.status().problems), "the gap is reported")
+        wait_until(lambda: client.metrics.current()[""].get("backup_overdue") == 1, "the alert's condition holds")
 
 
 def test_other_files_do_not_disturb_the_backups(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
