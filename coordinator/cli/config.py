@@ -1,17 +1,25 @@
-"""clusterctl config: validate a configuration file."""
+"""clusterctl config: validate a configuration file, and apply its policy to a running cluster."""
 
 from __future__ import annotations
 
+import os
+import tomllib
 from pathlib import Path
 
 import click
 
-from coordinator.common.config.loader import find_daemon_config, load
+from coordinator.api.v1.backup_pb2 import BackupDestination
+from coordinator.common.config.loader import find_daemon_config, load, read_text
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.console.output import join_lines
 from coordinator.common.console.session import Group, Session, pass_session
+from coordinator.common.console.structure import Plain
 from coordinator.common.console.table import paragraph
 from coordinator.common.model.errors import ConfigError
+from coordinator.features.backups.client import BackupsClient
+from coordinator.features.policy.client import ClusterPolicy, PolicyClient
+from coordinator.features.policy.difference import TableChange, compare, tables_of
+from coordinator.features.policy.model import BackupSchedule, Policy, parse_policy
 
 
 def summary(path: str, config: ClusterConfig) -> str:
@@ -26,7 +34,7 @@ def summary(path: str, config: ClusterConfig) -> str:
 
 @click.group(cls=Group)
 def config() -> None:
-    """Check a configuration before it is used."""
+    """Check a configuration, and change scaling or the backups' schedule without a restart."""
 
 
 @config.command("check")
@@ -58,3 +66,99 @@ def check(session: Session, file: Path | None) -> int:
 
     session.show({"file": source, "valid": found is not None, "problems": list(problems)}, text)
     return 0 if found is not None else 1
+
+
+@config.command("show")
+@pass_session
+def show(session: Session) -> None:
+    """Print the scaling tables and the backups' schedule that are in effect, as a file for `config apply`.
+
+    \b
+    Example:
+      clusterctl config show
+    """
+    current = session.client(PolicyClient).get()
+    destinations = session.client(BackupsClient).destinations()
+    effective = _in_effect(current, destinations)
+    applied = list(tables_of(current.applied))
+    from_files = tables_of(effective.without(current.applied))
+    backup_masters = [each.master_id for each in destinations]
+    text = join_lines(
+        f"# Applied: {', '.join(applied) or 'nothing'}",
+        f"# From the masters' files: {', '.join(from_files) or 'nothing'}",
+        f"# Masters with a backup.url: {', '.join(backup_masters) or 'none'}",
+        "",
+        *effective.to_toml().splitlines(),
+    )
+    document = tomllib.loads(effective.to_toml())
+    document.update(revision=current.revision, applied=applied, backup_masters=backup_masters)
+    session.show(document, lambda: text)
+
+
+@config.command("apply")
+@click.argument("file", type=click.Path(path_type=Path), required=False)
+@click.option("--dry-run", is_flag=True, help="Only show the difference.")
+@click.option("--prune", is_flag=True, help="Stop autoscaling the pools that FILE omits. They keep their size.")
+@pass_session
+def apply(session: Session, file: Path | None, dry_run: bool, prune: bool) -> None:
+    """Change scaling and the backups' schedule without a restart, and show the difference.
+
+    Stores FILE's [scaling.pools.NAME] tables, and interval_s and keep of [backup], in the cluster. From then on they
+    override every machine's file. FILE may have only these tables, and is by default the cluster.toml in use.
+
+    \b
+    Examples:
+      clusterctl config apply --dry-run
+      clusterctl config apply scaling.toml --prune
+    """
+    file = file or session.find_config()
+    if file is None:
+        raise click.UsageError("there is no cluster.toml to apply; name a FILE")
+    wanted = parse_policy(read_text(file), str(file), environment=os.environ)
+
+    client = session.client(PolicyClient)
+    current = client.get()
+    destinations = session.client(BackupsClient).destinations()
+    before = _in_effect(current, destinations)
+    if prune:
+        wanted = Policy(dict.fromkeys(before.pools)).updated(wanted)
+    applied = current.applied.updated(wanted)
+    # A table that equals the leader's file is stored too, because the next leader's file may differ.
+    is_new = applied != current.applied or not current.is_understood
+    if is_new and not dry_run:
+        client.set(applied, expected_revision=current.revision)
+
+    changes = compare(before, before.updated(wanted))
+    lines = [line for change in changes for line in _describe(change)] or ["no difference"]
+    omitted_pools = Policy(before.without(wanted).pools)
+    lines += [f"{table} is not in the file, and stays; --prune removes it" for table in tables_of(omitted_pools)]
+    if current.applied.schedule and not wanted.schedule:
+        lines.append("[backup] has neither interval_s nor keep in the file, so the schedule stays")
+    if wanted.schedule and not destinations:
+        lines.append("no running master has a backup.url, so no backup is taken; set it, and restart that master")
+    if dry_run:
+        lines.append("dry run: nothing was changed")
+    elif is_new:
+        lines.append("applied")
+    lines.append("settings other than scaling and the backups' schedule still need a restart")
+    plain: list[Plain] = [
+        change._asdict() | {"options": [each._asdict() for each in change.options]} for change in changes
+    ]
+    session.show({"applied": is_new and not dry_run, "changes": plain}, lambda: join_lines(*lines))
+
+
+def _in_effect(current: ClusterPolicy, destinations: list[BackupDestination]) -> Policy:
+    """Return the tables in effect. Until a schedule is applied, it is that of a master that takes backups."""
+    if current.applied.schedule or not destinations:
+        return current.effective
+    return Policy(current.effective.pools, BackupSchedule(destinations[0].interval_s, destinations[0].keep))
+
+
+def _describe(change: TableChange) -> list[str]:
+    lines = [f"{change.table} {change.action}"]
+    for option in change.options:
+        if option.before:
+            lines.append(f"- {option.key} = {option.before}")
+        if option.after:
+            lines.append(f"+ {option.key} = {option.after}")
+    return lines

@@ -38,7 +38,11 @@ COMMANDS = (
     CliCommand("resume", "coordinator.cli.backup.commands:resume", "Let a restored cluster start to work."),
     CliCommand("init", "coordinator.cli.init:init", "Create the files for a new production cluster."),
     CliCommand("wait", "coordinator.cli.wait:wait", "Wait until all daemons are up and all shards are replicated."),
-    CliCommand("config", "coordinator.cli.config:config", "Check a configuration file."),
+    CliCommand(
+        "config",
+        "coordinator.cli.config:config",
+        "Check a configuration file, or apply its scaling and backup schedule.",
+    ),
     CliCommand("certs", "coordinator.cli.certs:certs", "Issue, inspect, revoke and rotate certificates."),
     CliCommand(
         "serve",
