@@ -6,7 +6,6 @@ import asyncio
 import os
 import sys
 import tempfile
-import threading
 from pathlib import Path
 from typing import NoReturn
 
@@ -60,9 +59,6 @@ def _enter(code: AppCode) -> None:
 
 
 async def _rehearse(job: Job, *, app: App, guard: EffectGuard, command: Command) -> None:
-    # On a thread, because a handler may block the event loop.
-    deadline = threading.Timer(job.duration_s_max, _exit)
-    deadline.start()
     command.receiver.start()
     guard.enforce(exempt=command.receiver)  # Before the first await, during which a hook's pool could connect again.
     trials = Trials(app, job, command)

@@ -12,13 +12,18 @@ from contextlib import suppress
 
 import msgspec
 
-from coordinator.common.model.errors import CoordinatorError
-from coordinator.features.deployments.rehearsal.job import Answer, Job, ReadCall, ReadResult
+from coordinator.common.model.errors import CoordinatorError, TaskNotFound
+from coordinator.features.deployments.rehearsal.job import Answer, Job, Progress, ReadCall, ReadResult
 from coordinator.features.deployments.rehearsal.reads import Read
 
 
 class ReadFailed(CoordinatorError):
     """The command could not make a read. The message is the name of its error's class."""
+
+    def __init__(self, result: ReadResult) -> None:
+        super().__init__(result.error)
+        self.is_transient = result.is_transient
+        self.is_task_gone = result.error == TaskNotFound.__name__
 
 
 class Command:
@@ -40,6 +45,10 @@ class Command:
         self._output.write(msgspec.json.encode(message) + b"\n")
         self._output.flush()
 
+    def report_progress(self) -> None:
+        """Keep the command from ending this process as stalled."""
+        self.answer(Progress())
+
     async def read(self, task_id: str, read: Read) -> bytes:
         """Have the command read from the cluster. `receiver` must have been started. Raises ReadFailed."""
         number = next(self._numbers)
@@ -48,7 +57,7 @@ class Command:
         self.answer(ReadCall(number=number, task_id=task_id, read=read))
         result = await asyncio.wrap_future(pending)
         if result.error:
-            raise ReadFailed(result.error)
+            raise ReadFailed(result)
         return result.value
 
     def _receive(self) -> None:

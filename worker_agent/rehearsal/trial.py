@@ -11,11 +11,13 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Callable
 from typing import Any, NoReturn, cast
 
 from coordinator.api.v1.state_pb2 import ReadRequest, ReadResponse, ScanRequest, ScanResponse
 from coordinator.features.deployments.rehearsal import reads
 from coordinator.features.deployments.rehearsal.job import Outcome, Verdict
+from coordinator.features.deployments.rehearsal.sample import is_running_code
 from coordinator.features.tasks.differences import Difference
 from worker_agent.errors import NonDeterministic
 from worker_agent.handler.runner import Runner
@@ -46,6 +48,7 @@ class Trial:
     Args:
         stored: The task, with its journal loaded.
         all_started: Set once every trial has started. Only then does a blocked replay use up its patience.
+        on_progress: Called when the handler repeats a recorded call, and when it is first blocked.
         may_enter_steps: Whether the kernel refuses the effects of an unfinished step that has recorded calls inside.
         has_cut_connections: Whether the import or a startup hook had opened a connection, which now fails.
     """
@@ -55,6 +58,7 @@ class Trial:
         stored: StoredTask,
         *,
         all_started: asyncio.Event,
+        on_progress: Callable[[], None],
         may_enter_steps: bool,
         has_cut_connections: bool,
     ) -> None:
@@ -68,6 +72,18 @@ class Trial:
         self._has_cut_connections = has_cut_connections
         self._reads = Reads()
         self._has_entered_graph = False
+        self._on_progress = on_progress
+        self._is_watching = False
+
+    @property
+    def has_caught_up(self) -> bool:
+        """Whether it has repeated the whole journal of a running task, which may be at work outside a step for long."""
+        return self._is_watching and not self._order.is_replaying and is_running_code(self._stored.task)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether its handler is still working through the journal."""
+        return not (self.verdict.done() or self.is_blocked.done() or self.has_caught_up)
 
     async def run(self, runner: Runner) -> None:
         """Run the handler until there is a verdict. The runner's inspector must be this trial."""
@@ -89,6 +105,10 @@ class Trial:
             self._decide("continues")
 
     # The verdict
+
+    def leave(self) -> None:
+        """End a trial that has caught up, without waiting for its handler's next call."""
+        self._decide("not_checked", reason="it has repeated its journal, and is at work outside a step")
 
     def stop_soon(self, reason: str) -> None:
         """Like `_stop`, from any thread."""
@@ -124,9 +144,10 @@ class Trial:
     def watch(self, order: Order, fatal: Fatal) -> None:
         self._order = order
         self._fatal = fatal
+        self._is_watching = True
 
     def on_match(self, record: CallRecord) -> None:
-        pass
+        self._on_progress()
 
     def before_step(self, call: CallRecord, journal: Journal) -> None:
         # A graph compares itself with its checkpoint before it starts a node, and the trial stops at that start.
@@ -146,7 +167,8 @@ class Trial:
             try:
                 return cast(R, await self._serve(request))
             except ReadFailed as error:
-                self._decide("not_checked", reason=f"a read from the cluster failed with {error}")
+                outcome: Outcome = "unreadable" if error.is_transient else "not_checked"
+                self._decide(outcome, reason=f"a read from the cluster failed with {error}")
         raise _Stopped
 
     async def _serve(self, request: object) -> object:
@@ -157,6 +179,7 @@ class Trial:
             case requests.Linger():
                 if not self.is_blocked.done():
                     self.is_blocked.set_result(None)
+                    self._on_progress()
                 await self._all_started.wait()
                 await asyncio.sleep(PATIENCE_S)
                 return None

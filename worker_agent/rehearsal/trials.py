@@ -29,6 +29,12 @@ from worker_agent.sdk.app import App
 LOADS_IN_FLIGHT_MAX = 16
 TURN_S = 0.25
 """The next trial starts after this long, even if the handler of the last one is still busy or sleeps."""
+CROWD = 4
+CROWDED_TURN_S = 5
+"""A turn is this much longer while `CROWD` trials are busy. Many on one core would all seem to have stalled."""
+CAUGHT_UP_S = 10
+"""After this long without a verdict, the trials that have caught up with their running tasks are left."""
+_WENT_ON = "it went on during the rehearsal"
 
 _on_effect: ContextVar[Callable[[str], object] | None] = ContextVar("on_effect", default=None)
 """Tells the trial whose code is running that an effect was refused."""
@@ -56,6 +62,7 @@ class Trials:
 
     async def load(self, task_ids: list[str]) -> list[StoredTask]:
         """Return the tasks that need a replay, and report the others."""
+        self._command.report_progress()
         loaded = await asyncio.gather(*map(self._load, task_ids))
         return [stored for stored in loaded if stored]
 
@@ -67,12 +74,16 @@ class Trials:
                 stored = StoredTask(task, read)
                 await stored.load()
         except ReadFailed as error:
-            reason = f"its journal cannot be read ({error})"
-            self._report(Verdict(task_id=task_id, outcome="not_checked", reason=reason))
+            if error.is_task_gone:
+                self._report(Verdict(task_id=task_id, outcome="not_checked", reason=_WENT_ON))
+            else:
+                reason = f"its journal cannot be read ({error})"
+                self._report(Verdict(task_id=task_id, outcome="unreadable", reason=reason))
             return None
+        self._command.report_progress()
         handler = self._app.handlers.get(task.name)
         if task.state in model.FINAL_STATES or task.id != task_id:  # A pipeline item's next stage has another id.
-            self._report(Verdict(task_id=task_id, outcome="not_checked", reason="it went on during the rehearsal"))
+            self._report(Verdict(task_id=task_id, outcome="not_checked", reason=_WENT_ON))
         elif handler is None:
             self._report(Verdict(task_id=task_id, outcome="no_handler"))
         elif not stored.entries or handler.definition.resident_memory_mb:  # A resident starts from its checkpoint.
@@ -89,15 +100,20 @@ class Trials:
             trial = Trial(
                 stored,
                 all_started=all_started,
+                on_progress=self._command.report_progress,
                 may_enter_steps=may_enter_steps,
                 has_cut_connections=has_cut_connections,
             )
             trials.append(trial)
             self._start(trial)
-            either: list[asyncio.Future[Any]] = [trial.verdict, trial.is_blocked]
-            await asyncio.wait(either, timeout=TURN_S, return_when=asyncio.FIRST_COMPLETED)
+            await _wait_for_any([trial], TURN_S)
+            busy = [each for each in trials if each.is_busy]
+            if len(busy) >= CROWD:
+                await _wait_for_any(busy, CROWDED_TURN_S)
+            if not trial.is_busy:
+                self._command.report_progress()
         all_started.set()
-        await asyncio.gather(*(trial.verdict for trial in trials))
+        await _wait_for_verdicts(trials)
 
     def _start(self, trial: Trial) -> None:
         settings = SdkSettings(
@@ -115,3 +131,20 @@ class Trials:
         context.run(_on_effect.set, trial.stop_soon)
         trial.verdict.add_done_callback(lambda verdict: self._report(verdict.result()))
         self._running.append(asyncio.create_task(trial.run(Runner(self._app, settings, trial)), context=context))
+
+
+async def _wait_for_any(trials: list[Trial], timeout_s: float) -> None:
+    """Wait until one of the trials has a verdict or is blocked."""
+    events: list[asyncio.Future[Any]] = []
+    for trial in trials:
+        events += [trial.verdict, trial.is_blocked]
+    await asyncio.wait(events, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+
+
+async def _wait_for_verdicts(trials: list[Trial]) -> None:
+    pending = {trial.verdict for trial in trials}
+    while pending:
+        decided, pending = await asyncio.wait(pending, timeout=CAUGHT_UP_S, return_when=asyncio.FIRST_COMPLETED)
+        for trial in trials:
+            if not decided and trial.has_caught_up:
+                trial.leave()

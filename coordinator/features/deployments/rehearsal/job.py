@@ -37,13 +37,12 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     hash_seed: int
     code: AppCode
     task_ids: list[str]
-    duration_s_max: float
-    """For all replays together."""
     runs_hooks: bool
     """Whether to run the startup hooks, which may connect and write."""
 
 
-Outcome: TypeAlias = Literal["continues", "differs", "no_handler", "not_checked"]
+Outcome: TypeAlias = Literal["continues", "differs", "no_handler", "not_checked", "timed_out", "unreadable"]
+"""A task is "not_checked" if no rehearsal could say more. The last two mean that this one could not finish."""
 
 
 class Verdict(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -54,6 +53,10 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     difference: Difference | None = None
     reason: str = ""
     """Why the task was not checked, or why its difference may not occur in a worker."""
+
+
+class Progress(msgspec.Struct, frozen=True, tag=True):
+    """The replays have advanced. The sample and its journals bound how often this is sent, so a rehearsal ends."""
 
 
 class Failure(msgspec.Struct, frozen=True, tag=True):
@@ -77,6 +80,8 @@ class ReadResult(msgspec.Struct, frozen=True, kw_only=True):
     value: bytes = b""
     error: str = ""
     """The name of the error's class, if the read has failed."""
+    is_transient: bool = False
+    """Whether the read that has failed may succeed later."""
 
 
-Answer: TypeAlias = Verdict | Failure | ReadCall
+Answer: TypeAlias = Verdict | Progress | Failure | ReadCall

@@ -12,6 +12,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -21,11 +22,15 @@ from typing import IO
 import msgspec
 
 from coordinator.common.model.errors import ConfigError, CoordinatorError
+from coordinator.common.rpc.retry import may_retry
 from coordinator.common.runtime.files import TEMPORARY_VARIABLES
-from coordinator.features.deployments.rehearsal.job import Answer, Failure, Job, ReadCall, ReadResult, Verdict
+from coordinator.features.deployments.rehearsal.job import Answer, Failure, Job, Progress, ReadCall, ReadResult, Verdict
 from coordinator.features.deployments.rehearsal.local_worker import Account
 
 IMPORT_S_MAX = 120
+STALL_S_MAX = 60
+"""The process is ended once no replay has advanced for this long. Their total time has no limit."""
+POLL_S = 1
 DRAIN_S_MAX = 10
 """A program that the app has left behind may keep the output open after the process has ended."""
 READS_IN_FLIGHT_MAX = 16
@@ -59,10 +64,7 @@ def run_process(
         conversation = _Conversation(process, job, read)
         try:
             conversation.start()
-            status = process.wait(IMPORT_S_MAX + job.duration_s_max)
-            ending = f"exited with status {status}" if status else ""
-        except subprocess.TimeoutExpired as error:
-            ending = f"did not finish within {error.timeout:.0f} s"
+            ending = _wait(process, conversation)
         finally:
             _kill(process)
         conversation.join(DRAIN_S_MAX)
@@ -100,6 +102,20 @@ def _start(
     )
 
 
+def _wait(process: subprocess.Popen[bytes], conversation: _Conversation) -> str:
+    """Wait until the process ends or its replays stall. Return how it has failed, or "" if its verdicts count."""
+    started_s = time.monotonic()
+    while True:
+        with suppress(subprocess.TimeoutExpired):
+            status = process.wait(POLL_S)
+            return f"exited with status {status}" if status else ""
+        if conversation.advanced_s is None:
+            if time.monotonic() - started_s > IMPORT_S_MAX:
+                return f"did not start within {IMPORT_S_MAX} s; see what the import or a startup hook waits for"
+        elif time.monotonic() - conversation.advanced_s > STALL_S_MAX:
+            return ""
+
+
 def _kill(process: subprocess.Popen[bytes]) -> None:
     """End the process, and the programs that the app has started."""
     if sys.platform != "win32":
@@ -118,6 +134,8 @@ class _Conversation(threading.Thread):
         assert process.stdout is not None
         self.verdicts: dict[str, Verdict] = {}
         self.failure = ""
+        self.advanced_s: float | None = None
+        """When the replays last advanced, on the monotonic clock. None until the app has started."""
         self._input = process.stdin
         self._output = process.stdout
         self._job = job
@@ -138,6 +156,9 @@ class _Conversation(threading.Thread):
                         readers.submit(self._serve, answer)
                     case Verdict():
                         self.verdicts[answer.task_id] = answer
+                        self.advanced_s = time.monotonic()
+                    case Progress():
+                        self.advanced_s = time.monotonic()
                     case Failure():
                         self.failure = answer.message
         with suppress(OSError):
@@ -147,7 +168,7 @@ class _Conversation(threading.Thread):
         try:
             result = ReadResult(number=call.number, value=self._read(call))
         except CoordinatorError as error:
-            result = ReadResult(number=call.number, error=type(error).__name__)
+            result = ReadResult(number=call.number, error=type(error).__name__, is_transient=may_retry(error))
         self._send(result)
 
     def _send(self, message: Job | ReadResult) -> None:

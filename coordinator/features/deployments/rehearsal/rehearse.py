@@ -13,8 +13,9 @@ from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.task_pb2 import JournalEntry, TaskInfo
 from coordinator.common.config.loader import config_without_cluster
 from coordinator.common.console.session import Session
-from coordinator.common.model.errors import DefiniteError, Forbidden, TaskNotFound
+from coordinator.common.model.errors import CoordinatorError, DefiniteError, Forbidden, TaskNotFound
 from coordinator.common.rpc.connection import Connection
+from coordinator.common.rpc.retry import may_retry
 from coordinator.features.deployments.rehearsal import sample
 from coordinator.features.deployments.rehearsal.job import AppCode, Job, ReadCall, Verdict
 from coordinator.features.deployments.rehearsal.local_worker import Account
@@ -23,13 +24,11 @@ from coordinator.features.deployments.rehearsal.reads import Read, ReadBlobPart,
 from coordinator.features.deployments.rehearsal.report import Report, add_verdicts
 from coordinator.features.tasks import model
 from coordinator.features.tasks.client import TasksClient, open_router
+from coordinator.features.tasks.router import check_complete
 
 TASKS_DEFAULT = 200
 JOURNALS_PER_TASK = 4
 """For each task that is replayed, this many have their steps compared."""
-DURATION_S_PER_TASK = 0.075
-DURATION_S_MIN = 15
-"""With the listing and the import, the default sample then leaves a reload well within 30 s."""
 LIST_S_MAX = 5
 """No further page of tasks is requested after this long."""
 CALLS_IN_FLIGHT_MAX = 32
@@ -81,7 +80,12 @@ class _Tasks:
                 with suppress(TaskNotFound):
                     journals[task.id] = (await self._router.read_journal(task.id, "steps")).entries
 
-        await asyncio.gather(*map(read, to_read))
+        try:
+            await asyncio.gather(*map(read, to_read))
+        except CoordinatorError as error:
+            if not may_retry(error):
+                raise
+            raise DefiniteError(f"cannot read all journals: {error}; try again, or see `clusterctl status`") from None
         found = [task for task in to_read if task.id in journals]
         return Sample(sample.choose_to_replay(found, journals, count), len(started), warnings)
 
@@ -90,23 +94,18 @@ class _Tasks:
         states = [task_pb2.TASK_STATE_WAITING, task_pb2.TASK_STATE_RUNNING]
         request = task_pb2.ListTasksRequest(states=states, limit=model.LIST_TASKS_MAX)
         tasks: dict[str, TaskInfo] = {}
-        silent_shards: set[int] = set()
         warnings = []
         ends_s = time.monotonic() + LIST_S_MAX
         while True:
-            page = await self._router.list_tasks(request)
+            page = await self._router.list_tasks(request, needs_all=True)
+            check_complete(page.silent_shards, "tasks")
             tasks.update((task.id, task) for task in page.tasks)
-            silent_shards.update(page.silent_shards)
             if not page.is_truncated or not page.tasks:
                 break
             if time.monotonic() > ends_s:
                 warnings.append(f"the sample is from the newest {len(tasks):,} unfinished tasks, and there are more")
                 break
             request.until_unix_ms = page.tasks[-1].submitted_unix_ms
-        if silent_shards and not tasks:
-            raise DefiniteError(f"cannot list the tasks of {len(silent_shards)} shards; see `clusterctl status`")
-        if silent_shards:
-            warnings.append(f"{len(silent_shards)} shards did not answer, so their tasks were not tried")
         return sample.find_candidates(list(tasks.values())), warnings
 
 
@@ -114,7 +113,7 @@ def take_sample(session: Session, count: int = TASKS_DEFAULT, *, names: Collecti
     """Choose up to `count` tasks, of any name if there are no `names`.
 
     Raises:
-        CoordinatorError: Such as Forbidden, if the caller may not read journals.
+        CoordinatorError: A shard did not answer, or the caller may not read journals.
     """
     return session.client(_Tasks).take_sample(count, names)
 
@@ -154,7 +153,6 @@ def rehearse(
         hash_seed=hash_seed,
         code=code,
         task_ids=[task.id for task in chosen.tasks],
-        duration_s_max=max(DURATION_S_MIN, DURATION_S_PER_TASK * len(chosen.tasks)),
         runs_hooks=runs_hooks,
     )
     tasks = session.client(_Tasks)
@@ -170,7 +168,7 @@ def rehearse(
         verdict = verdicts.get(task.id)
         if verdict is None:
             reason = "its replay did not finish in time"
-            verdicts[task.id] = Verdict(task_id=task.id, outcome="not_checked", reason=reason)
+            verdicts[task.id] = Verdict(task_id=task.id, outcome="timed_out", reason=reason)
         elif verdict.difference and tasks.has_moved_on(task):
             # What the replay has read of its state may be newer than its journal.
             reason = "it went on during the rehearsal"

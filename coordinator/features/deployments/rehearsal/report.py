@@ -1,7 +1,8 @@
 """Count a rehearsal's verdicts, and decide whether they refuse a deployment. Pure.
 
-The invariant: a deployment is refused only if it would stop a task. Either it removes the task's handler, or it causes
-a pause. For that, the task must not be paused already, and the difference must not be in doubt.
+The invariant: a deployment is refused only if it would stop a task, or if the rehearsal could not finish finding that
+out. It stops a task by removing its handler, or by causing a pause. For a pause, the task must not be paused already,
+and the difference must not be in doubt.
 """
 
 from __future__ import annotations
@@ -50,6 +51,8 @@ class Report:
     """Those of `would_continue` that are paused now."""
     would_pause: list[Group] = field(default_factory=list)
     would_lose_handler: list[Group] = field(default_factory=list)
+    timed_out: list[Group] = field(default_factory=list)
+    unreadable: list[Group] = field(default_factory=list)
     may_pause: list[Group] = field(default_factory=list)
     stay_paused: list[Group] = field(default_factory=list)
     not_checked: list[Group] = field(default_factory=list)
@@ -59,7 +62,36 @@ class Report:
     @property
     def is_refused(self) -> bool:
         """Whether a deployment should not go ahead."""
-        return bool(self.would_pause or self.would_lose_handler)
+        return bool(self.refusal)
+
+    @property
+    def refusal(self) -> str:
+        """One sentence with the first cause of a refusal and its remedy, or "" if a deployment may go ahead."""
+        if self.would_pause:
+            return f"{_count_tasks(self.would_pause)} would pause; put the changed call behind ctx.patched"
+        if self.would_lose_handler:
+            return (
+                f"{_count_tasks(self.would_lose_handler)} would have no handler; "
+                "keep the old name until its tasks have ended, or cancel them"
+            )
+        if self.unreadable:
+            return (
+                f"the rehearsal could not read {_count_tasks(self.unreadable)} from the cluster; "
+                "try again, or see `clusterctl status`"
+            )
+        if self.timed_out:
+            # Replays start in the order of the sample, so the later ones may only have waited for the first.
+            return (
+                f"the replays stopped advancing with {_count_tasks(self.timed_out)} left, "
+                f"first {self.timed_out[0].example} ({self.timed_out[0].name}); "
+                "look for a handler that sleeps, waits or loops outside a step, or try again on a less busy machine"
+            )
+        return ""
+
+
+def _count_tasks(groups: Sequence[Group]) -> str:
+    count = sum(group.count for group in groups)
+    return "1 task" if count == 1 else f"{count:,} tasks"
 
 
 def add_verdicts(
@@ -96,6 +128,14 @@ def add_verdicts(
                 group.reason = _OTHER_APP
                 _merge(report.not_checked, group)
             continue
+        if verdict.outcome == "unreadable":
+            _merge(report.unreadable, group)
+            continue
+        stays_on_old_code = is_running_code(task) and not moves_running
+        # A replay need not finish if even a difference would not refuse.
+        if verdict.outcome == "timed_out" and not task.is_paused and not stays_on_old_code:
+            _merge(report.timed_out, group)
+            continue
         if verdict.difference is None:
             _merge(report.not_checked, group)
             continue
@@ -103,7 +143,7 @@ def add_verdicts(
         group.difference_id = difference_id(task.name, verdict.difference.summary)
         if task.is_paused:
             _merge(report.stay_paused, group)
-        elif verdict.reason or (is_running_code(task) and not moves_running):
+        elif verdict.reason or stays_on_old_code:
             group.reason = verdict.reason or _STILL_RUNNING
             _merge(report.may_pause, group)
         else:
@@ -121,7 +161,7 @@ def _merge(groups: list[Group], new: Group) -> None:
 def report_to_plain(report: Report) -> dict[str, Plain]:
     """Convert a report for `-o json` and `-o yaml`."""
     fields = msgspec.json.decode(msgspec.json.encode(report))  # YAML has no tuples.
-    return {"is_refused": report.is_refused, **fields}
+    return {"is_refused": report.is_refused, "refusal": report.refusal, **fields}
 
 
 def report_text(report: Report) -> str:
@@ -136,6 +176,8 @@ def report_text(report: Report) -> str:
     for label, groups in (
         ("would pause", report.would_pause),
         ("would lose their handler", report.would_lose_handler),
+        ("timed out", report.timed_out),
+        ("could not be read", report.unreadable),
         ("may pause", report.may_pause),
         ("would stay paused", report.stay_paused),
         ("not checked", report.not_checked),

@@ -8,7 +8,7 @@ import pytest
 
 from coordinator.api.v1.task_pb2 import AttemptInfo, JournalEntry, TaskInfo
 from coordinator.features.deployments.rehearsal import sample
-from coordinator.features.deployments.rehearsal.job import Verdict
+from coordinator.features.deployments.rehearsal.job import Outcome, Verdict
 from coordinator.features.deployments.rehearsal.report import Group, Report, add_verdicts, report_text
 from coordinator.features.tasks.differences import Difference
 
@@ -74,3 +74,22 @@ def test_a_missing_handler_refuses_only_for_a_task_of_this_app() -> None:
     assert report.is_refused
     assert "would lose their handler: 1 of task order" in report_text(report)
     assert "not checked: 1 of task mail" in report_text(report)
+
+
+@pytest.mark.parametrize(
+    ("outcome", "fields", "remedy"),
+    [
+        ("timed_out", {}, "outside a step"),
+        ("unreadable", {}, "clusterctl status"),
+        ("timed_out", {"is_paused": True}, ""),
+        ("timed_out", {"wait": None}, ""),
+        ("not_checked", {}, ""),
+    ],
+)
+def test_an_unfinished_rehearsal_refuses(outcome: Outcome, fields: dict[str, Any], remedy: str) -> None:
+    """The exception is a replay whose result could not have refused."""
+    report = Report(under_way=1)
+    verdicts = {"0": Verdict(task_id="0", outcome=outcome)}
+    add_verdicts(report, [task(0, **fields)], verdicts, own_names=(), moves_running=False)
+    assert report.is_refused == bool(remedy)
+    assert remedy in report.refusal

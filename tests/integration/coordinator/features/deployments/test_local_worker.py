@@ -81,7 +81,6 @@ def test_the_named_interpreter_starts_as_the_account_without_our_variables(monke
             hash_seed=0,
             code=AppCode(app="shop:app", directory=directory, interpreter=str(interpreter)),
             task_ids=[],
-            duration_s_max=1,
             runs_hooks=False,
         )
         with pytest.raises(CannotRehearse, match=rf"ids {NOBODY} {NOBODY}, secret \[\]"):
