@@ -468,3 +468,133 @@ class ChangeSchedulesResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ChangeSchedulesResponse: _TypeAlias = ChangeSchedulesResponse  # noqa: Y015
+
+@_typing.final
+class ScheduleKey(_message.Message):
+    """Identifies a schedule."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    USER_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
+    """Its user."""
+    name: _builtins.str
+    """Its name."""
+    def __init__(
+        self,
+        *,
+        user: _builtins.str = ...,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ScheduleKey: _TypeAlias = ScheduleKey  # noqa: Y015
+
+@_typing.final
+class CountSchedulesRequest(_message.Message):
+    """Requests the counts of one page."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TASKS_FIELD_NUMBER: _builtins.int
+    FIRST_HASH_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    first_hash: _builtins.int
+    """Selects the shard. Its users with a lower key hash are left out."""
+    @_builtins.property
+    def tasks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of tasks or pipelines."""
+
+    @_builtins.property
+    def after(self) -> Global___ScheduleKey:
+        """The `next` of the previous page; absent for the first."""
+
+    def __init__(
+        self,
+        *,
+        tasks: _abc.Iterable[_builtins.str] | None = ...,
+        first_hash: _builtins.int = ...,
+        after: Global___ScheduleKey | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["after", b"after"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "first_hash", b"first_hash", "tasks", b"tasks"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CountSchedulesRequest: _TypeAlias = CountSchedulesRequest  # noqa: Y015
+
+@_typing.final
+class ScheduleCount(_message.Message):
+    """The schedules of one kind that name a task, including paused ones."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TASK_FIELD_NUMBER: _builtins.int
+    IS_LOOP_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    EXAMPLE_FIELD_NUMBER: _builtins.int
+    task: _builtins.str
+    """The task or pipeline."""
+    is_loop: _builtins.bool
+    """Whether they are enabled loops."""
+    count: _builtins.int
+    """How many."""
+    @_builtins.property
+    def example(self) -> Global___ScheduleKey:
+        """One of them."""
+
+    def __init__(
+        self,
+        *,
+        task: _builtins.str = ...,
+        is_loop: _builtins.bool = ...,
+        count: _builtins.int = ...,
+        example: Global___ScheduleKey | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["example", b"example"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "example", b"example", "is_loop", b"is_loop", "task", b"task"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ScheduleCount: _TypeAlias = ScheduleCount  # noqa: Y015
+
+@_typing.final
+class CountSchedulesResponse(_message.Message):
+    """The counts of one page."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COUNTS_FIELD_NUMBER: _builtins.int
+    LAST_HASH_FIELD_NUMBER: _builtins.int
+    NEXT_FIELD_NUMBER: _builtins.int
+    last_hash: _builtins.int
+    """The shard's last key hash. If it differs from that of the previous page, count again from the first page."""
+    @_builtins.property
+    def counts(self) -> _containers.RepeatedCompositeFieldContainer[Global___ScheduleCount]:
+        """In no particular order."""
+
+    @_builtins.property
+    def next(self) -> Global___ScheduleKey:
+        """Absent on the shard's last page."""
+
+    def __init__(
+        self,
+        *,
+        counts: _abc.Iterable[Global___ScheduleCount] | None = ...,
+        last_hash: _builtins.int = ...,
+        next: Global___ScheduleKey | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["next", b"next"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "last_hash", b"last_hash", "next", b"next"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CountSchedulesResponse: _TypeAlias = CountSchedulesResponse  # noqa: Y015

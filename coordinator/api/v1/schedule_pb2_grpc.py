@@ -51,6 +51,11 @@ class ScheduleServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_schedule__pb2.ChangeSchedulesRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_schedule__pb2.ChangeSchedulesResponse.FromString,
                 _registered_method=True)
+        self.CountSchedules = channel.unary_unary(
+                '/coordinator.api.v1.ScheduleService/CountSchedules',
+                request_serializer=coordinator_dot_api_dot_v1_dot_schedule__pb2.CountSchedulesRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_schedule__pb2.CountSchedulesResponse.FromString,
+                _registered_method=True)
 
 
 class ScheduleServiceServicer:
@@ -79,6 +84,13 @@ class ScheduleServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CountSchedules(self, request, context):
+        """Counts the schedules that name certain tasks, in one page of all the schedules of a shard. It takes no token.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ScheduleServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -96,6 +108,11 @@ def add_ScheduleServiceServicer_to_server(servicer, server):
                     servicer.ChangeSchedules,
                     request_deserializer=coordinator_dot_api_dot_v1_dot_schedule__pb2.ChangeSchedulesRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_schedule__pb2.ChangeSchedulesResponse.SerializeToString,
+            ),
+            'CountSchedules': grpc.unary_unary_rpc_method_handler(
+                    servicer.CountSchedules,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_schedule__pb2.CountSchedulesRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_schedule__pb2.CountSchedulesResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -181,6 +198,33 @@ class ScheduleService:
             '/coordinator.api.v1.ScheduleService/ChangeSchedules',
             coordinator_dot_api_dot_v1_dot_schedule__pb2.ChangeSchedulesRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_schedule__pb2.ChangeSchedulesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CountSchedules(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.ScheduleService/CountSchedules',
+            coordinator_dot_api_dot_v1_dot_schedule__pb2.CountSchedulesRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_schedule__pb2.CountSchedulesResponse.FromString,
             options,
             channel_credentials,
             insecure,

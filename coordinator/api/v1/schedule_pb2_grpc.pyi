@@ -41,6 +41,8 @@ class ScheduleServiceStub:
     """Returns the schedules of one user."""
     ChangeSchedules: _grpc.UnaryUnaryMultiCallable[_schedule_pb2.ChangeSchedulesRequest, _schedule_pb2.ChangeSchedulesResponse]
     """Deletes, pauses or resumes one schedule or all of a user's, atomically."""
+    CountSchedules: _grpc.UnaryUnaryMultiCallable[_schedule_pb2.CountSchedulesRequest, _schedule_pb2.CountSchedulesResponse]
+    """Counts the schedules that name certain tasks, in one page of all the schedules of a shard. It takes no token."""
 
 @_typing.type_check_only
 class ScheduleServiceAsyncStub(ScheduleServiceStub):
@@ -55,6 +57,8 @@ class ScheduleServiceAsyncStub(ScheduleServiceStub):
     """Returns the schedules of one user."""
     ChangeSchedules: _aio.UnaryUnaryMultiCallable[_schedule_pb2.ChangeSchedulesRequest, _schedule_pb2.ChangeSchedulesResponse]  # type: ignore[assignment]
     """Deletes, pauses or resumes one schedule or all of a user's, atomically."""
+    CountSchedules: _aio.UnaryUnaryMultiCallable[_schedule_pb2.CountSchedulesRequest, _schedule_pb2.CountSchedulesResponse]  # type: ignore[assignment]
+    """Counts the schedules that name certain tasks, in one page of all the schedules of a shard. It takes no token."""
 
 class ScheduleServiceServicer(metaclass=_abc_1.ABCMeta):
     """Served by every shard worker. A request with a `token` has only that token's permissions, and a schedule outside its
@@ -84,5 +88,13 @@ class ScheduleServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_schedule_pb2.ChangeSchedulesResponse, _abc.Awaitable[_schedule_pb2.ChangeSchedulesResponse]]:
         """Deletes, pauses or resumes one schedule or all of a user's, atomically."""
+
+    @_abc_1.abstractmethod
+    def CountSchedules(
+        self,
+        request: _schedule_pb2.CountSchedulesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_schedule_pb2.CountSchedulesResponse, _abc.Awaitable[_schedule_pb2.CountSchedulesResponse]]:
+        """Counts the schedules that name certain tasks, in one page of all the schedules of a shard. It takes no token."""
 
 def add_ScheduleServiceServicer_to_server(servicer: ScheduleServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -10,3 +10,5 @@ ROLES = {
     f"/coordinator.api.v1.ScheduleService/{method}": SUBMITTERS | frozenset(WORKER_ROLES)
     for method in ("PutSchedule", "ListSchedules", "ChangeSchedules")
 }
+# It reads the schedules of all users, which no worker needs.
+ROLES["/coordinator.api.v1.ScheduleService/CountSchedules"] = SUBMITTERS

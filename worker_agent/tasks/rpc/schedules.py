@@ -4,27 +4,32 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from itertools import islice
 from typing import Any
 
 from coordinator.api.v1 import schedule_pb2, schedule_pb2_grpc
-from coordinator.api.v1.schedule_pb2 import ScheduleDefinition
+from coordinator.api.v1.schedule_pb2 import ScheduleCount, ScheduleDefinition, ScheduleKey
 from coordinator.api.v1.state_pb2 import Mutation, WriteRequest
 from coordinator.api.v1.task_pb2 import Task, TaskCredential
 from coordinator.common.model.errors import Forbidden, InvalidRequest, VersionConflict
-from coordinator.common.model.keys import JOURNAL_PREFIX, key_hash
+from coordinator.common.model.keys import JOURNAL_PREFIX, SCHEDULE_PREFIX, key_hash
 from coordinator.common.model.scope import Scope
 from coordinator.common.rpc.masters import new_request_id
 from coordinator.common.runtime.grpc.handlers import Context
 from coordinator.common.tls.interceptor import caller_of
 from coordinator.features.schedules import model
 from coordinator.features.schedules import status as decide
+from coordinator.features.schedules.counts import PAGE_SCHEDULES, add_up
 from coordinator.features.schedules.loops import follow_job
 from coordinator.features.schedules.status import Rows
 from coordinator.features.tasks.model import parse_priority
 from coordinator.features.tasks.router import TaskRouter
 from worker_agent.data.state.generation import being_erased
+from worker_agent.data.state.walks import WalkThrottle
 from worker_agent.data.state.writes import check_user
+from worker_agent.data.storage.key_index import IndexedKey
 from worker_agent.tasks.owner.host import Owners
+from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.scheduler import calculate
 from worker_agent.tasks.owner.schedules import names_of, replace_rows
 from worker_agent.tasks.rpc.callers import Callers, check_user_access
@@ -119,6 +124,30 @@ class ScheduleService(schedule_pb2_grpc.ScheduleServiceServicer):
                 await self._write(user, mutations, [each.name for each in found], request.request_id)
                 return schedule_pb2.ChangeSchedulesResponse(count=len(found))
 
+    async def CountSchedules(
+        self, request: schedule_pb2.CountSchedulesRequest, context: Context
+    ) -> schedule_pb2.CountSchedulesResponse:
+        owner = await self._owners.at(request.first_hash)
+        driver = self._owners.driver
+        after = IndexedKey(SCHEDULE_PREFIX + request.after.name, request.after.user)
+        entries = owner.homes.walk(SCHEDULE_PREFIX, after=after)
+        page = driver.apply(lambda: list(islice(entries, PAGE_SCHEDULES)))
+        tasks = set(request.tasks)
+        throttle = WalkThrottle()
+        found = []
+        for entry in page:
+            definition = driver.apply(_read_definition, owner, entry)
+            if definition and definition.task in tasks and key_hash(entry.user) >= request.first_hash:
+                is_loop = definition.timing.is_loop
+                found.append(ScheduleCount(task=definition.task, is_loop=is_loop, count=1, example=_key_of(entry)))
+            await throttle.step()
+        await driver.settle(owner.homes.gate)  # Raises unless this worker is still the shard's only primary.
+        return schedule_pb2.CountSchedulesResponse(
+            counts=add_up(found),
+            last_hash=owner.last_hash,
+            next=_key_of(page[-1]) if len(page) == PAGE_SCHEDULES else None,
+        )
+
     async def _change(self, user: str, rows: Rows, action: schedule_pb2.ScheduleAction.ValueType) -> list[Mutation]:
         status = rows.status
         if action == schedule_pb2.SCHEDULE_ACTION_DELETE:
@@ -170,6 +199,17 @@ class ScheduleService(schedule_pb2_grpc.ScheduleServiceServicer):
                 await calculate(rows.status.timing, decide.finish, user, rows, ended)
             found.append(rows)
         return found
+
+
+def _read_definition(owner: Owner, entry: IndexedKey) -> ScheduleDefinition | None:
+    """Return None if the schedule has been deleted meanwhile, or its user's rows are corrupt so that it cannot run."""
+    home = owner.homes.peek(entry.user)
+    stored = home.get(entry.key) if home else None
+    return ScheduleDefinition.FromString(stored) if stored else None
+
+
+def _key_of(entry: IndexedKey) -> ScheduleKey:
+    return ScheduleKey(user=entry.user, name=entry.key.removeprefix(SCHEDULE_PREFIX))
 
 
 def _describe(rows: Rows, scope: Scope) -> schedule_pb2.ScheduleInfo:

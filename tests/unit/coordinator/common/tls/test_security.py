@@ -248,6 +248,8 @@ def test_role_table_matches_the_rules_for_every_method() -> None:
         for role in Role:
             if name == "Relay":
                 expected = True
+            elif name == "CountSchedules":
+                expected = role in (Role.OPERATOR, Role.SERVICE, Role.MASTER)
             elif "ScheduleService" in method:
                 expected = role is not Role.READER
             elif "AppService" in method:
