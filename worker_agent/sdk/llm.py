@@ -15,12 +15,12 @@ from typing import Any, Protocol
 from pydantic import BaseModel, ValidationError
 
 from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.model.providers import OPENAI
 from coordinator.features.tasks.differences import Difference
 from coordinator.features.threads.model import PHONE_THREAD
 from worker_agent.errors import NonDeterministic, Throttled
 from worker_agent.protocol.requests import JournalEntry
 from worker_agent.runtime.blocking import BlockingView, blocking
-from worker_agent.runtime.llm.accounts import OPENAI
 from worker_agent.runtime.llm.chat.fallback import first_reply
 from worker_agent.runtime.llm.chat.fitting import Fitting
 from worker_agent.runtime.llm.chat.loading import chat_client

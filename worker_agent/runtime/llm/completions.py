@@ -8,9 +8,10 @@ from dataclasses import dataclass
 from typing import Any
 from weakref import WeakValueDictionary
 
+from coordinator.common.model.providers import OPENAI
 from worker_agent.protocol.settings import SdkSettings
 from worker_agent.runtime.batching import TaskBatcher
-from worker_agent.runtime.llm.accounts import OPENAI, Account
+from worker_agent.runtime.llm.accounts import Account
 from worker_agent.runtime.llm.defaults import PLAIN_TOKENS
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.errors import ModelError, ModelOutage, is_sent, status_error, transport_error

@@ -32,8 +32,9 @@ from pydantic_ai.settings import ModelSettings
 
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest
+from coordinator.common.model.providers import Provider
 from worker_agent.protocol.settings import SdkSettings
-from worker_agent.runtime.llm.accounts import NO_KEY, Account, Api, ModelName, Provider
+from worker_agent.runtime.llm.accounts import NO_KEY, Account, Api, ModelName
 from worker_agent.runtime.llm.chat import conversation, models
 from worker_agent.runtime.llm.chat.private_parts import PrivateParts
 from worker_agent.runtime.llm.chat.request import ChatRequest, Listener

@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.extras import requires_extra
-from worker_agent.runtime.llm.accounts import ANTHROPIC, GOOGLE, OPENAI, PROVIDERS, Accounts, Provider
+from coordinator.common.model.providers import ANTHROPIC, GOOGLE, OPENAI, PROVIDERS, Provider
+from worker_agent.runtime.llm.accounts import Accounts
 from worker_agent.runtime.metering.prices import Prices
 from worker_agent.runtime.resources import Resources
 

@@ -6,7 +6,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from coordinator.common.model.errors import ConfigError
-from worker_agent.runtime.llm.accounts import ANTHROPIC, OPENAI, Accounts, ModelName, Provider
+from coordinator.common.model.providers import ANTHROPIC, OPENAI, Provider
+from worker_agent.runtime.llm.accounts import Accounts, ModelName
 from worker_agent.runtime.llm.proxy import anthropic_rules, openai_rules
 from worker_agent.runtime.llm.proxy.checks import Json
 from worker_agent.runtime.metering.call import CallRefused

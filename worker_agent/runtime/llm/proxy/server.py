@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Any, Self
 from weakref import WeakValueDictionary
 
 from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.model.providers import ANTHROPIC
 from coordinator.common.runtime.shielding import shield
 from coordinator.common.runtime.threads import in_thread
 from coordinator.features.tasks.json_budget import JsonBudget, OverBudget
 from worker_agent.errors import Throttled
 from worker_agent.runtime.blocking import BlockingView
-from worker_agent.runtime.llm.accounts import ANTHROPIC
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.metered_http.intercept import proxy_ports
 from worker_agent.runtime.llm.metered_http.relay import DRAIN_S

@@ -9,7 +9,8 @@ from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from worker_agent.runtime.llm.accounts import OPENAI, Account, Api
+from coordinator.common.model.providers import OPENAI
+from worker_agent.runtime.llm.accounts import Account, Api
 from worker_agent.runtime.llm.defaults import is_openai_reasoning_model, reply_tokens
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.errors import ModelOutage, ModelRefusal, refusal_json

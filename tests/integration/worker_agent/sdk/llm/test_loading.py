@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
+from coordinator.common.model.providers import PROVIDERS
 from tests.support.app_cluster import app_cluster
 from tests.support.waiting import WAIT_S
 from worker_agent.examples.models import ANTHROPIC_MODEL, GOOGLE_MODEL, OPENAI_MODEL
-from worker_agent.runtime.llm.accounts import PROVIDERS
 from worker_agent.testing import StandInModel
 
 pytestmark = pytest.mark.full
