@@ -2,7 +2,7 @@
 
     python -I -S exec_limited.py [--secret NAME=PATH]... [--memory BYTES] [--cpu SECONDS] [--files COUNT]
         [--user NAME] [--python-file PATH]... [--directory PATH]
-        [--confine mounts|landlock] [--hide PATH]... [--read-only PATH]... [--own PATH]
+        [--confine mounts|landlock] [--hide PATH]... [--read-only PATH]... [--own PATH] [--show PATH]
         -- PROGRAM [ARGUMENT...]
 
 Handler processes and jobs start through this script if they use one of these options. It imports no third-party
@@ -111,13 +111,13 @@ def confine(pairs: list[tuple[str, str]], options: dict[str, str]) -> None:
     sys.path.append(__file__.rsplit(os.sep, 3)[0])  # -I and -S leave this package off the path.
     from worker_agent.process.restrictions import landlock, mounts
 
-    kinds = ("hide", "read-only", "own")
-    hidden, read_only, own = ([path for name, path in pairs if name == kind] for kind in kinds)
+    kinds = ("hide", "read-only", "own", "show")
+    hidden, read_only, own, shown = ([path for name, path in pairs if name == kind] for kind in kinds)
     try:
         if options["confine"] == "mounts":
-            mounts.protect(hidden, read_only, own)
-            hidden, read_only, own = [], [], []
-        ruleset = landlock.build_ruleset(hidden, read_only, own)
+            mounts.protect(hidden, read_only, own=own, shown=shown)
+            hidden = read_only = own = shown = []
+        ruleset = landlock.build_ruleset(hidden, read_only, own=own, shown=shown)
         if "user" in options:
             switch_user(options["user"])
         landlock.enforce(ruleset)

@@ -14,14 +14,17 @@ TERMINAL_VARIABLE = "CLUSTERCTL_DEV_ENDPOINT"
 """Holds "PORT:TOKEN" in the workers of `clusterctl dev`. coordinator/dev/terminal.py describes the connection."""
 DATA_FILES_VARIABLE = "CLUSTERCTL_DEV_DATA_FILES"
 """The same for their handler processes, and coordinator/dev/data_files.py."""
+RELEASE_VARIABLE = "APP_RELEASE_DIRECTORY"
+"""Where a process imports the app from, if that has a release with files."""
 FRAMEWORK = tuple(str(Path(__file__).parents[3] / name) for name in ("coordinator", "worker_agent"))
 DIRECTORIES_MAX = 2_000
 SOURCE_BYTES_MAX = 16 << 20
 """These limits keep the search short if an app is in a home directory. It goes breadth first."""
 EMPTY_LEVELS_MAX = 2
 """The search passes through this many nested directories without a module, which may be namespace packages."""
-_SKIPPED = frozenset({"__pycache__", "node_modules", "_apps", "_instances"})
-"""The last two are in a cluster's data directory, and hold the workspaces of users."""
+SHARED_DATA_DIRECTORIES = ("_apps", "_instances", "_releases")
+"""Beside the daemons' own in a data directory. They hold users' workspaces and other versions of the app."""
+_SKIPPED = frozenset({"__pycache__", "node_modules", *SHARED_DATA_DIRECTORIES})
 _OTHER_PROJECT = frozenset({"pyvenv.cfg", "conda-meta", "pyproject.toml", ".git"})
 
 

@@ -54,8 +54,13 @@ NO_CONFINEMENT = Confinement()
 
 
 def app_directory(config: ClusterConfig, worker_id: str) -> Path:
-    """Return the one part of the data directory that a worker's handlers and jobs can use."""
+    """Return the one part of the data directory that a worker's handlers and jobs can change."""
     return Path(config.data_directory, policy.APPS_DIRECTORY, worker_id).absolute()
+
+
+def releases_directory(config: ClusterConfig, worker_id: str) -> Path:
+    """Return where a worker unpacks releases. Its handlers and jobs can read them, but not change them."""
+    return Path(config.data_directory, policy.RELEASES_DIRECTORY, worker_id).resolve()
 
 
 def plan_confinement(config: ClusterConfig, settings: WorkerSettings, source: Path | None, own: Path) -> Confinement:
@@ -79,10 +84,15 @@ def plan_confinement(config: ClusterConfig, settings: WorkerSettings, source: Pa
         return plan([], {}, find_gaps(0, ""))
     make_private_directory(own.parent)
     make_private_directory(own)
+    releases = releases_directory(config, settings.id)
+    make_private_directory(releases.parent)
+    releases.mkdir(exist_ok=True)
+    releases.chmod(0o755)  # For jobs of other accounts, which reach it only through their mounts.
     read_only = policy.code_paths()
     hidden = private + without_nested(list(policy.spare(policy.secrets_of_account(), needed)))
     secrets += hidden
     options = [*_repeat("--hide", hidden), *_repeat("--read-only", read_only), "--own", str(own)]
+    options += ["--show", str(releases)]
     variables = _variables(hidden, own) | _prepare_bytecode_cache()
 
     # Landlock alone does not cover sockets, and would protect the app's files only by freezing their directory.

@@ -22,10 +22,13 @@ from coordinator.common.config.loader import CONFIG_NAME
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.rpc.locator import CERTIFICATES_VARIABLE, state_directory
 from coordinator.common.runtime import lock
+from coordinator.common.runtime.sources import SHARED_DATA_DIRECTORIES
 from worker_agent.process.restrictions.paths import entries_of, is_within
 
 APPS_DIRECTORY = "_apps"
 """Holds a directory for each worker's handlers and jobs. It is not a valid id, so no daemon's data can be there."""
+RELEASES_DIRECTORY = "_releases"
+"""The same for each worker's unpacked releases."""
 FILE_VARIABLES = (CERTIFICATES_VARIABLE, "CONSUL_HTTP_TOKEN_FILE", "CONSUL_CLIENT_KEY")
 SYSTEM_PATHS = ("/bin", "/boot", "/etc", "/lib", "/lib64", "/run/systemd", "/sbin", "/sys", "/usr", "/var/spool/cron")
 LOGIN_PATHS = (
@@ -115,7 +118,7 @@ def _daemon_paths(source: Path | None, data: Path, certificates: Path) -> list[P
         with suppress(OSError, ValueError, LookupError, TypeError):  # Written by `clusterctl nodes join`.
             paths.append(Path(json.loads(source.with_name("operator.json").read_bytes())["certificate_directory"]))
     # The parts stay hidden if the app shares one of the directories; see `spare`.
-    parts = [data / APPS_DIRECTORY, data / "_instances"]
+    parts = [data / name for name in SHARED_DATA_DIRECTORIES]
     with suppress(OSError):
         parts += [*(file.parent for file in data.glob(f"*/{lock.FILE_NAME}")), *certificates.glob("*.key")]
         parts += data.glob("*/shards")  # It may be a link to another disk.

@@ -19,9 +19,10 @@ RAW_DEVICES = ("/dev/mem", "/dev/kmem", "/dev/port", "/dev/sg", "/dev/bsg", "/de
 """Prefixes of the character devices that expose memory, disks or the console."""
 
 
-def build_ruleset(hidden: list[str], read_only: list[str], own: list[str]) -> int:
-    """Allow everything but raw devices, `hidden` (except for `own`), and changing `read_only`. Raises OSError.
+def build_ruleset(hidden: list[str], read_only: list[str], *, own: list[str], shown: list[str]) -> int:
+    """Allow everything but raw devices, `hidden`, and changing `read_only`. Raises OSError.
 
+    Within `hidden`, `own` stays usable and `shown` readable.
     A directory above one of these paths keeps its existing entries usable, but cannot gain or lose any.
     """
     writing = _handled_rights() & ~(EXECUTE | READ_FILE | READ_DIR | MAKE_CHAR | MAKE_BLOCK)
@@ -29,7 +30,7 @@ def build_ruleset(hidden: list[str], read_only: list[str], own: list[str]) -> in
     links = [entry for path in hidden + read_only for entry in route(path) if os.path.islink(entry)]
     rules = {"/": READ_DIR}
     for rights, paths in (
-        (EXECUTE | READ_FILE, all_except(unreadable)),
+        (EXECUTE | READ_FILE, all_except(unreadable) + outermost(shown)),
         (writing, all_except(unreadable + outermost(read_only) + links)),
         (EXECUTE | READ_FILE | writing, outermost(own)),
     ):

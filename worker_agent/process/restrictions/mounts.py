@@ -13,8 +13,8 @@ from worker_agent.process.restrictions.paths import entries_of, is_within, outer
 NOBODY = 65_534
 
 
-def protect(hidden: list[str], read_only: list[str], own: list[str]) -> None:
-    """Cover `hidden` except for the directories in `own`, and freeze `read_only`. Raises OSError.
+def protect(hidden: list[str], read_only: list[str], *, own: list[str], shown: list[str]) -> None:
+    """Cover `hidden` except for the directories in `own` and `shown`. Freeze `read_only` and `shown`. Raises OSError.
 
     One hidden path must be an existing directory. It serves as scratch space until it is covered.
     """
@@ -26,7 +26,7 @@ def protect(hidden: list[str], read_only: list[str], own: list[str]) -> None:
     scratch = next(filter(os.path.isdir, preferred + covered), None)
     if scratch is None:
         raise FileNotFoundError(0, "no private directory exists", "mount")
-    kept = {path: os.open(path, os.O_PATH) for path in outermost(own) if os.path.isdir(path)}
+    kept = {path: os.open(path, os.O_PATH) for path in outermost(own + shown) if os.path.isdir(path)}
     # The directories that lead to an own directory can be entered. Stand-ins for their entries make access fail with
     # "permission denied" and not with "no such file".
     passages = {entry for path in kept for entry in route(path)[:-1] if any(is_within(entry, top) for top in covered)}
@@ -51,6 +51,8 @@ def protect(hidden: list[str], read_only: list[str], own: list[str]) -> None:
     for path, descriptor in kept.items():
         kernel.mount(f"/proc/self/fd/{descriptor}", path, MS_BIND)
         os.close(descriptor)
+    for path in kept.keys() & outermost(shown):
+        kernel.set_read_only(path)
     os.chdir(directory)  # The old working directory may be beneath a new mount.
 
 
