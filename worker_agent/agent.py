@@ -56,6 +56,7 @@ from coordinator.features.auth.keys.cache import KeyCache
 from coordinator.features.auth.keys.grants import Grants
 from coordinator.features.auth.tokens.issuer import Issuer
 from coordinator.features.auth.tokens.verifier import TokenVerifier
+from coordinator.features.deployments.storage import ArchiveStorage
 from worker_agent.cron.launcher import Launcher, LaunchStats
 from worker_agent.cron.service import LaunchService
 from worker_agent.data.blobs.backup import BlobBackups
@@ -74,9 +75,11 @@ from worker_agent.data.state.upkeep import Upkeep
 from worker_agent.data.users.service import UserService
 from worker_agent.link.client import Links
 from worker_agent.link.relay import Relays
-from worker_agent.process.confinement.plan import app_directory, plan_confinement
+from worker_agent.process.confinement.plan import app_directory, plan_confinement, releases_directory
 from worker_agent.protocol.settings import SdkSettings
 from worker_agent.quotas.service import QuotaService
+from worker_agent.releases.mirror import ReleaseMirror
+from worker_agent.releases.store import ReleaseStore
 from worker_agent.server import LINK_METHODS, WorkerServer
 from worker_agent.session.assignments import AssignmentTracker, Stored, decode
 from worker_agent.session.cluster_clock import ClusterClock
@@ -240,6 +243,10 @@ class WorkerAgent:
         stack.push_async_callback(self._relays.close)
         connections.use_links(self._links.channel, self._relays.grpc_address)
         self._cluster.task_router.catalog.instance_id = self._settings.id
+        self._archives = ArchiveStorage(self._cluster.task_router.calls)
+        unpacked = releases_directory(self._config, self._settings.id)
+        self._releases = ReleaseStore(self._directory, unpacked, self._archives.fetch)
+        stack.callback(self._releases.close)
         if self._settings.app:
             from worker_agent.tasks.executor.executor import Executor
 
@@ -251,6 +258,8 @@ class WorkerAgent:
                 lambda: self._metrics,
                 credentials.loaded.leaf.constraints if credentials else None,
                 self._confinement,
+                store=self._releases,
+                was_connected_at=lambda at_ms: self._driver.was_connected_at(at_ms),
                 env_file=self._env_file,
                 load_config=self._load_config,
                 used_bytes=lambda: self._reporter.resources.get("memory_bytes", 0),
@@ -286,7 +295,8 @@ class WorkerAgent:
         loops = self._upkeep, self._jobless_loops, self._disk, self._blob_collector, self._sources
         stack.push_async_callback(_start_tasks(*(each.run() for each in loops)))
         if not self._settings.stateless:
-            stack.push_async_callback(_start_tasks(self._speed.run()))
+            mirror = ReleaseMirror(self._releases, self._cluster.master_connections, self._cluster.task_router.catalog)
+            stack.push_async_callback(_start_tasks(self._speed.run(), mirror.run()))
         readiness = Readiness(self._cluster, self._status)
         stack.push_async_callback(_start_tasks(readiness.run()))
         registry = make_registry(self._status)
@@ -461,7 +471,7 @@ class WorkerAgent:
             ScheduleService(self._owners, core.send, router, callers),
             BlobService(blobs, callers.identify, partial(check_user_access, self._owners)),
             UserService(core, blobs, self._owners, self._disk, sdk, forget, has_issuer=bool(self._issuer)),
-            AppService(self._executor, node.id),
+            AppService(self._executor, node.id, store=self._releases, storage=self._archives),
             self._guard,
             self._relays,
         )
@@ -515,6 +525,7 @@ class WorkerAgent:
             tasks=self._cluster.tasks,
             router=self._cluster.task_router,
             confinement=self._confinement,
+            app_variables=self._executor.releases.job_variables if self._executor else None,
         )
 
     def _registration(self) -> Registration:
@@ -605,6 +616,7 @@ class WorkerAgent:
         if self._executor is not None:
             metrics.running_tasks, metrics.accepts_tasks = self._executor.running, self._executor.accepts_tasks
             metrics.app_error = self._executor.app_error
+            self._executor.fill_report(metrics.app_report)
         metrics.certificate_expires_unix_ms = self._certificate_expires_ms
         metrics.confinement_gaps.extend(self._confinement.gaps)
         if self._executor is not None and (gap := self._executor.sandboxes.gap):

@@ -69,7 +69,7 @@ def _load_env_file(_context: click.Context, _parameter: click.Parameter, path: P
     type=click.Path(dir_okay=False, path_type=Path),
     is_eager=True,  # The file may set the variables of the other options.
     callback=_load_env_file,
-    help="File of NAME=value lines, which override the environment. A reload reads it again for the app.",
+    help="File of NAME=value lines, which override the environment. A deployment reads it again for the app.",
 )
 @_option("--id", "worker_id", required=True, help="Name of this worker, for example w1.")
 @_option("--join", metavar="HOST:PORT,...", help="HTTP address of one or more masters. Replaces --config.")

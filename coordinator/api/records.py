@@ -75,6 +75,130 @@ class AlertRule(Record, proto="alert_types.AlertRule"):
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class Release(Record, proto="release.Release"):
+    """One deployment of an app. Its files and settings never change."""
+
+    number: int = 0
+    """It counts the app's deployments, from 1. 0 means that there has been none."""
+    archive_hash: str = ""
+    """The SHA-256 of its archive in hexadecimal; empty if it has no files. Whoever knows all of it may fetch the
+    archive, so a list shows only its start to callers other than operators."""
+    llm: str = ""
+    """The [llm] table as JSON, without the key; empty if each worker uses its own. A list shows it only to
+    operators."""
+    is_removal: bool = False
+    """It is the record of `deploy --remove`: each worker runs the app from its own disk."""
+    pools: Sequence[str] = field(default_factory=list)
+    """The app's pools. Only an instance that may serve one of them gets the release."""
+    grace_s: float = 0.0
+    """How long running attempts may go on with the previous code."""
+    is_forced: bool = False
+    """It was not proved, and instances change to it even if that fails a health check."""
+    copy_of: int = 0
+    """The earlier release whose files and settings it deploys again; 0 for none."""
+    deployed_by: str = ""
+    """Set by the masters: the caller's role and id."""
+    deployed_from: str = ""
+    """The account and the machine that ran the command, as it reported them."""
+    deployed_unix_ms: int = 0
+    """Set by the masters."""
+    is_rolled_back: bool = False
+    """Set by the masters: a rollback has replaced it, so later rollbacks pass over it."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class AppVariable(Record, proto="release.AppVariable"):
+    """An environment variable of an app."""
+
+    name: str = ""
+    """Its name."""
+    pool: str = ""
+    """The pool that gets it; empty for all."""
+    value: str = ""
+    """A secret. Empty in a list."""
+
+
+RolloutState: TypeAlias = Literal["", "serving", "loading", "failed", "down", "ahead"]
+"""How far an instance has come with its app's current release.
+
+- `""`: Not set.
+- `"serving"`: It takes attempts with that release.
+- `"loading"`: It is on its way there.
+- `"failed"`: It cannot load the release, and keeps trying.
+- `"down"`: It does not answer, and loads the release when it returns.
+- `"ahead"`: It has a later release than the backup from which the cluster was restored.
+"""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class AppReport(Record, proto="release.AppReport"):
+    """What an instance says about its app in each heartbeat."""
+
+    app: str = ""
+    """As "module:attribute"."""
+    release: int = 0
+    """The number of the release that it has loaded, or else of the last one that it had; 0 for none."""
+    deployed_unix_ms: int = 0
+    """When that was deployed. After a restore, numbers can repeat."""
+    is_ready: bool = False
+    """Whether it takes attempts with that code."""
+    failed_release: int = 0
+    """The release that `NodeMetrics.app_error` is about."""
+    version: str = ""
+    """The hash of its Python files."""
+    loaded_unix_ms: int = 0
+    """When it loaded them."""
+    shadowed_variables: Sequence[str] = field(default_factory=list)
+    """Its machine's variables that deployed ones replace with another value."""
+    llm_overrides: Sequence[str] = field(default_factory=list)
+    """Its machine's CLUSTER__LLM__ variables that replace a setting of the release."""
+    machine_variables: Sequence[str] = field(default_factory=list)
+    """The variables that it has only from its machine's environment file, and its own keys of model providers."""
+    needs_restart: Sequence[str] = field(default_factory=list)
+    """The CLUSTER__ variables that have changed in that file, and that only a restart applies."""
+    hides_disk: bool = False
+    """It has started with other code for the app on its disk."""
+    libraries: Mapping[str, str] = field(default_factory=dict)
+    """The versions of the libraries that the app has imported, by name."""
+    outdated_attempts: int = 0
+    """The attempts that still run on earlier code."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class InstanceRollout(Record, proto="release.InstanceRollout"):
+    """One instance of an app."""
+
+    id: str = ""
+    """The worker's id."""
+    state: RolloutState = ""
+    """Its state."""
+    is_stateless: bool = False
+    """Whether it holds no shards."""
+    pools: Sequence[str] = field(default_factory=list)
+    """The pools that it has registered."""
+    report: AppReport = field(default_factory=AppReport._absent)
+    """Its latest report; absent if there is none."""
+    error: str = ""
+    """Why it has failed. It may quote a secret, so only operators get it."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class AppReleases(Record, proto="release.AppReleases"):
+    """The releases and instances of one app."""
+
+    app: str = ""
+    """As "module:attribute"."""
+    releases: Sequence[Release] = field(default_factory=list)
+    """Newest first, so the first is current. Empty if the app has never been deployed."""
+    variables: Sequence[AppVariable] = field(default_factory=list)
+    """Without their values."""
+    instances: Sequence[InstanceRollout] = field(default_factory=list)
+    """By id."""
+    warnings: Sequence[str] = field(default_factory=list)
+    """How the instances differ from each other or from what is deployed, apart from their states."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
 class JobFieldChange(Record, proto="cron.JobFieldChange"):
     """One field of a definition that changed."""
 
@@ -433,6 +557,8 @@ class Catalog(Record, proto="catalog.Catalog"):
     is_autoscaled: Mapping[str, bool] = field(default_factory=dict)
     """Whether a pool is autoscaled, if `clusterctl config apply` has decided that. Otherwise the worker's file
     does."""
+    releases: Mapping[str, int] = field(default_factory=dict)
+    """The number of each deployed app's current release."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -1731,6 +1857,8 @@ class NodeMetrics(Record, proto="session.NodeMetrics"):
     """host:port at which the other workers reach it; empty for a stateless instance."""
     app_error: str = ""
     """Why its app cannot start; empty if it can. It may quote a secret, so ListNodes omits it."""
+    app_report: AppReport = field(default_factory=AppReport._absent)
+    """What it runs; absent without an app. Lists of workers omit it."""
     sync_ms: float = 0.0
     """The median time of its latest probes of its disk, each one write and sync; 0 if unknown."""
     round_trips_ms: Mapping[str, float] = field(default_factory=dict)
@@ -2513,12 +2641,6 @@ class WorkerApp(Record, proto="app.WorkerApp"):
     """As "module:attribute". If the worker runs no app, this and all later fields are empty."""
     version: str = ""
     """The version that gets new attempts; empty if none has loaded."""
-    directory: str = ""
-    """The working directory that a reload gives the app."""
-    interpreter: str = ""
-    """The Python executable of its handler processes."""
-    env_file: str = ""
-    """The worker's --env-file; empty for none."""
     source_roots: Sequence[str] = field(default_factory=list)
     """The directories and files that the version was read from."""
     main_file: str = ""
@@ -2540,11 +2662,6 @@ class ReloadProgress(Record, proto="app.ReloadProgress"):
     """The stage."""
     app: WorkerApp = field(default_factory=WorkerApp._absent)
     """The worker's app at this moment. It has the new version only in the last stage."""
-    failing_checks: Sequence[str] = field(default_factory=list)
-    """In the last stage: the health checks that fail, as they did with the old version."""
-    needs_restart: Sequence[str] = field(default_factory=list)
-    """In the last stage: the CLUSTER__ variables that have changed in the worker's --env-file, and that only a
-    restart applies."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

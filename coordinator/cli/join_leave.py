@@ -311,7 +311,7 @@ def _wait_for_share(session: Session, worker: LocalWorker, process: psutil.Proce
         app_errors = client.status().app_errors
         if node in app_errors:
             reason = app_errors[node] or f"see {worker.log}"
-            advice = f"fix it and run `clusterctl reload {node}`, or `clusterctl nodes leave {node}`"
+            advice = f"it keeps trying, so fix the cause, or run `clusterctl nodes leave {node}`"
             raise LocalError(f"{node} has joined, but its app cannot start: {reason}; {advice}")
         if view.node.drain_requested:
             client.nodes.undrain(node)  # A join supersedes an unfinished leave.

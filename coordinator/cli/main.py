@@ -55,7 +55,7 @@ COMMANDS = (
 )
 
 SECTIONS = {
-    "Everyday": ("dev", "run", "chat", "tasks", "rehearse", "reload", "status", "ui"),
+    "Everyday": ("dev", "run", "chat", "tasks", "deploy", "status", "ui"),
     "Users and their data": (
         "users", "threads", "state", "blobs", "secrets", "connections", "schedules", "channels", "residents", "quota",
     ),

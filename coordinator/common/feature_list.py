@@ -144,17 +144,14 @@ FEATURES: tuple[Feature, ...] = (
     ),
     Feature(
         "deployments",
+        machine="coordinator.features.deployments.machine:PART",
+        server="coordinator.features.deployments.server:PART",
         roles="coordinator.features.deployments.roles:ROLES",
         commands=(
             CliCommand(
-                "reload",
-                "coordinator.features.deployments.cli:reload",
-                "Deploy a new version of the app, without an outage.",
-            ),
-            CliCommand(
-                "rehearse",
-                "coordinator.features.deployments.rehearsal.cli:rehearse",
-                "Check whether new code could continue the unfinished tasks.",
+                "deploy",
+                "coordinator.cli.deploy.command:deploy",
+                "Deploy the app to every instance, without an outage.",
             ),
         ),
     ),

@@ -177,6 +177,10 @@ class ServerPart:
     """Returns warnings for `clusterctl status`."""
     diagnose: Callable[[Master, State], Iterable[Problem]] = lambda master, state: ()
     """Returns problems that have a severity or depend on metrics, causes before their symptoms."""
+    notes: Callable[[Master, State], Iterable[str]] = lambda master, state: ()
+    """Returns lines for `clusterctl status` about what may well be intended."""
+    resume_problems: Callable[[Master, State], Iterable[str]] = lambda master, state: ()
+    """Returns the reasons why the hold of a restored cluster must not end yet."""
     drain_problems: Callable[[State, str], Iterable[str]] = lambda state, node_id: ()
     """Returns the reasons why a worker cannot be drained safely."""
     http_posts: Mapping[str, Callable[[Master, bytes, str], Coroutine[Any, Any, bytes]]] = field(default_factory=dict)

@@ -1,4 +1,4 @@
-"""Reload the app of `clusterctl dev` whenever its files change, with the same call as `clusterctl reload`.
+"""Reload the app of `clusterctl dev` whenever its files change.
 
 Invariant: the latest change is always answered, with the new version or with an error. It abandons a reload that is in
 progress, because that one has older files, and its import may never end.
@@ -31,6 +31,10 @@ def reloading_on_change(
     """Watch and reload in the background during the block. The workers must be serving."""
     deployments = cluster.client().deployments
     apps = [deployments.get(worker_id) for worker_id in worker_ids]
+    for listed in deployments.list():
+        if listed.app == apps[0].app and listed.releases and not listed.releases[0].is_removal:
+            advice = "run `clusterctl deploy --remove`, and start this command again"
+            terminal.say(f"the app runs a deployed release, so edits have no effect; {advice}", "warning: ")
     reloader = _AutoReloader(cluster, apps, data_files=data_files, terminal=terminal)
     loop = asyncio.new_event_loop()
     running = loop.create_task(reloader.run())

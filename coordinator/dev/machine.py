@@ -30,7 +30,7 @@ MASTER_PORTS = (7101, 7151, 7201)
 """gRPC, Raft and HTTP."""
 WORKER_PORTS = {"grpc": 7301, "http": 7401, "gateway": 7501}
 _HEADER = "# Read at each start. When clusterctl rewrites this file, it keeps your settings, but not your comments.\n\n"
-_ENV_HEADER = "# Variables for the app, as NAME=value. A reload reads them again.\n"
+_ENV_HEADER = "# Variables for the app, as NAME=value. Each deployment reads them again.\n"
 _Settings = TypeVar("_Settings", MasterSettings, WorkerSettings)
 
 
@@ -75,6 +75,11 @@ class Machine:
         self.worker_id: str = ids["worker"]
         self.detects_host = bool(ids.get("detects_host"))
         """Whether the address is that of the default route, and not one that the operator chose."""
+
+    @property
+    def has_joined(self) -> bool:
+        """Whether this is not the machine that has created the cluster."""
+        return self.master_id != "m1"
 
     def create(self) -> None:
         """Create the directory and record the daemons' ids and `detects_host`."""

@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Mapping
 from typing import TypeAlias
 
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.common.model import WallMs
+from coordinator.common.runtime.sources import RELEASE_VARIABLE
 from coordinator.features.cron.schedule.parser import format_wall
 from worker_agent.cron.output import LaunchKey
 from worker_agent.process import exec_limited
@@ -77,21 +79,29 @@ def _options(spec: types_pb2.CronJobSpec) -> list[str]:
 
 
 def build_environment(
-    dispatch: session_pb2.LaunchDispatch, worker_id: str, confinement: Confinement = NO_CONFINEMENT
+    dispatch: session_pb2.LaunchDispatch,
+    worker_id: str,
+    confinement: Confinement = NO_CONFINEMENT,
+    *,
+    app_variables: Mapping[str, str] | None = None,
 ) -> dict[str, str]:
     """Merge the inherited variables, the job's variables and the LAUNCH_* variables, in that order.
+
+    With `app_variables`, the job inherits those of the app's release instead of the worker's.
 
     Raises ValueError if a variable named in `secret_variables` is not set.
     """
     launch, spec = dispatch.launch, dispatch.spec
-    environment = {name: value for name, value in os.environ.items() if _is_inherited(name, spec)}
+    inherited = os.environ if app_variables is None else app_variables
+    available = {**os.environ, **inherited}
+    environment = {name: value for name, value in inherited.items() if _is_inherited(name, spec)}
     environment.update(() if spec.user else confinement.variables)
     environment["PYTHONUNBUFFERED"] = "1"  # Otherwise a killed run loses its buffered output.
     environment.update(spec.environment)
     for name, source in spec.secret_variables.items():
-        if source not in os.environ:
+        if source not in available:
             raise ValueError(f"secret_variables.{name}: {source} is not set in the environment of worker {worker_id}")
-        environment[name] = os.environ[source]
+        environment[name] = available[source]
     environment.update(
         LAUNCH_JOB=launch.job_id,
         LAUNCH_SCHEDULED_AT=format_wall(WallMs(launch.scheduled_at_unix_ms)),
@@ -103,6 +113,8 @@ def build_environment(
 
 
 def _is_inherited(name: str, spec: types_pb2.CronJobSpec) -> bool:
+    if name == RELEASE_VARIABLE:
+        return not spec.working_directory  # Such a job brings its own code.
     if spec.user:
         return name in SHARED_VARIABLES or name.startswith("LC_")
     return not is_secret(name)

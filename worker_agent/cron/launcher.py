@@ -30,7 +30,8 @@ import logging
 import math
 import uuid
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -38,6 +39,7 @@ from typing import Any
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model import Clock, Monotonic
+from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.threads import in_thread
 from coordinator.features.tasks.client import AsyncTasksClient
 from coordinator.features.tasks.router import TaskRouter
@@ -165,11 +167,13 @@ class Launcher:
         tasks: AsyncTasksClient | None = None,
         router: TaskRouter | None = None,
         confinement: Confinement = NO_CONFINEMENT,
+        app_variables: Callable[[], AbstractAsyncContextManager[Mapping[str, str] | None]] | None = None,
     ) -> None:
         """Create a launcher that calls `on_report` on the event loop.
 
         `lease_grace_s` limits graceful shutdown after the lease expires: all processes must be gone before the leader
         considers the lease expired. `tasks` and `router` are required for jobs that have a task.
+        `app_variables` yields the environment of the app's release, if it has one, for as long as a Python job runs.
         """
         self._worker_id = worker_id
         self._directory = directory
@@ -179,6 +183,7 @@ class Launcher:
         self._has_lease = has_lease
         self._task_client, self._router = tasks, router
         self._confinement = confinement
+        self._app_variables = app_variables
         self._lease_grace_s = min(lease_grace_s, settings.stop_grace_s)
         self._journal: LaunchJournal | None = None
         self._commits: CommitQueue | None = None
@@ -434,14 +439,8 @@ class Launcher:
         await run.wait_until_due(self._clock)
         if run.dispatch.spec.task:
             await self._run_task(run, report)
-        elif process := await self._start_process(run, report):
-            run.process = process
-            self._report_running(run, report)
-            try:
-                await self._supervise(run, process, report)
-            except BaseException:
-                await process.stop(0.0)
-                raise
+        else:
+            await self._run_process(run, report)
         if not run.abandoned and NO_LEASE < self._lease_until <= self._clock.monotonic():
             run.abandoned = "the session lease expired while the agent was stalled"
         if run.running is None and run.abandoned and not run.discard_result:
@@ -493,12 +492,35 @@ class Launcher:
             await task.close()
         report.exit_status, report.output = int(report.state != types_pb2.LAUNCH_STATE_SUCCEEDED), run.output.tail
 
-    async def _start_process(self, run: CronRun, report: session_pb2.LaunchReport) -> RunProcess | None:
+    async def _run_process(self, run: CronRun, report: session_pb2.LaunchReport) -> None:
+        async with AsyncExitStack() as stack:
+            app_variables = None
+            if run.dispatch.spec.python and self._app_variables:
+                try:
+                    app_variables = await stack.enter_async_context(self._app_variables())
+                except CoordinatorError as error:
+                    run.abandoned = f"cannot get the app's release ({type(error).__name__})"
+                    return
+            run.process = await self._start_process(run, report, app_variables)
+            if run.process is None:
+                return
+            self._report_running(run, report)
+            try:
+                await self._supervise(run, run.process, report)
+            except BaseException:
+                await run.process.stop(0.0)
+                raise
+
+    async def _start_process(
+        self, run: CronRun, report: session_pb2.LaunchReport, app_variables: Mapping[str, str] | None
+    ) -> RunProcess | None:
         """Start the process, or return None with the reason in `report` or `run.abandoned`."""
         spec = run.dispatch.spec
         arguments = build_arguments(spec, self._confinement)
         try:
-            environment = build_environment(run.dispatch, self._worker_id, self._confinement)
+            environment = build_environment(
+                run.dispatch, self._worker_id, self._confinement, app_variables=app_variables
+            )
             async with self._starting:
                 if not (run.abandoned or run.cancelled):
                     await self._start_limit.wait()

@@ -24,6 +24,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from coordinator.common.runtime.sources import RELEASE_VARIABLE
+
 STATUS_MAX = 255
 """Exit statuses have 8 bits, so 256 would be reported as success."""
 _FORM = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*")
@@ -162,7 +164,10 @@ def main(arguments: list[str]) -> int:
         sys.stderr.write("usage: python -m worker_agent.cron.run_python package.module:function\n")
         return 2
     sys.argv = arguments
-    sys.path.append(os.getcwd())  # Last, because a file that a handler wrote there must not replace a library.
+    if RELEASE_VARIABLE in os.environ:
+        sys.path.insert(0, os.environ[RELEASE_VARIABLE])
+    else:
+        sys.path.append(os.getcwd())  # Last, because a file that a handler wrote there must not replace a library.
     unwind_on_stop()
     try:
         return call(load(arguments[0]), context_from_environment())

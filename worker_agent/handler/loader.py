@@ -13,6 +13,7 @@ from operator import attrgetter
 from coordinator.common.model.error_help import help_note
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.extras import install_advice
+from coordinator.common.runtime.sources import RELEASE_VARIABLE
 from worker_agent.handler.runner import describe_error
 from worker_agent.runtime.app_code import FRAMEWORK_PATHS
 from worker_agent.runtime.locations import app_frames
@@ -35,7 +36,13 @@ _EXTRAS = {
 
 
 def add_app_directory(target: str) -> None:
-    """Put the working directory on the import path, unless the app is installed or on PYTHONPATH. Tools write there."""
+    """Put the app's release first on the import path.
+
+    Without one, add the working directory, unless the app is installed or on PYTHONPATH. Tools write there.
+    """
+    if RELEASE_VARIABLE in os.environ:
+        sys.path.insert(0, os.environ[RELEASE_VARIABLE])
+        return
     top = target.partition(":")[0].partition(".")[0]
     spec = importlib.util.find_spec(top) if top.isidentifier() else None
     origin = spec and spec.origin
@@ -70,7 +77,7 @@ def load_app(target: str) -> App:
     except (Exception, SystemExit) as error:
         reason = locate_error(error)
         if isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}."):
-            reason = f"no module named {module!r}; install it, set PYTHONPATH, or start the worker in its directory"
+            reason = f"no module named {module!r}; deploy or install it, set PYTHONPATH, or start in its directory"
         elif isinstance(error, ModuleNotFoundError) and error.name in _EXTRAS:
             reason += f"; {install_advice(_EXTRAS[error.name])}"
         raise ConfigError([f"cannot load app {target}: {reason}"]) from None

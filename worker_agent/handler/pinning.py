@@ -24,6 +24,7 @@ from types import CodeType, ModuleType
 from coordinator import __version__
 from coordinator.common.runtime.compression import zstd
 from coordinator.common.runtime.sources import FRAMEWORK, read_sources, version_of
+from worker_agent.handler.libraries import imported_libraries
 from worker_agent.handler.loader import add_app_directory
 from worker_agent.protocol.commands import CodeSnapshot
 from worker_agent.runtime.app_code import AppCode
@@ -93,6 +94,7 @@ class PinnedCode:
             main=main,
             content=content,
             framework_version=__version__,
+            libraries=imported_libraries(),
         )
 
     def is_newer(self, path: str) -> bool:
@@ -119,7 +121,7 @@ class PinnedCode:
         if (source := self.files.get(path)) is None:
             stems = tuple(os.path.join(root, *name.split(".")) for root in self._roots)
             if path.startswith(stems) and self.is_newer(path):  # It is beyond the limits of `read_sources`.
-                raise ImportError(f"{path} has changed since this instance loaded its app; run `clusterctl reload`")
+                raise ImportError(f"{path} has changed since this instance loaded its app; run `clusterctl deploy`")
             return None
         code = compile(source, path, "exec", dont_inherit=True)
         # Without a modification time, tracebacks keep showing these lines.

@@ -75,6 +75,8 @@ class CodeSnapshot:
     """Opaque to the worker, which must not parse what application code has written."""
     framework_version: str
     """The release of this framework that the process has imported."""
+    libraries: dict[str, str]
+    """The versions of the installed libraries that it has imported, by name."""
 
 
 class TakeSnapshot(Request[CodeSnapshot]):

@@ -5,14 +5,10 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-import tempfile
-from pathlib import Path
 from typing import NoReturn
 
-from coordinator.common.config.env_file import read_env_file
-from coordinator.common.model.errors import ConfigError, CoordinatorError
-from coordinator.common.runtime.files import TEMPORARY_VARIABLES
-from coordinator.features.deployments.rehearsal.job import AppCode, Failure, Job
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.features.deployments.rehearsal.job import AppOutline, Failure, Job
 from worker_agent.handler.loader import add_app_directory, load_app
 from worker_agent.process.environment import is_secret
 from worker_agent.rehearsal.command import Command
@@ -26,12 +22,14 @@ from worker_agent.sdk.app import App
 
 def main(job: Job, command: Command) -> None:
     """Raises CoordinatorError if no task can be replayed."""
-    _enter(job.code)
-    add_app_directory(job.code.app)
+    for name in filter(is_secret, list(os.environ)):
+        del os.environ[name]
+    add_app_directory(job.app)
     carry_context()
     meter_clients()
     guard = EffectGuard(refuse_effect)
-    app = load_app(job.code.app)
+    app = load_app(job.app)
+    command.answer(AppOutline(names=[*app.handlers, *app.pipelines], pools=sorted(app.pools())))
     # Not `asyncio.run`, which would wait for the handlers to end.
     loop = asyncio.new_event_loop()
     asyncio.set_event_loop(loop)
@@ -39,23 +37,6 @@ def main(job: Job, command: Command) -> None:
         loop.run_until_complete(run_startup_hooks(app))
     guard.disconnect()
     loop.run_until_complete(_rehearse(job, app=app, guard=guard, command=command))
-
-
-def _enter(code: AppCode) -> None:
-    """Take on the directory and the variables of the app's workers."""
-    scratch = tempfile.gettempdir()
-    try:
-        os.chdir(code.directory)
-    except OSError as error:
-        raise ConfigError([f"cannot enter the app's directory {code.directory}: {error.strerror}"]) from None
-    variables = read_env_file(Path(code.env_file)) if code.env_file else {}
-    added_paths = filter(None, variables.get("PYTHONPATH", "").split(os.pathsep))
-    sys.path[:0] = map(os.path.abspath, added_paths)
-    os.environ.update(variables | dict.fromkeys(TEMPORARY_VARIABLES, scratch))
-    for name in filter(is_secret, list(os.environ)):
-        del os.environ[name]
-    # A cache that this process wrote could belong to another user than the worker.
-    sys.dont_write_bytecode = True
 
 
 async def _rehearse(job: Job, *, app: App, guard: EffectGuard, command: Command) -> None:

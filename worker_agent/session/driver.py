@@ -146,6 +146,7 @@ class SessionDriver:
         """The expiry last passed to the launcher."""
         self._storage_problem = ""
         self._sessions_opened = 0
+        self._opened_ms = 0
         self._events: deque[interface.Event] = deque()
         self._is_busy = False
         self._timer: asyncio.TimerHandle | None = None
@@ -169,6 +170,11 @@ class SessionDriver:
     def sessions_opened(self) -> int:
         """Number of sessions opened by this process."""
         return self._sessions_opened
+
+    def was_connected_at(self, at_unix_ms: int) -> bool:
+        """Return whether the session that is open now was open already at a time."""
+        has_lease = self._session.has_lease(self._clock.monotonic())
+        return self._session.phase is Phase.OPEN and has_lease and self._opened_ms <= at_unix_ms
 
     def start(self) -> None:
         """Start connecting to the leader."""
@@ -400,6 +406,7 @@ class SessionDriver:
         phase, problem = self._session.phase, self._session.last_problem
         if phase is Phase.OPEN and self._logged_phase is not Phase.OPEN:
             self._sessions_opened += 1
+            self._opened_ms = self._clock.wall_ms()
             self._logged_problem = self._logged_refusal = ""
             _log.info("session with leader %s is open", self._session.leader_id)
         elif self._logged_phase is Phase.OPEN and phase not in (Phase.OPEN, Phase.LEAVING, Phase.ENDED):

@@ -4,6 +4,7 @@ import grpc
 import warnings
 
 from coordinator.api.v1 import app_pb2 as coordinator_dot_api_dot_v1_dot_app__pb2
+from coordinator.api.v1 import release_pb2 as coordinator_dot_api_dot_v1_dot_release__pb2
 
 GRPC_GENERATED_VERSION = '1.85.1'
 GRPC_VERSION = grpc.__version__
@@ -45,6 +46,16 @@ class AppServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_app__pb2.ReloadAppRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_app__pb2.ReloadProgress.FromString,
                 _registered_method=True)
+        self.TryRelease = channel.unary_unary(
+                '/coordinator.api.v1.AppService/TryRelease',
+                request_serializer=coordinator_dot_api_dot_v1_dot_release__pb2.Deployment.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_app__pb2.TrialResult.FromString,
+                _registered_method=True)
+        self.GetArchive = channel.unary_stream(
+                '/coordinator.api.v1.AppService/GetArchive',
+                request_serializer=coordinator_dot_api_dot_v1_dot_app__pb2.GetArchiveRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_app__pb2.ArchivePart.FromString,
+                _registered_method=True)
 
 
 class AppServiceServicer:
@@ -59,8 +70,22 @@ class AppServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ReloadApp(self, request, context):
-        """Serves the app as it is on the worker's disk now. After an error the old version goes on. So it does if the call
-        is cancelled before the last message. One reload runs at a time, and later ones wait for it.
+        """For development: serves an app that has no release as it is on the worker's disk now. After an error the old
+        version goes on. So it does if the call is cancelled before the last message. One reload runs at a time.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def TryRelease(self, request, context):
+        """Imports a release, runs its startup hooks and health checks, and stops it again. It gets no task.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetArchive(self, request, context):
+        """Returns a release's files. Only shard workers serve it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -78,6 +103,16 @@ def add_AppServiceServicer_to_server(servicer, server):
                     servicer.ReloadApp,
                     request_deserializer=coordinator_dot_api_dot_v1_dot_app__pb2.ReloadAppRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_app__pb2.ReloadProgress.SerializeToString,
+            ),
+            'TryRelease': grpc.unary_unary_rpc_method_handler(
+                    servicer.TryRelease,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_release__pb2.Deployment.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_app__pb2.TrialResult.SerializeToString,
+            ),
+            'GetArchive': grpc.unary_stream_rpc_method_handler(
+                    servicer.GetArchive,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_app__pb2.GetArchiveRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_app__pb2.ArchivePart.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -135,6 +170,60 @@ class AppService:
             '/coordinator.api.v1.AppService/ReloadApp',
             coordinator_dot_api_dot_v1_dot_app__pb2.ReloadAppRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_app__pb2.ReloadProgress.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def TryRelease(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.AppService/TryRelease',
+            coordinator_dot_api_dot_v1_dot_release__pb2.Deployment.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_app__pb2.TrialResult.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetArchive(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/coordinator.api.v1.AppService/GetArchive',
+            coordinator_dot_api_dot_v1_dot_app__pb2.GetArchiveRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_app__pb2.ArchivePart.FromString,
             options,
             channel_credentials,
             insecure,

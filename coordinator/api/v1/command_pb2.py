@@ -23,20 +23,21 @@ _sym_db = _symbol_database.Default()
 
 
 from coordinator.api.v1 import access_types_pb2 as coordinator_dot_api_dot_v1_dot_access__types__pb2
+from coordinator.api.v1 import alert_types_pb2 as coordinator_dot_api_dot_v1_dot_alert__types__pb2
+from coordinator.api.v1 import bottleneck_types_pb2 as coordinator_dot_api_dot_v1_dot_bottleneck__types__pb2
+from coordinator.api.v1 import catalog_pb2 as coordinator_dot_api_dot_v1_dot_catalog__pb2
 from coordinator.api.v1 import enrolment_types_pb2 as coordinator_dot_api_dot_v1_dot_enrolment__types__pb2
 from coordinator.api.v1 import keys_pb2 as coordinator_dot_api_dot_v1_dot_keys__pb2
 from coordinator.api.v1 import policy_pb2 as coordinator_dot_api_dot_v1_dot_policy__pb2
 from coordinator.api.v1 import provisioning_types_pb2 as coordinator_dot_api_dot_v1_dot_provisioning__types__pb2
 from coordinator.api.v1 import quota_types_pb2 as coordinator_dot_api_dot_v1_dot_quota__types__pb2
-from coordinator.api.v1 import alert_types_pb2 as coordinator_dot_api_dot_v1_dot_alert__types__pb2
-from coordinator.api.v1 import token_types_pb2 as coordinator_dot_api_dot_v1_dot_token__types__pb2
-from coordinator.api.v1 import bottleneck_types_pb2 as coordinator_dot_api_dot_v1_dot_bottleneck__types__pb2
-from coordinator.api.v1 import catalog_pb2 as coordinator_dot_api_dot_v1_dot_catalog__pb2
+from coordinator.api.v1 import release_pb2 as coordinator_dot_api_dot_v1_dot_release__pb2
 from coordinator.api.v1 import scaling_types_pb2 as coordinator_dot_api_dot_v1_dot_scaling__types__pb2
+from coordinator.api.v1 import token_types_pb2 as coordinator_dot_api_dot_v1_dot_token__types__pb2
 from coordinator.api.v1 import types_pb2 as coordinator_dot_api_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n coordinator/api/v1/command.proto\x12\x12\x63oordinator.api.v1\x1a%coordinator/api/v1/access_types.proto\x1a(coordinator/api/v1/enrolment_types.proto\x1a\x1d\x63oordinator/api/v1/keys.proto\x1a\x1f\x63oordinator/api/v1/policy.proto\x1a+coordinator/api/v1/provisioning_types.proto\x1a$coordinator/api/v1/quota_types.proto\x1a$coordinator/api/v1/alert_types.proto\x1a$coordinator/api/v1/token_types.proto\x1a)coordinator/api/v1/bottleneck_types.proto\x1a coordinator/api/v1/catalog.proto\x1a&coordinator/api/v1/scaling_types.proto\x1a\x1e\x63oordinator/api/v1/types.proto\"\xc3!\n\x07\x43ommand\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\r\n\x05\x63\x61use\x18\x02 \x01(\t\x12\x41\n\x11\x62ootstrap_cluster\x18\n \x01(\x0b\x32$.coordinator.api.v1.BootstrapClusterH\x00\x12=\n\x0f\x63hange_settings\x18\x0b \x01(\x0b\x32\".coordinator.api.v1.ChangeSettingsH\x00\x12.\n\x07\x62\x61rrier\x18\x0c \x01(\x0b\x32\x1b.coordinator.api.v1.BarrierH\x00\x12*\n\x05\x62\x61tch\x18\r \x01(\x0b\x32\x19.coordinator.api.v1.BatchH\x00\x12\x39\n\rregister_node\x18\x14 \x01(\x0b\x32 .coordinator.api.v1.RegisterNodeH\x00\x12\x39\n\ractivate_node\x18\x15 \x01(\x0b\x32 .coordinator.api.v1.ActivateNodeH\x00\x12\x37\n\x0csuspect_node\x18\x16 \x01(\x0b\x32\x1f.coordinator.api.v1.SuspectNodeH\x00\x12\x35\n\x0b\x65xpire_node\x18\x17 \x01(\x0b\x32\x1e.coordinator.api.v1.ExpireNodeH\x00\x12\x33\n\ndrain_node\x18\x18 \x01(\x0b\x32\x1d.coordinator.api.v1.DrainNodeH\x00\x12\x37\n\x0cundrain_node\x18\x19 \x01(\x0b\x32\x1f.coordinator.api.v1.UndrainNodeH\x00\x12<\n\x0fset_node_weight\x18\x1a \x01(\x0b\x32!.coordinator.api.v1.SetNodeWeightH\x00\x12\x33\n\nleave_node\x18\x1b \x01(\x0b\x32\x1d.coordinator.api.v1.LeaveNodeH\x00\x12\x35\n\x0bremove_node\x18\x1c \x01(\x0b\x32\x1e.coordinator.api.v1.RemoveNodeH\x00\x12\x39\n\rset_node_slow\x18\xd0\x05 \x01(\x0b\x32\x1f.coordinator.api.v1.SetNodeSlowH\x00\x12\x38\n\nset_policy\x18\xe4\x05 \x01(\x0b\x32!.coordinator.api.v1.AppliedPolicyH\x00\x12\x39\n\rassign_shards\x18( \x01(\x0b\x32 .coordinator.api.v1.AssignShardsH\x00\x12\x33\n\nstart_move\x18) \x01(\x0b\x32\x1d.coordinator.api.v1.StartMoveH\x00\x12=\n\x0fpromote_replica\x18* \x01(\x0b\x32\".coordinator.api.v1.PromoteReplicaH\x00\x12/\n\x08\x63ut_over\x18+ \x01(\x0b\x32\x1b.coordinator.api.v1.CutOverH\x00\x12;\n\x0eremove_replica\x18, \x01(\x0b\x32!.coordinator.api.v1.RemoveReplicaH\x00\x12\x33\n\nabort_move\x18- \x01(\x0b\x32\x1d.coordinator.api.v1.AbortMoveH\x00\x12\x35\n\x0bsplit_shard\x18. \x01(\x0b\x32\x1e.coordinator.api.v1.SplitShardH\x00\x12\x37\n\x0cmerge_shards\x18/ \x01(\x0b\x32\x1f.coordinator.api.v1.MergeShardsH\x00\x12\x41\n\x11initialize_shards\x18\x30 \x01(\x0b\x32$.coordinator.api.v1.InitializeShardsH\x00\x12\x37\n\x0c\x64rop_replica\x18\x31 \x01(\x0b\x32\x1f.coordinator.api.v1.DropReplicaH\x00\x12\x39\n\rrelease_shard\x18\x32 \x01(\x0b\x32 .coordinator.api.v1.ReleaseShardH\x00\x12\x42\n\x12\x66inish_split_merge\x18\x33 \x01(\x0b\x32$.coordinator.api.v1.FinishSplitMergeH\x00\x12\x39\n\rrecover_shard\x18\x34 \x01(\x0b\x32 .coordinator.api.v1.RecoverShardH\x00\x12\x37\n\x0crecord_forks\x18\x35 \x01(\x0b\x32\x1f.coordinator.api.v1.RecordForksH\x00\x12<\n\x0e\x66inish_restore\x18\xa0\x01 \x01(\x0b\x32!.coordinator.api.v1.FinishRestoreH\x00\x12\x31\n\tapply_job\x18< \x01(\x0b\x32\x1c.coordinator.api.v1.ApplyJobH\x00\x12\x33\n\ndelete_job\x18= \x01(\x0b\x32\x1d.coordinator.api.v1.DeleteJobH\x00\x12:\n\x0eset_job_paused\x18> \x01(\x0b\x32 .coordinator.api.v1.SetJobPausedH\x00\x12\x35\n\x0b\x61ssign_jobs\x18? \x01(\x0b\x32\x1e.coordinator.api.v1.AssignJobsH\x00\x12\x39\n\rcommit_launch\x18@ \x01(\x0b\x32 .coordinator.api.v1.CommitLaunchH\x00\x12>\n\x10record_no_launch\x18\x41 \x01(\x0b\x32\".coordinator.api.v1.RecordNoLaunchH\x00\x12\x37\n\x0cstart_launch\x18\x42 \x01(\x0b\x32\x1f.coordinator.api.v1.StartLaunchH\x00\x12\x39\n\rfinish_launch\x18\x43 \x01(\x0b\x32 .coordinator.api.v1.FinishLaunchH\x00\x12\x35\n\x0blose_launch\x18\x44 \x01(\x0b\x32\x1e.coordinator.api.v1.LoseLaunchH\x00\x12\x39\n\rassign_launch\x18\x45 \x01(\x0b\x32 .coordinator.api.v1.AssignLaunchH\x00\x12\x39\n\rcancel_launch\x18\x46 \x01(\x0b\x32 .coordinator.api.v1.CancelLaunchH\x00\x12;\n\x0e\x64\x65\x63line_launch\x18G \x01(\x0b\x32!.coordinator.api.v1.DeclineLaunchH\x00\x12=\n\x0freset_watermark\x18H \x01(\x0b\x32\".coordinator.api.v1.ResetWatermarkH\x00\x12@\n\x11\x63reate_join_token\x18x \x01(\x0b\x32#.coordinator.api.v1.CreateJoinTokenH\x00\x12@\n\x11revoke_join_token\x18y \x01(\x0b\x32#.coordinator.api.v1.RevokeJoinTokenH\x00\x12\x33\n\nenrol_node\x18z \x01(\x0b\x32\x1d.coordinator.api.v1.EnrolmentH\x00\x12>\n\x13revoke_certificates\x18\xe6\x01 \x01(\x0b\x32\x1e.coordinator.api.v1.RevocationH\x00\x12?\n\x10set_trust_bundle\x18\xe7\x01 \x01(\x0b\x32\".coordinator.api.v1.SetTrustBundleH\x00\x12\x45\n\x13update_cluster_keys\x18\x92\x04 \x01(\x0b\x32%.coordinator.api.v1.UpdateClusterKeysH\x00\x12=\n\x0f\x61\x64\x64_secrets_key\x18\x9b\x04 \x01(\x0b\x32!.coordinator.api.v1.AddSecretsKeyH\x00\x12?\n\x10update_instances\x18{ \x01(\x0b\x32#.coordinator.api.v1.UpdateInstancesH\x00\x12?\n\x10replace_instance\x18| \x01(\x0b\x32#.coordinator.api.v1.ReplaceInstanceH\x00\x12\x38\n\x0c\x63reate_token\x18\x82\x01 \x01(\x0b\x32\x1f.coordinator.api.v1.CreateTokenH\x00\x12\x38\n\x0crevoke_token\x18\x83\x01 \x01(\x0b\x32\x1f.coordinator.api.v1.RevokeTokenH\x00\x12\x32\n\tset_quota\x18\x8c\x01 \x01(\x0b\x32\x1c.coordinator.api.v1.SetQuotaH\x00\x12\x43\n\x12\x63hange_alert_rules\x18\x84\x01 \x01(\x0b\x32$.coordinator.api.v1.ChangeAlertRulesH\x00\x12:\n\rupdate_alerts\x18\x85\x01 \x01(\x0b\x32 .coordinator.api.v1.UpdateAlertsH\x00\x12\x44\n\x12queue_notification\x18\x86\x01 \x01(\x0b\x32%.coordinator.api.v1.QueueNotificationH\x00\x12>\n\x0frecord_delivery\x18\x87\x01 \x01(\x0b\x32\".coordinator.api.v1.RecordDeliveryH\x00\x12<\n\x0e\x63reate_silence\x18\x88\x01 \x01(\x0b\x32!.coordinator.api.v1.CreateSilenceH\x00\x12<\n\x0e\x64\x65lete_silence\x18\x89\x01 \x01(\x0b\x32!.coordinator.api.v1.DeleteSilenceH\x00\x12\x37\n\x0cregister_app\x18K \x01(\x0b\x32\x1f.coordinator.api.v1.RegisterAppH\x00\x12K\n\x12\x64\x65lete_definitions\x18\x93\x04 \x01(\x0b\x32,.coordinator.api.v1.DeleteDefinitionsRequestH\x00\x12<\n\x0eset_bottleneck\x18\xbe\x01 \x01(\x0b\x32!.coordinator.api.v1.SetBottleneckH\x00\x12\x33\n\tremediate\x18\xbf\x01 \x01(\x0b\x32\x1d.coordinator.api.v1.RemediateH\x00\x12\x33\n\nscale_pool\x18n \x01(\x0b\x32\x1d.coordinator.api.v1.ScalePoolH\x00\x12\x42\n\x12set_scaling_paused\x18o \x01(\x0b\x32$.coordinator.api.v1.SetScalingPausedH\x00\x12@\n\x11\x64\x65lete_pool_scale\x18p \x01(\x0b\x32#.coordinator.api.v1.DeletePoolScaleH\x00\x12\x37\n\x0c\x61\x64mit_master\x18P \x01(\x0b\x32\x1f.coordinator.api.v1.AdmitMasterH\x00\x12\x35\n\x0bset_members\x18Q \x01(\x0b\x32\x1e.coordinator.api.v1.SetMembersH\x00\x12\x44\n\x13set_cluster_version\x18Z \x01(\x0b\x32%.coordinator.api.v1.SetClusterVersionH\x00\x42\x0b\n\toperation\"$\n\x11SetClusterVersion\x12\x0f\n\x07version\x18\x01 \x01(\r\"z\n\rCommandResult\x12.\n\x07\x61pplied\x18\x01 \x01(\x0b\x32\x1b.coordinator.api.v1.AppliedH\x00\x12.\n\x07refusal\x18\x02 \x01(\x0b\x32\x1b.coordinator.api.v1.RefusalH\x00\x42\t\n\x07outcome\"\x90\x01\n\x07\x41pplied\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x13\n\x0b\x63reated_ids\x18\x02 \x03(\x04\x12\x1c\n\x14scheduled_at_unix_ms\x18\x03 \x01(\x03\x12\x32\n\x07results\x18\x04 \x03(\x0b\x32!.coordinator.api.v1.CommandResult\x12\x0f\n\x07move_id\x18\x05 \x01(\x04\"I\n\x07Refusal\x12-\n\x04\x63ode\x18\x01 \x01(\x0e\x32\x1f.coordinator.api.v1.RefusalCode\x12\x0f\n\x07message\x18\x02 \x01(\t\"f\n\x10\x42ootstrapCluster\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x0e\n\x06shards\x18\x02 \x01(\r\x12.\n\x08settings\x18\x03 \x01(\x0b\x32\x1c.coordinator.api.v1.Settings\"@\n\x0e\x43hangeSettings\x12.\n\x08settings\x18\x01 \x01(\x0b\x32\x1c.coordinator.api.v1.Settings\"\t\n\x07\x42\x61rrier\"6\n\x05\x42\x61tch\x12-\n\x08\x63ommands\x18\x01 \x03(\x0b\x32\x1b.coordinator.api.v1.Command\"\xcd\x01\n\tLossRules\x12\x41\n\nsuccessors\x18\x01 \x03(\x0b\x32-.coordinator.api.v1.LossRules.SuccessorsEntry\x12\x1a\n\x12quarantine_workers\x18\x02 \x01(\r\x12\x1c\n\x14quarantine_window_ms\x18\x03 \x01(\x04\x12\x10\n\x08\x65xcluded\x18\x04 \x03(\t\x1a\x31\n\x0fSuccessorsEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"c\n\x0cRegisterNode\x12&\n\x04node\x18\x01 \x01(\x0b\x32\x18.coordinator.api.v1.Node\x12+\n\x04loss\x18\x02 \x01(\x0b\x32\x1d.coordinator.api.v1.LossRules\"4\n\x0c\x41\x63tivateNode\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x13\n\x0bincarnation\x18\x02 \x01(\t\"p\n\x0bSuspectNode\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x13\n\x0bincarnation\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\x12+\n\x04loss\x18\x04 \x01(\x0b\x32\x1d.coordinator.api.v1.LossRules\"\x82\x01\n\nExpireNode\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x13\n\x0bincarnation\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\x12+\n\x04loss\x18\x04 \x01(\x0b\x32\x1d.coordinator.api.v1.LossRules\x12\x11\n\x08is_clean\x18\xa0\x06 \x01(\x08\"\x1c\n\tDrainNode\x12\x0f\n\x07node_id\x18\x01 \x01(\t\"\x1e\n\x0bUndrainNode\x12\x0f\n\x07node_id\x18\x01 \x01(\t\"0\n\rSetNodeWeight\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0e\n\x06weight\x18\x02 \x01(\x01\"T\n\x0bSetNodeSlow\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x13\n\x0bincarnation\x18\x02 \x01(\t\x12\x0f\n\x07is_slow\x18\x03 \x01(\x08\x12\x0e\n\x06reason\x18\x04 \x01(\t\"1\n\tLeaveNode\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x13\n\x0bincarnation\x18\x02 \x01(\t\"\x1d\n\nRemoveNode\x12\x0f\n\x07node_id\x18\x01 \x01(\t\"\x82\x01\n\x0c\x41ssignShards\x12@\n\x0b\x61ssignments\x18\x01 \x03(\x0b\x32+.coordinator.api.v1.AssignShards.Assignment\x1a\x30\n\nAssignment\x12\x10\n\x08shard_id\x18\x01 \x01(\x04\x12\x10\n\x08replicas\x18\x02 \x03(\t\"\x91\x01\n\tStartMove\x12\x10\n\x08shard_id\x18\x01 \x01(\x04\x12\x0e\n\x06source\x18\x02 \x01(\t\x12\x0e\n\x06target\x18\x03 \x01(\t\x12*\n\x04kind\x18\x04 \x01(\x0e\x32\x1c.coordinator.api.v1.MoveKind\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x16\n\x0e\x65xpected_epoch\x18\x06 \x01(\x04\"9\n\x0ePromoteReplica\x12\x0f\n\x07move_id\x18\x01 \x01(\x04\x12\x16\n\x0e\x65xpected_epoch\x18\x02 \x01(\x04\"J\n\x07\x43utOver\x12\x0f\n\x07move_id\x18\x01 \x01(\x04\x12\x16\n\x0e\x65xpected_epoch\x18\x02 \x01(\x04\x12\x16\n\x0eremoves_source\x18\x03 \x01(\x08\"8\n\rRemoveReplica\x12\x0f\n\x07move_id\x18\x01 \x01(\x04\x12\x16\n\x0e\x65xpected_epoch\x18\x02 \x01(\x04\",\n\tAbortMove\x12\x0f\n\x07move_id\x18\x01 \x01(\x04\x12\x0e\n\x06reason\x18\x02 \x01(\t\"R\n\nSplitShard\x12\x10\n\x08shard_id\x18\x01 \x01(\x04\x12\n\n\x02\x61t\x18\x02 \x01(\x04\x12\x16\n\x0e\x65xpected_epoch\x18\x03 \x01(\x04\x12\x0e\n\x06reason\x18\x04 \x01(\t\"M\n\x0bMergeShards\x12\x16\n\x0elower_shard_id\x18\x01 \x01(\x04\x12\x16\n\x0eupper_shard_id\x18\x02 \x01(\x04\x12\x0e\n\x06reason\x18\x03 \x01(\t\"<\n\x10\x46inishSplitMerge\x12\x0f\n\x07move_id\x18\x01 \x01(\x04\x12\x17\n\x0f\x65xpected_epochs\x18\x02 \x03(\x04\"\x84\x01\n\x10InitializeShards\x12@\n\x06shards\x18\x01 \x03(\x0b\x32\x30.coordinator.api.v1.InitializeShards.Initialized\x1a.\n\x0bInitialized\x12\x10\n\x08shard_id\x18\x01 \x01(\x04\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\"|\n\x0b\x44ropReplica\x12\x10\n\x08shard_id\x18\x01 \x01(\x04\x12\x16\n\x0e\x65xpected_epoch\x18\x02 \x01(\x04\x12\x0f\n\x07node_id\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x11\n\tsuccessor\x18\x05 \x01(\t\x12\x0f\n\x07is_lost\x18\x06 \x01(\x08\" \n\x0cReleaseShard\x12\x10\n\x08shard_id\x18\x01 \x01(\x04\"I\n\rFinishRestore\x12\x10\n\x08shard_id\x18\x01 \x01(\x04\x12\x11\n\tbackup_id\x18\x02 \x01(\t\x12\x13\n\x0bstart_epoch\x18\x03 \x01(\x04\"I\n\x08\x41pplyJob\x12-\n\x04spec\x18\x01 \x01(\x0b\x32\x1f.coordinator.api.v1.CronJobSpec\x12\x0e\n\x06source\x18\x02 \x01(\t\"\x1b\n\tDeleteJob\x12\x0e\n\x06job_id\x18\x01 \x01(\t\".\n\x0cSetJobPaused\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x0e\n\x06paused\x18\x02 \x01(\x08\"\x8a\x01\n\nAssignJobs\x12>\n\x0b\x61ssignments\x18\x01 \x03(\x0b\x32).coordinator.api.v1.AssignJobs.Assignment\x1a<\n\nAssignment\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\r\n\x05owner\x18\x02 \x01(\t\x12\x0f\n\x07\x62\x61\x63kups\x18\x03 \x03(\t\"\x94\x02\n\x0c\x43ommitLaunch\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x1c\n\x14scheduled_at_unix_ms\x18\x02 \x01(\x03\x12\x0e\n\x06worker\x18\x03 \x01(\t\x12\x32\n\x07trigger\x18\x04 \x01(\x0e\x32!.coordinator.api.v1.LaunchTrigger\x12\x13\n\x0b\x64ue_unix_ms\x18\x05 \x01(\x03\x12\x1a\n\x12not_before_unix_ms\x18\x06 \x01(\x03\x12\x0e\n\x06reason\x18\x07 \x01(\t\x12!\n\x14\x63losed_until_unix_ms\x18\x08 \x01(\x03H\x00\x88\x01\x01\x12\x15\n\rcheck_overlap\x18\x46 \x01(\x08\x42\x17\n\x15_closed_until_unix_ms\"U\n\x0eResetWatermark\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x15\n\runtil_unix_ms\x18\x02 \x01(\x03\x12\x1c\n\x14\x63losed_until_unix_ms\x18\x03 \x01(\x03\"\xd3\x01\n\x0eRecordNoLaunch\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x1c\n\x14scheduled_at_unix_ms\x18\x02 \x01(\x03\x12.\n\x05state\x18\x03 \x01(\x0e\x32\x1f.coordinator.api.v1.LaunchState\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12!\n\x14\x63losed_until_unix_ms\x18\x05 \x01(\x03H\x00\x88\x01\x01\x12\x17\n\x0f\x65\x61rlier_unix_ms\x18\x06 \x03(\x03\x42\x17\n\x15_closed_until_unix_ms\"e\n\x0bStartLaunch\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x1c\n\x14scheduled_at_unix_ms\x18\x02 \x01(\x03\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12\x17\n\x0fstarted_unix_ms\x18\x04 \x01(\x03\"\xff\x01\n\x0c\x46inishLaunch\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x1c\n\x14scheduled_at_unix_ms\x18\x02 \x01(\x03\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12.\n\x05state\x18\x04 \x01(\x0e\x32\x1f.coordinator.api.v1.LaunchState\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x17\n\x0fstarted_unix_ms\x18\x06 \x01(\x03\x12\x18\n\x10\x66inished_unix_ms\x18\x07 \x01(\x03\x12\x13\n\x0b\x65xit_status\x18\x08 \x01(\x05\x12\x0e\n\x06output\x18\t \x01(\x0c\x12\x18\n\x10retry_at_unix_ms\x18\n \x01(\x03\"\x8a\x01\n\nLoseLaunch\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x1c\n\x14scheduled_at_unix_ms\x18\x02 \x01(\x03\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12\x13\n\x0bnext_worker\x18\x04 \x01(\t\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x18\n\x10retry_at_unix_ms\x18\x06 \x01(\x03\"]\n\x0c\x41ssignLaunch\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x1c\n\x14scheduled_at_unix_ms\x18\x02 \x01(\x03\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12\x0e\n\x06worker\x18\x04 \x01(\t\"L\n\x0c\x43\x61ncelLaunch\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x1c\n\x14scheduled_at_unix_ms\x18\x02 \x01(\x03\x12\x0e\n\x06reason\x18\x03 \x01(\t\"s\n\rDeclineLaunch\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x1c\n\x14scheduled_at_unix_ms\x18\x02 \x01(\x03\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12\x13\n\x0bnext_worker\x18\x04 \x01(\t\x12\x0e\n\x06reason\x18\x05 \x01(\t\"1\n\x0b\x41\x64mitMaster\x12\x11\n\tmaster_id\x18\x01 \x01(\t\x12\x0f\n\x07\x64isk_id\x18\x02 \x01(\t\"\xa0\x01\n\x0cRecoverShard\x12\x10\n\x08shard_id\x18\x01 \x01(\x04\x12\x16\n\x0e\x65xpected_epoch\x18\x02 \x01(\x04\x12\x0f\n\x07node_id\x18\x03 \x01(\t\x12-\n\x06\x63opies\x18\x04 \x03(\x0b\x32\x1d.coordinator.api.v1.ShardCopy\x12\x13\n\x0bis_lossless\x18\x05 \x01(\x08\x12\x11\n\tbackup_id\x18< \x01(\t\"h\n\x0bRecordForks\x12\'\n\x05\x66orks\x18\x01 \x03(\x0b\x32\x18.coordinator.api.v1.Fork\x12\x30\n\x0eunacknowledged\x18\x02 \x03(\x0b\x32\x18.coordinator.api.v1.Fork\"9\n\nSetMembers\x12+\n\x07members\x18\x01 \x03(\x0b\x32\x1a.coordinator.api.v1.Member*\xb9\x01\n\x0bRefusalCode\x12\x1c\n\x18REFUSAL_CODE_UNSPECIFIED\x10\x00\x12\x1a\n\x16REFUSAL_CODE_NOT_FOUND\x10\x01\x12\x1f\n\x1bREFUSAL_CODE_ALREADY_EXISTS\x10\x02\x12\x18\n\x14REFUSAL_CODE_INVALID\x10\x03\x12\x16\n\x12REFUSAL_CODE_STALE\x10\x04\x12\x1d\n\x19REFUSAL_CODE_PRECONDITION\x10\x05\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n coordinator/api/v1/command.proto\x12\x12\x63oordinator.api.v1\x1a%coordinator/api/v1/access_types.proto\x1a$coordinator/api/v1/alert_types.proto\x1a)coordinator/api/v1/bottleneck_types.proto\x1a coordinator/api/v1/catalog.proto\x1a(coordinator/api/v1/enrolment_types.proto\x1a\x1d\x63oordinator/api/v1/keys.proto\x1a\x1f\x63oordinator/api/v1/policy.proto\x1a+coordinator/api/v1/provisioning_types.proto\x1a$coordinator/api/v1/quota_types.proto\x1a coordinator/api/v1/release.proto\x1a&coordinator/api/v1/scaling_types.proto\x1a$coordinator/api/v1/token_types.proto\x1a\x1e\x63oordinator/api/v1/types.proto\"\xfb!\n\x07\x43ommand\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\r\n\x05\x63\x61use\x18\x02 \x01(\t\x12\x41\n\x11\x62ootstrap_cluster\x18\n \x01(\x0b\x32$.coordinator.api.v1.BootstrapClusterH\x00\x12=\n\x0f\x63hange_settings\x18\x0b \x01(\x0b\x32\".coordinator.api.v1.ChangeSettingsH\x00\x12.\n\x07\x62\x61rrier\x18\x0c \x01(\x0b\x32\x1b.coordinator.api.v1.BarrierH\x00\x12*\n\x05\x62\x61tch\x18\r \x01(\x0b\x32\x19.coordinator.api.v1.BatchH\x00\x12\x39\n\rregister_node\x18\x14 \x01(\x0b\x32 .coordinator.api.v1.RegisterNodeH\x00\x12\x39\n\ractivate_node\x18\x15 \x01(\x0b\x32 .coordinator.api.v1.ActivateNodeH\x00\x12\x37\n\x0csuspect_node\x18\x16 \x01(\x0b\x32\x1f.coordinator.api.v1.SuspectNodeH\x00\x12\x35\n\x0b\x65xpire_node\x18\x17 \x01(\x0b\x32\x1e.coordinator.api.v1.ExpireNodeH\x00\x12\x33\n\ndrain_node\x18\x18 \x01(\x0b\x32\x1d.coordinator.api.v1.DrainNodeH\x00\x12\x37\n\x0cundrain_node\x18\x19 \x01(\x0b\x32\x1f.coordinator.api.v1.UndrainNodeH\x00\x12<\n\x0fset_node_weight\x18\x1a \x01(\x0b\x32!.coordinator.api.v1.SetNodeWeightH\x00\x12\x33\n\nleave_node\x18\x1b \x01(\x0b\x32\x1d.coordinator.api.v1.LeaveNodeH\x00\x12\x35\n\x0bremove_node\x18\x1c \x01(\x0b\x32\x1e.coordinator.api.v1.RemoveNodeH\x00\x12\x39\n\rset_node_slow\x18\xd0\x05 \x01(\x0b\x32\x1f.coordinator.api.v1.SetNodeSlowH\x00\x12\x38\n\nset_policy\x18\xe4\x05 \x01(\x0b\x32!.coordinator.api.v1.AppliedPolicyH\x00\x12\x39\n\rassign_shards\x18( \x01(\x0b\x32 .coordinator.api.v1.AssignShardsH\x00\x12\x33\n\nstart_move\x18) \x01(\x0b\x32\x1d.coordinator.api.v1.StartMoveH\x00\x12=\n\x0fpromote_replica\x18* \x01(\x0b\x32\".coordinator.api.v1.PromoteReplicaH\x00\x12/\n\x08\x63ut_over\x18+ \x01(\x0b\x32\x1b.coordinator.api.v1.CutOverH\x00\x12;\n\x0eremove_replica\x18, \x01(\x0b\x32!.coordinator.api.v1.RemoveReplicaH\x00\x12\x33\n\nabort_move\x18- \x01(\x0b\x32\x1d.coordinator.api.v1.AbortMoveH\x00\x12\x35\n\x0bsplit_shard\x18. \x01(\x0b\x32\x1e.coordinator.api.v1.SplitShardH\x00\x12\x37\n\x0cmerge_shards\x18/ \x01(\x0b\x32\x1f.coordinator.api.v1.MergeShardsH\x00\x12\x41\n\x11initialize_shards\x18\x30 \x01(\x0b\x32$.coordinator.api.v1.InitializeShardsH\x00\x12\x37\n\x0c\x64rop_replica\x18\x31 \x01(\x0b\x32\x1f.coordinator.api.v1.DropReplicaH\x00\x12\x39\n\rrelease_shard\x18\x32 \x01(\x0b\x32 .coordinator.api.v1.ReleaseShardH\x00\x12\x42\n\x12\x66inish_split_merge\x18\x33 \x01(\x0b\x32$.coordinator.api.v1.FinishSplitMergeH\x00\x12\x39\n\rrecover_shard\x18\x34 \x01(\x0b\x32 .coordinator.api.v1.RecoverShardH\x00\x12\x37\n\x0crecord_forks\x18\x35 \x01(\x0b\x32\x1f.coordinator.api.v1.RecordForksH\x00\x12<\n\x0e\x66inish_restore\x18\xa0\x01 \x01(\x0b\x32!.coordinator.api.v1.FinishRestoreH\x00\x12\x31\n\tapply_job\x18< \x01(\x0b\x32\x1c.coordinator.api.v1.ApplyJobH\x00\x12\x33\n\ndelete_job\x18= \x01(\x0b\x32\x1d.coordinator.api.v1.DeleteJobH\x00\x12:\n\x0eset_job_paused\x18> \x01(\x0b\x32 .coordinator.api.v1.SetJobPausedH\x00\x12\x35\n\x0b\x61ssign_jobs\x18? \x01(\x0b\x32\x1e.coordinator.api.v1.AssignJobsH\x00\x12\x39\n\rcommit_launch\x18@ \x01(\x0b\x32 .coordinator.api.v1.CommitLaunchH\x00\x12>\n\x10record_no_launch\x18\x41 \x01(\x0b\x32\".coordinator.api.v1.RecordNoLaunchH\x00\x12\x37\n\x0cstart_launch\x18\x42 \x01(\x0b\x32\x1f.coordinator.api.v1.StartLaunchH\x00\x12\x39\n\rfinish_launch\x18\x43 \x01(\x0b\x32 .coordinator.api.v1.FinishLaunchH\x00\x12\x35\n\x0blose_launch\x18\x44 \x01(\x0b\x32\x1e.coordinator.api.v1.LoseLaunchH\x00\x12\x39\n\rassign_launch\x18\x45 \x01(\x0b\x32 .coordinator.api.v1.AssignLaunchH\x00\x12\x39\n\rcancel_launch\x18\x46 \x01(\x0b\x32 .coordinator.api.v1.CancelLaunchH\x00\x12;\n\x0e\x64\x65\x63line_launch\x18G \x01(\x0b\x32!.coordinator.api.v1.DeclineLaunchH\x00\x12=\n\x0freset_watermark\x18H \x01(\x0b\x32\".coordinator.api.v1.ResetWatermarkH\x00\x12@\n\x11\x63reate_join_token\x18x \x01(\x0b\x32#.coordinator.api.v1.CreateJoinTokenH\x00\x12@\n\x11revoke_join_token\x18y \x01(\x0b\x32#.coordinator.api.v1.RevokeJoinTokenH\x00\x12\x33\n\nenrol_node\x18z \x01(\x0b\x32\x1d.coordinator.api.v1.EnrolmentH\x00\x12>\n\x13revoke_certificates\x18\xe6\x01 \x01(\x0b\x32\x1e.coordinator.api.v1.RevocationH\x00\x12?\n\x10set_trust_bundle\x18\xe7\x01 \x01(\x0b\x32\".coordinator.api.v1.SetTrustBundleH\x00\x12\x45\n\x13update_cluster_keys\x18\x92\x04 \x01(\x0b\x32%.coordinator.api.v1.UpdateClusterKeysH\x00\x12\x36\n\x0b\x61\x64\x64_release\x18\xda\x05 \x01(\x0b\x32\x1e.coordinator.api.v1.AddReleaseH\x00\x12=\n\x0f\x61\x64\x64_secrets_key\x18\x9b\x04 \x01(\x0b\x32!.coordinator.api.v1.AddSecretsKeyH\x00\x12?\n\x10update_instances\x18{ \x01(\x0b\x32#.coordinator.api.v1.UpdateInstancesH\x00\x12?\n\x10replace_instance\x18| \x01(\x0b\x32#.coordinator.api.v1.ReplaceInstanceH\x00\x12\x38\n\x0c\x63reate_token\x18\x82\x01 \x01(\x0b\x32\x1f.coordinator.api.v1.CreateTokenH\x00\x12\x38\n\x0crevoke_token\x18\x83\x01 \x01(\x0b\x32\x1f.coordinator.api.v1.RevokeTokenH\x00\x12\x32\n\tset_quota\x18\x8c\x01 \x01(\x0b\x32\x1c.coordinator.api.v1.SetQuotaH\x00\x12\x43\n\x12\x63hange_alert_rules\x18\x84\x01 \x01(\x0b\x32$.coordinator.api.v1.ChangeAlertRulesH\x00\x12:\n\rupdate_alerts\x18\x85\x01 \x01(\x0b\x32 .coordinator.api.v1.UpdateAlertsH\x00\x12\x44\n\x12queue_notification\x18\x86\x01 \x01(\x0b\x32%.coordinator.api.v1.QueueNotificationH\x00\x12>\n\x0frecord_delivery\x18\x87\x01 \x01(\x0b\x32\".coordinator.api.v1.RecordDeliveryH\x00\x12<\n\x0e\x63reate_silence\x18\x88\x01 \x01(\x0b\x32!.coordinator.api.v1.CreateSilenceH\x00\x12<\n\x0e\x64\x65lete_silence\x18\x89\x01 \x01(\x0b\x32!.coordinator.api.v1.DeleteSilenceH\x00\x12\x37\n\x0cregister_app\x18K \x01(\x0b\x32\x1f.coordinator.api.v1.RegisterAppH\x00\x12K\n\x12\x64\x65lete_definitions\x18\x93\x04 \x01(\x0b\x32,.coordinator.api.v1.DeleteDefinitionsRequestH\x00\x12<\n\x0eset_bottleneck\x18\xbe\x01 \x01(\x0b\x32!.coordinator.api.v1.SetBottleneckH\x00\x12\x33\n\tremediate\x18\xbf\x01 \x01(\x0b\x32\x1d.coordinator.api.v1.RemediateH\x00\x12\x33\n\nscale_pool\x18n \x01(\x0b\x32\x1d.coordinator.api.v1.ScalePoolH\x00\x12\x42\n\x12set_scaling_paused\x18o \x01(\x0b\x32$.coordinator.api.v1.SetScalingPausedH\x00\x12@\n\x11\x64\x65lete_pool_scale\x18p \x01(\x0b\x32#.coordinator.api.v1.DeletePoolScaleH\x00\x12\x37\n\x0c\x61\x64mit_master\x18P \x01(\x0b\x32\x1f.coordinator.api.v1.AdmitMasterH\x00\x12\x35\n\x0bset_members\x18Q \x01(\x0b\x32\x1e.coordinator.api.v1.SetMembersH\x00\x12\x44\n\x13set_cluster_version\x18Z \x01(\x0b\x32%.coordinator.api.v1.SetClusterVersionH\x00\x42\x0b\n\toperation\"$\n\x11SetClusterVersion\x12\x0f\n\x07version\x18\x01 \x01(\r\"z\n\rCommandResult\x12.\n\x07\x61pplied\x18\x01 \x01(\x0b\x32\x1b.coordinator.api.v1.AppliedH\x00\x12.\n\x07refusal\x18\x02 \x01(\x0b\x32\x1b.coordinator.api.v1.RefusalH\x00\x42\t\n\x07outcome\"\x90\x01\n\x07\x41pplied\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x13\n\x0b\x63reated_ids\x18\x02 \x03(\x04\x12\x1c\n\x14scheduled_at_unix_ms\x18\x03 \x01(\x03\x12\x32\n\x07results\x18\x04 \x03(\x0b\x32!.coordinator.api.v1.CommandResult\x12\x0f\n\x07move_id\x18\x05 \x01(\x04\"I\n\x07Refusal\x12-\n\x04\x63ode\x18\x01 \x01(\x0e\x32\x1f.coordinator.api.v1.RefusalCode\x12\x0f\n\x07message\x18\x02 \x01(\t\"f\n\x10\x42ootstrapCluster\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x0e\n\x06shards\x18\x02 \x01(\r\x12.\n\x08settings\x18\x03 \x01(\x0b\x32\x1c.coordinator.api.v1.Settings\"@\n\x0e\x43hangeSettings\x12.\n\x08settings\x18\x01 \x01(\x0b\x32\x1c.coordinator.api.v1.Settings\"\t\n\x07\x42\x61rrier\"6\n\x05\x42\x61tch\x12-\n\x08\x63ommands\x18\x01 \x03(\x0b\x32\x1b.coordinator.api.v1.Command\"\xcd\x01\n\tLossRules\x12\x41\n\nsuccessors\x18\x01 \x03(\x0b\x32-.coordinator.api.v1.LossRules.SuccessorsEntry\x12\x1a\n\x12quarantine_workers\x18\x02 \x01(\r\x12\x1c\n\x14quarantine_window_ms\x18\x03 \x01(\x04\x12\x10\n\x08\x65xcluded\x18\x04 \x03(\t\x1a\x31\n\x0fSuccessorsEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"c\n\x0cRegisterNode\x12&\n\x04node\x18\x01 \x01(\x0b\x32\x18.coordinator.api.v1.Node\x12+\n\x04loss\x18\x02 \x01(\x0b\x32\x1d.coordinator.api.v1.LossRules\"4\n\x0c\x41\x63tivateNode\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x13\n\x0bincarnation\x18\x02 \x01(\t\"p\n\x0bSuspectNode\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x13\n\x0bincarnation\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\x12+\n\x04loss\x18\x04 \x01(\x0b\x32\x1d.coordinator.api.v1.LossRules\"\x82\x01\n\nExpireNode\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x13\n\x0bincarnation\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\x12+\n\x04loss\x18\x04 \x01(\x0b\x32\x1d.coordinator.api.v1.LossRules\x12\x11\n\x08is_clean\x18\xa0\x06 \x01(\x08\"\x1c\n\tDrainNode\x12\x0f\n\x07node_id\x18\x01 \x01(\t\"\x1e\n\x0bUndrainNode\x12\x0f\n\x07node_id\x18\x01 \x01(\t\"0\n\rSetNodeWeight\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0e\n\x06weight\x18\x02 \x01(\x01\"T\n\x0bSetNodeSlow\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x13\n\x0bincarnation\x18\x02 \x01(\t\x12\x0f\n\x07is_slow\x18\x03 \x01(\x08\x12\x0e\n\x06reason\x18\x04 \x01(\t\"1\n\tLeaveNode\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x13\n\x0bincarnation\x18\x02 \x01(\t\"\x1d\n\nRemoveNode\x12\x0f\n\x07node_id\x18\x01 \x01(\t\"\x82\x01\n\x0c\x41ssignShards\x12@\n\x0b\x61ssignments\x18\x01 \x03(\x0b\x32+.coordinator.api.v1.AssignShards.Assignment\x1a\x30\n\nAssignment\x12\x10\n\x08shard_id\x18\x01 \x01(\x04\x12\x10\n\x08replicas\x18\x02 \x03(\t\"\x91\x01\n\tStartMove\x12\x10\n\x08shard_id\x18\x01 \x01(\x04\x12\x0e\n\x06source\x18\x02 \x01(\t\x12\x0e\n\x06target\x18\x03 \x01(\t\x12*\n\x04kind\x18\x04 \x01(\x0e\x32\x1c.coordinator.api.v1.MoveKind\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x16\n\x0e\x65xpected_epoch\x18\x06 \x01(\x04\"9\n\x0ePromoteReplica\x12\x0f\n\x07move_id\x18\x01 \x01(\x04\x12\x16\n\x0e\x65xpected_epoch\x18\x02 \x01(\x04\"J\n\x07\x43utOver\x12\x0f\n\x07move_id\x18\x01 \x01(\x04\x12\x16\n\x0e\x65xpected_epoch\x18\x02 \x01(\x04\x12\x16\n\x0eremoves_source\x18\x03 \x01(\x08\"8\n\rRemoveReplica\x12\x0f\n\x07move_id\x18\x01 \x01(\x04\x12\x16\n\x0e\x65xpected_epoch\x18\x02 \x01(\x04\",\n\tAbortMove\x12\x0f\n\x07move_id\x18\x01 \x01(\x04\x12\x0e\n\x06reason\x18\x02 \x01(\t\"R\n\nSplitShard\x12\x10\n\x08shard_id\x18\x01 \x01(\x04\x12\n\n\x02\x61t\x18\x02 \x01(\x04\x12\x16\n\x0e\x65xpected_epoch\x18\x03 \x01(\x04\x12\x0e\n\x06reason\x18\x04 \x01(\t\"M\n\x0bMergeShards\x12\x16\n\x0elower_shard_id\x18\x01 \x01(\x04\x12\x16\n\x0eupper_shard_id\x18\x02 \x01(\x04\x12\x0e\n\x06reason\x18\x03 \x01(\t\"<\n\x10\x46inishSplitMerge\x12\x0f\n\x07move_id\x18\x01 \x01(\x04\x12\x17\n\x0f\x65xpected_epochs\x18\x02 \x03(\x04\"\x84\x01\n\x10InitializeShards\x12@\n\x06shards\x18\x01 \x03(\x0b\x32\x30.coordinator.api.v1.InitializeShards.Initialized\x1a.\n\x0bInitialized\x12\x10\n\x08shard_id\x18\x01 \x01(\x04\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\"|\n\x0b\x44ropReplica\x12\x10\n\x08shard_id\x18\x01 \x01(\x04\x12\x16\n\x0e\x65xpected_epoch\x18\x02 \x01(\x04\x12\x0f\n\x07node_id\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x11\n\tsuccessor\x18\x05 \x01(\t\x12\x0f\n\x07is_lost\x18\x06 \x01(\x08\" \n\x0cReleaseShard\x12\x10\n\x08shard_id\x18\x01 \x01(\x04\"I\n\rFinishRestore\x12\x10\n\x08shard_id\x18\x01 \x01(\x04\x12\x11\n\tbackup_id\x18\x02 \x01(\t\x12\x13\n\x0bstart_epoch\x18\x03 \x01(\x04\"I\n\x08\x41pplyJob\x12-\n\x04spec\x18\x01 \x01(\x0b\x32\x1f.coordinator.api.v1.CronJobSpec\x12\x0e\n\x06source\x18\x02 \x01(\t\"\x1b\n\tDeleteJob\x12\x0e\n\x06job_id\x18\x01 \x01(\t\".\n\x0cSetJobPaused\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x0e\n\x06paused\x18\x02 \x01(\x08\"\x8a\x01\n\nAssignJobs\x12>\n\x0b\x61ssignments\x18\x01 \x03(\x0b\x32).coordinator.api.v1.AssignJobs.Assignment\x1a<\n\nAssignment\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\r\n\x05owner\x18\x02 \x01(\t\x12\x0f\n\x07\x62\x61\x63kups\x18\x03 \x03(\t\"\x94\x02\n\x0c\x43ommitLaunch\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x1c\n\x14scheduled_at_unix_ms\x18\x02 \x01(\x03\x12\x0e\n\x06worker\x18\x03 \x01(\t\x12\x32\n\x07trigger\x18\x04 \x01(\x0e\x32!.coordinator.api.v1.LaunchTrigger\x12\x13\n\x0b\x64ue_unix_ms\x18\x05 \x01(\x03\x12\x1a\n\x12not_before_unix_ms\x18\x06 \x01(\x03\x12\x0e\n\x06reason\x18\x07 \x01(\t\x12!\n\x14\x63losed_until_unix_ms\x18\x08 \x01(\x03H\x00\x88\x01\x01\x12\x15\n\rcheck_overlap\x18\x46 \x01(\x08\x42\x17\n\x15_closed_until_unix_ms\"U\n\x0eResetWatermark\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x15\n\runtil_unix_ms\x18\x02 \x01(\x03\x12\x1c\n\x14\x63losed_until_unix_ms\x18\x03 \x01(\x03\"\xd3\x01\n\x0eRecordNoLaunch\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x1c\n\x14scheduled_at_unix_ms\x18\x02 \x01(\x03\x12.\n\x05state\x18\x03 \x01(\x0e\x32\x1f.coordinator.api.v1.LaunchState\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12!\n\x14\x63losed_until_unix_ms\x18\x05 \x01(\x03H\x00\x88\x01\x01\x12\x17\n\x0f\x65\x61rlier_unix_ms\x18\x06 \x03(\x03\x42\x17\n\x15_closed_until_unix_ms\"e\n\x0bStartLaunch\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x1c\n\x14scheduled_at_unix_ms\x18\x02 \x01(\x03\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12\x17\n\x0fstarted_unix_ms\x18\x04 \x01(\x03\"\xff\x01\n\x0c\x46inishLaunch\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x1c\n\x14scheduled_at_unix_ms\x18\x02 \x01(\x03\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12.\n\x05state\x18\x04 \x01(\x0e\x32\x1f.coordinator.api.v1.LaunchState\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x17\n\x0fstarted_unix_ms\x18\x06 \x01(\x03\x12\x18\n\x10\x66inished_unix_ms\x18\x07 \x01(\x03\x12\x13\n\x0b\x65xit_status\x18\x08 \x01(\x05\x12\x0e\n\x06output\x18\t \x01(\x0c\x12\x18\n\x10retry_at_unix_ms\x18\n \x01(\x03\"\x8a\x01\n\nLoseLaunch\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x1c\n\x14scheduled_at_unix_ms\x18\x02 \x01(\x03\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12\x13\n\x0bnext_worker\x18\x04 \x01(\t\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x18\n\x10retry_at_unix_ms\x18\x06 \x01(\x03\"]\n\x0c\x41ssignLaunch\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x1c\n\x14scheduled_at_unix_ms\x18\x02 \x01(\x03\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12\x0e\n\x06worker\x18\x04 \x01(\t\"L\n\x0c\x43\x61ncelLaunch\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x1c\n\x14scheduled_at_unix_ms\x18\x02 \x01(\x03\x12\x0e\n\x06reason\x18\x03 \x01(\t\"s\n\rDeclineLaunch\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x1c\n\x14scheduled_at_unix_ms\x18\x02 \x01(\x03\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12\x13\n\x0bnext_worker\x18\x04 \x01(\t\x12\x0e\n\x06reason\x18\x05 \x01(\t\"1\n\x0b\x41\x64mitMaster\x12\x11\n\tmaster_id\x18\x01 \x01(\t\x12\x0f\n\x07\x64isk_id\x18\x02 \x01(\t\"\xa0\x01\n\x0cRecoverShard\x12\x10\n\x08shard_id\x18\x01 \x01(\x04\x12\x16\n\x0e\x65xpected_epoch\x18\x02 \x01(\x04\x12\x0f\n\x07node_id\x18\x03 \x01(\t\x12-\n\x06\x63opies\x18\x04 \x03(\x0b\x32\x1d.coordinator.api.v1.ShardCopy\x12\x13\n\x0bis_lossless\x18\x05 \x01(\x08\x12\x11\n\tbackup_id\x18< \x01(\t\"h\n\x0bRecordForks\x12\'\n\x05\x66orks\x18\x01 \x03(\x0b\x32\x18.coordinator.api.v1.Fork\x12\x30\n\x0eunacknowledged\x18\x02 \x03(\x0b\x32\x18.coordinator.api.v1.Fork\"9\n\nSetMembers\x12+\n\x07members\x18\x01 \x03(\x0b\x32\x1a.coordinator.api.v1.Member*\xb9\x01\n\x0bRefusalCode\x12\x1c\n\x18REFUSAL_CODE_UNSPECIFIED\x10\x00\x12\x1a\n\x16REFUSAL_CODE_NOT_FOUND\x10\x01\x12\x1f\n\x1bREFUSAL_CODE_ALREADY_EXISTS\x10\x02\x12\x18\n\x14REFUSAL_CODE_INVALID\x10\x03\x12\x16\n\x12REFUSAL_CODE_STALE\x10\x04\x12\x1d\n\x19REFUSAL_CODE_PRECONDITION\x10\x05\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -45,114 +46,114 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_LOSSRULES_SUCCESSORSENTRY']._loaded_options = None
   _globals['_LOSSRULES_SUCCESSORSENTRY']._serialized_options = b'8\001'
-  _globals['_REFUSALCODE']._serialized_start=9474
-  _globals['_REFUSALCODE']._serialized_end=9659
-  _globals['_COMMAND']._serialized_start=510
-  _globals['_COMMAND']._serialized_end=4801
-  _globals['_SETCLUSTERVERSION']._serialized_start=4803
-  _globals['_SETCLUSTERVERSION']._serialized_end=4839
-  _globals['_COMMANDRESULT']._serialized_start=4841
-  _globals['_COMMANDRESULT']._serialized_end=4963
-  _globals['_APPLIED']._serialized_start=4966
-  _globals['_APPLIED']._serialized_end=5110
-  _globals['_REFUSAL']._serialized_start=5112
-  _globals['_REFUSAL']._serialized_end=5185
-  _globals['_BOOTSTRAPCLUSTER']._serialized_start=5187
-  _globals['_BOOTSTRAPCLUSTER']._serialized_end=5289
-  _globals['_CHANGESETTINGS']._serialized_start=5291
-  _globals['_CHANGESETTINGS']._serialized_end=5355
-  _globals['_BARRIER']._serialized_start=5357
-  _globals['_BARRIER']._serialized_end=5366
-  _globals['_BATCH']._serialized_start=5368
-  _globals['_BATCH']._serialized_end=5422
-  _globals['_LOSSRULES']._serialized_start=5425
-  _globals['_LOSSRULES']._serialized_end=5630
-  _globals['_LOSSRULES_SUCCESSORSENTRY']._serialized_start=5581
-  _globals['_LOSSRULES_SUCCESSORSENTRY']._serialized_end=5630
-  _globals['_REGISTERNODE']._serialized_start=5632
-  _globals['_REGISTERNODE']._serialized_end=5731
-  _globals['_ACTIVATENODE']._serialized_start=5733
-  _globals['_ACTIVATENODE']._serialized_end=5785
-  _globals['_SUSPECTNODE']._serialized_start=5787
-  _globals['_SUSPECTNODE']._serialized_end=5899
-  _globals['_EXPIRENODE']._serialized_start=5902
-  _globals['_EXPIRENODE']._serialized_end=6032
-  _globals['_DRAINNODE']._serialized_start=6034
-  _globals['_DRAINNODE']._serialized_end=6062
-  _globals['_UNDRAINNODE']._serialized_start=6064
-  _globals['_UNDRAINNODE']._serialized_end=6094
-  _globals['_SETNODEWEIGHT']._serialized_start=6096
-  _globals['_SETNODEWEIGHT']._serialized_end=6144
-  _globals['_SETNODESLOW']._serialized_start=6146
-  _globals['_SETNODESLOW']._serialized_end=6230
-  _globals['_LEAVENODE']._serialized_start=6232
-  _globals['_LEAVENODE']._serialized_end=6281
-  _globals['_REMOVENODE']._serialized_start=6283
-  _globals['_REMOVENODE']._serialized_end=6312
-  _globals['_ASSIGNSHARDS']._serialized_start=6315
-  _globals['_ASSIGNSHARDS']._serialized_end=6445
-  _globals['_ASSIGNSHARDS_ASSIGNMENT']._serialized_start=6397
-  _globals['_ASSIGNSHARDS_ASSIGNMENT']._serialized_end=6445
-  _globals['_STARTMOVE']._serialized_start=6448
-  _globals['_STARTMOVE']._serialized_end=6593
-  _globals['_PROMOTEREPLICA']._serialized_start=6595
-  _globals['_PROMOTEREPLICA']._serialized_end=6652
-  _globals['_CUTOVER']._serialized_start=6654
-  _globals['_CUTOVER']._serialized_end=6728
-  _globals['_REMOVEREPLICA']._serialized_start=6730
-  _globals['_REMOVEREPLICA']._serialized_end=6786
-  _globals['_ABORTMOVE']._serialized_start=6788
-  _globals['_ABORTMOVE']._serialized_end=6832
-  _globals['_SPLITSHARD']._serialized_start=6834
-  _globals['_SPLITSHARD']._serialized_end=6916
-  _globals['_MERGESHARDS']._serialized_start=6918
-  _globals['_MERGESHARDS']._serialized_end=6995
-  _globals['_FINISHSPLITMERGE']._serialized_start=6997
-  _globals['_FINISHSPLITMERGE']._serialized_end=7057
-  _globals['_INITIALIZESHARDS']._serialized_start=7060
-  _globals['_INITIALIZESHARDS']._serialized_end=7192
-  _globals['_INITIALIZESHARDS_INITIALIZED']._serialized_start=7146
-  _globals['_INITIALIZESHARDS_INITIALIZED']._serialized_end=7192
-  _globals['_DROPREPLICA']._serialized_start=7194
-  _globals['_DROPREPLICA']._serialized_end=7318
-  _globals['_RELEASESHARD']._serialized_start=7320
-  _globals['_RELEASESHARD']._serialized_end=7352
-  _globals['_FINISHRESTORE']._serialized_start=7354
-  _globals['_FINISHRESTORE']._serialized_end=7427
-  _globals['_APPLYJOB']._serialized_start=7429
-  _globals['_APPLYJOB']._serialized_end=7502
-  _globals['_DELETEJOB']._serialized_start=7504
-  _globals['_DELETEJOB']._serialized_end=7531
-  _globals['_SETJOBPAUSED']._serialized_start=7533
-  _globals['_SETJOBPAUSED']._serialized_end=7579
-  _globals['_ASSIGNJOBS']._serialized_start=7582
-  _globals['_ASSIGNJOBS']._serialized_end=7720
-  _globals['_ASSIGNJOBS_ASSIGNMENT']._serialized_start=7660
-  _globals['_ASSIGNJOBS_ASSIGNMENT']._serialized_end=7720
-  _globals['_COMMITLAUNCH']._serialized_start=7723
-  _globals['_COMMITLAUNCH']._serialized_end=7999
-  _globals['_RESETWATERMARK']._serialized_start=8001
-  _globals['_RESETWATERMARK']._serialized_end=8086
-  _globals['_RECORDNOLAUNCH']._serialized_start=8089
-  _globals['_RECORDNOLAUNCH']._serialized_end=8300
-  _globals['_STARTLAUNCH']._serialized_start=8302
-  _globals['_STARTLAUNCH']._serialized_end=8403
-  _globals['_FINISHLAUNCH']._serialized_start=8406
-  _globals['_FINISHLAUNCH']._serialized_end=8661
-  _globals['_LOSELAUNCH']._serialized_start=8664
-  _globals['_LOSELAUNCH']._serialized_end=8802
-  _globals['_ASSIGNLAUNCH']._serialized_start=8804
-  _globals['_ASSIGNLAUNCH']._serialized_end=8897
-  _globals['_CANCELLAUNCH']._serialized_start=8899
-  _globals['_CANCELLAUNCH']._serialized_end=8975
-  _globals['_DECLINELAUNCH']._serialized_start=8977
-  _globals['_DECLINELAUNCH']._serialized_end=9092
-  _globals['_ADMITMASTER']._serialized_start=9094
-  _globals['_ADMITMASTER']._serialized_end=9143
-  _globals['_RECOVERSHARD']._serialized_start=9146
-  _globals['_RECOVERSHARD']._serialized_end=9306
-  _globals['_RECORDFORKS']._serialized_start=9308
-  _globals['_RECORDFORKS']._serialized_end=9412
-  _globals['_SETMEMBERS']._serialized_start=9414
-  _globals['_SETMEMBERS']._serialized_end=9471
+  _globals['_REFUSALCODE']._serialized_start=9564
+  _globals['_REFUSALCODE']._serialized_end=9749
+  _globals['_COMMAND']._serialized_start=544
+  _globals['_COMMAND']._serialized_end=4891
+  _globals['_SETCLUSTERVERSION']._serialized_start=4893
+  _globals['_SETCLUSTERVERSION']._serialized_end=4929
+  _globals['_COMMANDRESULT']._serialized_start=4931
+  _globals['_COMMANDRESULT']._serialized_end=5053
+  _globals['_APPLIED']._serialized_start=5056
+  _globals['_APPLIED']._serialized_end=5200
+  _globals['_REFUSAL']._serialized_start=5202
+  _globals['_REFUSAL']._serialized_end=5275
+  _globals['_BOOTSTRAPCLUSTER']._serialized_start=5277
+  _globals['_BOOTSTRAPCLUSTER']._serialized_end=5379
+  _globals['_CHANGESETTINGS']._serialized_start=5381
+  _globals['_CHANGESETTINGS']._serialized_end=5445
+  _globals['_BARRIER']._serialized_start=5447
+  _globals['_BARRIER']._serialized_end=5456
+  _globals['_BATCH']._serialized_start=5458
+  _globals['_BATCH']._serialized_end=5512
+  _globals['_LOSSRULES']._serialized_start=5515
+  _globals['_LOSSRULES']._serialized_end=5720
+  _globals['_LOSSRULES_SUCCESSORSENTRY']._serialized_start=5671
+  _globals['_LOSSRULES_SUCCESSORSENTRY']._serialized_end=5720
+  _globals['_REGISTERNODE']._serialized_start=5722
+  _globals['_REGISTERNODE']._serialized_end=5821
+  _globals['_ACTIVATENODE']._serialized_start=5823
+  _globals['_ACTIVATENODE']._serialized_end=5875
+  _globals['_SUSPECTNODE']._serialized_start=5877
+  _globals['_SUSPECTNODE']._serialized_end=5989
+  _globals['_EXPIRENODE']._serialized_start=5992
+  _globals['_EXPIRENODE']._serialized_end=6122
+  _globals['_DRAINNODE']._serialized_start=6124
+  _globals['_DRAINNODE']._serialized_end=6152
+  _globals['_UNDRAINNODE']._serialized_start=6154
+  _globals['_UNDRAINNODE']._serialized_end=6184
+  _globals['_SETNODEWEIGHT']._serialized_start=6186
+  _globals['_SETNODEWEIGHT']._serialized_end=6234
+  _globals['_SETNODESLOW']._serialized_start=6236
+  _globals['_SETNODESLOW']._serialized_end=6320
+  _globals['_LEAVENODE']._serialized_start=6322
+  _globals['_LEAVENODE']._serialized_end=6371
+  _globals['_REMOVENODE']._serialized_start=6373
+  _globals['_REMOVENODE']._serialized_end=6402
+  _globals['_ASSIGNSHARDS']._serialized_start=6405
+  _globals['_ASSIGNSHARDS']._serialized_end=6535
+  _globals['_ASSIGNSHARDS_ASSIGNMENT']._serialized_start=6487
+  _globals['_ASSIGNSHARDS_ASSIGNMENT']._serialized_end=6535
+  _globals['_STARTMOVE']._serialized_start=6538
+  _globals['_STARTMOVE']._serialized_end=6683
+  _globals['_PROMOTEREPLICA']._serialized_start=6685
+  _globals['_PROMOTEREPLICA']._serialized_end=6742
+  _globals['_CUTOVER']._serialized_start=6744
+  _globals['_CUTOVER']._serialized_end=6818
+  _globals['_REMOVEREPLICA']._serialized_start=6820
+  _globals['_REMOVEREPLICA']._serialized_end=6876
+  _globals['_ABORTMOVE']._serialized_start=6878
+  _globals['_ABORTMOVE']._serialized_end=6922
+  _globals['_SPLITSHARD']._serialized_start=6924
+  _globals['_SPLITSHARD']._serialized_end=7006
+  _globals['_MERGESHARDS']._serialized_start=7008
+  _globals['_MERGESHARDS']._serialized_end=7085
+  _globals['_FINISHSPLITMERGE']._serialized_start=7087
+  _globals['_FINISHSPLITMERGE']._serialized_end=7147
+  _globals['_INITIALIZESHARDS']._serialized_start=7150
+  _globals['_INITIALIZESHARDS']._serialized_end=7282
+  _globals['_INITIALIZESHARDS_INITIALIZED']._serialized_start=7236
+  _globals['_INITIALIZESHARDS_INITIALIZED']._serialized_end=7282
+  _globals['_DROPREPLICA']._serialized_start=7284
+  _globals['_DROPREPLICA']._serialized_end=7408
+  _globals['_RELEASESHARD']._serialized_start=7410
+  _globals['_RELEASESHARD']._serialized_end=7442
+  _globals['_FINISHRESTORE']._serialized_start=7444
+  _globals['_FINISHRESTORE']._serialized_end=7517
+  _globals['_APPLYJOB']._serialized_start=7519
+  _globals['_APPLYJOB']._serialized_end=7592
+  _globals['_DELETEJOB']._serialized_start=7594
+  _globals['_DELETEJOB']._serialized_end=7621
+  _globals['_SETJOBPAUSED']._serialized_start=7623
+  _globals['_SETJOBPAUSED']._serialized_end=7669
+  _globals['_ASSIGNJOBS']._serialized_start=7672
+  _globals['_ASSIGNJOBS']._serialized_end=7810
+  _globals['_ASSIGNJOBS_ASSIGNMENT']._serialized_start=7750
+  _globals['_ASSIGNJOBS_ASSIGNMENT']._serialized_end=7810
+  _globals['_COMMITLAUNCH']._serialized_start=7813
+  _globals['_COMMITLAUNCH']._serialized_end=8089
+  _globals['_RESETWATERMARK']._serialized_start=8091
+  _globals['_RESETWATERMARK']._serialized_end=8176
+  _globals['_RECORDNOLAUNCH']._serialized_start=8179
+  _globals['_RECORDNOLAUNCH']._serialized_end=8390
+  _globals['_STARTLAUNCH']._serialized_start=8392
+  _globals['_STARTLAUNCH']._serialized_end=8493
+  _globals['_FINISHLAUNCH']._serialized_start=8496
+  _globals['_FINISHLAUNCH']._serialized_end=8751
+  _globals['_LOSELAUNCH']._serialized_start=8754
+  _globals['_LOSELAUNCH']._serialized_end=8892
+  _globals['_ASSIGNLAUNCH']._serialized_start=8894
+  _globals['_ASSIGNLAUNCH']._serialized_end=8987
+  _globals['_CANCELLAUNCH']._serialized_start=8989
+  _globals['_CANCELLAUNCH']._serialized_end=9065
+  _globals['_DECLINELAUNCH']._serialized_start=9067
+  _globals['_DECLINELAUNCH']._serialized_end=9182
+  _globals['_ADMITMASTER']._serialized_start=9184
+  _globals['_ADMITMASTER']._serialized_end=9233
+  _globals['_RECOVERSHARD']._serialized_start=9236
+  _globals['_RECOVERSHARD']._serialized_end=9396
+  _globals['_RECORDFORKS']._serialized_start=9398
+  _globals['_RECORDFORKS']._serialized_end=9502
+  _globals['_SETMEMBERS']._serialized_start=9504
+  _globals['_SETMEMBERS']._serialized_end=9561
 # @@protoc_insertion_point(module_scope)

@@ -227,6 +227,9 @@ class InstanceStatus(_message.Message):
     RESIDENT_ROOM_MB_FIELD_NUMBER: _builtins.int
     RESIDENT_TOTAL_MB_FIELD_NUMBER: _builtins.int
     RELOADS_FIELD_NUMBER: _builtins.int
+    APP_FIELD_NUMBER: _builtins.int
+    RELEASE_FIELD_NUMBER: _builtins.int
+    NEXT_RELEASE_FIELD_NUMBER: _builtins.int
     slots: _builtins.int
     """Its slots in the pool."""
     is_draining: _builtins.bool
@@ -257,6 +260,12 @@ class InstanceStatus(_message.Message):
     """All of its memory for residents."""
     reloads: _builtins.int
     """How often it has reloaded its app. That can change libraries, data files or variables, and keep `app_version`."""
+    app: _builtins.str
+    """As "module:attribute"."""
+    release: _builtins.int
+    """The number of the release that gets its new attempts; 0 for none, and if it cannot load the current one."""
+    next_release: _builtins.int
+    """The same, or the next one while it changes over along with the other instances."""
     def __init__(
         self,
         *,
@@ -275,10 +284,13 @@ class InstanceStatus(_message.Message):
         resident_room_mb: _builtins.int = ...,
         resident_total_mb: _builtins.int = ...,
         reloads: _builtins.int = ...,
+        app: _builtins.str = ...,
+        release: _builtins.int = ...,
+        next_release: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_version", b"app_version", "cpu_percent", b"cpu_percent", "health", b"health", "health_reason", b"health_reason", "is_dedicated", b"is_dedicated", "is_draining", b"is_draining", "is_stateless", b"is_stateless", "memory_percent", b"memory_percent", "reloads", b"reloads", "resident_free_mb", b"resident_free_mb", "resident_room_mb", b"resident_room_mb", "resident_total_mb", b"resident_total_mb", "slots", b"slots", "thinking_ms", b"thinking_ms", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "app_version", b"app_version", "cpu_percent", b"cpu_percent", "health", b"health", "health_reason", b"health_reason", "is_dedicated", b"is_dedicated", "is_draining", b"is_draining", "is_stateless", b"is_stateless", "memory_percent", b"memory_percent", "next_release", b"next_release", "release", b"release", "reloads", b"reloads", "resident_free_mb", b"resident_free_mb", "resident_room_mb", b"resident_room_mb", "resident_total_mb", b"resident_total_mb", "slots", b"slots", "thinking_ms", b"thinking_ms", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -18,6 +18,7 @@ from coordinator.api.v1 import keys_pb2 as _keys_pb2
 from coordinator.api.v1 import policy_pb2 as _policy_pb2
 from coordinator.api.v1 import provisioning_types_pb2 as _provisioning_types_pb2
 from coordinator.api.v1 import quota_types_pb2 as _quota_types_pb2
+from coordinator.api.v1 import release_pb2 as _release_pb2
 from coordinator.api.v1 import scaling_types_pb2 as _scaling_types_pb2
 from coordinator.api.v1 import token_types_pb2 as _token_types_pb2
 from coordinator.api.v1 import types_pb2 as _types_pb2
@@ -138,6 +139,7 @@ class Snapshot(_message.Message):
     REVOCATIONS_FIELD_NUMBER: _builtins.int
     TRUST_BUNDLES_FIELD_NUMBER: _builtins.int
     CLUSTER_KEYS_FIELD_NUMBER: _builtins.int
+    RELEASE_HISTORIES_FIELD_NUMBER: _builtins.int
     MANAGED_POOLS_FIELD_NUMBER: _builtins.int
     MANAGED_INSTANCES_FIELD_NUMBER: _builtins.int
     TOKENS_FIELD_NUMBER: _builtins.int
@@ -256,6 +258,10 @@ class Snapshot(_message.Message):
         """At most one."""
 
     @_builtins.property
+    def release_histories(self) -> _containers.RepeatedCompositeFieldContainer[_release_pb2.ReleaseHistory]:
+        """What is deployed, by app."""
+
+    @_builtins.property
     def managed_pools(self) -> _containers.RepeatedCompositeFieldContainer[_provisioning_types_pb2.ManagedPool]:
         """Sorted by name."""
 
@@ -325,6 +331,7 @@ class Snapshot(_message.Message):
         revocations: _abc.Iterable[_access_types_pb2.Revocation] | None = ...,
         trust_bundles: _abc.Iterable[_access_types_pb2.TrustBundle] | None = ...,
         cluster_keys: _abc.Iterable[_keys_pb2.ClusterKeys] | None = ...,
+        release_histories: _abc.Iterable[_release_pb2.ReleaseHistory] | None = ...,
         managed_pools: _abc.Iterable[_provisioning_types_pb2.ManagedPool] | None = ...,
         managed_instances: _abc.Iterable[_provisioning_types_pb2.ManagedInstance] | None = ...,
         tokens: _abc.Iterable[_token_types_pb2.Token] | None = ...,
@@ -337,7 +344,7 @@ class Snapshot(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alert_groups", b"alert_groups", "alert_rules", b"alert_rules", "alerts", b"alerts", "app_instances", b"app_instances", "applied_policy", b"applied_policy", "bottlenecks", b"bottlenecks", "cluster_id", b"cluster_id", "cluster_keys", b"cluster_keys", "cluster_version", b"cluster_version", "ended_moves", b"ended_moves", "enrolments", b"enrolments", "events", b"events", "format_version", b"format_version", "index", b"index", "jobs", b"jobs", "join_tokens", b"join_tokens", "launches", b"launches", "managed_instances", b"managed_instances", "managed_pools", b"managed_pools", "masters", b"masters", "members", b"members", "moves", b"moves", "next_event_sequence", b"next_event_sequence", "next_move_id", b"next_move_id", "next_shard_id", b"next_shard_id", "nodes", b"nodes", "pipelines", b"pipelines", "pool_scales", b"pool_scales", "pools", b"pools", "quota_rules", b"quota_rules", "remediations", b"remediations", "results", b"results", "revocations", b"revocations", "settings", b"settings", "shards", b"shards", "silences", b"silences", "task_definitions", b"task_definitions", "time_unix_ms", b"time_unix_ms", "tokens", b"tokens", "trust_bundles", b"trust_bundles"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alert_groups", b"alert_groups", "alert_rules", b"alert_rules", "alerts", b"alerts", "app_instances", b"app_instances", "applied_policy", b"applied_policy", "bottlenecks", b"bottlenecks", "cluster_id", b"cluster_id", "cluster_keys", b"cluster_keys", "cluster_version", b"cluster_version", "ended_moves", b"ended_moves", "enrolments", b"enrolments", "events", b"events", "format_version", b"format_version", "index", b"index", "jobs", b"jobs", "join_tokens", b"join_tokens", "launches", b"launches", "managed_instances", b"managed_instances", "managed_pools", b"managed_pools", "masters", b"masters", "members", b"members", "moves", b"moves", "next_event_sequence", b"next_event_sequence", "next_move_id", b"next_move_id", "next_shard_id", b"next_shard_id", "nodes", b"nodes", "pipelines", b"pipelines", "pool_scales", b"pool_scales", "pools", b"pools", "quota_rules", b"quota_rules", "release_histories", b"release_histories", "remediations", b"remediations", "results", b"results", "revocations", b"revocations", "settings", b"settings", "shards", b"shards", "silences", b"silences", "task_definitions", b"task_definitions", "time_unix_ms", b"time_unix_ms", "tokens", b"tokens", "trust_bundles", b"trust_bundles"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

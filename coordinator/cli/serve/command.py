@@ -7,7 +7,7 @@ import secrets
 import shlex
 import signal
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -16,12 +16,14 @@ import click
 from coordinator.api import records
 from coordinator.cli.dev import stop_cluster, stop_signals
 from coordinator.cli.machines import first_token_prefix
+from coordinator.cli.serve.release import settle_release
 from coordinator.cli.serve.setup import detected_move, prepare, was_removed
 from coordinator.cli.status import survival_text
 from coordinator.client import ClusterClient
 from coordinator.common.config.addresses import LOOPBACK, join_address, split_address
 from coordinator.common.config.env_file import read_env_file
 from coordinator.common.config.loader import load, with_masters, worker_settings
+from coordinator.common.console.options import pick_variables
 from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import Session, pass_session
 from coordinator.common.model.errors import CoordinatorError
@@ -85,7 +87,7 @@ def serve(
 
     Every write is on disk before it is acknowledged, but one machine has only one copy. All connections use TLS, and
     HTTP callers need the token in DIR/token. A daemon that crashes is restarted. The variables in DIR/worker.env
-    override those of the shell.
+    override those of the shell. The first start deploys the current directory; after that, use `clusterctl deploy`.
 
     With --join, this machine becomes part of a running cluster. Three machines survive the failure of one, and five
     of two. A reinstalled machine joins in the same way, and replaces its former self. Only the first start needs
@@ -107,7 +109,7 @@ def serve(
     if install and not has_systemd():
         raise LocalError("--install needs systemd; have your service manager run this command without --install")
     shell = dict(os.environ)
-    variables = _pick_variables(shell, variable_names)
+    variables = pick_variables(shell, variable_names)
     _stop_on_signals()
     try:
         directory = (directory or state_directory() / "serve").expanduser().absolute()
@@ -153,20 +155,13 @@ def _open(machine: Machine, shell: dict[str, str]) -> Iterator[tuple[MachineClus
             yield cluster, client
 
 
-def _pick_variables(shell: Mapping[str, str], names: Sequence[str]) -> dict[str, str]:
-    for name in names:
-        if name not in shell:
-            shown = name.partition("=")[0]  # The value of NAME=VALUE may be a secret.
-            raise click.UsageError(f"--env needs the name of a variable that is set; export {shown}, and pass its name")
-    return {name: shell[name] for name in names}
-
-
 def _install(machine: Machine, cluster: MachineCluster, client: ClusterClient) -> None:
     if was_removed(machine, cluster.credentials()):
         raise LocalError(_describe_removal(machine))
     sandbox = prepare_sandbox(machine.directory)
     service = Service()
-    service.install(machine, sandbox.prefix)
+    app = worker_settings(cluster.config, machine.worker_id).app
+    service.install(machine, sandbox.prefix, app=app)
     deadline_s = time.monotonic() + READY_TIMEOUT_S
     while not (summary := _summary(machine, cluster, client)):
         app_error = _app_error(machine, client)
@@ -318,13 +313,17 @@ def _summary(machine: Machine, cluster: MachineCluster, client: ClusterClient) -
         if worker.id not in connected or not (instance and instance.is_alive) or status.shards_unavailable:
             return ""
         user_limits = client.quotas.usage().accounts[0].limits
+        release = settle_release(machine, cluster, worker.app)
     except CoordinatorError:
+        return ""
+    if not release:
         return ""
     scheme, address = "https" if worker.gateway_tls else "http", instance.gateway_address
     if worker.gateway_tls and worker.gateway_bind:  # The certificate does not name this machine.
         address = join_address("localhost", split_address(worker.gateway_bind)[1])
     return join_lines(
         f"Serving {worker.app} from {machine.directory}.",
+        f"  release  {release}",
         f"  survives {survival_text(status)}",
         f"  gateway  {scheme}://{address}/v1/tasks (CA: {cluster.certificates / 'authority.crt'})",
         f"  token    in {token}, valid for {TOKEN_DAYS} days from the first start",

@@ -10,6 +10,7 @@ from pathlib import Path
 import click
 
 from coordinator.cli.machines import Daemons, remove_daemons
+from coordinator.cli.serve.release import import_current_release
 from coordinator.client import ClusterClient
 from coordinator.common.config.addresses import LOOPBACK, check_address, join_address, split_address
 from coordinator.common.config.loader import master_settings, worker_settings
@@ -33,6 +34,7 @@ from coordinator.dev.own_address import default_host, is_local, leads_here, reso
 from coordinator.dev.quickstart import check_not_in_use
 from coordinator.dev.service import Service, has_systemd
 from coordinator.features.auth.enrolment.join import STATE_FILE, join_as_master
+from coordinator.features.deployments.history import SAVED_DEPLOYMENT_NAME
 
 REPLACE_TIMEOUT_S = 120.0
 """How long to wait for the masters to mark a reinstalled machine's former worker as down."""
@@ -99,7 +101,7 @@ def _first_config(machine: Machine, *, host: str, join: str | None, token: str) 
     if join:
         machine.create()
         return _joined_config(machine, join=join, token=token, host=host)
-    if machine.master_id != "m1":
+    if machine.has_joined:
         raise LocalError(f"{machine.directory} is from an unfinished join; repeat it, or remove the directory")
     return machine.at_host(new_cluster(), host)
 
@@ -109,8 +111,14 @@ def _check_app(machine: Machine, config: ClusterConfig, *, saved: ClusterConfig 
     if not app:
         raise click.UsageError("the first start needs --app MODULE:APP")
     # Not at a restart: this import is unconfined, and a broken app must not keep the master down.
-    if install or not saved or app != worker_settings(saved, machine.worker_id).app:
-        inspect_app(app)
+    is_new_app = not saved or app != worker_settings(saved, machine.worker_id).app
+    has_release = (machine.directory / config.data_directory / machine.worker_id / SAVED_DEPLOYMENT_NAME).exists()
+    if install and has_release and not is_new_app:
+        import_current_release(machine, app)
+    elif install or is_new_app:
+        # A machine that joins gets the code and its variables from the cluster. Its worker reports any failure.
+        if saved or not machine.has_joined:
+            inspect_app(app)
 
 
 def _joining_name(host: str) -> str:

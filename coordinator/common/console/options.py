@@ -1,6 +1,6 @@
 """Options shared by the root command and its subcommands. Imports only click, so that `--help` stays fast."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 
 import click
 
@@ -14,3 +14,12 @@ def output_option(callback: Callable[[click.Context, click.Parameter, str | None
         callback=callback,
         help="Output format. Defaults to table.",
     )
+
+
+def pick_variables(shell: Mapping[str, str], names: Sequence[str]) -> dict[str, str]:
+    """Return the variables that --env names. Raises UsageError."""
+    for name in names:
+        if name not in shell:
+            shown = name.partition("=")[0]  # The value of NAME=VALUE may be a secret.
+            raise click.UsageError(f"--env needs the name of a variable that is set; export {shown}, and pass its name")
+    return {name: shell[name] for name in names}

@@ -47,7 +47,8 @@ class ClusterLocator:
         if explicit := _explicit_path(self.config_path, CONFIG_VARIABLE):
             return explicit
         local, quickstart = Path(CONFIG_NAME), quickstart_config()
-        if defines_masters() or not quickstart.is_file():
+        names_another_cluster = defines_masters() or (self.addresses and self.find_certificates())
+        if names_another_cluster or not quickstart.is_file():
             return local if local.is_file() else None
         if not local.is_file():
             return quickstart

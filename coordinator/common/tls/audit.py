@@ -40,7 +40,7 @@ _KIND_OF_ACTION = {
     DELETE_SECRET_ACTION: "secrets",
     DELETE_CONNECTION_ACTION: "secrets",
 }
-_NAME_FIELDS = frozenset({"id", "ids", "name", "names", "pool", "role", "tier", "user", "scope", "resource"})
+_NAME_FIELDS = frozenset({"app", "id", "ids", "name", "names", "pool", "role", "tier", "user", "scope", "resource"})
 
 _log = logging.getLogger(__name__)
 _open_logs: list[AuditLog] = []

@@ -76,7 +76,9 @@ _CORE_ROLES: dict[str, frozenset[Role]] = {
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": READERS,
 }
 _SERVED_BY_INSTANCES = (
-    "/coordinator.api.v1.AppService/",
+    "/coordinator.api.v1.AppService/GetApp",
+    "/coordinator.api.v1.AppService/ReloadApp",
+    "/coordinator.api.v1.AppService/TryRelease",
     "/coordinator.api.v1.DaemonAccessService/",
     "/coordinator.api.v1.UserService/EraseUserCache",
     "/coordinator.api.v1.UserService/PurgeUserRemains",

@@ -27,6 +27,8 @@ HEAD, HOLDER, PART, CHUNK, DATA, TRASH = (
 )
 SYSTEM_KEYS = 8
 """Tasks without a user share this many system keys, each with the limit of one user."""
+RELEASES_KEY = f"{JOURNAL_PREFIX}releases"
+"""The system key whose named blobs are the archives of releases."""
 PIECE_BYTES = 16 << 10
 """SQLite loads a whole row to compare its key, so large rows would slow down the lookups of their neighbours."""
 

@@ -1,1 +1,1 @@
-"""Deployments: replace the app of running workers with a new version."""
+"""Releases: the cluster knows what is deployed, and every instance converges on that. See README.md."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+from coordinator.api.v1.keys_pb2 import ClusterKeys
 from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge
 
 SECRETS_MAX = 100
@@ -30,3 +31,8 @@ def check_value(value: bytes) -> bytes:
     except UnicodeDecodeError:
         raise InvalidRequest("the secret is not UTF-8 text; encode binary data, for example in base64") from None
     return value
+
+
+def secrets_key(keys: ClusterKeys, number: int) -> bytes:
+    """Return the cluster's key for secrets after this many rotations."""
+    return keys.secrets_keys[number - 1] if number else keys.task_id_key

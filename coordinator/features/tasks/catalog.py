@@ -58,6 +58,8 @@ POOLS = Table[str, PoolDefinition]("pools", lambda row: row.name, copy, copy, Ca
 INSTANCES = Table[str, AppInstance]("app_instances", lambda row: row.id, copy, copy, CatalogChanged)
 LOOPS = Index[str, Loop]("loops", lambda _: {})
 """The cron jobs that fan out and are not paused, by id. Cron builds and maintains it."""
+RELEASE_NUMBERS = Index[str, int]("release_numbers", lambda _: {})
+"""The current release of each deployed app. The deployments feature builds and maintains it."""
 
 
 def list_instances(state: State) -> list[AppInstance]:
@@ -97,6 +99,7 @@ def build_catalog(state: State) -> Catalog:
         loops={} if state.settings.is_cron_stopped else {loop.task: loop for loop in LOOPS.of(state).values()},
         is_on_hold=state.settings.is_on_hold,
         is_autoscaled={pool: table is not None for pool, table in stored_policy(state).policy.pools.items()},
+        releases=dict(RELEASE_NUMBERS.of(state)),
     )
     for name in abandoned_names(catalog.tasks, catalog.pipelines, present_instances(state), _deployed(state)):
         del (catalog.tasks if name in catalog.tasks else catalog.pipelines)[name]

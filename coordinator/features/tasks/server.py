@@ -62,7 +62,7 @@ class CatalogService(CatalogServiceServicer):
 
     def _encode(self, state: State) -> catalog_pb2.GetCatalogResponse:
         """Return the catalog, which is built once per change."""
-        tables = (*catalog.PART.tables, catalog.LOOPS, POLICY)
+        tables = (*catalog.PART.tables, catalog.LOOPS, POLICY, catalog.RELEASE_NUMBERS)
         sources = (
             state.nodes,
             state.settings.cron_paused,

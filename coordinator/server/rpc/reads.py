@@ -115,6 +115,7 @@ class ClusterReads:
         )
         await self._master.budget.wait()
         fill_status(response, state, inputs)
+        response.notes.extend(note for part in server_parts() for note in part.notes(self._master, state))
         return response
 
     async def ListMasters(
@@ -230,6 +231,7 @@ class ClusterReads:
                 view.heartbeat_age_ms = round(live.heartbeat_age_s * 1_000)
                 view.metrics.CopyFrom(live.metrics)
                 view.metrics.ClearField("app_error")  # Every role may list the workers.
+                view.metrics.ClearField("app_report")
         return view
 
     # Shards and moves

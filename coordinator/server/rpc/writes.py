@@ -191,7 +191,10 @@ class ClusterWrites:
             settings.rebalance_paused = request.rebalance_paused
         if request.HasField("cron_paused"):
             settings.cron_paused = request.cron_paused
-        if request.ends_hold:
+        if request.ends_hold and settings.is_on_hold:
+            problems = [each for part in server_parts() for each in part.resume_problems(self._master, state)]
+            if problems:
+                raise Refused(RefusalReason.PRECONDITION, f"the cluster stays on hold: {problems[0]}")
             settings.is_on_hold = False
         if request.HasField("replicas"):
             setattr(settings, "replicas_max" if settings.replicas_max else "replicas", request.replicas)

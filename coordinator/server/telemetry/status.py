@@ -135,7 +135,7 @@ def _app_problems(inputs: StatusInputs) -> list[str]:
         return []
     return [
         f"the app cannot start on {format_names(failing)}, so tasks wait or run elsewhere; no data is affected; "
-        "fix the error, which `clusterctl status` shows to operators, and run `clusterctl reload`"
+        "fix the error, which `clusterctl status` shows to operators, and run `clusterctl deploy`"
     ]
 
 

@@ -17,9 +17,9 @@ from coordinator.common.model.errors import Forbidden, InvalidRequest, Overloade
 from coordinator.common.model.scope import Scope
 from coordinator.common.runtime.fair_lock import FairLock
 from coordinator.common.runtime.grpc.handlers import Context
-from coordinator.common.tls.certificates import Identity
+from coordinator.common.tls.certificates import Identity, Role
 from coordinator.common.tls.interceptor import caller_of, constraints_of_caller
-from coordinator.features.blobs.layout import HEAD, USAGE, owner_of
+from coordinator.features.blobs.layout import HEAD, RELEASES_KEY, USAGE, owner_of
 from coordinator.features.blobs.reference import (
     LINKS_MAX,
     NAME_PREFIX,
@@ -189,7 +189,7 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
         """Allow whoever may submit tasks for the user or, for a read, see them."""
         method = "SubmitTasks" if is_write else "GetTask"
         caller = await self._identify(caller_of(context), request.credential, method, constraints_of_caller(context))
-        if request.user:
+        if request.user and not _may_use_releases(request, context):
             check_user(request.user)
         if is_write or caller.scope.user is not None:
             caller.scope.check(request.user)
@@ -198,9 +198,18 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
 
     async def _authorize_names(self, request: Any, context: Context) -> Caller:
         caller = await self._authorize(request, context, is_write=True)
-        check_user(request.user)
+        if not _may_use_releases(request, context):
+            check_user(request.user)
         check_may_name(caller.scope)
         return caller
+
+
+def _may_use_releases(request: Any, context: Context) -> bool:
+    """Return whether a call is for the archives of releases, by an operator or a shard worker on its own behalf."""
+    if request.user != RELEASES_KEY or request.HasField("credential"):
+        return False
+    peer = caller_of(context)
+    return peer is None or peer.role in (Role.OPERATOR, Role.WORKER)
 
 
 def check_may_name(scope: Scope) -> None:

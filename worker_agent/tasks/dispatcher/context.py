@@ -5,7 +5,7 @@ Invariant: a pool learns of other pools and other dispatchers only through `pipe
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from random import Random
 
@@ -38,3 +38,5 @@ class PoolContext:
     others: OtherDispatchers
     pipelines: PipelineBuffers
     hold: Hold
+    releases: Mapping[str, int]
+    """The number of each deployed app's current release."""

@@ -50,7 +50,9 @@ class Dispatcher:
         self.hold = Hold()
         self.ttls_restarted_ms = 0
         """When every time to live last started again: at the end of a hold, or a forward step of the clock."""
+        self._releases: dict[str, int] = {}
         self._context = PoolContext(
+            releases=self._releases,
             worker_id=worker_id,
             clock=clock,
             rng=rng,
@@ -96,6 +98,13 @@ class Dispatcher:
             self.ttls_restarted_ms = self.clock.wall_ms()
             self._refill_all()
         self.hold.is_on = is_on_hold
+
+    def set_releases(self, numbers: Mapping[str, int]) -> None:
+        """Follow the current release of each app."""
+        if numbers != self._releases:
+            self._releases.clear()
+            self._releases.update(numbers)
+            self._refill_all()
 
     def _refill_all(self) -> None:
         for pool in self.pools.values():

@@ -39,6 +39,8 @@ def _why_no_instance(pool: Pool, entry: QueueEntry) -> str:
     reasons = []
     for offer in candidates:
         reason = pool.routing.excluded_reason(offer) or unfit_reason(offer, entry)
+        if not reason and pool.routing.is_superseded(offer, entry):
+            reason = "without the current release"
         if not reason:
             return ""
         reasons.append(f"{offer.instance.id}: {reason}")

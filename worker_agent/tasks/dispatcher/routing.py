@@ -1,7 +1,7 @@
 """The instances that serve one pool: which of them may run a task, and which one gets it. Pure.
 
 Invariant: a task is routed only to an instance that offers its handler, is not excluded, and has reported a slot that
-the task's class may use.
+the task's class may use. An instance that lacks its app's current release gets only what no other could run.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ class Routing:
         self._settings = settings
         self._worker_id = context.worker_id
         self._clock = context.clock
+        self._releases = context.releases
 
     def set_offer(self, instance: AttachedInstance, sent: PoolOffer) -> str:
         """Store an instance's offer. Return the app version that it has just begun to serve, or ""."""
@@ -70,14 +71,28 @@ class Routing:
         """Return whether a task suits an instance."""
         if not is_fit(offer, entry):
             return False
+        if self._releases and self.is_superseded(offer, entry):
+            return False
         if entry.version and entry.version != self._served_version(offer):
             # A paused task waits for the version that it is to try, but only while some instance serves that.
             return entry.version not in self.versions_for(entry)
         return True
 
+    def is_superseded(self, offer: Offer, entry: QueueEntry) -> bool:
+        """Return whether an instance is behind the current release, and one that has it could run a task."""
+        app = offer.status.app
+        current = self._releases.get(app, 0)
+        if offer.status.next_release >= current:
+            return False
+        up_to_date = (
+            each for each in self.offers.values() if each.status.app == app and each.status.release >= current
+        )
+        return any(self._served_version(each) and is_fit(each, entry) for each in up_to_date)
+
     def versions_for(self, entry: QueueEntry) -> set[str]:
         """Return the app versions on which a task could run."""
-        return {self._served_version(offer) for offer in self.offers.values() if is_fit(offer, entry)} - {""}
+        fit = [offer for offer in self.offers.values() if is_fit(offer, entry) and not self.is_superseded(offer, entry)]
+        return {self._served_version(offer) for offer in fit} - {""}
 
     def served_versions(self) -> set[str]:
         """Return the app versions of the instances that take tasks."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
+from pathlib import Path
 
 from coordinator import __version__
 from coordinator.common.model.errors import ConfigError
@@ -58,7 +59,14 @@ class Candidate:
         self._processes.append(process)
         if app.code.framework_version != __version__:  # The two would not agree on their messages.
             installed = app.code.framework_version
-            raise ConfigError([f"the worker runs release {__version__}, but {installed} is installed; restart it"])
+            raise ConfigError(
+                [f"the worker runs Fleet Coordinator {__version__}, but {installed} is installed; restart it"]
+            )
+        root = self.environment.release_root
+        if root and not Path(app.code.main).is_relative_to(root):
+            raise ConfigError(
+                [f"the app was imported from {app.code.main}, and not from the release; rename its module"]
+            )
         self.code = app.code
         return app
 

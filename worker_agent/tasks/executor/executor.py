@@ -14,7 +14,6 @@ import logging
 import math
 import os
 import random
-import sys
 from collections.abc import AsyncGenerator, Callable
 from pathlib import Path
 
@@ -22,20 +21,22 @@ from psutil import Process, virtual_memory
 
 from coordinator.api.v1 import app_pb2, catalog_pb2, dispatch_pb2, session_pb2, task_pb2
 from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
+from coordinator.api.v1.release_pb2 import AppReport, Deployment
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.env_file import EnvironmentFile
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import ConfigError
-from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.sources import TERMINAL_VARIABLE
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.runtime.ticks import next_tick
+from coordinator.features.deployments.history import is_deployed
 from worker_agent.process.cgroup_limits import read_limits, usable_cores
 from worker_agent.process.confinement.plan import NO_CONFINEMENT, Confinement, app_directory
 from worker_agent.protocol.commands import CodeSnapshot
 from worker_agent.protocol.settings import CacheTuning, SdkSettings
 from worker_agent.quotas.instance import InstanceQuotas
+from worker_agent.releases.store import ReleaseStore
 from worker_agent.sandbox.service import Sandboxes
 from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt
 from worker_agent.tasks.executor.attempt.state import Services
@@ -45,8 +46,9 @@ from worker_agent.tasks.executor.capacity import MEMORY_INTERVAL_S, Capacity
 from worker_agent.tasks.executor.growth import Growth
 from worker_agent.tasks.executor.health import AppChecks
 from worker_agent.tasks.executor.holder import Held, Holder, Listener
-from worker_agent.tasks.executor.process import CANCEL_GRACE_S, HandlerProcess, LoadedApp, ProcessLimits
+from worker_agent.tasks.executor.process import CANCEL_GRACE_S, AppEnvironment, HandlerProcess, LoadedApp, ProcessLimits
 from worker_agent.tasks.executor.registration import Registration
+from worker_agent.tasks.executor.reloading.follower import ReleaseFollower
 from worker_agent.tasks.executor.reloading.reload import AppReloader
 from worker_agent.tasks.executor.reloading.source import AppSource, LoadConfig
 from worker_agent.tasks.executor.residents import Residents
@@ -59,8 +61,6 @@ CACHE_MEMORY_FACTOR = 4
 """How much larger the handlers' caches are while the catalog's switch `more_memory` is on."""
 ACK_TIMEOUT_S = 1.0
 """How long shutdown waits for the owners to take back interrupted tasks."""
-LOAD_RETRY_S_MIN = 2.0
-LOAD_RETRY_S_MAX = 30.0
 APP_ERROR_CHARS_MAX = 2_000
 """Every heartbeat carries the error."""
 STATUS_S = 2.5
@@ -83,6 +83,9 @@ class Executor:
         metrics: Callable[[], session_pb2.NodeMetrics],
         constraints: WorkerConstraints | None,
         confinement: Confinement = NO_CONFINEMENT,
+        *,
+        store: ReleaseStore,
+        was_connected_at: Callable[[int], bool],
         env_file: EnvironmentFile | None = None,
         load_config: LoadConfig | None = None,
         used_bytes: Callable[[], float] = lambda: 0,
@@ -118,14 +121,20 @@ class Executor:
         )
         self._checks = AppChecks(self._supervisor)
         self._registration = Registration(
-            settings, cluster, constraints=constraints, capacity=self._capacity, on_entry=self._adopt
+            settings,
+            cluster,
+            constraints=constraints,
+            capacity=self._capacity,
+            on_entry=self._adopt,
+            release_number=lambda: self.releases.number,
         )
-        self._source = AppSource(sdk, env_file, load_config)
+        self._source = AppSource(settings, sdk, store=store, env_file=env_file, load_config=load_config)
         self._code: CodeSnapshot | None = None
         """The version that gets new attempts."""
         self._reloads = 0
         self._is_loaded = asyncio.Event()
-        self._load_error = ""
+        self._report = AppReport(app=settings.app)
+        """The part that changes only with the version."""
         self._serves_webhooks = False
         self._webhook_paths: list[str] = []
         endpoint = os.environ.get(TERMINAL_VARIABLE)
@@ -138,6 +147,16 @@ class Executor:
             registration=self._registration,
             check_timeout_s=config.health.dependencies_timeout_s,
         )
+        self.releases = ReleaseFollower(
+            settings,
+            cluster,
+            store=store,
+            source=self._source,
+            reloader=self._reloader,
+            was_connected_at=was_connected_at,
+            on_change=self._send_status,
+        )
+        store.keepers.append(self._supervisor.archive_hashes)
 
         # The connections to the owners.
         self._holder = Holder(
@@ -206,8 +225,8 @@ class Executor:
         nothing, so that the catalog keeps the last definitions, and tries again.
 
         Raises:
-            ConfigError: The import failed on a stateless instance, or under `clusterctl dev`. Whatever started the
-                worker then sees it exit.
+            ConfigError: An app without a release failed on a stateless instance, or under `clusterctl dev`. Whatever
+                started the worker then sees it exit.
         """
         if self._terminal:
             await self._terminal.connect()
@@ -215,39 +234,24 @@ class Executor:
         probe = asyncio.create_task(self.sandboxes.probe())
         self._supervisor.open()
         try:
-            await self._load_first_version()
+            first = await self.releases.choose_first()
+            if first is not None:
+                await self._load_first_version(first)
         except ConfigError as error:
-            if self._settings.stateless or self._terminal:
+            if (self._settings.stateless or self._terminal) and not self.releases.deployment.release.number:
                 raise
-            self._note_load_error(error)
+            _log.info("starting without the app: %s", error)
         finally:
             await probe
         if self.sandboxes.gap:
             _log.warning("%s", self.sandboxes.gap)
 
-    async def _load_first_version(self) -> None:
-        app = await self._supervisor.load(await in_thread(self._source.read))
+    async def _load_first_version(self, deployment: Deployment) -> None:
+        async with self._source.open(deployment, is_first=True) as environment:
+            app = await self._supervisor.load(environment)
         request = self._registration.request_for(app)
-        self._adopt_app(app, request)
+        self._adopt_app(app, request, environment)
         self._supervisor.start(self.processes_by_pool(app, request))
-
-    async def _keep_trying_to_load(self) -> None:
-        """Repeat a failed import until it or a reload succeeds. It may only have needed a server that was not up."""
-        backoff = Backoff(LOAD_RETRY_S_MIN, LOAD_RETRY_S_MAX)
-        while not self.has_app:
-            await asyncio.sleep(backoff.next_s())
-            async with self._reloader.excluded():
-                if self.has_app or self._is_stopping:
-                    return
-                try:
-                    await self._load_first_version()
-                except ConfigError as error:
-                    self._note_load_error(error)
-
-    def _note_load_error(self, error: ConfigError) -> None:
-        if str(error) != self._load_error:
-            _log.error("%s; serving the shards without it, and trying again", error)
-        self._load_error = str(error)
 
     def start(self, incarnation: str, grpc_address: str, gateway_address: str = "", gateway_tls: bool = False) -> None:
         """Register the app and attach to the shard workers, in the background."""
@@ -260,7 +264,7 @@ class Executor:
         instance.gateway_address = gateway_address
         instance.gateway_tls = gateway_tls
         loops = [self._stay_registered(), self._follow_limits(), self._follow_metrics(), self._quotas.keep_renewing()]
-        loops += [self._keep_trying_to_load(), self._follow_memory()]
+        loops += [self.releases.run(), self._follow_memory()]
         if self._terminal:
             loops.append(self._reloader.keep_spares())
         self._background = [asyncio.create_task(each) for each in loops]
@@ -318,23 +322,39 @@ class Executor:
     def describe_app(self) -> app_pb2.WorkerApp:
         """Return what this instance runs, and where it loads that from."""
         request = self._registration.request
-        env_file = self._source.env_file
         return app_pb2.WorkerApp(
             worker_id=self._settings.id,
             app=self._settings.app,
             version=self._app_version,
-            directory=self._source.directory,
-            interpreter=sys.executable,
-            env_file=str(env_file.path) if env_file else "",
             source_roots=self._code.roots if self._code else (),
             main_file=self._code.main if self._code else "",
             names=[task.name for task in request.tasks] + [pipeline.name for pipeline in request.pipelines],
             outdated_attempts=self._supervisor.outdated_attempts,
         )
 
+    def fill_report(self, report: AppReport) -> None:
+        """Describe the app for a heartbeat."""
+        release = self.releases.deployment.release
+        report.CopyFrom(self._report)
+        report.release = release.number
+        report.deployed_unix_ms = release.deployed_unix_ms
+        report.is_ready = self._has_attached.is_set() and not self._supervisor.problem
+        # Any other error is that of a startup hook in the release that it has loaded.
+        report.failed_release = self.releases.failed_number if self.releases.error else release.number
+        report.hides_disk = self.releases.hides_disk
+        report.outdated_attempts = self._supervisor.outdated_attempts
+
     def reload(self, grace_s: float) -> AsyncGenerator[app_pb2.ReloadProgress, None]:
-        """See `AppReloader.reload`."""
-        return self._reloader.reload(grace_s)
+        """Load the app from the disk again. Raises ConfigError if it has a release. See `AppReloader.reload`."""
+        deployment = self.releases.deployment
+        if is_deployed(deployment.release):
+            problem = f"the app runs release {deployment.release.number}, and not the files on the disk"
+            raise ConfigError([f"{problem}; run `clusterctl deploy`, or `clusterctl deploy --remove`"])
+        return self._reloader.reload(deployment, grace_s=grace_s)
+
+    async def try_release(self, deployment: Deployment) -> app_pb2.TrialResult:
+        """See `AppReloader.try_release`."""
+        return await self._reloader.try_release(deployment)
 
     def processes_by_pool(self, app: LoadedApp, request: catalog_pb2.RegisterAppRequest) -> dict[str, int]:
         """Return how many processes of its own each pool of an app has here, and the webhooks too."""
@@ -343,17 +363,24 @@ class Executor:
             processes[WEBHOOKS] = 1
         return processes
 
-    def on_reloaded(self, app: LoadedApp, request: catalog_pb2.RegisterAppRequest) -> None:
+    def on_reloaded(self, app: LoadedApp, request: catalog_pb2.RegisterAppRequest, environment: AppEnvironment) -> None:
         """Offer the tasks of the version to which the supervisor has just switched."""
         self._reloads += 1
-        self._adopt_app(app, request)
+        self._adopt_app(app, request, environment)
         self._offer_tasks()
 
-    def _adopt_app(self, app: LoadedApp, request: catalog_pb2.RegisterAppRequest) -> None:
+    def _adopt_app(self, app: LoadedApp, request: catalog_pb2.RegisterAppRequest, environment: AppEnvironment) -> None:
         self._registration.request = request
         self._capacity.adopt({name: app.pools[name] for name in request.instance.slots})
         self._code = app.code
-        self._load_error = ""
+        self.releases.note_loaded(environment)
+        self._report = AppReport(
+            app=self._settings.app,
+            version=app.code.version,
+            loaded_unix_ms=self._clock.wall_ms(),
+            libraries=app.code.libraries,
+        )
+        self._report.MergeFrom(environment.report)
         self._is_loaded.set()
         self._webhook_paths[:] = app.webhook_paths  # The gateway has this very list.
 
@@ -404,12 +431,12 @@ class Executor:
     @property
     def app_error(self) -> str:
         """Why the app cannot start; empty if it can. It may quote a secret, so only operators may see it."""
-        return (self._load_error or self._supervisor.start_error)[:APP_ERROR_CHARS_MAX]
+        return (self.releases.error or self._supervisor.start_error)[:APP_ERROR_CHARS_MAX]
 
     @property
     def problem(self) -> str:
         """Why some of the app's tasks cannot run here; empty if all can. Anybody may see it."""
-        if self.app_error:
+        if self._supervisor.start_error or (self.releases.error and not self.has_app):
             return "the app cannot start; see `clusterctl status`"
         problem = self._supervisor.problem or self._registration.problem
         if problem:
@@ -438,6 +465,7 @@ class Executor:
 
     async def _stay_registered(self) -> None:
         await self._is_loaded.wait()
+        await self.releases.has_settled.wait()
         # Broken code must not change what callers may send. In development it may, because a reload repairs it.
         await self._registration.register(checks=None if self._terminal else self._checks)
         self._measure_memory()
@@ -530,6 +558,9 @@ class Executor:
             is_dedicated=self._settings.dedicated,
             app_version=self._app_version,
             reloads=self._reloads,
+            app=self._settings.app,
+            release=self.releases.number,
+            next_release=self.releases.next_number,
         )
         if any(task.resident_memory_mb and task.pool == pool for task in request.tasks):
             status.resident_total_mb = self._residents.total_mb

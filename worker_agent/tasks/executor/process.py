@@ -28,9 +28,11 @@ import msgspec
 import psutil
 
 from coordinator.api.v1 import catalog_pb2
+from coordinator.api.v1.release_pb2 import AppReport, Deployment
 from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model.errors import ConfigError, InvalidRequest, TaskCancelled
 from coordinator.common.runtime.files import TEMPORARY_VARIABLES, remove_tree
+from coordinator.common.runtime.sources import RELEASE_VARIABLE
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.runtime.ticks import Activity
 from worker_agent.handler.log_pipe import LogReader
@@ -116,8 +118,16 @@ class AppEnvironment:
     directory: str
     variables: dict[str, str] = field(repr=False)
     sdk: SdkSettings = field(repr=False)
-    needs_restart: tuple[str, ...] = field(default=(), compare=False)
-    """The names of the changed variables that this version does not get."""
+    deployment: Deployment = field(repr=False)
+    report: AppReport = field(compare=False)
+    """Only the lists of variables."""
+    is_trial: bool = False
+    """Its processes never get a task."""
+
+    @property
+    def release_root(self) -> str:
+        """Where the app's module is in the release; empty if it comes from the machine."""
+        return self.variables.get(RELEASE_VARIABLE, "")
 
 
 class LoadedApp(NamedTuple):

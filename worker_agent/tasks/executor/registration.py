@@ -14,7 +14,7 @@ from coordinator.api.v1.catalog_pb2 import AppInstance, RegisterAppRequest
 from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.settings import WorkerSettings
-from coordinator.common.model.errors import ConfigError, CoordinatorError, DefiniteError
+from coordinator.common.model.errors import ConfigError, CoordinatorError, DefiniteError, Unreachable
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.features.tasks.ownership import changed_pools, own_part, restoration
 from worker_agent.tasks.executor.capacity import Capacity
@@ -29,7 +29,8 @@ _log = logging.getLogger(__name__)
 class Registration:
     """Set `request`, call `register`, and then run `follow_catalog`.
 
-    `on_entry` is called with this instance's entry in the catalog, whenever that may have changed.
+    `on_entry` is called with this instance's entry in the catalog, whenever that may have changed. `release_number`
+    returns the release that it serves.
     """
 
     def __init__(
@@ -40,6 +41,7 @@ class Registration:
         constraints: WorkerConstraints | None,
         capacity: Capacity,
         on_entry: Callable[[AppInstance], None],
+        release_number: Callable[[], int],
     ) -> None:
         self.request = RegisterAppRequest()
         """The instance, and all definitions of the code that it serves."""
@@ -53,6 +55,8 @@ class Registration:
         self._constraints = constraints
         self._capacity = capacity
         self._on_entry = on_entry
+        self._release_number = release_number
+        self._has_begun = False
         self._sent = RegisterAppRequest()
         """The part of `request` that was last sent. A constrained instance may define only its own pools' tasks."""
         self._sending = asyncio.Lock()
@@ -76,6 +80,7 @@ class Registration:
 
         With `checks`, an app that fails them does not replace the definitions of a pool that has healthy instances.
         """
+        self._has_begun = True
         backoff = Backoff(0.05, 2.0)
         ours = self.request.instance
         while True:
@@ -105,12 +110,15 @@ class Registration:
             self._sent = own_part(self.request, self._constraints, catalog.tasks)
             if not is_trusted:
                 self._sent.unless_healthy_pools[:] = changed_pools(self.request, self._constraints, catalog)
-            await self._cluster.internal.register_app(self._sent)
+            is_behind = self._release_number() < catalog.releases.get(self._settings.app, 0)
+            # Old code must not undo the definitions of the current release. `restoration` covers a pool with no other.
+            request = RegisterAppRequest(instance=self._sent.instance) if is_behind else self._sent
+            await self._cluster.internal.register_app(request)
             self._may_have_candidate = False
 
     async def announce_reload(self, request: RegisterAppRequest) -> None:
         """Register new code. Assign it to `request` before the next `await`. Raises CoordinatorError."""
-        if request == self.request:
+        if request == self.request or not self._has_begun:
             return
         part = own_part(request, self._constraints, self._catalog.current.tasks)
         async with self._sending:
@@ -125,7 +133,7 @@ class Registration:
             # meanwhile, because the new catalog wakes `follow_catalog`, which would register the old code.
             catalog = await self._catalog.get(lambda _: False)
             if not all(pool in catalog.pools for pool in request.instance.slots):
-                raise CoordinatorError("cannot fetch the catalog from the masters")
+                raise Unreachable("cannot fetch the catalog from the masters")
             self._sent = part
             self._may_have_candidate = False
 

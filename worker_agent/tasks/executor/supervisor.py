@@ -254,9 +254,14 @@ class Supervisor:
         """The number of attempts that run on earlier versions."""
         return sum(len(process.attempts) for process in self._processes if process.is_outdated)
 
+    def archive_hashes(self) -> set[str]:
+        """Return the releases that some process uses."""
+        return {process.environment.deployment.release.archive_hash for process in self._processes}
+
     def warm_up(self) -> None:
         """Start the processes for the next reload: one for tasks, and one for webhooks if there are any."""
-        assert self._environment is not None
+        if self._environment is None:
+            return
         self._spares = [spare for spare in self._spares if not spare.retired.is_set()]
         wanted = 2 if WEBHOOKS in self._groups else 1
         while len(self._spares) < wanted:
@@ -280,6 +285,7 @@ class Supervisor:
         self._problems = {}
         self._first = None
         kept = set(self._spares)
+        kept.update(process for process in self._processes if process.environment.is_trial)
         for group, processes in self._groups.items():
             kept.update(processes)
             self._keepers += [asyncio.create_task(self._keep_running(group, process)) for process in processes]

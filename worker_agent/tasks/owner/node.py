@@ -96,6 +96,7 @@ class TaskNode:
                     del owner.schedules.loop_users[task]
         self.context.catalog = catalog
         self.dispatcher.set_on_hold(catalog.is_on_hold)
+        self.dispatcher.set_releases(dict(catalog.releases))
         self.context.delivery_tasks = {
             each.traits.delivers_thread: name for name, each in catalog.tasks.items() if each.traits.delivers_thread
         }

@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from coordinator.api.v1.task_pb2 import Secret
 from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused, Unreachable
 from coordinator.common.model.keys import SECRET_PREFIX, check_user_id
-from coordinator.features.secrets.model import SECRETS_MAX, check_name, check_value
+from coordinator.features.secrets.model import SECRETS_MAX, check_name, check_value, secrets_key
 from worker_agent.data.state.generation import being_erased
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.store.home import Home
@@ -158,8 +158,7 @@ class Secrets:
             raise Refused(RefusalReason.PRECONDITION, f"{problem}: {reason}; {advice}") from None
 
     def _cipher(self, home: Home, key_number: int) -> AESGCM:
-        keys = self._context.grants.keys()
-        cluster_key = keys.secrets_keys[key_number - 1] if key_number else keys.task_id_key
+        cluster_key = secrets_key(self._context.grants.keys(), key_number)
         derivation = HKDF(SHA256(), length=32, salt=None, info=f"secrets/{home.name}".encode())
         return AESGCM(derivation.derive(cluster_key))
 

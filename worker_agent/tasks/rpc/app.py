@@ -1,4 +1,4 @@
-"""The worker's gRPC AppService, with which operators inspect and reload its app."""
+"""The worker's gRPC AppService, with which operators inspect and try its app, and instances fetch releases."""
 
 from __future__ import annotations
 
@@ -10,7 +10,11 @@ from typing import Any, Protocol
 from grpc import aio
 
 from coordinator.api.v1 import app_pb2, app_pb2_grpc
-from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
+from coordinator.api.v1.release_pb2 import Deployment
+from coordinator.common.model.errors import ConfigError, CoordinatorError, InvalidRequest, RefusalReason, Refused
+from coordinator.features.blobs.reference import PART_BYTES
+from coordinator.features.deployments.storage import ArchiveStorage
+from worker_agent.releases.store import ReleaseStore
 
 Context = aio.ServicerContext[Any, Any]
 
@@ -25,11 +29,17 @@ class ReloadableApp(Protocol):
 
     def reload(self, grace_s: float) -> AsyncGenerator[app_pb2.ReloadProgress, None]: ...
 
+    async def try_release(self, deployment: Deployment) -> app_pb2.TrialResult: ...
+
 
 class AppService(app_pb2_grpc.AppServiceServicer):
     """Serves one worker's app, which is None if it runs none."""
 
-    def __init__(self, app: ReloadableApp | None, worker_id: str) -> None:
+    def __init__(
+        self, app: ReloadableApp | None, worker_id: str, *, store: ReleaseStore, storage: ArchiveStorage
+    ) -> None:
+        self._store = store
+        self._storage = storage
         self._app = app
         self._worker_id = worker_id
 
@@ -47,8 +57,33 @@ class AppService(app_pb2_grpc.AppServiceServicer):
         """Reload the app, and stream the progress."""
         if not 0 <= request.grace_s < math.inf:
             raise InvalidRequest(f"invalid grace_s {request.grace_s}; use 0 or more seconds")
+        try:
+            async with aclosing(self._require_app().reload(request.grace_s)) as stages:
+                async for progress in stages:
+                    yield progress
+        except CoordinatorError as error:
+            raise Refused(RefusalReason.PRECONDITION, str(error)) from None
+
+    async def TryRelease(self, request: Deployment, context: Context) -> app_pb2.TrialResult:
+        """Prove that a release starts here."""
+        try:
+            return await self._require_app().try_release(request)
+        except ConfigError as error:
+            raise Refused(RefusalReason.PRECONDITION, str(error)) from None
+
+    async def GetArchive(
+        self, request: app_pb2.GetArchiveRequest, context: Context
+    ) -> AsyncIterator[app_pb2.ArchivePart]:
+        """Send an archive. The masters tell its hash only to those who may have it."""
+        content = await self._store.read(request.archive_hash)
+        if content is None:
+            if not request.reads_shard:
+                raise Refused(RefusalReason.NOT_FOUND, f"worker {self._worker_id} has no copy of that archive")
+            content = await self._storage.read_shard(request.archive_hash)
+        for start in range(0, len(content), PART_BYTES):
+            yield app_pb2.ArchivePart(data=content[start : start + PART_BYTES])
+
+    def _require_app(self) -> ReloadableApp:
         if self._app is None:
             raise Refused(RefusalReason.PRECONDITION, f"worker {self._worker_id} runs no app; start it with --app")
-        async with aclosing(self._app.reload(request.grace_s)) as stages:
-            async for progress in stages:
-                yield progress
+        return self._app

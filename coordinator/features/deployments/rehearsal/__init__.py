@@ -2,9 +2,7 @@
 
 | Module | Purpose |
 | --- | --- |
-| `cli.py`, `before_reload.py` | `clusterctl rehearse`, and the first part of `clusterctl reload` |
 | `rehearse.py` | Lists the tasks, and has them replayed. **Start here** |
-| `local_worker.py` | Decides whether a worker's code may run here, and as whom |
 | `sample.py` | Chooses the tasks |
 | `process.py` | Runs `worker_agent.rehearsal`, which imports the app, and reads from the cluster for it |
 | `job.py`, `reads.py` | What that process is given, asks for and answers |

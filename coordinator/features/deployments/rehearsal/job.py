@@ -16,17 +16,6 @@ from coordinator.features.deployments.rehearsal.reads import Read
 from coordinator.features.tasks.differences import Difference
 
 
-class AppCode(msgspec.Struct, frozen=True, kw_only=True):
-    """The code to rehearse, and how its workers will run it."""
-
-    app: str
-    """As "module:attribute"."""
-    directory: str
-    interpreter: str
-    env_file: str = ""
-    """The process reads it, so that it needs the rights of the process's account."""
-
-
 class Job(msgspec.Struct, frozen=True, kw_only=True):
     """What to replay. It has no credentials."""
 
@@ -35,7 +24,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     browser: BrowserSettings
     workspace: WorkspaceSettings
     hash_seed: int
-    code: AppCode
+    app: str
+    """As "module:attribute"."""
     task_ids: list[str]
     runs_hooks: bool
     """Whether to run the startup hooks, which may connect and write."""
@@ -53,6 +43,14 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     difference: Difference | None = None
     reason: str = ""
     """Why the task was not checked, or why its difference may not occur in a worker."""
+
+
+class AppOutline(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """What the imported app defines."""
+
+    names: list[str]
+    """Its tasks and pipelines."""
+    pools: list[str]
 
 
 class Progress(msgspec.Struct, frozen=True, tag=True):
@@ -84,4 +82,4 @@ class ReadResult(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the read that has failed may succeed later."""
 
 
-Answer: TypeAlias = Verdict | Progress | Failure | ReadCall
+Answer: TypeAlias = AppOutline | Verdict | Progress | Failure | ReadCall

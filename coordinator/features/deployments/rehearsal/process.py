@@ -1,7 +1,6 @@
 """Run the process that imports the app, and make its reads from the cluster.
 
-What it executes may have been named by a compromised worker. So it has that worker's account from its start, and gets
-neither this command's key, nor its variables, nor its terminal.
+It gets neither this command's connection nor its terminal.
 """
 
 from __future__ import annotations
@@ -16,7 +15,6 @@ import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from pathlib import Path
 from typing import IO
 
 import msgspec
@@ -24,8 +22,16 @@ import msgspec
 from coordinator.common.model.errors import ConfigError, CoordinatorError
 from coordinator.common.rpc.retry import may_retry
 from coordinator.common.runtime.files import TEMPORARY_VARIABLES
-from coordinator.features.deployments.rehearsal.job import Answer, Failure, Job, Progress, ReadCall, ReadResult, Verdict
-from coordinator.features.deployments.rehearsal.local_worker import Account
+from coordinator.features.deployments.rehearsal.job import (
+    Answer,
+    AppOutline,
+    Failure,
+    Job,
+    Progress,
+    ReadCall,
+    ReadResult,
+    Verdict,
+)
 
 IMPORT_S_MAX = 120
 STALL_S_MAX = 60
@@ -42,15 +48,14 @@ class CannotRehearse(ConfigError):
 
 
 def run_process(
-    job: Job, read: Callable[[ReadCall], bytes], *, environment: Mapping[str, str], account: Account | None
-) -> dict[str, Verdict]:
-    """Return the verdicts that the process has reached, by task id.
+    job: Job, read: Callable[[ReadCall], bytes], *, environment: Mapping[str, str]
+) -> tuple[AppOutline, dict[str, Verdict]]:
+    """Return what the app defines, and the verdicts that the process has reached, by task id.
 
     Args:
         job: What it does.
         read: Makes one of its reads, on any thread. It may raise CoordinatorError.
         environment: Its variables.
-        account: Who it runs as; None for this process's account.
 
     Raises:
         CannotRehearse: The app could not be imported or started, or the process has died.
@@ -58,9 +63,9 @@ def run_process(
     # Whatever it stores of a user, such as a workspace, is removed however it ends.
     with tempfile.TemporaryDirectory(prefix="rehearsal-") as scratch, tempfile.TemporaryFile() as errors:
         try:
-            process = _start(job, environment=environment, account=account, scratch=scratch, errors=errors)
+            process = _start(job, environment=environment, scratch=scratch, errors=errors)
         except OSError as error:
-            raise CannotRehearse([f"cannot start {job.code.interpreter}: {error.strerror}"]) from None
+            raise CannotRehearse([f"cannot start {sys.executable}: {error.strerror}"]) from None
         conversation = _Conversation(process, job, read)
         try:
             conversation.start()
@@ -74,31 +79,21 @@ def run_process(
             # The process closes this stream before it runs a handler, so it has no user's values.
             errors.seek(0)
             output = errors.read().decode(errors="replace")[-ERROR_CHARS_MAX:]
-            raise CannotRehearse([f"the process that imports {job.code.app} {ending}", *output.splitlines()])
-    return dict(conversation.verdicts)
+            raise CannotRehearse([f"the process that imports {job.app} {ending}", *output.splitlines()])
+    if conversation.outline is None:
+        raise CannotRehearse([f"the process that imports {job.app} exited during the import"])
+    return conversation.outline, dict(conversation.verdicts)
 
 
-def _start(
-    job: Job, *, environment: Mapping[str, str], account: Account | None, scratch: str, errors: IO[bytes]
-) -> subprocess.Popen[bytes]:
+def _start(job: Job, *, environment: Mapping[str, str], scratch: str, errors: IO[bytes]) -> subprocess.Popen[bytes]:
     variables = {**environment, **dict.fromkeys(TEMPORARY_VARIABLES, scratch), "PYTHONHASHSEED": str(job.hash_seed)}
-    if "PYTHONPATH" in variables:
-        entries = filter(None, variables["PYTHONPATH"].split(os.pathsep))
-        variables["PYTHONPATH"] = os.pathsep.join(str(Path(job.code.directory, each)) for each in entries)
-    if account and sys.platform != "win32":
-        os.chown(scratch, account.user_id, account.group_id)
     return subprocess.Popen(
-        [job.code.interpreter, "-P", "-m", "worker_agent.rehearsal"],
+        [sys.executable, "-P", "-m", "worker_agent.rehearsal"],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=errors,
-        # It enters the app's directory itself, because `cwd` is entered with this process's rights.
-        cwd=scratch,
         env=variables,
         start_new_session=True,
-        user=account.user_id if account else None,
-        group=account.group_id if account else None,
-        extra_groups=account.group_ids if account else None,
     )
 
 
@@ -133,6 +128,7 @@ class _Conversation(threading.Thread):
         assert process.stdin is not None
         assert process.stdout is not None
         self.verdicts: dict[str, Verdict] = {}
+        self.outline: AppOutline | None = None
         self.failure = ""
         self.advanced_s: float | None = None
         """When the replays last advanced, on the monotonic clock. None until the app has started."""
@@ -150,13 +146,15 @@ class _Conversation(threading.Thread):
                 try:
                     answer: Answer = msgspec.json.decode(line, type=Answer)
                 except msgspec.DecodeError:
-                    answer = Failure(f"{self._job.code.interpreter} has another release of this package")
+                    answer = Failure("the app's PYTHONPATH has another version of Fleet Coordinator")
                 match answer:
                     case ReadCall():
                         readers.submit(self._serve, answer)
                     case Verdict():
                         self.verdicts[answer.task_id] = answer
                         self.advanced_s = time.monotonic()
+                    case AppOutline():
+                        self.outline = answer
                     case Progress():
                         self.advanced_s = time.monotonic()
                     case Failure():

@@ -12,13 +12,13 @@ from typing import NamedTuple
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.task_pb2 import JournalEntry, TaskInfo
 from coordinator.common.config.loader import config_without_cluster
+from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.console.session import Session
 from coordinator.common.model.errors import CoordinatorError, DefiniteError, Forbidden, TaskNotFound
 from coordinator.common.rpc.connection import Connection
 from coordinator.common.rpc.retry import may_retry
 from coordinator.features.deployments.rehearsal import sample
-from coordinator.features.deployments.rehearsal.job import AppCode, Job, ReadCall, Verdict
-from coordinator.features.deployments.rehearsal.local_worker import Account
+from coordinator.features.deployments.rehearsal.job import AppOutline, Job, ReadCall, Verdict
 from coordinator.features.deployments.rehearsal.process import run_process
 from coordinator.features.deployments.rehearsal.reads import Read, ReadBlobPart, make_read
 from coordinator.features.deployments.rehearsal.report import Report, add_verdicts
@@ -120,24 +120,24 @@ def take_sample(session: Session, count: int = TASKS_DEFAULT, *, names: Collecti
 
 def rehearse(
     session: Session,
-    code: AppCode,
+    app: str,
     chosen: Sample,
     *,
     hash_seed: int,
     environment: Mapping[str, str],
-    account: Account | None = None,
+    llm: LlmSettings,
     runs_hooks: bool = True,
     moves_running: bool = False,
-) -> Report:
-    """Replay a sample with some code.
+) -> tuple[AppOutline, Report]:
+    """Import an app, and replay a sample with it.
 
     Args:
         session: Its credentials read the tasks.
-        code: What to import.
+        app: As "module:attribute".
         chosen: From `take_sample`.
         hash_seed: That of the cluster's handlers. With another, they would iterate over a set in another order.
         environment: The variables of the process that imports the app.
-        account: Who that process runs as, instead of this one's account.
+        llm: The settings that the app will have.
         runs_hooks: Whether to run the app's startup hooks, which may connect and write.
         moves_running: Whether running tasks would change to the new code at once.
 
@@ -147,11 +147,11 @@ def rehearse(
     config = session.load_config() or config_without_cluster()
     job = Job(
         cluster_name=config.name,
-        llm=replace(config.llm, api_key="", api_key_file=""),
+        llm=replace(llm, api_key="", api_key_file=""),
         browser=config.browser,
         workspace=config.workspace,
         hash_seed=hash_seed,
-        code=code,
+        app=app,
         task_ids=[task.id for task in chosen.tasks],
         runs_hooks=runs_hooks,
     )
@@ -163,7 +163,7 @@ def rehearse(
             raise Forbidden("a rehearsal reads only the tasks of its sample")
         return tasks.read(chosen_by_id[call.task_id], call.read, session.timeout_s)
 
-    verdicts = run_process(job, read, environment=environment, account=account)
+    outline, verdicts = run_process(job, read, environment=environment)
     for task in chosen.tasks:
         verdict = verdicts.get(task.id)
         if verdict is None:
@@ -175,6 +175,6 @@ def rehearse(
             verdicts[task.id] = Verdict(task_id=task.id, outcome="not_checked", reason=reason)
     report = Report(under_way=chosen.under_way, warnings=list(chosen.warnings))
     definitions = session.client(TasksClient).catalog().tasks
-    own_names = {name for name, definition in definitions.items() if definition.app == code.app}
+    own_names = {name for name, definition in definitions.items() if definition.app == app}
     add_verdicts(report, chosen.tasks, verdicts, own_names=own_names, moves_running=moves_running)
-    return report
+    return outline, report

@@ -68,7 +68,10 @@ class Report:
     def refusal(self) -> str:
         """One sentence with the first cause of a refusal and its remedy, or "" if a deployment may go ahead."""
         if self.would_pause:
-            return f"{_count_tasks(self.would_pause)} would pause; put the changed call behind ctx.patched"
+            return (
+                f"{_count_tasks(self.would_pause)} would pause; put the changed call behind ctx.patched, or, if tasks "
+                "have begun on two versions, see tools/docs/deploy/rehearsal.md#after-a-forced-change"
+            )
         if self.would_lose_handler:
             return (
                 f"{_count_tasks(self.would_lose_handler)} would have no handler; "

@@ -119,7 +119,7 @@ _APP_FAILING = _rule(
     "apps_failing > 0",
     "cluster",
     0.5,
-    "The app cannot start. Fix the error that `clusterctl status` shows, and run `clusterctl reload`.",
+    "The app cannot start. Fix the error that `clusterctl status` shows, and run `clusterctl deploy`.",
     pages=True,
 )
 _TASKS_PAUSED = _rule(

@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from coordinator.features.deployments.rehearsal.cli import EXIT_WOULD_PAUSE
 
 from coordinator.client import TaskHandle
 from coordinator.dev.local_cluster import LocalCluster
-from coordinator.features.deployments.rehearsal.cli import EXIT_WOULD_PAUSE
 from tests.support.access import clusterctl
 from tests.support.app_cluster import app_cluster
 from tests.support.waiting import WAIT_S, wait_until

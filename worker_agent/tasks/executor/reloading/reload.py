@@ -1,4 +1,4 @@
-"""Replace the app with the version on the disk, for `clusterctl reload` and `clusterctl dev`.
+"""Replace the app with another version: a release, or for `clusterctl dev` what is on the disk.
 
     import -> startup hooks -> health checks -> catalog -> switch      outdated.py then drains the old processes
 
@@ -6,24 +6,24 @@ Invariants:
 
 1. Until the switch, the old version gets every attempt. An error or a cancellation only discards the new processes.
 2. The switch has no `await`, and every pool already has its new processes. So no pool is ever without one.
-3. One reload runs at a time.
+3. One reload runs at a time. A trial runs beside it, and ends after the health checks.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncGenerator, Mapping
+from dataclasses import replace
 from typing import Protocol
 
 from coordinator.api.v1 import app_pb2
 from coordinator.api.v1.catalog_pb2 import RegisterAppRequest
-from coordinator.common.model.errors import ConfigError, CoordinatorError, RefusalReason, Refused
-from coordinator.common.runtime.threads import in_thread
+from coordinator.api.v1.release_pb2 import Deployment
+from coordinator.common.model.errors import ConfigError, CoordinatorError
 from worker_agent.tasks.executor.candidate import Candidate
 from worker_agent.tasks.executor.health import AppChecks
-from worker_agent.tasks.executor.process import LoadedApp
+from worker_agent.tasks.executor.process import AppEnvironment, LoadedApp
 from worker_agent.tasks.executor.registration import Registration
 from worker_agent.tasks.executor.reloading.source import AppSource
 from worker_agent.tasks.executor.supervisor import Supervisor
@@ -41,7 +41,7 @@ class Instance(Protocol):
 
     def processes_by_pool(self, app: LoadedApp, request: RegisterAppRequest) -> Mapping[str, int]: ...
 
-    def on_reloaded(self, app: LoadedApp, request: RegisterAppRequest) -> None: ...
+    def on_reloaded(self, app: LoadedApp, request: RegisterAppRequest, environment: AppEnvironment) -> None: ...
 
 
 class AppReloader:
@@ -66,37 +66,46 @@ class AppReloader:
         self._reloading = asyncio.Lock()
         self._has_begun = asyncio.Event()
 
-    async def reload(self, grace_s: float) -> AsyncGenerator[app_pb2.ReloadProgress, None]:
-        """Yield each stage as it begins. Raises Refused, and then keeps the old version."""
+    async def reload(
+        self, deployment: Deployment, *, grace_s: float, checks_health: bool = True
+    ) -> AsyncGenerator[app_pb2.ReloadProgress, None]:
+        """Yield each stage as it begins. Raises CoordinatorError, and then keeps the old version."""
         if self._reloading.locked():
             yield self._progress(app_pb2.RELOAD_STAGE_WAITING)
-        async with self._reloading:
+        async with self._reloading, self._source.open(deployment) as environment:
             self._has_begun.set()
-            try:
-                yield self._progress(app_pb2.RELOAD_STAGE_IMPORTING)
-                environment = await in_thread(self._source.read_for_reload)
-                with self._supervisor.candidate(environment) as candidate:
-                    app = await candidate.load()
-                    request = self._registration.request_for(app)
+            yield self._progress(app_pb2.RELOAD_STAGE_IMPORTING)
+            with self._supervisor.candidate(environment) as candidate:
+                app = await candidate.load()
+                request = self._registration.request_for(app)
 
-                    yield self._progress(app_pb2.RELOAD_STAGE_STARTING)
-                    await candidate.start(self._instance.processes_by_pool(app, request))
+                yield self._progress(app_pb2.RELOAD_STAGE_STARTING)
+                await candidate.start(self._instance.processes_by_pool(app, request))
 
+                if checks_health:
                     yield self._progress(app_pb2.RELOAD_STAGE_CHECKING)
-                    failing_checks = await self._check(candidate)
+                    await self._check(candidate)
 
-                    await self._registration.announce_reload(request)
-                    self._supervisor.switch(candidate, grace_s)
-                    self._instance.on_reloaded(app, request)
-            except CoordinatorError as error:
-                _log.warning("reload failed: %s", error)
-                raise Refused(RefusalReason.PRECONDITION, str(error)) from None
+                await self._registration.announce_reload(request)
+                self._supervisor.switch(candidate, grace_s)
+                self._instance.on_reloaded(app, request, environment)
         _log.info("reloaded the app: version %s", app.code.version)
-        yield self._progress(app_pb2.RELOAD_STAGE_SERVING, failing_checks, environment.needs_restart)
+        yield self._progress(app_pb2.RELOAD_STAGE_SERVING)
 
-    def excluded(self) -> AbstractAsyncContextManager[None]:
-        """Return a context in which no reload runs."""
-        return self._reloading
+    async def try_release(self, deployment: Deployment) -> app_pb2.TrialResult:
+        """Start a release in one process, check it, and stop it. Raises CoordinatorError."""
+        async with self._source.open(deployment) as environment:
+            with self._supervisor.candidate(replace(environment, is_trial=True)) as candidate:
+                app = await candidate.load()
+                request = self._registration.request_for(app)
+                await candidate.first_process.start(loads_models=False)
+                failing_checks = await self._check(candidate)
+        return app_pb2.TrialResult(
+            names=[task.name for task in request.tasks] + [pipeline.name for pipeline in request.pipelines],
+            pools=sorted(app.pools),
+            served_pools=sorted(request.instance.slots),
+            failing_checks=failing_checks,
+        )
 
     async def keep_spares(self) -> None:
         """Keep processes ready that have imported the app's libraries, for a developer who waits for each reload."""
@@ -129,12 +138,5 @@ class AppReloader:
             raise ConfigError([f"health check {name} failed: {errors[name].partition(':')[0]}" for name in broken])
         return failing
 
-    def _progress(
-        self,
-        stage: app_pb2.ReloadStage.ValueType,
-        failing_checks: Sequence[str] = (),
-        needs_restart: Sequence[str] = (),
-    ) -> app_pb2.ReloadProgress:
-        return app_pb2.ReloadProgress(
-            stage=stage, app=self._instance.describe_app(), failing_checks=failing_checks, needs_restart=needs_restart
-        )
+    def _progress(self, stage: app_pb2.ReloadStage.ValueType) -> app_pb2.ReloadProgress:
+        return app_pb2.ReloadProgress(stage=stage, app=self._instance.describe_app())

@@ -1,21 +1,35 @@
-"""Where a worker gets each version of its app from: a directory, an environment file, and the [llm] settings."""
+"""Where a worker gets each version of its app from: a release or its disk, its environment file, and [llm]."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping
+import re
+import sys
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
+from pathlib import Path
 
-from coordinator.common.config.env_file import EnvironmentFile
+from coordinator.api.v1.release_pb2 import AppReport, Deployment
+from coordinator.common.config.env_file import EnvironmentFile, read_env_file
 from coordinator.common.config.environment import PREFIX
-from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.config.sdk import LlmSettings
+from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.model.errors import ConfigError
+from coordinator.common.model.providers import PROVIDERS
 from coordinator.common.runtime.files import named_working_directory
+from coordinator.common.runtime.sources import RELEASE_VARIABLE
+from coordinator.common.runtime.threads import in_thread
+from coordinator.features.deployments.archive import find_import_root
+from coordinator.features.deployments.environment import LLM_PREFIX, AppSettings, combine, find_llm_overrides
+from coordinator.features.deployments.variables import variables_of_pools
 from worker_agent.process.environment import without_secrets
 from worker_agent.protocol.settings import SdkSettings
+from worker_agent.releases.store import ReleaseStore
 from worker_agent.tasks.executor.process import AppEnvironment
 
-LLM_PREFIX = f"{PREFIX}LLM__"
+_DAEMON_VARIABLES = re.compile("WORKER_AGENT_.*|OPTIONS")
+"""In an environment file, these are the command line of the worker and of its systemd unit."""
 
 LoadConfig = Callable[[Mapping[str, str]], ClusterConfig]
 """Reads the worker's configuration again, with the overrides in an environment."""
@@ -24,25 +38,83 @@ LoadConfig = Callable[[Mapping[str, str]], ClusterConfig]
 class AppSource:
     """Create it when the worker starts."""
 
-    def __init__(self, sdk: SdkSettings, env_file: EnvironmentFile | None, load_config: LoadConfig | None) -> None:
-        self.env_file = env_file
-        self.directory = named_working_directory()
-        """A path, because a deployment may put another directory there, or point a link in it at a new release."""
+    def __init__(
+        self,
+        settings: WorkerSettings,
+        sdk: SdkSettings,
+        *,
+        store: ReleaseStore,
+        env_file: EnvironmentFile | None,
+        load_config: LoadConfig | None,
+    ) -> None:
+        self._settings = settings
         self._sdk = sdk
+        self._store = store
+        self._env_file = env_file
         self._load_config = load_config
+        self._directory = named_working_directory()
+        """A path, because an operator may put another directory there, or point a link in it elsewhere."""
         self._first_overrides = _worker_overrides(os.environ)
 
-    def read(self) -> AppEnvironment:
-        """Return the environment for the first version. Blocks, and raises ConfigError."""
-        return AppEnvironment(self._find_directory(), without_secrets(self._read_variables()), self._sdk)
+    @asynccontextmanager
+    async def open(self, deployment: Deployment, *, is_first: bool = False) -> AsyncIterator[AppEnvironment]:
+        """Yield the environment for a deployment, with the machine's files as they are now. Raises CoordinatorError.
 
-    def read_for_reload(self) -> AppEnvironment:
-        """Return the environment for a new version, with [llm] as it is now. Blocks, and raises CoordinatorError."""
-        directory = self._find_directory()
-        variables = self._read_variables()
-        overrides = _worker_overrides(variables)
-        names = overrides.keys() | self._first_overrides.keys()
-        needs_restart = sorted(name for name in names if overrides.get(name) != self._first_overrides.get(name))
+        For the first version, the worker has only just read its configuration.
+        """
+        async with self._store.use(deployment.release.archive_hash) as files:
+            yield await in_thread(self._read, deployment, files, is_first)
+
+    def differs_from_disk(self, environment: AppEnvironment) -> bool:
+        """Return whether this machine has a copy of the app with other modules than the release. Blocks."""
+        if not environment.release_root:
+            return False
+        release_root = Path(environment.release_root)
+        with suppress(OSError):
+            roots = (find_import_root(Path(each), self._settings.app) for each in (environment.directory, *sys.path))
+            disk_root = next(filter(None, roots), None)
+            if disk_root:
+                copies = {path: disk_root / path.relative_to(release_root) for path in release_root.rglob("*.py")}
+                return any(copy.is_file() and copy.read_bytes() != path.read_bytes() for path, copy in copies.items())
+        return False
+
+    def _read(self, deployment: Deployment, files: Path | None, is_first: bool) -> AppEnvironment:
+        release = deployment.release
+        own = self._env_file.read_environment() if self._env_file else dict(os.environ)
+        machine = AppSettings(own, self._sdk.llm if is_first else self._read_llm(own))
+        deployed = variables_of_pools(deployment.variables, self._settings.pools or release.pools)
+        combined = combine(machine, variables=deployed, llm_json=release.llm)
+        variables = without_secrets(combined.variables)
+        if files:
+            variables[RELEASE_VARIABLE] = str(find_import_root(files, self._settings.app) or files)
+        return AppEnvironment(
+            directory=self._find_directory(),
+            variables=variables,
+            sdk=replace(self._sdk, llm=combined.llm),
+            deployment=deployment,
+            report=self._compare(machine, deployed, release.llm),
+        )
+
+    def _compare(self, machine: AppSettings, deployed: Mapping[str, str], llm_json: str) -> AppReport:
+        """Name the machine's variables that the operator should know about."""
+        own = machine.variables
+        shadowed = sorted(name for name, value in deployed.items() if own.get(name, value) != value)
+        configured_key = machine.llm.api_key_file or machine.llm.api_key
+        if configured_key and deployed.get("OPENAI_API_KEY", configured_key) != configured_key:
+            shadowed.append("llm.api_key_file" if machine.llm.api_key_file else "llm.api_key")
+        in_file = without_secrets(read_env_file(self._env_file.path)) if self._env_file else {}
+        for_app = {name for name in in_file if not _DAEMON_VARIABLES.fullmatch(name)}
+        for_app.update(name for provider in PROVIDERS for name in provider.key_variables if name in own)
+        overrides = _worker_overrides(own)
+        changed = overrides.items() ^ self._first_overrides.items()
+        return AppReport(
+            shadowed_variables=shadowed,
+            llm_overrides=find_llm_overrides(llm_json, own),
+            machine_variables=sorted(for_app.difference(deployed)),
+            needs_restart=sorted({name for name, _ in changed}),
+        )
+
+    def _read_llm(self, variables: Mapping[str, str]) -> LlmSettings:
         try:
             llm = self._load_config(variables).llm if self._load_config else self._sdk.llm
         except OSError as error:
@@ -53,21 +125,13 @@ class AppSource:
             raise ConfigError(
                 ["llm.api_key_file names another file, which needs a restart; or put the key in the old one"]
             )
-        return AppEnvironment(
-            directory=directory,
-            variables=without_secrets(variables),
-            sdk=replace(self._sdk, llm=llm),
-            needs_restart=tuple(needs_restart),
-        )
+        return llm
 
     def _find_directory(self) -> str:
-        directory = os.path.realpath(self.directory)
+        directory = os.path.realpath(self._directory)
         if not os.path.isdir(directory):
-            raise ConfigError([f"the app's directory {self.directory} is gone; restore it"])
+            raise ConfigError([f"the worker's working directory {self._directory} is gone; restore it"])
         return directory
-
-    def _read_variables(self) -> Mapping[str, str]:
-        return self.env_file.read_environment() if self.env_file else os.environ
 
 
 def _resolve(path: str) -> str:

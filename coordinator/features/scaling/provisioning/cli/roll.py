@@ -16,7 +16,7 @@ def roll_pool(instances: InstancesClient, pools: PoolsClient, pool: str) -> Iter
     """Yield a line for each step. Raises DefiniteError if the pool is not managed, or a new instance is unhealthy."""
     old = {row.id for row in instances.list().instances if row.pool == pool and row.phase != "stopping"}
     if not old:
-        raise DefiniteError(f"pool {pool!r} has no managed instances; use `clusterctl reload` instead")
+        raise DefiniteError(f"pool {pool!r} has no managed instances; use `clusterctl deploy` instead")
     replaced, new = "", set[str]()
     while True:
         listing = instances.list()

@@ -12,7 +12,14 @@ from worker_agent.tasks.executor.executor import Executor
 async def test_configured_weight_applies_until_the_masters_know_the_worker() -> None:
     """An app can register before its worker has a session, and the catalog then shows a weight of 1."""
     executor = Executor(
-        ClusterConfig(), WorkerSettings(id="w1", weight=4), mock.Mock(), ManualClock(), NodeMetrics, None
+        ClusterConfig(),
+        WorkerSettings(id="w1", weight=4),
+        mock.Mock(),
+        ManualClock(),
+        NodeMetrics,
+        None,
+        store=mock.Mock(),
+        was_connected_at=mock.Mock(),
     )
     executor._offered, executor._streams = {"gpt": []}, mock.Mock()
     with mock.patch.object(executor._holder, "offer") as offer:

@@ -1,0 +1,84 @@
+"""The release of `clusterctl serve`. The first start deploys its directory, so that all instances get that code."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+from coordinator.api.v1.release_pb2 import ROLLOUT_STATE_LOADING, Deployment
+from coordinator.cli.deploy.calls import DeployCalls
+from coordinator.cli.deploy.plan import describe_lost_variables, plan_copy, plan_directory
+from coordinator.cli.deploy.proof import known_pools
+from coordinator.cli.deploy.rehearsing import outline_of
+from coordinator.common.console.session import Session
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.rpc.retry import may_retry
+from coordinator.dev.machine import Machine, MachineCluster
+from coordinator.features.deployments.archive import find_import_root
+from coordinator.features.deployments.client import RELOAD_TIMEOUT_S
+from coordinator.features.deployments.history import has_same_content, is_deployed
+from coordinator.features.deployments.packing import CannotPack
+
+_FROM_DISK = "none, so each machine runs the app from its disk"
+
+
+def settle_release(machine: Machine, cluster: MachineCluster, app: str) -> str:
+    """Deploy an app that has never been deployed. Say what the machine serves, or return "" to be called again.
+
+    The worker must be serving the app already. `--install` and its service may both call this. Raises CoordinatorError.
+    """
+    with closing(Session(config_path=machine.config_path)) as session:
+        session.connect([master.grpc_address for master in cluster.config.masters], cluster.credentials())
+        calls = session.client(DeployCalls)
+        current = calls.current(app)
+        instances = calls.releases_of(app).instances
+        if any(each.id == machine.worker_id and each.state == ROLLOUT_STATE_LOADING for each in instances):
+            return ""
+        if is_deployed(current.release):
+            return _compare_with_directory(session, current)
+        # With several machines, nothing says that this one has the code that all should run.
+        if current.release.number or sum(not each.is_stateless for each in instances) > 1:
+            return f"{_FROM_DISK}; `clusterctl deploy` gives all the same code"
+        try:
+            _deploy(session, current, machine.worker_id)
+        except CoordinatorError as error:
+            if not may_retry(error) and not calls.current(app).release.number:
+                return f"{_FROM_DISK}: {error}"
+        return ""
+
+
+def import_current_release(machine: Machine, app: str) -> None:
+    """Raise ConfigError if this Python environment cannot import what a running cluster serves."""
+    with closing(Session(config_path=machine.config_path)) as session:
+        try:
+            current = session.client(DeployCalls).current(app)
+            plan = plan_copy(session, current, current.release)
+        except CoordinatorError:  # Nothing serves, so a restart does no harm.
+            return
+        outline_of(session, plan)
+
+
+def _deploy(session: Session, current: Deployment, worker_id: str) -> None:
+    """No rehearsal is needed, because the worker runs this code. But an ignore file may leave out a part of it."""
+    plan = plan_directory(session, current)
+    deployment = plan.deployment
+    deployment.release.pools[:] = known_pools(session, deployment)
+    calls = session.client(DeployCalls)
+    calls.upload(plan.archive, deployment)
+    if plan.archive:
+        calls.try_on(worker_id, deployment, RELOAD_TIMEOUT_S)
+    calls.commit(deployment)
+
+
+def _compare_with_directory(session: Session, current: Deployment) -> str:
+    number = current.release.number
+    if current.release.archive_hash and not find_import_root(Path.cwd(), current.app):
+        return str(number)
+    try:
+        is_same = has_same_content(plan_directory(session, current).deployment.release, current.release)
+    except CannotPack:
+        is_same = False
+    if is_same:
+        advice = describe_lost_variables(session, current) or "after a change, run `clusterctl deploy`"
+        return f"{number}; {advice}"
+    return f"{number}, which differs from {Path.cwd()} or its [llm] settings; to serve those, run `clusterctl deploy`"

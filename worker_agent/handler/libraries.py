@@ -1,0 +1,29 @@
+"""List the installed libraries that this process has imported, so that the leader can compare its instances.
+
+`importlib.metadata.packages_distributions` would parse the metadata of every package, which takes about a second.
+"""
+
+from __future__ import annotations
+
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+
+def imported_libraries() -> dict[str, str]:
+    """Return their versions by name. Blocks."""
+    versions: dict[str, str] = {}
+    for entry in reversed(sys.path):
+        for directory in Path(entry).glob("*.dist-info"):  # Named NAME-VERSION by the standard.
+            with suppress(OSError):
+                if _first_module(directory / "RECORD") in sys.modules:
+                    name, _, version = directory.stem.partition("-")
+                    versions[name.lower().replace("_", "-")] = version
+    return versions
+
+
+def _first_module(record: Path) -> str:
+    """Return the name of the outermost package or module in a library's list of files, preferring a public one."""
+    lines = record.read_text(encoding="utf-8", errors="replace").splitlines()
+    paths = [line.partition(".py,")[0].removesuffix("/__init__") for line in lines if ".py," in line]
+    return min(paths, key=lambda path: (path.count("/"), path.startswith("_")), default="").replace("/", ".")
