@@ -114,12 +114,17 @@ def apply(session: Session, file: Path | None, dry_run: bool, prune: bool) -> No
     file = file or session.find_config()
     if file is None:
         raise click.UsageError("there is no cluster.toml to apply; name a FILE")
-    wanted = parse_policy(read_text(file), str(file), environment=os.environ)
+    text = read_text(file)
+    wanted = parse_policy(text, str(file), environment=os.environ)
 
     client = session.client(PolicyClient)
     current = client.get()
     destinations = session.client(BackupsClient).destinations()
     before = _in_effect(current, destinations)
+    if wanted.schedule and before.schedule and wanted.schedule.keep < before.schedule.keep:
+        if "keep" not in tomllib.loads(text).get("backup", {}):  # A default must not delete anything.
+            problem = f"backup.keep would fall from {before.schedule.keep} to {wanted.schedule.keep}"
+            raise ConfigError([f"{file}: {problem}, which deletes backups; name `keep` in the file"])
     if prune:
         wanted = Policy(dict.fromkeys(before.pools)).updated(wanted)
     applied = current.applied.updated(wanted)

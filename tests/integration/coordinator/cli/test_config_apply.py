@@ -61,6 +61,9 @@ def test_a_pool_is_added_changed_and_removed(tmp_path: Path) -> None:
         invalid = tmp_path / "invalid.toml"
         invalid.write_text(table + "[backup]\nkeep = 0\n")
         assert "backup.keep" in run_clusterctl("--config", config, "config", "apply", invalid).stderr
+        apply(config, "[backup]\nkeep = 90\n")
+        invalid.write_text("[backup]\ninterval_s = 3600\n")
+        assert "deletes backups" in run_clusterctl("--config", config, "config", "apply", invalid).stderr
         assert not maximums(client)
 
         apply(config, table)
