@@ -23,6 +23,8 @@ from functools import partial
 from inspect import iscoroutinefunction
 from typing import Any, NamedTuple, assert_never
 
+from worker_agent.runtime.llm.metered_http.intercept import require_metered_clients
+
 if __name__ == "__main__":
     gc.disable()  # Until `main`. The imports leave little garbage, and looking for it takes a quarter of the start.
 
@@ -161,6 +163,8 @@ class _Service:
                 if loads_models:  # After the hooks, which may set a key.
                     await self._runner.preload_models()
                     gc.freeze()  # Thousands of modules would slow down every full collection, and the exit.
+                if PROCESS.refuses_unattributed:
+                    require_metered_clients()
                 self._data_files.is_starting = False
                 return command.respond(None)
             case Cancel(number):

@@ -10,6 +10,8 @@ from types import ModuleType
 from typing import Any
 
 _patches: dict[str, Callable[[Any], None]] = {}
+unpatched: set[str] = set()
+"""The imported modules that lack a name which their patch needs."""
 _log = logging.getLogger(__name__)
 
 
@@ -29,6 +31,7 @@ def _apply(name: str, module: ModuleType) -> None:
         _patches[name](module)
     except AttributeError as error:
         # The app chooses these libraries' versions, and its import must not fail because of us.
+        unpatched.add(name)
         _log.warning(
             "this release of %s is not supported (%s), so calls through it are not metered or checked; "
             "install an earlier one, or upgrade fleet-coordinator",

@@ -19,6 +19,8 @@ AUTHORITY_CHARS_MAX = 300
 # `re` has no class of combining marks. This one also has symbols, between which a cut does no harm. The two halfwidth
 # sound marks of Katakana count as letters, but decompose into combining marks.
 _RUN_OF_MARKS = re.compile(rf"((?:[^\x00-\x7f\w]|[\uff9e\uff9f]){{{MARKS_MAX}}})")
+_MASK = "^"
+"""Stands for a character that is not ASCII. No valid authority has it."""
 _NOT_ASCII = re.compile(r"[^\x00-\x7f]")
 
 
@@ -45,6 +47,6 @@ def join_url(base: str, reference: str) -> str:
 
 def _check_authority(url: str) -> None:
     # `urlsplit` does not normalize ASCII, so it can find the authority in a masked copy.
-    authority = urlsplit(_NOT_ASCII.sub("~", url)).netloc
-    if "~" in authority and len(authority) > AUTHORITY_CHARS_MAX:
+    authority = urlsplit(_NOT_ASCII.sub(_MASK, url)).netloc
+    if _MASK in authority and len(authority) > AUTHORITY_CHARS_MAX:
         raise ValueError(f"the URL's host has {len(authority)} characters; use at most {AUTHORITY_CHARS_MAX}")

@@ -145,7 +145,7 @@ def refusal_if_disabled(command: command_pb2.Command, cluster_version: int) -> R
     """
     operation = command.WhichOneof("operation") or ""
     if operation == "set_node_slow" and not command.set_node_slow.is_slow:
-        # The mark is in the log already, and the shards may need that worker back before the upgrade ends.
+        # Always allow clearing: every master that has applied the mark knows this command.
         return None
     required = version_to_propose(operation)
     if required <= cluster_version:

@@ -18,8 +18,10 @@ from typing import Any
 import pytest
 from packaging.requirements import Requirement
 
+from coordinator.common.model.errors import ConfigError
 from tools.dev.environment import ROOT
-from worker_agent.runtime.llm.metered_http.intercept import _PATCHES, meter_clients
+from worker_agent.runtime.imports import unpatched
+from worker_agent.runtime.llm.metered_http.intercept import _PATCHES, meter_clients, require_metered_clients
 
 LIST = "tests/data/library_internals.toml"
 LIBRARIES = tomllib.loads((ROOT / LIST).read_text())
@@ -82,7 +84,7 @@ def test_every_metered_library_is_listed(name: str) -> None:
 def test_an_app_can_import_a_release_that_cannot_be_patched(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A warning says that its calls are not metered."""
+    """A warning says that its calls are not metered. Where budgets must hold, the app does not start."""
     meter_clients()
     import_module("httpx")  # So that it is put back afterwards.
     (tmp_path / "httpx.py").write_text("class Client: ...\n")
@@ -90,6 +92,9 @@ def test_an_app_can_import_a_release_that_cannot_be_patched(
     monkeypatch.delitem(sys.modules, "httpx")
     assert import_module("httpx").Client
     assert "this release of httpx is not supported" in caplog.text
+    with pytest.raises(ConfigError, match="httpx cannot be metered"):
+        require_metered_clients()
+    unpatched.clear()
 
 
 def test_googles_client_works_without_its_private_attributes() -> None:

@@ -31,10 +31,8 @@ def redirected_to(model: StandInModel) -> Iterator[None]:
         replace_providers(model.environment)
         # A library that has not been imported has no clients yet.
         for library in filter(None, map(sys.modules.get, _HTTP_LIBRARIES)):
-            for name in ("Client", "AsyncClient"):
-                client: Any = getattr(library, name, None)
-                if hasattr(client, "send"):  # Model clients call it, so they cannot use a release without it.
-                    patches.enter_context(patch.object(client, "send", _readdressing(client.send, hosts, model.url)))
+            for client in (library.Client, library.AsyncClient):
+                patches.enter_context(patch.object(client, "send", _readdressing(client.send, hosts, model.url)))
         yield
 
 

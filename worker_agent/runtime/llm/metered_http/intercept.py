@@ -11,7 +11,8 @@ from collections.abc import Callable
 from functools import cache, partial, wraps
 from typing import Any
 
-from worker_agent.runtime.imports import patch_on_import
+from coordinator.common.model.errors import ConfigError
+from worker_agent.runtime.imports import patch_on_import, unpatched
 from worker_agent.runtime.llm.defaults import PLAIN_TOKENS
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.formats import describe, without_invalid_counts
@@ -33,6 +34,14 @@ _log = logging.getLogger(__name__)
 def meter_clients() -> None:
     """Patch the libraries that are imported now or later."""
     patch_on_import(_PATCHES)
+
+
+def require_metered_clients() -> None:
+    """Raise ConfigError if model calls through an imported library would escape the budgets."""
+    unmetered = sorted(unpatched.intersection(_PATCHES))
+    if unmetered:
+        problem = f"llm.refuse_unattributed is set, but this release of {unmetered[0]} cannot be metered"
+        raise ConfigError([f"{problem}; install an earlier one, or upgrade fleet-coordinator"])
 
 
 def _patch_httpx(library: Any) -> None:

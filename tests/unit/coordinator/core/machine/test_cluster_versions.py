@@ -56,3 +56,9 @@ def test_a_slow_mark_in_an_older_log_applies_and_can_be_cleared(version: int) ->
 
     clear = SetNodeSlow(node_id="w1", incarnation="1", is_slow=False)
     assert refusal_if_disabled(Command(set_node_slow=clear), version) is None
+
+
+def test_the_commands_of_version_3_still_apply_in_older_logs() -> None:
+    """A replay that refused them would lose a key of users' secrets, for example."""
+    first_versions = {"add_secrets_key": 2, "reset_watermark": 1, "set_node_slow": 1}
+    assert {name: handlers()[name][0] for name in first_versions} == first_versions
