@@ -6,15 +6,18 @@ that a check never passes because it could not run.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Literal
 
+from coordinator.api import records
 from coordinator.cli.doctor.survey import ClockSample, DaemonFacts, Survey
 from coordinator.common.config.addresses import is_loopback
 from coordinator.common.model.clock import CLOCK_OFFSET_MAX_S, CLOCK_OFFSET_WARN_S, format_offset
 from coordinator.common.model.formatting import format_names
 from coordinator.common.tls.certificates import RENEWAL_WINDOW, Role
+from coordinator.features.deployments.rollout import describe_mixed_code
 from coordinator.features.tasks.summary import describe_incomplete
 
 DISK_PERCENT_WARNING = 85
@@ -162,6 +165,46 @@ def _versions(survey: Survey) -> Results:
     if (newest := max((each.cluster_version_max for each in status.masters), default=0)) > status.cluster_version:
         yield "warning", f"cluster version {newest} is not enabled yet; upgrade and start every master"
     yield "ok", f"all run {survey.client_version}, cluster version {status.cluster_version}"
+    if survey.error or survey.apps_error:
+        yield "warning", f"apps not checked: {survey.apps_error or 'the masters are unavailable'}"
+    for app in survey.apps:
+        yield from _rollout(app)
+        yield from _serving_code(app)
+
+
+def _rollout(app: records.AppReleases) -> Results:
+    """Name the instances that do not serve what they should. Their errors stay out, because reports have findings."""
+    wanted = f"release {app.releases[0].number} of {app.app}" if app.releases else app.app
+    advice = "see `clusterctl deploy --list`"
+    for state in sorted({each.state for each in app.instances}):
+        names = format_names([each.id for each in app.instances if each.state == state])
+        if state == "failed":
+            yield "failed", f"{names} cannot load {wanted}; {advice}"
+        elif state == "loading":
+            yield "warning", f"{wanted} is still loading on {names}; if this lasts, {advice}"
+        elif state == "ahead":
+            yield "warning", f"the release of {app.app} on {names} is newer than the restored backup; {advice}"
+    # These are down, or their build is too old to say what it runs.
+    silent = [each.id for each in app.instances if each.state in ("down", "serving") and not each.report.version]
+    if silent:
+        yield "warning", f"{app.app} not checked: no data from {format_names(silent)}"
+
+
+def _serving_code(app: records.AppReleases) -> Results:
+    """Compare the serving instances. Unlike the status, this does not wait for a change of images to end."""
+    serving = [each for each in app.instances if each.state == "serving" and each.report.version]
+    if not serving:
+        return
+    if app.releases and app.releases[0].archive_hash:
+        yield "ok", f"{len(serving)} instance(s) of {app.app} run release {app.releases[0].number}"
+        return
+    # Without deployed files, each machine has its own copy of the code.
+    ids_by_version = defaultdict(list)
+    for instance in serving:
+        ids_by_version[instance.report.version].append(instance.id)
+    if len(ids_by_version) > 1:
+        yield "warning", describe_mixed_code(app.app, ids_by_version)
+    yield "ok", f"{len(serving)} instance(s) of {app.app} run version {serving[0].report.version}"
 
 
 def _queues(survey: Survey) -> Results:

@@ -43,6 +43,9 @@ def doctor(session: Session, models: tuple[str, ...], report_path: Path | None) 
     Connects to every daemon from this machine, so run it where your applications or workers run. It changes nothing,
     and works without a leader. Exits with status 1 if a check fails, but not for warnings.
 
+    The check of versions covers your apps. It warns if an app's instances run different code or are still loading
+    its release, and fails if one cannot load it.
+
     With --model, it runs a short tool loop, a second turn and a cached prompt through ctx.llm, with the key in this
     shell, and says what that cost. It uses about 12,000 tokens for each model, and needs no cluster.
 
@@ -76,4 +79,4 @@ def _write_report(path: Path, report: dict[str, Any]) -> None:
         path.write_text(json.dumps(report, indent=2) + "\n", encoding="utf-8")
     except OSError as error:
         raise CoordinatorError(f"cannot write {path}: {error.strerror}; check --report") from None
-    echo(f"Wrote {path}. It can name your machines, pools and paths, so read it before you share it.", err=True)
+    echo(f"Wrote {path}. It can name your machines, apps, pools and paths, so read it before you share it.", err=True)

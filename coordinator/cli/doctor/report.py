@@ -13,6 +13,7 @@ from dataclasses import asdict, fields
 from importlib import metadata
 from typing import Any
 
+from coordinator.api import records
 from coordinator.cli.doctor.checks import Finding
 from coordinator.cli.doctor.survey import Survey
 from coordinator.common.config.schema import list_options
@@ -40,9 +41,19 @@ def build_report(survey: Survey, findings: Sequence[Finding]) -> dict[str, Any]:
         "workers_with_app_errors": sorted(survey.status.app_errors),
         "masters": [_figures(each, "id", "version", "role") for each in survey.status.masters],
         "workers": workers,
+        "apps": [_app_figures(each) for each in survey.apps],
         "queues": [_figures(each, "pool") for each in survey.queues],
         "changed_options": _changed_options(survey.config),
         "libraries": sorted({f"{each.name} {each.version}" for each in metadata.distributions()}),
+    }
+
+
+def _app_figures(app: records.AppReleases) -> dict[str, Any]:
+    """Return an app's releases, newest first, and what each instance runs."""
+    return {
+        "app": app.app,
+        "releases": [_figures(each) for each in app.releases],
+        "instances": [_figures(each, "id", "state") | _figures(each.report, "version") for each in app.instances],
     }
 
 

@@ -78,6 +78,8 @@ class Survey:
     """Expiry in Unix milliseconds, by holder; empty without TLS."""
     queues: list[QueueSummary] = field(default_factory=list)
     queues_error: str = ""
+    apps: list[records.AppReleases] = field(default_factory=list)
+    apps_error: str = ""
     lacks_hash_seed: bool = False
     nodes: list[records.NodeView] = field(default_factory=list)
     config: ClusterConfig = field(default_factory=ClusterConfig)
@@ -126,6 +128,11 @@ def _ask_masters(client: ClusterClient, survey: Survey) -> None:
             survey.error = survey.error or str(error)
             if isinstance(error, Unreachable):
                 break
+    if not survey.error:
+        try:
+            survey.apps = list(client.deployments.list())
+        except CoordinatorError as error:
+            survey.apps_error = str(error)
     gateways = {}
     if survey.status.pools and not survey.error:
         try:

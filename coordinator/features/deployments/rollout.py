@@ -96,10 +96,15 @@ def _mixed_versions(app: str, serving: Sequence[InstanceRollout], now_ms: int) -
     ids_by_version = _group({each.id: each.report.version for each in serving})
     is_settled = all(each.report.loaded_unix_ms < now_ms - MIXED_VERSIONS_MS_MAX for each in serving)
     if len(ids_by_version) > 1 and is_settled:
-        yield (
-            f"the instances of {app} run different code ({_list_versions(ids_by_version)}); "
-            "run `clusterctl deploy` in the app's directory, or replace those with old code"
-        )
+        yield describe_mixed_code(app, ids_by_version)
+
+
+def describe_mixed_code(app: str, ids_by_version: Mapping[str, Sequence[str]]) -> str:
+    """Say which instances run which version, and what to do."""
+    return (
+        f"the instances of {app} run different code ({_list_versions(ids_by_version)}); "
+        "run `clusterctl deploy` in the app's directory, or replace those with old code"
+    )
 
 
 def _mixed_libraries(app: str, serving: Sequence[InstanceRollout]) -> Iterator[str]:

@@ -93,6 +93,64 @@ def test_a_silent_shard_is_reported_once(survey: Survey) -> None:
     assert problem(survey).startswith("queues failed: tasks are missing from counts and lists: shard 7 did not answer")
 
 
+def instance(name: str, state: records.RolloutState, version: str) -> records.InstanceRollout:
+    return records.InstanceRollout(id=name, state=state, report=records.AppReport(version=version))
+
+
+@pytest.mark.parametrize("releases", [[], [records.Release(number=1)], [records.Release(number=2, is_removal=True)]])
+def test_an_app_that_was_edited_on_one_machine(survey: Survey, releases: list[records.Release]) -> None:
+    """The versions are not ok, although every daemon has the same build."""
+    instances = [instance("w1", "serving", "new"), instance("w2", "serving", "old")]
+    survey.apps = [records.AppReleases(app="a:app", releases=releases, instances=instances)]
+    assert "versions warning: the instances of a:app run different code (new on w1; old on w2)" in problem(survey)
+
+
+@pytest.mark.parametrize(
+    ("other", "expected"),
+    [
+        (instance("w2", "failed", "old"), "versions failed: w2 cannot load release 7 of a:app"),
+        (instance("w2", "loading", "old"), "versions warning: release 7 of a:app is still loading on w2"),
+        (instance("w2", "ahead", "newer"), "versions warning: the release of a:app on w2 is newer"),
+        (instance("w2", "down", ""), "versions warning: a:app not checked: no data from w2"),
+    ],
+)
+def test_an_instance_without_the_release(survey: Survey, other: records.InstanceRollout, expected: str) -> None:
+    """Each state gives one finding."""
+    releases = [records.Release(number=7, archive_hash="ab")]
+    survey.apps = [
+        records.AppReleases(app="a:app", releases=releases, instances=[instance("w1", "serving", "new"), other])
+    ]
+    assert problem(survey).startswith(expected)
+
+
+def test_apps_are_not_compared_with_each_other(survey: Survey) -> None:
+    """Nor is an app without instances a problem."""
+    survey.apps = [
+        records.AppReleases(app="a:app", instances=[instance("w1", "serving", "one")]),
+        records.AppReleases(app="b:app", instances=[instance("w2", "serving", "two")]),
+        records.AppReleases(app="c:app", releases=[records.Release(number=1)]),
+    ]
+    assert {each.result for each in evaluate(survey)} == {"ok"}
+
+
+def test_apps_that_cannot_be_listed_do_not_pass(survey: Survey) -> None:
+    """Missing data is a warning."""
+    survey.apps_error = "timed out"
+    assert problem(survey) == "versions warning: apps not checked: timed out"
+
+
+def test_a_report_has_only_the_numbers_of_releases(survey: Survey) -> None:
+    """Hashes, settings, errors and people's names stay out."""
+    release = records.Release(number=7, archive_hash="hush", llm="hush", deployed_by="hush", deployed_from="hush")
+    behind = records.InstanceRollout(id="w1", state="failed", error="hush", report=records.AppReport(release=6))
+    survey.apps = [records.AppReleases(app="a:app", releases=[release], instances=[behind])]
+    report = build_report(survey, evaluate(survey))
+    assert "hush" not in json.dumps(report)
+    (app,) = report["apps"]
+    assert app["releases"][0]["number"] == 7
+    assert app["instances"][0]["release"] == 6
+
+
 def test_a_report_has_no_free_text(survey: Survey) -> None:
     """A secret stays out wherever it is: in a URL's login, path or query, in a label, or in an error of the app."""
     survey.config = ClusterConfig(
