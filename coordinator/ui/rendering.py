@@ -10,6 +10,7 @@ import jinja2
 
 from coordinator.api.v1.task_pb2 import TaskOutput
 from coordinator.common.console import formatting
+from coordinator.features.deployments.history import describe_content
 from coordinator.features.monitoring.capacity import INDICATORS
 from coordinator.features.monitoring.cli.formatting import format_share, format_value
 from coordinator.features.tasks.model import CLASSES
@@ -17,10 +18,10 @@ from coordinator.features.tasks.summary import AtLeast, describe_incomplete
 from coordinator.ui.period import RANGES_S
 
 _WORDS_BY_TONE = {
-    "good": "ok, healthy, active, succeeded, done, leader, safe, connected",
-    "busy": "running, starting, joining, draining, copying, handoff, removing, committed, in progress, busy",
+    "good": "ok, healthy, active, succeeded, done, leader, safe, connected, serving",
+    "busy": "running, starting, joining, draining, copying, handoff, removing, committed, in progress, busy, loading",
     "warn": "warning, degraded, suspect, pending, paused, missed, expired, aborted, candidate, learner, held, "
-    "waiting for memory",
+    "waiting for memory, ahead",
     "bad": "critical, emergency, unhealthy, unreachable, down, failed, timed out, lost, crashed, "
     "rejected, firing, unsafe, backing off",
 }
@@ -89,6 +90,7 @@ def create_environment() -> jinja2.Environment:
         metric=format_value,
         money=formatting.money,
         percent=formatting.percent,
+        release_content=describe_content,
         share=format_share,
         size=formatting.size,
         split_problem=split_problem,

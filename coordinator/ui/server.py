@@ -31,6 +31,7 @@ from coordinator.ui.pages import (
     latency,
     overview,
     quotas,
+    releases,
     residents,
     scaling,
     task,
@@ -45,7 +46,7 @@ from coordinator.ui.rendering import create_environment, output_event
 from coordinator.ui.routing import Action, Done, PageRoute, View
 from coordinator.ui.security import HEADERS, LOOPBACK_HOSTS, SESSION_HEADER, STATUS, Sessions, check_source
 
-SECTIONS = [overview, workers, worker, tasks, task, residents, users, threads]
+SECTIONS = [overview, workers, worker, releases, tasks, task, residents, users, threads]
 SECTIONS += [latency, cron, scaling, quotas, usage, alerts, events]
 PAGES: list[PageRoute] = [page for section in SECTIONS for page in section.PAGES]
 ACTIONS: list[Action] = [action for section in SECTIONS for action in getattr(section, "ACTIONS", ())]

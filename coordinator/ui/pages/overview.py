@@ -1,4 +1,4 @@
-"""The overview: health, capacity, service levels and recent decisions."""
+"""The overview: health, capacity, service levels, recent decisions and the current release."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from coordinator.ui.cache import SLOW_REFRESH_S
 from coordinator.ui.charts import indicator_figure, read_history
 from coordinator.ui.pages.events import EVENTS_READ, latest_events
 from coordinator.ui.pages.latency import read_latency
+from coordinator.ui.pages.releases import LIST_RELEASES
 from coordinator.ui.period import read_period
 from coordinator.ui.routing import Context, PageRoute, View, gather
 from coordinator.ui.security import STATUS
@@ -50,6 +51,7 @@ async def _overview(view: View) -> Context:
     context = await gather(
         status=view.read(cluster.status),
         pools=view.read(cluster.pools.list),
+        apps=view.read_as(LIST_RELEASES, cluster.deployments.list),
         bottlenecks=view.read(cluster.bottlenecks.list),
         capacity=view.read(cluster.metrics.capacity),
         by_class=view.read(read_latency, cluster, period, ("class",), interval_s=SLOW_REFRESH_S),

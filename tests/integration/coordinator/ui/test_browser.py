@@ -34,6 +34,7 @@ APP = "tests.integration.coordinator.ui.app:app"
 MARKUP = "\"'><img src=x onerror=alert(1)>"
 SECTIONS = (
     "Workers",
+    "Releases",
     "Tasks",
     "Users",
     "Latency",

@@ -6,15 +6,20 @@ import base64
 import secrets
 import socket
 from collections.abc import Iterator
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
 
 import pytest
 
 from coordinator.client import ClusterClient
+from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.dashboard import running_dashboard
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.ui.server import ACTIONS, PAGES
 from tests.support.app_cluster import app_cluster
 from tests.support.dashboard import Visitor
+from tests.support.forking import run_clusterctl
 from tests.support.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.behaviour
@@ -22,10 +27,14 @@ pytestmark = pytest.mark.behaviour
 PATHS = [page.path.format(id="x", job="x", time=1, index=1) for page in PAGES] + ["/tasks/x/output"]
 
 
+def configure(config: ClusterConfig) -> ClusterConfig:
+    return replace(config, llm=replace(config.llm, model="hush-model"))
+
+
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     with app_cluster(
-        tmp_path_factory.mktemp("cluster"), "tests.integration.coordinator.ui.app:app", workers=1
+        tmp_path_factory.mktemp("cluster"), "tests.integration.coordinator.ui.app:app", workers=1, change=configure
     ) as running:
         yield running
 
@@ -277,3 +286,40 @@ def test_a_long_journal_is_shown_in_parts(url: str, secret: str, client: Cluster
     assert ("entries 1 to 200 of 450" in first, "line 2999." in first, "line 1." in first) == (True, False, True)
     assert "&lt;" * 2_000 not in latest
     assert "&lt;" * 5_000 in visitor.get(f"/tasks/{handle.id}/steps/450").text
+
+
+def test_a_release_that_an_instance_cannot_load(cluster: LocalCluster, url: str, secret: str, tmp_path: Path) -> None:
+    """Every role sees who deployed it and who is behind, as does `doctor`, but only an operator sees the error."""
+    client = cluster.client()
+    operator = Visitor(url).sign_in(secret)
+    assert "No release yet" in operator.get("/releases").text
+    package = tmp_path
+    for name in ("tests", "integration", "coordinator", "ui"):
+        package /= name
+        package.mkdir()
+        (package / "__init__.py").touch()
+    clusterctl = partial(run_clusterctl, "--config", cluster.config_path, directory=tmp_path)
+    (package / "app.py").write_text(Path(__file__).with_name("app.py").read_text())
+    deployed = clusterctl("deploy", "--force", "--env", "SHOP_KEY", variables={"SHOP_KEY": "<hush>"})
+    assert deployed.returncode == 0, deployed.stderr
+    assert "run release 1" in clusterctl("doctor", "-o", "json").stdout
+
+    (package / "app.py").write_text("import os\nraise ValueError(os.environ['SHOP_KEY'])")
+    try:
+        assert "cannot load it" in clusterctl("deploy", "--force").stderr
+        wait_until(lambda: "&lt;hush&gt;" in operator.get("/releases").text, "the operator sees the error")
+        assert "w1 cannot load release 2" in clusterctl("doctor", "-o", "json").stdout
+        release = client.deployments.list()[0].releases[0]
+        assert "hush" in release.llm
+        for role in ("reader", "service"):
+            visitor = Visitor(url).sign_in(client.tokens.create(f"releases-{role}", role=role))
+            pages = {path: visitor.get(path).text for path in ("/", "/releases", "/workers/w1", "/alerts", "/events")}
+            for expected in (release.deployed_by, f"files {release.archive_hash[:10]}, forced", "1 failed"):
+                assert expected in pages["/"]
+                assert expected in pages["/releases"]
+            assert "SHOP_KEY" in pages["/releases"]
+            for path, page in pages.items():
+                assert "hush" not in page, path
+                assert release.archive_hash not in page, path
+    finally:
+        clusterctl("deploy", "--remove", "--force")

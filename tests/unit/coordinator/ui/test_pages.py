@@ -112,6 +112,7 @@ def quiet_cluster(log: list[Event]) -> AsyncMock:
     for read in (cluster.status, cluster.pools.list, cluster.bottlenecks.list, cluster.metrics.capacity):
         read.return_value = None
     cluster.metrics.latency.return_value = cluster.metrics.availability.return_value = None
+    cluster.deployments.list.return_value = []
     cluster.alerts.list.return_value = cluster.alerts.rules.return_value = None
     cluster.metrics.current.return_value = cluster.metrics.query.return_value = {}
     return cluster
@@ -150,3 +151,16 @@ async def test_commands_in_an_alert_are_shown_as_code() -> None:
         alerts=[records.AlertView(state="firing", summary="See `clusterctl <health>`.")]
     )
     assert "<code>clusterctl &lt;health&gt;</code>" in await render_path("/alerts", cluster)
+
+
+async def test_instances_without_the_release_come_first() -> None:
+    """They are on the first page of a large fleet, with the app's warnings."""
+    instances = [records.InstanceRollout(id=f"w{number}", state="serving") for number in range(40)]
+    instances += [records.InstanceRollout(id="x", state="down"), records.InstanceRollout(id="y", state="ahead")]
+    cluster = quiet_cluster([])
+    cluster.deployments.list.return_value = [
+        records.AppReleases(app="a:app", releases=[records.Release(number=1)], instances=instances, warnings=["<odd>"])
+    ]
+    text = await render_path("/releases", cluster)
+    for expected in ("40 serving", "when it returns", "restored backup", "&lt;odd&gt;", "Page 1 of 3"):
+        assert expected in text
