@@ -57,7 +57,8 @@ def report_errors(session: Session) -> Iterator[None]:
         yield
     except CoordinatorError as error:
         message, exit_status = explain(error, session)
-        for line in safe(message + help_note(error)).splitlines():
+        text = safe(message) + safe(help_note(error))  # Joining them first would turn a block into one line.
+        for line in text.splitlines():
             # Keep each error on one line for grep and log collectors.
             echo(f"error: {line}", err=True)
         raise click.exceptions.Exit(exit_status) from error
