@@ -56,10 +56,13 @@ class ArchiveStorage:
         await self._blobs.set_name(str(_BlobName(hash_of(content), app, number)), reference)
 
     async def prune(self, app: str, hashes_by_number: dict[int, str]) -> None:
-        """Delete an app's archives, except those of its history and of deployments that can still succeed."""
+        """Delete an app's archives, except those of its history and of deployments that may be under way.
+
+        One that the current release has overtaken still needs its archive, or its trial would fail for a wrong reason.
+        """
         names, _ = await self._blobs.list_page("", "", PAGE_NAMES)
         for name in map(_BlobName.parse, names):
-            is_needed = name.number > max(hashes_by_number) or hashes_by_number.get(name.number) == name.archive_hash
+            is_needed = name.number >= max(hashes_by_number) or hashes_by_number.get(name.number) == name.archive_hash
             if name.app == app and not is_needed:
                 await self._blobs.set_name(str(name), None)
 
