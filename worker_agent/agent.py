@@ -498,6 +498,7 @@ class WorkerAgent:
             reporter=self._reporter,
             masters=masters,
             credentials=credentials,
+            suspect_s=self._config.session.for_worker(self._settings.stateless).suspect_s,
         )
         return node
 

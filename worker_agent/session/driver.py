@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections import deque
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from pathlib import Path
@@ -125,6 +126,7 @@ class SessionDriver:
         reporter: HeartbeatObserver,
         masters: Masters,
         credentials: Credentials | None,
+        suspect_s: float,
     ) -> None:
         self._session = session
         self._assignments = assignments
@@ -138,6 +140,7 @@ class SessionDriver:
         self._masters = masters
         self._digests = masters.digests
         self._credentials = credentials
+        self._suspect_s = suspect_s
         self._loop = asyncio.get_running_loop()
         self.ended: asyncio.Future[interface.End] = self._loop.create_future()
         self._lease_number = 0
@@ -146,7 +149,9 @@ class SessionDriver:
         """The expiry last passed to the launcher."""
         self._storage_problem = ""
         self._sessions_opened = 0
-        self._opened_ms = 0
+        self._in_contact_since_ms = 0
+        self._in_contact_until_s = -math.inf
+        """When the leader begins to suspect this worker, unless another grant arrives first."""
         self._events: deque[interface.Event] = deque()
         self._is_busy = False
         self._timer: asyncio.TimerHandle | None = None
@@ -172,9 +177,11 @@ class SessionDriver:
         return self._sessions_opened
 
     def was_connected_at(self, at_unix_ms: int) -> bool:
-        """Return whether the session that is open now was open already at a time."""
-        has_lease = self._session.has_lease(self._clock.monotonic())
-        return self._session.phase is Phase.OPEN and has_lease and self._opened_ms <= at_unix_ms
+        """Return whether the worker has been in contact with a leader ever since a time.
+
+        An open session does not show that. It outlasts a pause during which the leader reports the worker as down.
+        """
+        return self._clock.monotonic() < self._in_contact_until_s and self._in_contact_since_ms <= at_unix_ms
 
     def start(self) -> None:
         """Start connecting to the leader."""
@@ -397,16 +404,22 @@ class SessionDriver:
             self._digests.amend(SHARD_MAP, response.shard_map_digest)
             return
         if response.HasField("lease_grant"):
+            self._note_contact()
             self._reporter.on_lease_grant(response.lease_grant)
             self._digests.announce(response.lease_grant.cache_digests, self._session.heartbeat_s)
         self._feed(interface.Received(stream, response))
+
+    def _note_contact(self) -> None:
+        now_s = self._clock.monotonic()
+        if now_s >= self._in_contact_until_s:
+            self._in_contact_since_ms = self._clock.wall_ms()
+        self._in_contact_until_s = now_s + self._suspect_s
 
     def _log_changes(self) -> None:
         """Log session opens and losses, and each new reason for failing to connect."""
         phase, problem = self._session.phase, self._session.last_problem
         if phase is Phase.OPEN and self._logged_phase is not Phase.OPEN:
             self._sessions_opened += 1
-            self._opened_ms = self._clock.wall_ms()
             self._logged_problem = self._logged_refusal = ""
             _log.info("session with leader %s is open", self._session.leader_id)
         elif self._logged_phase is Phase.OPEN and phase not in (Phase.OPEN, Phase.LEAVING, Phase.ENDED):

@@ -107,6 +107,7 @@ class Agent:
             clock=ClusterClock(worker),
             assignment_path=assignment_path,
             metrics=self._metrics,
+            suspect_s=cluster.config.session.suspect_s,
             reporter=MetricsReporter(
                 worker,
                 RecordedMetrics(worker.monotonic()),

@@ -50,7 +50,7 @@ class ReleaseFollower:
     """Call `choose_first`, and then `run`. Call `note_loaded` for each version that begins to serve.
 
     Args:
-        was_connected_at: Returns whether the worker's session has lasted since a time, in Unix milliseconds.
+        was_connected_at: Returns whether the leader has heard the worker ever since a time, in Unix milliseconds.
         on_change: Called when `next_number` may have changed.
     """
 
