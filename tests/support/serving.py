@@ -37,12 +37,12 @@ class Served:
         self.log = directory.with_name(f"{directory.name}.log")
         self.process: subprocess.Popen[bytes] | None = None
 
-    def start(self, *arguments: str) -> None:
-        """Start the command without waiting."""
+    def start(self, *arguments: str, cwd: Path | None = None) -> None:
+        """Start the command without waiting, by default beside its directory."""
         command = [*self._prefix, str(program("clusterctl")), "serve", "--dir", str(self.directory), *arguments]
         with open(self.log, "ab") as log:
             self._offset = log.tell()
-            self.process = subprocess.Popen(command, stdout=log, stderr=log, cwd=self.directory.parent)
+            self.process = subprocess.Popen(command, stdout=log, stderr=log, cwd=cwd or self.directory.parent)
 
     def wait_serving(self, timeout_s: float = WAIT_S) -> str:
         """Wait for the summary, and return the output of this start."""
