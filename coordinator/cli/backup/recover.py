@@ -17,6 +17,7 @@ from coordinator.cli.backup.file import BackupFile, Report
 from coordinator.cli.backup.load import load_user_state
 from coordinator.common.config.addresses import LOOPBACK
 from coordinator.common.config.loader import CONFIG_NAME, parse, render
+from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest
 from coordinator.common.runtime.files import make_private_directory, remove_tree, write_durably
@@ -24,6 +25,8 @@ from coordinator.core.machine.backup import RestoreOptions, make_nonce, restored
 from coordinator.core.raft.storage.restore import IGNORED_NAMES, require_empty, restore_data_directory
 from coordinator.dev.local_cluster import LocalCluster, make_config
 from coordinator.dev.machine import Machine
+from coordinator.features.deployments.environment import read_llm
+from coordinator.features.deployments.machine import current_release, history_of
 
 OPTIONS = RestoreOptions(user_state=True)
 
@@ -57,8 +60,10 @@ def _write_master(backup: BackupFile, machine: Machine) -> ClusterConfig:
         raise InvalidRequest(f"{backup.path} is not a scheduled backup, and has no keys; use `clusterctl restore`")
     old, new = parse(files.pop(CONFIG_NAME).decode(), f"{CONFIG_NAME} in the backup"), ClusterConfig()
     worker = next((each for each in old.workers if not each.stateless), old.worker)
+    release = current_release(history_of(backup.masters.state, worker.app))
     config = replace(
         old,
+        llm=_deployed_llm(old.llm, release.llm),
         data_directory=new.data_directory,
         security=replace(old.security, directory=new.security.directory),
         discovery=new.discovery,
@@ -80,6 +85,16 @@ def _write_master(backup: BackupFile, machine: Machine) -> ClusterConfig:
     data = machine.directory / config.data_directory / master_id
     restore_data_directory(data, f"{config.name}/{master_id}", [master_id], state, restored_term(backup.masters))
     return config
+
+
+def _deployed_llm(saved: LlmSettings, llm_json: str) -> LlmSettings:
+    """Return the [llm] that was serving. The master's is as old as its process, and would be deployed next."""
+    if not llm_json:
+        return saved
+    deployed = read_llm(llm_json, {})
+    if deployed.base_url != saved.base_url:  # The saved key is for another server.
+        return deployed
+    return replace(deployed, api_key=saved.api_key, api_key_file=saved.api_key_file)
 
 
 def _load(backup: BackupFile, config: ClusterConfig, directory: Path, report: Report) -> None:
