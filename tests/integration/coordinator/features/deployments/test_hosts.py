@@ -45,11 +45,11 @@ def run_scenarios(directory: Path) -> None:
         scale_out,
         interrupted_command,
         two_at_once,
-        pool_at_zero,
         libraries,
         killed_leader,
         frozen_machine,
         dead_machine,
+        pool_at_zero,
         restore,
     ]
     by_name = {each.__name__: each for each in optional}
@@ -186,15 +186,21 @@ def scale_out(fleet: Fleet) -> None:
 
 def pool_at_zero(fleet: Fleet) -> None:
     """An empty pool gets an instance for the trial, on a machine that has never had the app's files."""
+
+    def empty_the_pool() -> None:
+        fleet.client.scaling.set_size("batch", 0)
+        wait_until(lambda: all(each.pool != "batch" for each in fleet.client.instances.list().instances), "it is empty")
+
     fleet.client.masters.transfer(fleet.hosts[1].master_id)
     fleet.apply("[scaling.pools.batch]\ninstances_min = 0\ninstances_max = 1\n")
+    wait_until(lambda: fleet.instances("serving", "batch"), "a new pool begins with one instance")
+    empty_the_pool()
     said = fleet.begin("from-zero").finish()
     assert "starting an instance of pool batch" in said, said
     (tried,) = fleet.instances("serving", "batch")
     assert f"trying it on {tried}" in said, said
 
-    fleet.client.scaling.set_size("batch", 0)
-    wait_until(lambda: all(each.pool != "batch" for each in fleet.client.instances.list().instances), "it is empty")
+    empty_the_pool()
     assert fleet.client.tasks.submit("report", {}).result(2 * WAIT_S) == "from-zero"
 
 
