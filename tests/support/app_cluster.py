@@ -8,7 +8,10 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 from __future__ import annotations
 
+import json
 import os
+import shutil
+import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -20,6 +23,7 @@ import pytest
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
+from tests.support.forking import run_clusterctl
 from tests.support.waiting import wait_until
 from tools.dev.environment import ROOT
 
@@ -97,3 +101,14 @@ def wait_for_instances(cluster: LocalCluster) -> None:
         )
 
     wait_until(is_ready, f"{sorted(running)} take tasks")
+
+
+def rehearse_test_app(cluster: LocalCluster) -> Any:
+    """Return the report of `clusterctl deploy --dry-run`, for a cluster whose app is in tests/support."""
+    with tempfile.TemporaryDirectory() as scratch:  # In the checkout, the command would pack all of it.
+        shutil.copytree(ROOT / "tests/support", Path(scratch, "tests/support"))
+        Path(scratch, "tests/__init__.py").touch()
+        command = ["deploy", "--dry-run", "-o", "json"]
+        done = run_clusterctl("--config", cluster.config_path, *command, directory=Path(scratch))
+    assert done.returncode == 0, done.stdout + done.stderr
+    return json.loads(done.stdout)

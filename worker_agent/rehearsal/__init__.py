@@ -1,1 +1,1 @@
-"""The process in which `clusterctl rehearse` imports an app, and replays real tasks without effects."""
+"""The process in which `clusterctl deploy` imports an app, and replays real tasks without effects."""

@@ -84,11 +84,11 @@ class Operator:
         self._wait_serving()
 
     def deploy(self) -> None:
-        """Change the app, and reload it."""
+        """Change the app, and deploy it."""
         before = self._app_versions()
         self._deployments += 1
         self._site.write_app(self._deployments)
-        clusterctl("reload")
+        clusterctl("deploy")
         wait_until(lambda: not before & self._app_versions(), "every worker reports the new version")
 
     def _app_versions(self) -> set[str]:

@@ -25,7 +25,7 @@ the tag of the last release once there is one.
 
 
 def test_nothing_is_lost_or_stuck_and_only_user_data_grows(tmp_path: Path, faketime: Path) -> None:
-    """Users chat through reloads, an upgrade, backups, a restore, erasures, and expiring tokens and certificates."""
+    """Users chat through deployments, an upgrade, backups, a restore, erasures, and expiring credentials."""
     (tmp_path / "previous").mkdir()
     extract_sources(PREVIOUS, tmp_path / "previous")
     clock = Clock(tmp_path)

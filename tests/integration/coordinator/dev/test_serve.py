@@ -65,17 +65,39 @@ def test_one_machine_serves_and_keeps_its_data(machine: Served) -> None:
     assert not machine.daemons()
 
 
-def test_a_worker_with_a_broken_app_serves_its_shards(machine: Served) -> None:
-    """Tasks wait, only operators see the error, an alert begins, and a reload repairs the worker."""
-    source = machine.directory.parent / "mine.py"
+def test_only_the_first_start_deploys_the_directory(machine: Served, tmp_path: Path) -> None:
+    """A later one says that the directory differs, and serves the release until the edit is deployed."""
+    source = "from worker_agent import App\napp = App()\n@app.task\ndef word(): return 'one'\n"
+    (tmp_path / "mine.py").write_text(source)
+    (tmp_path / ".deployignore").write_text(machine.log.name)
+    machine.start("--app", "mine:app", "--host", machine.host)
+    assert "release  1; after a change" in machine.wait_serving()
+    assert machine.stop() == 0
+    (tmp_path / "mine.py").write_text(source.replace("one", "two"))
+    machine.start()
+    assert f"release  1, which differs from {tmp_path}" in machine.wait_serving()
+    with connect(config=machine.config) as client:
+        assert client.tasks.submit("word").result(WAIT_S) == "one"
+        done = run_clusterctl("--config", machine.config, "deploy", directory=tmp_path)
+        assert "deployed release 2" in done.stdout, done.stderr
+        assert client.tasks.submit("word").result(WAIT_S) == "two"
+
+
+def test_a_worker_with_a_broken_app_serves_its_shards(machine: Served, tmp_path: Path) -> None:
+    """Tasks wait, only operators see the error, an alert begins, and a deployment repairs the worker."""
+    source = tmp_path / "mine.py"
+    outage = tmp_path / "outage"
     good = "from worker_agent.examples.agent import app\n"
-    source.write_text(good)
+    source.write_text(
+        f"import contextlib, os\nif os.path.exists({str(outage)!r}):\n"
+        # A restart must not import the app in `serve` itself, which is not confined.
+        f"    with contextlib.suppress(OSError): open({str(machine.directory / 'escaped')!r}, 'w')\n"
+        f"    raise RuntimeError('cannot reach db://ann:hush@db')\n{good}"
+    )
     machine.start("--app", "mine:app", "--host", machine.host)
     machine.wait_serving()
     assert machine.stop() == 0
-    # A restart must not import the app in `serve` itself, which is not confined.
-    escape = f"import contextlib\nwith contextlib.suppress(OSError): open({str(machine.directory / 'escaped')!r}, 'w')"
-    source.write_text(f"{escape}\nraise RuntimeError('cannot reach db://ann:hush@db')\n")
+    outage.touch()
     machine.start("--app", "mine:app")
     with connect(config=machine.config) as client:
         wait_until(lambda: client.status().app_errors and not client.status().shards_unavailable, "it serves")
@@ -86,22 +108,23 @@ def test_a_worker_with_a_broken_app_serves_its_shards(machine: Served) -> None:
 
         status = run_clusterctl("--config", machine.config, "status")
         assert status.returncode == 1
-        assert "mine.py:3: RuntimeError: cannot reach db://ann:hush@db" in " ".join(status.stdout.split())
+        assert "mine.py:4: RuntimeError: cannot reach db://ann:hush@db" in " ".join(status.stdout.split())
         assert "recover" not in status.stdout
         assert "cannot start the app" in run_clusterctl("--config", machine.config, "wait", "--wait-timeout=0").stderr
         wait_until(lambda: "app_failing" in [each.alert.rule for each in client.alerts.list().alerts], "an alert")
 
         run_clusterctl("--config", machine.config, "certs", "issue", "--role", "reader", "--id", "bob")
-        for command in ("status", "nodes list", "health", "alerts list", "events", "tasks list"):
+        for command in ("status", "nodes list", "health", "alerts list", "events", "tasks list", "deploy --list"):
             seen = run_clusterctl("--config", machine.config, "--as", "bob", "-o", "json", *command.split())
             assert seen.stdout, seen.stderr
             assert "hush" not in seen.stdout
         assert run_clusterctl("--config", machine.config, "--as", "bob", "status").returncode == 1
 
-        refused = run_clusterctl("--config", machine.config, "reload")
+        refused = run_clusterctl("--config", machine.config, "deploy", directory=tmp_path)
         assert (refused.returncode, "RuntimeError" in refused.stderr) == (1, True)
         source.write_text(good)
-        assert run_clusterctl("--config", machine.config, "reload").returncode == 0
+        repaired = run_clusterctl("--config", machine.config, "deploy", directory=tmp_path)
+        assert repaired.returncode == 0, repaired.stderr
         assert "Message 1" in str(task.result(WAIT_S))
         wait_until(lambda: not client.status().app_errors, "the error is gone")
         machine.wait_serving()
@@ -194,7 +217,7 @@ def test_the_service_is_valid(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     with monkeypatch.context() as patch:
         patch.setattr(subprocess, "call", lambda command, env: "restart" in command)
         with pytest.raises(LocalError, match="`systemctl restart fleet` failed"):
-            service.Service().install(Machine(tmp_path / "50% of $HOME", "1"), prefix=["/usr/bin/env", "--"])
+            service.Service().install(Machine(tmp_path / "50% of $HOME", "1"), prefix=["/usr/bin/env", "--"], app=APP)
     done = subprocess.run(["systemd-analyze", "verify", tmp_path / "fleet.service"], capture_output=True, check=True)
     assert b"fleet.service" not in done.stderr
 

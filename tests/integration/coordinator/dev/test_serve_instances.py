@@ -109,7 +109,7 @@ def test_instances_read_the_environment_file_themselves(machine: Served, client:
     first = wait_for_instance(client)
     assert call(client, "variables") == ["hush-1", "hush", "hush-pool"]
     (machine.directory / "worker.env").write_text("KEY=hush-2\nOF_POOL=machine\n")
-    done = run_clusterctl("--config", machine.config, "reload", directory=machine.directory.parent)
+    done = run_clusterctl("--config", machine.config, "deploy", directory=machine.directory.parent)
     assert done.returncode == 0, done.stderr
     assert call(client, "variables") == ["hush-2", None, "hush-pool"]
     client.instances.replace(first)

@@ -157,11 +157,11 @@ def test_an_app_with_variables_under_sudo(network: Network) -> None:
     root = Account(network, "fourth", "root", "libpam-systemd polkitd")
     host = root.host
     host.run("useradd -m -g users -s /bin/bash ann")
-    host.write("/home/ann/mine.py", _APP_WITH_A_VARIABLE)
-    host.run("chmod 644 /home/ann/mine.py")
+    host.write("/home/ann/agent/mine.py", _APP_WITH_A_VARIABLE)
+    host.run("chown -R ann /home/ann/agent")
 
     def as_ann(script: str, status: int = 0) -> str:
-        host.write("/srv/script", f"set -a; . /etc/environment; set +a; {CONFIG}\n{script}")
+        host.write("/srv/script", f"set -a; . /etc/environment; set +a; cd agent; {CONFIG}\n{script}")
         # From within a session, so that sudo does not open one for the account.
         return root.run("chmod 644 /srv/script; sudo -iu ann bash -e /srv/script", status)
 
@@ -199,8 +199,8 @@ def test_an_app_with_variables_under_sudo(network: Network) -> None:
         "done\n"
         "PATH=$PWD/new/bin:$PATH\n" + block("deploy/serve.md", "Upgrade Fleet Coordinator")
     )
-    assert "/home/ann/new/bin/clusterctl" in as_ann(f"{in_session}systemctl --user show -p ExecStart fleet")
-    host.run("pgrep -f '/home/ann/new/bin/worker-[a]gent'")
+    assert "/home/ann/agent/new/bin/clusterctl" in as_ann(f"{in_session}systemctl --user show -p ExecStart fleet")
+    host.run("pgrep -f '/home/ann/agent/new/bin/worker-[a]gent'")
     assert "hush" in as_ann(greet)
     assert "hush" not in host.run("journalctl _SYSTEMD_USER_UNIT=fleet.service")
 

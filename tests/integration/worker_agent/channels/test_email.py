@@ -14,7 +14,6 @@ from coordinator.client import ClusterClient
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.tasks.notices import DEFAULTS, STOP_ADVICE
 from coordinator.features.threads.quoting import data_line
-from tests.support.access import clusterctl
 from tests.support.app_cluster import app_cluster
 from tests.support.cluster import unique_name
 from tests.support.servers.dkim_keys import ASSISTANT, KeyServer, compose, sign
@@ -178,7 +177,7 @@ def test_outages_lose_no_mail(world: World) -> None:
     world.wait_for_outage("poll")
     world.servers.start_imap()
     world.wait_for_outage("deliver")
-    rehearsal = json.loads(clusterctl(world.cluster, "rehearse tests.support.apps.mail:app -o json"))
+    rehearsal = rehearse_test_app(world.cluster)
     assert rehearsal["would_continue"], rehearsal
     assert not rehearsal["may_pause"]
     world.servers.smtp_replies += ["535 Wrong password"]

@@ -1,17 +1,16 @@
-"""`clusterctl rehearse` forecasts what new code would do to the tasks that wait in a real cluster."""
+"""`clusterctl deploy --dry-run` forecasts what new code would do to the tasks that wait in a real cluster."""
 
 from __future__ import annotations
 
 import json
-import os
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import pytest
-from coordinator.features.deployments.rehearsal.cli import EXIT_WOULD_PAUSE
 
+from coordinator.cli.deploy.command import EXIT_WOULD_REFUSE
 from coordinator.client import TaskHandle
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.access import clusterctl
@@ -133,7 +132,7 @@ def rehearse(site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Reh
 
     def run(source: str, options: str = "", status: int = 0) -> dict[str, Any]:
         (tmp_path / "new_shop.py").write_text(source)
-        output = clusterctl(site.cluster, f"rehearse new_shop:app -o json {options}", status)
+        output = clusterctl(site.cluster, f"deploy --dry-run new_shop:app -o json {options}", status)
         assert CARD not in output
         report: dict[str, Any] = json.loads(output)
         return report
@@ -161,13 +160,13 @@ def test_the_directory_is_rehearsed_and_not_an_installed_copy(
     installed = tmp_path_factory.mktemp("installed")
     (installed / "new_shop.py").write_text(APP)
     monkeypatch.setenv("PYTHONPATH", str(installed))
-    assert rehearse(APP.replace("5 * RATES", "6 * RATES"), status=EXIT_WOULD_PAUSE)["would_pause"]
+    assert rehearse(APP.replace("5 * RATES", "6 * RATES"), status=EXIT_WOULD_REFUSE)["would_pause"]
 
 
 def test_a_changed_argument_refuses_and_is_explained(site: Site, rehearse: Rehearse) -> None:
     """A task that is running would finish on the old code, so its difference is only a warning."""
     new = APP.replace("5 * RATES", "6 * RATES").replace('"begin"', '"start"')
-    report = rehearse(new, status=EXIT_WOULD_PAUSE)
+    report = rehearse(new, status=EXIT_WOULD_REFUSE)
     (pause,) = report["would_pause"]
     assert (pause["name"], pause["example"], pause["difference"]["inputs"]) == ("order", site.order.id, ["amount"])
     assert pause["difference"]["location"] == "new_shop.py:15"
@@ -211,20 +210,19 @@ def test_a_hook_that_connects_causes_no_refusal(site: Site, rehearse: Rehearse) 
 def test_a_hook_that_connects_hides_no_difference(site: Site, rehearse: Rehearse) -> None:
     """Neither a changed argument, nor a mistake in a handler."""
     new = APP.replace("5 * RATES", "6 * RATES").replace('"plain", 1', '"plain", misspelled')
-    report = rehearse(new + connecting_hook(site), status=EXIT_WOULD_PAUSE)
+    report = rehearse(new + connecting_hook(site), status=EXIT_WOULD_REFUSE)
     assert {each["name"] for each in report["would_pause"]} == {"order", "plain"}
 
 
 def test_a_hook_that_fails_is_an_error_unless_it_is_skipped(site: Site, rehearse: Rehearse) -> None:
     assert rehearse(APP + "app.on_startup(lambda: 1 / 0)", "--skip-hooks")["would_continue"] == STARTED
-    assert "a startup hook failed" in clusterctl(site.cluster, "rehearse new_shop:app", 1)
+    assert "a startup hook failed" in clusterctl(site.cluster, "deploy --dry-run new_shop:app", 1)
 
 
 def test_a_renamed_task_of_this_app_refuses(site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)  # It has the old code's directory.
     (tmp_path / "shop.py").write_text(APP.replace("def order(", "def purchase("))
-    said = clusterctl(site.cluster, "rehearse shop:app", EXIT_WOULD_PAUSE)
+    said = clusterctl(site.cluster, "deploy --dry-run shop:app", EXIT_WOULD_REFUSE)
     assert f"would lose their handler: 1 of task order, such as {site.order.id}" in said
 
 
@@ -233,7 +231,7 @@ def test_an_app_that_cannot_be_imported_is_an_error(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "broken.py").write_text("import missing_library\n")
-    assert "broken.py:1: ModuleNotFoundError" in clusterctl(site.cluster, "rehearse broken:app", 1)
+    assert "broken.py:1: ModuleNotFoundError" in clusterctl(site.cluster, "deploy --dry-run broken:app", 1)
 
 
 GRAPH_APP = """
@@ -270,7 +268,7 @@ def test_a_renamed_node_refuses_only_while_its_interrupt_is_open(
         past.signal(first, "yes")
         wait_until(lambda: set(past.get().wait.signals) - {first}, "it asks again")
         monkeypatch.chdir(tmp_path)
-        report = json.loads(clusterctl(cluster, "rehearse renamed:app -o json", EXIT_WOULD_PAUSE))
+        report = json.loads(clusterctl(cluster, "deploy --dry-run renamed:app -o json", EXIT_WOULD_REFUSE))
     (pause,) = report["would_pause"]
     assert (pause["example"], pause["count"], report["would_continue"]) == (inside.id, 1, 1)
     assert "continues at 'review'" in pause["difference"]["summary"]

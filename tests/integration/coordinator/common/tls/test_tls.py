@@ -50,6 +50,7 @@ STREAMS_IN = (
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
 )
 STREAMS_OUT = (
+    "/coordinator.api.v1.AppService/GetArchive",
     "/coordinator.api.v1.AppService/ReloadApp",
     "/coordinator.api.v1.ClusterService/StreamEvents",
     "/coordinator.api.v1.LaunchService/ReadOutput",

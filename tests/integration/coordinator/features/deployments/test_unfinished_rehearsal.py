@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.console.session import Session
 from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.runtime.sources import RELEASE_VARIABLE
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.deployments.rehearsal import process
-from coordinator.features.deployments.rehearsal.job import AppCode
 from coordinator.features.deployments.rehearsal.rehearse import Sample, rehearse, take_sample
 from coordinator.features.deployments.rehearsal.report import Report
 from tests.support.app_cluster import app_cluster, start_all
@@ -62,8 +62,16 @@ def session(cluster: LocalCluster) -> Iterator[Session]:
 
 def replay(session: Session, chosen: Sample, directory: Path, *, first_line: str = "pass") -> Report:
     (directory / "new_shop.py").write_text(APP.replace("pass", first_line))
-    code = AppCode(app="new_shop:app", directory=str(directory), interpreter=sys.executable)
-    return rehearse(session, code, chosen, hash_seed=0, environment=os.environ, moves_running=True)
+    _, report = rehearse(
+        session,
+        "new_shop:app",
+        chosen,
+        hash_seed=0,
+        environment=os.environ | {RELEASE_VARIABLE: str(directory)},
+        llm=LlmSettings(),
+        moves_running=True,
+    )
+    return report
 
 
 def test_slow_handlers_are_all_checked(session: Session, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import random
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -16,8 +15,7 @@ from coordinator.api.v1.state_pb2 import ScanRequest
 from coordinator.client import ClusterClient, Retraction
 from coordinator.common.config.sdk import SandboxSettings
 from coordinator.dev.local_cluster import LocalCluster
-from tests.support.access import clusterctl
-from tests.support.app_cluster import app_cluster, wait_for_instances
+from tests.support.app_cluster import app_cluster, rehearse_test_app, wait_for_instances
 from tests.support.apps.frameworks.threads import FRAMEWORKS, TURNS, outline
 from tests.support.cluster import unique_name
 from tests.support.gateway import gateway_address
@@ -197,7 +195,7 @@ def test_a_rehearsal_of_the_same_code_continues_every_turn(
             tasks.append(task)
     visits = [model.visits(job) for job in jobs]
 
-    report = json.loads(clusterctl(cluster, f"rehearse {cluster.config.worker.app} -o json"))
+    report = rehearse_test_app(cluster)
 
     assert report["would_continue"] == report["tried"] >= len(tasks), report
     assert [model.visits(job) for job in jobs] == visits

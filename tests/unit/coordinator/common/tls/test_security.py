@@ -33,6 +33,7 @@ from coordinator.api.v1 import (
     policy_pb2,
     provisioning_pb2,
     quota_pb2,
+    release_pb2,
     replication_pb2,
     scaling_pb2,
     schedule_pb2,
@@ -209,6 +210,7 @@ def services() -> list[ServiceDescriptor]:
         bottleneck_pb2,
         scaling_pb2,
         policy_pb2,
+        release_pb2,
         schedule_pb2,
         alert_pb2,
         quota_pb2,
@@ -252,7 +254,9 @@ def test_role_table_matches_the_rules_for_every_method() -> None:
                 expected = role in (Role.OPERATOR, Role.SERVICE, Role.MASTER)
             elif "ScheduleService" in method:
                 expected = role is not Role.READER
-            elif "AppService" in method:
+            elif name in ("GetArchive", "GetDeployment"):
+                expected = role in (Role.OPERATOR, Role.WORKER, Role.INSTANCE)
+            elif "AppService" in method or name == "Deploy":
                 expected = role is Role.OPERATOR
             elif name == "ListStoredBlobs" or "UserService" in method:
                 expected = role in (Role.OPERATOR, Role.SERVICE)
