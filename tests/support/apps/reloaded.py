@@ -1,4 +1,4 @@
-"""The app that the tests of `clusterctl reload` copy and edit. `pricing` stands for an installed library."""
+"""The app that the tests of `clusterctl deploy` copy and edit. `pricing` stands for an installed library."""
 
 import asyncio
 import importlib

@@ -14,7 +14,7 @@ from coordinator.client import ClusterClient
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.tasks.notices import DEFAULTS, STOP_ADVICE
 from coordinator.features.threads.quoting import data_line
-from tests.support.app_cluster import app_cluster
+from tests.support.app_cluster import app_cluster, rehearse_test_app
 from tests.support.cluster import unique_name
 from tests.support.servers.dkim_keys import ASSISTANT, KeyServer, compose, sign
 from tests.support.servers.mail import PASSWORD, MailServers, running_mail_servers

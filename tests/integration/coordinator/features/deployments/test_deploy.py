@@ -1,4 +1,4 @@
-"""`clusterctl reload` on one machine, whose worker runs in a link to the current release."""
+"""`clusterctl deploy` on one machine. The command and the workers run in a link to the latest edit of the app."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ import json
 import os
 import signal
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -18,13 +18,23 @@ import httpx
 import psutil
 import pytest
 
+from coordinator.api import records
+from coordinator.api.v1.blob_pb2 import ListBlobsRequest
+from coordinator.cli.deploy.calls import DeployCalls
+from coordinator.cli.deploy.command import EXIT_WOULD_REFUSE
 from coordinator.client import ClusterClient, TaskHandle
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.common.model.errors import CoordinatorError, InvalidArguments
+from coordinator.common.console.session import Session
+from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidArguments, Refused
+from coordinator.common.tls.certificates import Role, leaf_files
+from coordinator.common.tls.credentials import Credentials, load
+from coordinator.features.auth.enrolment.join import join_cluster
+from coordinator.features.blobs.layout import RELEASES_KEY
 from tests.support import apps
-from tests.support.access import clusterctl
+from tests.support.access import address_of, certify, error_of
 from tests.support.app_cluster import wait_for_instances
 from tests.support.cluster import Cluster, unique_name
+from tests.support.files import list_files, read_files
 from tests.support.forking import run_clusterctl
 from tests.support.gateway import gateway_address
 from tests.support.waiting import WAIT_S, wait_until
@@ -33,6 +43,7 @@ from worker_agent.testing import StandInModel
 SOURCE = Path(apps.__file__).with_name("reloaded.py").read_text()
 TWO = SOURCE.replace('"one"', '"two"')
 HANGING_HOOK = "\n@app.on_startup\nasync def hang():\n    await until_exists({gate!r})\n"
+YEARLY = "0 0 1 1 *"
 WORKERS: dict[str, dict[str, Any]] = {
     "w1": {"app": "shop:app"},
     "w2": {"app": "shop:app", "stateless": True},
@@ -53,19 +64,20 @@ class Site:
         self.directory = directory
         self.current = directory / "current"
         self.libraries = directory / "site-packages"
-        self.env_file = directory / "app.env"
+        self.env_file = directory / "cluster" / "worker.env"
         self.outage_file = directory / "outage"
-        self.is_original = True
-        self._release_numbers = itertools.count()
+        self.original_releases: Sequence[records.Release] = []
+        """The history when the workers last had the unchanged app."""
+        self._edit_numbers = itertools.count()
         self.libraries.mkdir()
+        self.env_file.parent.mkdir()
 
     def write(self, source: str = SOURCE, *, price: int = 1, variables: str = "GREETING=hello") -> None:
-        """Put a release into a new directory, and point the link at it."""
-        self.is_original = False
-        release = self.directory / "releases" / str(next(self._release_numbers))
-        release.mkdir(parents=True)
-        (release / "shop.py").write_text(source)
-        (self.directory / "next").symlink_to(release)
+        """Put the app into a new directory, and point the link at it. Set the machine's library and variables."""
+        edit = self.directory / "edits" / str(next(self._edit_numbers))
+        edit.mkdir(parents=True)
+        (edit / "shop.py").write_text(source)
+        (self.directory / "next").symlink_to(edit)
         (self.directory / "next").replace(self.current)
         (self.libraries / "pricing.py").write_text(f"PRICE = {price}")
         self.env_file.write_text(f"OUTAGE_FILE={self.outage_file}\n{variables}\n")
@@ -77,15 +89,37 @@ class Site:
             patch.setenv("PYTHONPATH", str(self.libraries), prepend=os.pathsep)
             self.cluster.start()
 
-    def reload(self, *arguments: str) -> tuple[int, str]:
-        done = run_clusterctl("--config", self.cluster.config_path, "reload", *arguments, merges_output=True)
+    def try_deploy(self, *arguments: str, **shell: str) -> tuple[int, str]:
+        """Run the command with some variables in its shell, and return its exit status and output."""
+        command = ["--config", str(self.cluster.config_path), "deploy", *arguments]
+        variables = {"PYTHONPATH": str(self.libraries), **shell}
+        done = run_clusterctl(*command, directory=self.current, variables=variables, merges_output=True)
         return done.returncode, done.stdout
 
-    def deploy(self, source: str, *arguments: str) -> str:
-        self.write(source)
-        status, said = self.reload(*arguments)
+    def run_deploy(self, *arguments: str, **shell: str) -> str:
+        status, said = self.try_deploy(*arguments, **shell)
         assert status == 0, said
         return said
+
+    def deploy(self, source: str, *arguments: str, **shell: str) -> str:
+        self.write(source)
+        return self.run_deploy(*arguments, **shell)
+
+    def listed(self) -> records.AppReleases:
+        (app,) = self.client.deployments.list()
+        return app
+
+    @contextmanager
+    def calls_as(self, caller: Credentials) -> Iterator[DeployCalls]:
+        with closing(Session()) as session:
+            session.connect([master.grpc_address for master in self.cluster.config.masters], caller)
+            yield session.client(DeployCalls)
+
+    def admit_instance(self, pool: str) -> Credentials:
+        node_id = unique_name(pool)
+        token, address = self.client.join_tokens.create(node_id=node_id, pools=[pool])
+        join_cluster(address, token.encode(), node_id, self.directory / node_id)
+        return load(leaf_files(self.directory / node_id / "certificates", Role.WORKER, node_id))
 
     def call(self, name: str, user: str = "", **arguments: object) -> object:
         return self.client.tasks.submit(name, arguments, user=user).result(WAIT_S)
@@ -131,7 +165,6 @@ def started(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
 
     site = Site(tmp_path_factory.mktemp("site"))
     site.write()
-    site.is_original = True
     workers = len(WORKERS) if is_fleet else 1
     with Cluster(site.directory / "cluster", masters=1, workers=workers, change=configure) as site.cluster:
         for worker_id in site.cluster.worker_ids:
@@ -148,14 +181,18 @@ def started(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
 @pytest.fixture
 def site(started: Site) -> Site:
     started.outage_file.unlink(missing_ok=True)
-    if not started.is_original:
-        started.deploy(SOURCE, "--grace", "0")
-        started.is_original = True
+    started.write()
+    listed = started.listed()
+    for variable in listed.variables:
+        started.run_deploy("--release", "current", "--force", "--unset", variable.name, "--pool", variable.pool)
+    if list(listed.releases) != list(started.original_releases):
+        started.run_deploy("--force", "--grace", "0")
+        started.original_releases = started.listed().releases
     return started
 
 
-def test_no_request_fails_and_no_stream_breaks_during_reloads(site: Site) -> None:
-    """Streamed turns and webhooks go on through a graceful reload, a failed one, and one without a grace period."""
+def test_no_request_fails_and_no_stream_breaks_during_deployments(site: Site) -> None:
+    """Streamed turns and webhooks go on through a deployment, a failed one, one without grace, and a rollback."""
     token = site.client.tokens.create(unique_name("load"))
     url = f"http://{gateway_address(site.cluster, 'w1')}"
     is_done = threading.Event()
@@ -192,57 +229,61 @@ def test_no_request_fails_and_no_stream_breaks_during_reloads(site: Site) -> Non
             said = site.deploy(TWO)
             wait_for_answers("two")
             site.write("import missing")
-            assert site.reload()[0] == 1
+            assert site.try_deploy()[0] == 1
             site.deploy(SOURCE.replace('"one"', '"three"'), "--grace", "0")
             wait_for_answers("three")
+            answers.clear()
+            site.run_deploy("--rollback")
+            wait_for_answers("two")
         finally:
             is_done.set()
         for caller in callers:
             caller.result()
-    assert "w1: serving version " in said
+    assert "w1: serving" in said
 
 
 @pytest.mark.full
-def test_a_reload_brings_libraries_and_variables_and_nothing_else_does(site: Site) -> None:
+def test_a_deployment_brings_libraries_and_variables_and_nothing_else_does(site: Site) -> None:
     """Neither SIGHUP nor the process that replaces a crashed one reads the app's files or variables."""
     site.write(TWO, variables="GREETING=changed")
     site.worker.send_signal(signal.SIGHUP)
     assert site.call("describe", crash=True) == site.call("describe") == ["one", 1, "hello"]
     site.write(price=20, variables="")
-    status, said = site.reload("w1")
-    assert (status, "its Python files have not changed" in said) == (0, True), said
+    site.run_deploy()
     assert site.call("describe") == ["one", 20, None]
-    app = site.client.deployments.get("w1")
-    assert (app.app, app.directory, app.env_file) == ("shop:app", str(site.current), str(site.env_file))
+    site.write(price=300)
+    assert "the files have not changed" in site.run_deploy()
+    assert site.call("describe") == ["one", 300, "hello"]
 
 
 @pytest.mark.full
-def test_a_reload_changes_the_model_and_names_the_variables_that_need_a_restart(site: Site) -> None:
-    """The model comes from the file or from a variable, and a failed reload changes nothing."""
+def test_a_deployment_changes_the_model_and_names_the_variables_that_need_a_restart(site: Site) -> None:
+    """The model comes from the file or from a variable, and a failed deployment changes nothing."""
     config_path = site.cluster.config_path
     original = config_path.read_text()
 
-    def reload_with(*variables: str) -> tuple[int, str]:
+    def deploy_with(*variables: str) -> tuple[int, str]:
         site.write(variables="\n".join([*provider, *variables]))
-        return site.reload()
+        return site.try_deploy()
 
     with StandInModel(default=lambda request: request.model) as model:
         provider = [f"{name}={value}" for name, value in model.environment.items()]
         try:
             config_path.write_text(f'{original}\n[llm]\nmodel = "from-the-file"\n')
-            status, said = reload_with(
+            status, said = deploy_with(
                 "CLUSTER__LLM__MODEL=anthropic:claude-sonnet-4-5", "CLUSTER__LOGGING__LEVEL=error"
             )
             assert status == 0, said
-            assert "warning: w1 needs a restart to apply the change of CLUSTER__LOGGING__LEVEL\n" in said
+            assert "warning: restart w1 to apply the change of CLUSTER__LOGGING__LEVEL\n" in said
+            assert "[llm] is shadowed by CLUSTER__LLM__MODEL" in said
             assert site.call("ask") == "claude-sonnet-4-5"
 
             for variable, reason in ("CLUSTER__LLM__MODLE=x", "MODLE"), ("CLUSTER__LLM__API_KEY_FILE=key", "restart"):
-                status, said = reload_with(variable)
+                status, said = deploy_with(variable)
                 assert (status, reason in said) == (1, True), said
             assert site.call("ask") == "claude-sonnet-4-5"
 
-            status, said = reload_with()
+            status, said = deploy_with()
             assert (status, "restart" in said) == (0, False), said
             assert site.call("ask") == "from-the-file"
         finally:
@@ -257,7 +298,7 @@ def test_a_reload_changes_the_model_and_names_the_variables_that_need_a_restart(
         ("os._exit(3)", "", "exit status 3"),
         ("app.on_startup(lambda: 1 / 0)", "", "a startup hook failed"),
         ("@app.health_check\ndef database():\n    raise OSError('password')", "", "check database failed: OSError"),
-        ("", "password", "app.env"),
+        ("", "password", "worker.env"),
         ("import worker_agent.handler.pinning as p\np.__version__ = '99'", "", "but 99 is installed; restart it"),
     ],
 )
@@ -265,24 +306,23 @@ def test_after_a_failure_the_old_version_goes_on(site: Site, addition: str, vari
     """The command says why, without secrets. The catalog keeps the old parameters, and no process remains."""
     version = site.client.deployments.get("w1").version
     site.write(TWO.replace("crash", "burn") + addition, variables=variables)
-    status, said = site.reload()
-    assert (status, reason in said, f"still serving version {version}" in said) == (1, True, True), said
+    status, said = site.try_deploy()
+    assert (status, reason in said, "nothing was deployed" in said) == (1, True, True), said
+    assert site.client.deployments.get("w1").version == version
     assert "password" not in said
     assert site.call("describe", crash=False) == ["one", 1, "hello"]
     site.wait_for_old_processes_to_end()
-    site.write()
-    site.is_original = True
 
 
 @pytest.mark.full
-def test_an_outage_that_fails_both_versions_does_not_prevent_a_reload(site: Site) -> None:
+def test_an_outage_that_fails_both_versions_does_not_prevent_a_deployment(site: Site) -> None:
     site.outage_file.touch()
-    assert "these health checks still fail: provider" in site.deploy(TWO)
+    assert "these health checks fail, as they did before: provider" in site.deploy(TWO)
 
 
 @pytest.mark.full
 def test_running_attempts_finish_on_the_old_code_until_a_grace_period_ends(site: Site) -> None:
-    """That holds for an isolated attempt too, and through further reloads. A shorter period applies to all."""
+    """That holds for an isolated attempt too, and through further deployments. A shorter period applies to all."""
     gate = site.new_gate()
     last_gate = site.new_gate()
     isolated = site.start_slow(gate, crash=True)
@@ -304,49 +344,50 @@ def test_running_attempts_finish_on_the_old_code_until_a_grace_period_ends(site:
 @pytest.mark.full
 @pytest.mark.parametrize("changed", ["code", "variable"])
 def test_a_rollback_resumes_paused_tasks(site: Site, changed: str) -> None:
-    """Also if the version has stayed the same."""
+    """So does the return of a variable, although the version has stayed the same."""
+    site.run_deploy()
     task = site.client.tasks.submit("order")
     wait_until(lambda: "approval" in task.get().waiting_reason, "the task waits")
     if changed == "code":
         site.write(SOURCE.replace('"reserve"', '"charge"'))
     else:
         site.write(variables="FIRST_STEP=charge")
-    list(site.client.deployments.reload("w1", grace_s=0))
+    site.run_deploy("--force", "--grace", "0")
     site.wait_for_old_processes_to_end()
     task.signal("approval")
     wait_until(lambda: "paused" in task.get().waiting_reason, "the task is paused")
     site.write()
-    list(site.client.deployments.reload("w1"))
+    site.run_deploy("--rollback" if changed == "code" else "--release=current")
     assert task.result(WAIT_S) == "one"
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("changed", ["code", "variable"])
-def test_a_reload_that_would_pause_a_task_is_refused_unless_it_is_forced(site: Site, changed: str) -> None:
-    """The rehearsal finds the worker's release, libraries and variables by itself. A paused task refuses nothing."""
+def test_a_deployment_that_would_pause_a_task_is_refused_unless_it_is_forced(site: Site, changed: str) -> None:
+    """The rehearsal finds the machine's variables by itself. A paused task refuses nothing."""
     task = site.client.tasks.submit("order")
     wait_until(lambda: "approval" in task.get().waiting_reason, "the task waits")
     if changed == "code":
         site.write(TWO.replace('"reserve"', '"charge"'))
     else:
         site.write(TWO, variables="FIRST_STEP=charge")
-    status, said = site.reload()
+    status, said = site.try_deploy()
     assert (status, f"would pause: 1 of task order, such as {task.id}" in said) == (1, True), said
     assert site.call("describe")[0] == "one"  # type: ignore[index]
 
-    assert site.reload("--force", "--grace", "0")[0] == 0
+    assert site.try_deploy("--force", "--grace", "0")[0] == 0
     site.wait_for_old_processes_to_end()
     task.signal("approval")
     wait_until(lambda: task.get().is_paused, "the task is paused")
     assert f"(difference {task.get().difference.id})" in said
-    status, said = site.reload()
+    status, said = site.try_deploy()
     assert (status, "1 would stay paused" in said) == (0, True), said
     assert "1 would continue (1 of them paused now)" in site.deploy(SOURCE)
     assert task.result(WAIT_S) == "one"
 
 
 @pytest.mark.full
-def test_a_reload_rehearses_with_the_startup_hooks(site: Site) -> None:
+def test_a_deployment_rehearses_with_the_startup_hooks(site: Site) -> None:
     """An app whose hook writes or connects is refused for a difference, and only for that."""
     task = site.client.tasks.submit("order")
     wait_until(lambda: "approval" in task.get().waiting_reason, "the task waits")
@@ -360,21 +401,21 @@ async def open_database():
 """
     source = SOURCE.replace('"reserve"', '"not loaded"') + hook
     site.write(source.replace("FIRST_STEP, word", "FIRST_STEP, asyncio.sleep, 0"))
-    status, said = site.reload()
+    status, said = site.try_deploy()
     assert (status, "would pause: 1 of task order" in said) == (1, True), said
     assert "1 would continue" in site.deploy(source)
     task.cancel()
 
 
 @pytest.mark.full
-def test_a_reload_that_removes_the_handler_of_an_unfinished_task_is_refused(site: Site) -> None:
+def test_a_deployment_that_removes_the_handler_of_an_unfinished_task_is_refused(site: Site) -> None:
     """Also if the task has not started."""
     waiting = site.client.tasks.submit("order")
     delayed = site.client.tasks.submit("talk", delay_s=9_999)
     wait_until(lambda: "approval" in waiting.get().waiting_reason, "the task waits")
     renamed = SOURCE.replace("def order(", "def purchase(").replace("def talk(", "def speak(")
     site.write(renamed)
-    status, said = site.reload()
+    status, said = site.try_deploy()
     assert (status, "2 would lose their handler" in said) == (1, True), said
     waiting.cancel()
     delayed.cancel()
@@ -390,12 +431,12 @@ def test_a_reload_that_removes_the_handler_of_an_unfinished_task_is_refused(site
     ],
     ids=["import", "crash"],
 )
-def test_a_reload_stops_if_its_rehearsal_fails(site: Site, source: str, reason: str) -> None:
+def test_a_deployment_stops_if_its_rehearsal_fails(site: Site, source: str, reason: str) -> None:
     task = site.client.tasks.submit("order")
     wait_until(lambda: "approval" in task.get().waiting_reason, "the task waits")
     site.write(source)
-    status, said = site.reload()
-    assert (status, said.count(reason), "reload --force" in said) == (1, 1, True), said
+    status, said = site.try_deploy()
+    assert (status, said.count(reason), "--force" in said) == (1, 1, True), said
     assert site.call("describe") == ["one", 1, "hello"]
     task.cancel()
 
@@ -425,7 +466,7 @@ def test_the_tasks_of_two_versions_are_saved_in_turn(site: Site) -> None:
     wake_into_pause(older)
     newer = start_order()
     site.write(patched)
-    status, said = site.reload()
+    status, said = site.try_deploy()
     assert (status, "rehearsal.md#after-a-forced-change" in said) == (1, True), said
 
     force(patched)
@@ -438,38 +479,187 @@ def test_the_tasks_of_two_versions_are_saved_in_turn(site: Site) -> None:
 
 
 @pytest.mark.full
-def test_a_rehearsal_by_itself_reads_an_environment_file(site: Site) -> None:
+def test_a_dry_run_reads_an_environment_file_and_deploys_nothing(site: Site, tmp_path: Path) -> None:
     """The app imports only with the file's PYTHONPATH, and the file's other variable changes a step."""
     task = site.client.tasks.submit("order")
     wait_until(lambda: "approval" in task.get().waiting_reason, "the task waits")
-    site.write(variables=f"PYTHONPATH={site.libraries}\nFIRST_STEP=charge")
-    command = ["rehearse", "shop:app", "--env-file", str(site.env_file)]
-    done = run_clusterctl("--config", site.cluster.config_path, *command, directory=site.current, merges_output=True)
+    env_file = tmp_path / "app.env"
+    env_file.write_text(f"PYTHONPATH={site.libraries}\nFIRST_STEP=charge")
+    status, said = site.try_deploy("--dry-run", "--env-file", str(env_file), PYTHONPATH="")
     task.cancel()
-    assert f"would pause: 1 of task order, such as {task.id}" in done.stdout
+    assert (status, f"would pause: 1 of task order, such as {task.id}" in said) == (EXIT_WOULD_REFUSE, True), said
+    assert not site.listed().variables
 
 
 @pytest.mark.full
-def test_a_reload_runs_nothing_for_a_worker_that_is_not_local(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    """That all of its paths exist here does not make it local."""
-    task = site.client.tasks.submit("order")
-    wait_until(lambda: "approval" in task.get().waiting_reason, "the task waits")
-    imported = site.new_gate()
-    site.write(SOURCE + f"\nopen({str(imported)!r}, 'w').close()")
-    monkeypatch.setattr(psutil, "process_iter", list)  # What another machine would see of it.
-    said = clusterctl(site.cluster, "reload", 1)
-    assert not imported.exists()
-    assert ("clusterctl rehearse shop:app" in said, "reload --force" in said) == (True, True), said
-    task.cancel()
+def test_a_schedule_of_a_removed_task_refuses(site: Site) -> None:
+    """A dry run says so too, and the deployment goes ahead once the schedule is deleted."""
+    site.client.schedules.create("greeting", "talk", user="ann", cron=YEARLY)
+    site.write(SOURCE.replace("def talk(", "def speak("))
+    try:
+        for arguments, expected in ([], 1), (["--dry-run"], EXIT_WOULD_REFUSE):
+            status, said = site.try_deploy(*arguments)
+            assert (status, "task talk would be removed" in said) == (expected, True), said
+    finally:
+        site.client.schedules.delete("greeting", user="ann")
+    site.run_deploy()
+
+
+@pytest.mark.full
+def test_earlier_releases_are_listed_and_can_be_deployed_again(site: Site) -> None:
+    """They come from the cluster. Only --remove serves what is on the disk."""
+    site.deploy(SOURCE)
+    first = site.listed().releases[0].number
+    site.deploy(TWO)
+    site.write(SOURCE.replace('"one"', '"disk"'))
+    assert f"from release {first}\n" in site.run_deploy("--rollback")
+    assert site.call("describe") == ["one", 1, "hello"]
+    listing = " ".join(site.run_deploy("--list", COLUMNS="200").split())
+    for expected in (f"{first + 2} (current)", f"as in release {first}", "rolled back", "operator/", f"w1 {first + 2}"):
+        assert expected in listing
+
+    site.run_deploy("--release", str(first + 1))
+    assert site.call("describe") == ["two", 1, "hello"]
+    assert "has no release '9999'" in site.try_deploy("--release", "9999")[1]
+    with pytest.raises(Refused, match="deploy --remove"):
+        list(site.client.deployments.reload("w1"))
+    site.run_deploy("--remove")
+    assert site.call("describe") == ["disk", 1, "hello"]
+
+
+@pytest.mark.full
+def test_a_variable_stays_until_it_is_unset(site: Site) -> None:
+    """It carries over, is not rolled back, and shadows the machine's, which the status says."""
+    site.deploy(SOURCE, "--env", "GREETING", GREETING="first")
+    site.deploy(TWO)
+    assert site.call("describe") == ["two", 1, "first"]
+    site.run_deploy("--release", "current", "--env", "GREETING", GREETING="second")
+    site.run_deploy("--rollback")
+    assert site.call("describe") == ["one", 1, "second"]
+    assert "GREETING is shadowed" in str(site.client.status().problems)
+    site.run_deploy("--release", "current", "--unset", "GREETING")
+    assert site.call("describe") == ["one", 1, "hello"]
+    assert "shadowed" not in str(site.client.status().problems)
+
+
+@pytest.mark.full
+def test_no_file_and_no_output_has_a_variables_value(site: Site) -> None:
+    """That includes the logs, the audit, Raft's files, and the worker's copy of the deployment."""
+    secret = unique_name("hush")
+    source = SOURCE + "\n@app.task\ndef key_length():\n    return len(os.environ['SHOP_KEY'])"
+    said = site.deploy(source, "--env", "SHOP_KEY", SHOP_KEY=secret)
+    assert site.call("key_length") == len(secret)
+    said += site.run_deploy("--list", "-o", "json")
+    certificates = site.directory / "reader"
+    certify(site.cluster, certificates, Role.READER, "bob")
+    as_reader = ["--config", str(site.cluster.config_path), "--certificate-directory", str(certificates)]
+    for command in ("deploy --list", "status", "nodes list", "events"):
+        seen = run_clusterctl(*as_reader, "-o", "json", *command.split())
+        assert seen.stdout, seen.stderr
+        assert site.listed().releases[0].archive_hash not in seen.stdout
+        said += seen.stdout
+    assert ("SHOP_KEY" in said, secret in said) == (True, False)
+    assert not [path for path, content in read_files(site.cluster.directory).items() if secret.encode() in content]
+
+
+@pytest.mark.full
+def test_a_pools_variable_reaches_only_the_instances_of_that_pool(site: Site) -> None:
+    """A worker with two pools cannot have two values, and a misspelled pool is refused."""
+    site.run_deploy("--pool", "chat", "--env", "GREETING", GREETING="of chat")
+    assert site.call("describe") == ["one", 1, "of chat"]
+    for pool, values in ("chat", ["of chat"]), ("default", []):
+        with site.calls_as(site.admit_instance(pool)) as calls:
+            assert [each.value for each in calls.current("shop:app").variables] == values
+    for pool, reason in ("default", "different values of GREETING"), ("caht", "has no pool 'caht'"):
+        status, said = site.try_deploy("--pool", pool, "--env", "GREETING", GREETING="other")
+        assert (status, reason in said) == (1, True), said
+
+
+@pytest.mark.full
+def test_others_get_neither_code_nor_variables(site: Site, tmp_path: Path) -> None:
+    """They are a reader, a service, and an instance of another app's pool. None learns the archive's hash."""
+    site.run_deploy()
+    archive_hash = site.listed().releases[0].archive_hash
+    worker = address_of(site.cluster, "w1")
+    list_archives = ListBlobsRequest(user=RELEASES_KEY)
+    operator = certify(site.cluster, tmp_path, Role.OPERATOR, "ann")
+    assert not error_of(worker, operator, "BlobService/ListBlobs", list_archives)
+    for role in (Role.READER, Role.SERVICE):
+        caller = certify(site.cluster, tmp_path, role, "eve")
+        with site.calls_as(caller) as calls:
+            assert archive_hash not in str(calls.apps())
+            with pytest.raises(Forbidden):
+                calls.current("shop:app")
+            with pytest.raises(Forbidden):
+                calls.download(archive_hash)
+        assert error_of(worker, caller, "BlobService/ListBlobs", list_archives)
+    with site.calls_as(site.admit_instance("other")) as calls:
+        with pytest.raises(Forbidden, match="admitted for no pool"):
+            calls.current("shop:app")
+        with pytest.raises(Forbidden):
+            calls.apps()
+
+
+@pytest.mark.full
+def test_a_task_that_outlasts_two_deployments_reads_its_own_data_file(site: Site) -> None:
+    """Its release stays unpacked while it runs."""
+    reader = """
+@app.task
+async def read_prompt(ctx: Context, gate: str) -> str:
+    await ctx.emit("started")
+    await ctx.step("wait", until_exists, gate)
+    return Path(__file__).with_name("prompt.txt").read_text()
+"""
+
+    def deploy_prompt(text: str) -> None:
+        site.write(SOURCE + reader)
+        (site.current / "prompt.txt").write_text(text)
+        site.run_deploy()
+        (site.current / "prompt.txt").unlink()
+
+    gate = site.new_gate()
+    deploy_prompt("first")
+    task = site.client.tasks.submit("read_prompt", {"gate": str(gate)})
+    with closing(task.stream(WAIT_S)) as output:
+        next(output)
+    deploy_prompt("second")
+    deploy_prompt("third")
+    gate.touch()
+    assert task.result(WAIT_S) == "first"
+    assert site.call("read_prompt", gate=str(gate)) == "third"
+
+
+@pytest.mark.full
+def test_a_python_cron_job_uses_the_release(site: Site) -> None:
+    """It has the deployed code and variables, although the disk has others."""
+    job = "\ndef report():\n    raise SystemExit(f'{WORD} {os.environ.get(\"GREETING\")}')"
+    site.deploy(TWO + job, "--env", "GREETING", GREETING="deployed")
+    site.write(SOURCE + job)
+    cron = site.client.cron
+    cron.apply([records.CronJobSpec(id="report", schedule=YEARLY, python="shop:report")])
+    cron.trigger("report")
+    output = wait_until(lambda: cron.history(job_id="report").launches[0].output, "the job has run")
+    cron.delete("report")
+    assert output.strip() == b"two deployed"
+
+
+@pytest.mark.full
+def test_a_trial_that_hangs_changes_nothing(site: Site) -> None:
+    """The command gives up, and the trial's process ends."""
+    site.write(TWO + HANGING_HOOK.format(gate="never"))
+    status, said = site.try_deploy("--wait", "1")
+    assert (status, "raise --wait" in said) == (1, True), said
+    assert site.call("describe") == ["one", 1, "hello"]
+    site.wait_for_old_processes_to_end()
 
 
 @pytest.mark.full
 def test_a_second_reload_waits_and_an_abandoned_one_changes_nothing(site: Site) -> None:
+    """These are reloads from the disk, as `clusterctl dev` makes them."""
+    site.run_deploy("--remove")
     site.write(TWO + HANGING_HOOK.format(gate=str(site.new_gate())))
     with closing(site.client.deployments.reload("w1")) as first:
         assert [next(first).stage, next(first).stage] == ["importing", "starting"]
-        status, said = site.reload("--wait", "1")
-        assert (status != 0, "waiting for another reload" in said, "raise --wait" in said) == (True,) * 3, said
         second = site.client.deployments.reload("w1")
         assert next(second).stage == "waiting"
         assert site.call("describe") == ["one", 1, "hello"]
@@ -481,21 +671,23 @@ def test_a_second_reload_waits_and_an_abandoned_one_changes_nothing(site: Site) 
 
 @pytest.mark.full
 @with_fleet
-def test_workers_reload_in_turn_until_one_fails(site: Site) -> None:
-    """One without an app is left out, unless it is named."""
+def test_a_worker_that_cannot_load_a_release_holds_up_no_other(site: Site) -> None:
+    """The command and the status name it. A worker without an app is left out."""
 
     def versions() -> list[str]:
         return [site.client.deployments.get(worker_id).version for worker_id in ("w1", "w2", "w3")]
 
     old = versions()[0]
     site.write(SOURCE + "import psutil\nassert 'w2' not in psutil.Process().parent().cmdline()")
-    status, said = site.reload()
-    assert (status, "stopped at w2; reloaded: w1; not tried: w3" in said) == (1, True), said
-    assert [version == old for version in versions()] == [False, True, True]
-    assert "reloaded all 3 workers" in site.deploy(TWO)
+    status, said = site.try_deploy()
+    assert (status, "but w2 cannot load it" in said) == (1, True), said
+    assert [version == old for version in versions()] == [False, True, False]
+    assert "w2 cannot load release" in str(site.client.status().problems)
+    assert "to 3 of 3 instance(s)" in site.deploy(TWO)
     assert len({old, *versions()}) == 2
-    assert "w4 runs no app" in site.reload("w1", "w4")[1]
-    assert "there is no worker 'w9'" in site.reload("w9")[1]
+    for worker_id, reason in ("w4", "w4 runs no app"), ("w9", "there is no worker 'w9'"):
+        with pytest.raises(Refused, match=reason):
+            list(site.client.deployments.reload(worker_id))
 
 
 @pytest.mark.full
@@ -528,8 +720,9 @@ def test_a_handler_cannot_change_the_new_release(site: Site) -> None:
     ["import missing", "app.on_startup(lambda: 1 / 0)", HANGING_HOOK.format(gate="never")],
     ids=["import", "failing hook", "hanging hook"],
 )
-def test_a_reload_repairs_a_worker_that_has_started_with_a_broken_app(site: Site, addition: str) -> None:
+def test_a_deployment_repairs_a_worker_that_has_started_with_a_broken_app(site: Site, addition: str) -> None:
     """The broken version has other parameters, which must never reach the catalog."""
+    site.run_deploy("--remove", "--force")
     site.cluster.stop(["w1"])
     site.write(SOURCE.replace("crash", "burn") + addition)
     site.start_daemons()
@@ -542,25 +735,30 @@ def test_a_reload_repairs_a_worker_that_has_started_with_a_broken_app(site: Site
 
 
 @pytest.mark.full
-def test_reloads_are_audited(site: Site) -> None:
+def test_deployments_are_audited(site: Site) -> None:
+    """The worker records the trial, and the master the deployment."""
     site.deploy(SOURCE, "--grace", "7")
-    log = site.client.access.audit(kind="changes")["worker/w1"]
-    assert not isinstance(log, CoordinatorError)
-    last = log.records[-1]
-    assert (last.action, last.outcome, last.details) == ("AppService/ReloadApp", "ok", "grace_s=7.0")
+    logs = site.client.access.audit(kind="changes")
+    for daemon, action in ("worker/w1", "AppService/TryRelease"), ("master/m1", "ReleaseService/Deploy"):
+        log = logs[daemon]
+        assert not isinstance(log, CoordinatorError)
+        last = [each for each in log.records if each.action == action][-1]
+        assert (last.outcome, "app=shop:app" in last.details, "grace_s=7.0" in last.details) == ("ok", True, True)
 
 
 @pytest.mark.campaign
 @pytest.mark.timeout(900)
-def test_a_hundred_reloads_leave_nothing_behind(site: Site) -> None:
-    def reload(times: int) -> tuple[int, int]:
+def test_a_hundred_deployments_leave_nothing_behind(site: Site) -> None:
+    def deploy(times: int) -> tuple[int, int]:
         for _ in range(times):
-            list(site.client.deployments.reload("w1"))
+            site.deploy(f"{SOURCE}# {unique_name('edit')}")
             site.call("describe")
         site.wait_for_old_processes_to_end()
         return site.worker.num_fds(), site.worker.memory_info().rss
 
-    files_before, bytes_before = reload(10)
-    files_after, bytes_after = reload(90)
+    files_before, bytes_before = deploy(10)
+    files_after, bytes_after = deploy(90)
     assert files_after <= files_before + 10
     assert bytes_after <= bytes_before + (16 << 20)
+    unpacked = [path for path in list_files(site.cluster.directory) if path.name == "shop.py"]
+    assert len(unpacked) <= 3
