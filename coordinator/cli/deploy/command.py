@@ -28,9 +28,11 @@ from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.console.structure import to_plain
 from coordinator.common.model.errors import ConfigError, CoordinatorError, DefiniteError, Forbidden
 from coordinator.common.model.options import DAY_S
+from coordinator.features.deployments.archive import find_import_root
 from coordinator.features.deployments.client import GRACE_S, RELOAD_TIMEOUT_S, DeploymentsClient
 from coordinator.features.deployments.environment import check_carried_keys
 from coordinator.features.deployments.history import rollback_target
+from coordinator.features.deployments.rehearsal.account import find_account
 from coordinator.features.deployments.rehearsal.rehearse import TASKS_DEFAULT
 
 EXIT_WOULD_REFUSE = 5
@@ -63,6 +65,8 @@ EXIT_WOULD_REFUSE = 5
     help="Rehearse at most this many.",
 )
 @click.option("--skip-hooks", "skips_hooks", is_flag=True, help="Rehearse without the app's startup hooks.")
+@click.option("--rehearse-as", metavar="ACCOUNT", default="", help="For root: import the app here as this account.")
+@click.option("--for-worker", default="", hidden=True)  # Set by `systemctl reload`, which knows only its worker's id.
 @click.option(
     "--grace",
     "grace_s",
@@ -98,6 +102,8 @@ def deploy(
     force: bool,
     tasks_max: int,
     skips_hooks: bool,
+    rehearse_as: str,
+    for_worker: str,
     grace_s: float,
     wait_s: float,
 ) -> None:
@@ -130,8 +136,13 @@ def deploy(
         _list_releases(session, app)
         return
 
+    account = find_account(rehearse_as) if rehearse_as else None
+    if for_worker:
+        app = _app_of_worker(session, for_worker)
     app = _choose_app(session, app, may_be_new=force or dry_run)
     current = _read_current(session, app, is_dry_run=dry_run)
+    if for_worker and current.release.archive_hash and not find_import_root(Path.cwd(), app):
+        release = "current"  # Its machine has no code of its own, but it has libraries and variables.
     if remove:
         plan = plan_removal(current)
     elif rollback or release:
@@ -149,7 +160,7 @@ def deploy(
     if lost_variables:
         echo(f"warning: {lost_variables}", err=True)
 
-    options = proof.ProofOptions(tasks_max=tasks_max, runs_hooks=not skips_hooks, timeout_s=wait_s)
+    options = proof.ProofOptions(tasks_max=tasks_max, runs_hooks=not skips_hooks, account=account, timeout_s=wait_s)
     if dry_run:
         is_refused = proof.dry_run(session, plan, options)
         raise click.exceptions.Exit(EXIT_WOULD_REFUSE if is_refused else 0)
@@ -157,7 +168,7 @@ def deploy(
     calls.upload(plan.archive, deployment)
     if force:
         deployment.release.is_forced = True
-        pools = proof.pools_without_proof(session, plan)
+        pools = proof.pools_without_proof(session, plan, options)
     else:
         try:
             pools = proof.prove(session, plan, options)
@@ -187,6 +198,13 @@ def _list_releases(session: Session, app: str) -> None:
         {"apps": [to_plain(each) for each in apps]},
         lambda: join_sections(*map(releases_text, apps)) or "no worker has an app",
     )
+
+
+def _app_of_worker(session: Session, worker_id: str) -> str:
+    for listed in session.client(DeployCalls).apps():
+        if any(instance.id == worker_id for instance in listed.instances):
+            return listed.app
+    raise DefiniteError(f"worker {worker_id} runs no app, or has not joined yet; see `clusterctl deploy --list`")
 
 
 def _choose_app(session: Session, named: str, *, may_be_new: bool) -> str:

@@ -13,6 +13,7 @@ from coordinator.client import ClusterClient
 from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import Session
 from coordinator.common.model.errors import ConfigError, DefiniteError
+from coordinator.features.deployments.rehearsal.account import Account
 from coordinator.features.deployments.rehearsal.dependents import find_dependents
 from coordinator.features.deployments.rehearsal.job import AppOutline
 from coordinator.features.deployments.rehearsal.process import CannotRehearse
@@ -25,6 +26,7 @@ class ProofOptions:
 
     tasks_max: int
     runs_hooks: bool
+    account: Account | None
     timeout_s: float
 
 
@@ -32,7 +34,7 @@ def dry_run(session: Session, plan: Plan, options: ProofOptions) -> bool:
     """Rehearse, print the report, and return whether it would stop a deployment. Raises CoordinatorError."""
     app = plan.deployment.app
     sample = sample_of_app(session, app, options.tasks_max)
-    outline, report = rehearse_plan(session, plan, sample, runs_hooks=options.runs_hooks)
+    outline, report = rehearse_plan(session, plan, sample, runs_hooks=options.runs_hooks, account=options.account)
     dependents = find_dependents(session, app=app, kept_names=outline.names)
     is_refused = bool(report.refusal or dependents)
     plain = report_to_plain(report) | {"is_refused": is_refused, "dependents": [*dependents]}
@@ -51,7 +53,7 @@ def prove(session: Session, plan: Plan, options: ProofOptions) -> list[str]:
     trials = Trials(session, deployment, timeout_s=options.timeout_s)
     outline = trials.on_shard_worker(expected_pools) or outline
     if outline is None and not is_removal:
-        outline = outline_of(session, plan)
+        outline = outline_of(session, plan, options.account)
     if outline:
         pools = outline.pools
         dependents = find_dependents(session, app=deployment.app, kept_names=outline.names)
@@ -61,12 +63,12 @@ def prove(session: Session, plan: Plan, options: ProofOptions) -> list[str]:
     return pools
 
 
-def pools_without_proof(session: Session, plan: Plan) -> list[str]:
+def pools_without_proof(session: Session, plan: Plan, options: ProofOptions) -> list[str]:
     """Return a release's pools, as well as this machine can tell them."""
     release = plan.deployment.release
     if not release.is_removal and not release.copy_of:
         with suppress(CannotRehearse):
-            return outline_of(session, plan).pools
+            return outline_of(session, plan, options.account).pools
     return known_pools(session, plan.deployment)
 
 
@@ -85,7 +87,7 @@ def _rehearse(session: Session, plan: Plan, options: ProofOptions) -> AppOutline
         return None
     session.say("rehearsing on this machine")
     try:
-        outline, report = rehearse_plan(session, plan, sample, runs_hooks=options.runs_hooks)
+        outline, report = rehearse_plan(session, plan, sample, runs_hooks=options.runs_hooks, account=options.account)
     except CannotRehearse as error:
         release = plan.deployment.release
         keeps_code = release.copy_of and release.copy_of == release.number - 1

@@ -16,6 +16,7 @@ from coordinator.common.runtime.sources import RELEASE_VARIABLE
 from coordinator.dev.machine import ENV_NAME
 from coordinator.features.deployments.archive import find_import_root, unpack
 from coordinator.features.deployments.environment import read_llm
+from coordinator.features.deployments.rehearsal.account import Account
 from coordinator.features.deployments.rehearsal.job import AppOutline
 from coordinator.features.deployments.rehearsal.process import CannotRehearse
 from coordinator.features.deployments.rehearsal.rehearse import Sample, rehearse, take_sample
@@ -28,13 +29,16 @@ def sample_of_app(session: Session, app: str, count: int) -> Sample:
     return take_sample(session, count, names={name for name, task in catalog.tasks.items() if task.app == app})
 
 
-def outline_of(session: Session, plan: Plan) -> AppOutline:
+def outline_of(session: Session, plan: Plan, account: Account | None = None) -> AppOutline:
     """Only import the release. Raises CoordinatorError."""
-    outline, _ = rehearse_plan(session, plan, Sample(tasks=[], under_way=0, warnings=[]), runs_hooks=False)
+    no_tasks = Sample(tasks=[], under_way=0, warnings=[])
+    outline, _ = rehearse_plan(session, plan, no_tasks, runs_hooks=False, account=account)
     return outline
 
 
-def rehearse_plan(session: Session, plan: Plan, sample: Sample, *, runs_hooks: bool) -> tuple[AppOutline, Report]:
+def rehearse_plan(
+    session: Session, plan: Plan, sample: Sample, *, runs_hooks: bool, account: Account | None
+) -> tuple[AppOutline, Report]:
     """Rehearse with the packed files, so that one that was left out is missed here too. Raises CoordinatorError."""
     deployment = plan.deployment
     environment = _machine_variables(session)
@@ -51,6 +55,8 @@ def rehearse_plan(session: Session, plan: Plan, sample: Sample, *, runs_hooks: b
             if root is None:
                 raise DefiniteError(f"an ignore file leaves out the module of {deployment.app}; correct it")
             environment[RELEASE_VARIABLE] = str(root)
+        if account:
+            account.give(Path(scratch))
         try:
             return rehearse(
                 session,
@@ -59,6 +65,7 @@ def rehearse_plan(session: Session, plan: Plan, sample: Sample, *, runs_hooks: b
                 hash_seed=hash_seed or 0,
                 environment=environment,
                 llm=read_llm(deployment.release.llm, environment),
+                account=account,
                 runs_hooks=runs_hooks,
                 moves_running=deployment.release.grace_s == 0,
             )

@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from pathlib import Path
 from typing import IO
 
 import msgspec
@@ -22,6 +23,7 @@ import msgspec
 from coordinator.common.model.errors import ConfigError, CoordinatorError
 from coordinator.common.rpc.retry import may_retry
 from coordinator.common.runtime.files import TEMPORARY_VARIABLES
+from coordinator.features.deployments.rehearsal.account import Account
 from coordinator.features.deployments.rehearsal.job import (
     Answer,
     AppOutline,
@@ -48,7 +50,7 @@ class CannotRehearse(ConfigError):
 
 
 def run_process(
-    job: Job, read: Callable[[ReadCall], bytes], *, environment: Mapping[str, str]
+    job: Job, read: Callable[[ReadCall], bytes], *, environment: Mapping[str, str], account: Account | None
 ) -> tuple[AppOutline, dict[str, Verdict]]:
     """Return what the app defines, and the verdicts that the process has reached, by task id.
 
@@ -56,6 +58,7 @@ def run_process(
         job: What it does.
         read: Makes one of its reads, on any thread. It may raise CoordinatorError.
         environment: Its variables.
+        account: Who it runs as; None for this process's account.
 
     Raises:
         CannotRehearse: The app could not be imported or started, or the process has died.
@@ -63,7 +66,7 @@ def run_process(
     # Whatever it stores of a user, such as a workspace, is removed however it ends.
     with tempfile.TemporaryDirectory(prefix="rehearsal-") as scratch, tempfile.TemporaryFile() as errors:
         try:
-            process = _start(job, environment=environment, scratch=scratch, errors=errors)
+            process = _start(job, environment=environment, account=account, scratch=scratch, errors=errors)
         except OSError as error:
             raise CannotRehearse([f"cannot start {sys.executable}: {error.strerror}"]) from None
         conversation = _Conversation(process, job, read)
@@ -85,8 +88,13 @@ def run_process(
     return conversation.outline, dict(conversation.verdicts)
 
 
-def _start(job: Job, *, environment: Mapping[str, str], scratch: str, errors: IO[bytes]) -> subprocess.Popen[bytes]:
+def _start(
+    job: Job, *, environment: Mapping[str, str], account: Account | None, scratch: str, errors: IO[bytes]
+) -> subprocess.Popen[bytes]:
     variables = {**environment, **dict.fromkeys(TEMPORARY_VARIABLES, scratch), "PYTHONHASHSEED": str(job.hash_seed)}
+    if account:
+        account.give(Path(scratch))
+        variables["HOME"] = account.home
     return subprocess.Popen(
         [sys.executable, "-P", "-m", "worker_agent.rehearsal"],
         stdin=subprocess.PIPE,
@@ -94,6 +102,9 @@ def _start(job: Job, *, environment: Mapping[str, str], scratch: str, errors: IO
         stderr=errors,
         env=variables,
         start_new_session=True,
+        user=account.user_id if account else None,
+        group=account.group_id if account else None,
+        extra_groups=account.group_ids if account else None,
     )
 
 

@@ -18,6 +18,7 @@ from coordinator.common.model.errors import CoordinatorError, DefiniteError, For
 from coordinator.common.rpc.connection import Connection
 from coordinator.common.rpc.retry import may_retry
 from coordinator.features.deployments.rehearsal import sample
+from coordinator.features.deployments.rehearsal.account import Account
 from coordinator.features.deployments.rehearsal.job import AppOutline, Job, ReadCall, Verdict
 from coordinator.features.deployments.rehearsal.process import run_process
 from coordinator.features.deployments.rehearsal.reads import Read, ReadBlobPart, make_read
@@ -126,6 +127,7 @@ def rehearse(
     hash_seed: int,
     environment: Mapping[str, str],
     llm: LlmSettings,
+    account: Account | None = None,
     runs_hooks: bool = True,
     moves_running: bool = False,
 ) -> tuple[AppOutline, Report]:
@@ -138,6 +140,7 @@ def rehearse(
         hash_seed: That of the cluster's handlers. With another, they would iterate over a set in another order.
         environment: The variables of the process that imports the app.
         llm: The settings that the app will have.
+        account: Who that process runs as, instead of this one's account.
         runs_hooks: Whether to run the app's startup hooks, which may connect and write.
         moves_running: Whether running tasks would change to the new code at once.
 
@@ -163,7 +166,7 @@ def rehearse(
             raise Forbidden("a rehearsal reads only the tasks of its sample")
         return tasks.read(chosen_by_id[call.task_id], call.read, session.timeout_s)
 
-    outline, verdicts = run_process(job, read, environment=environment)
+    outline, verdicts = run_process(job, read, environment=environment, account=account)
     for task in chosen.tasks:
         verdict = verdicts.get(task.id)
         if verdict is None:

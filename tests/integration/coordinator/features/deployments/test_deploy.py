@@ -6,6 +6,8 @@ import itertools
 import json
 import os
 import signal
+import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -28,6 +30,7 @@ from coordinator.common.console.session import Session
 from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidArguments, Refused
 from coordinator.common.tls.certificates import Role, leaf_files
 from coordinator.common.tls.credentials import Credentials, load
+from coordinator.dev.daemons import program
 from coordinator.features.auth.enrolment.join import join_cluster
 from coordinator.features.blobs.layout import RELEASES_KEY
 from tests.support import apps
@@ -38,6 +41,7 @@ from tests.support.files import list_files, read_files
 from tests.support.forking import run_clusterctl
 from tests.support.gateway import gateway_address
 from tests.support.waiting import WAIT_S, wait_until
+from tools.dev.environment import ROOT
 from worker_agent.testing import StandInModel
 
 SOURCE = Path(apps.__file__).with_name("reloaded.py").read_text()
@@ -641,6 +645,41 @@ def test_a_python_cron_job_uses_the_release(site: Site) -> None:
     output = wait_until(lambda: cron.history(job_id="report").launches[0].output, "the job has run")
     cron.delete("report")
     assert output.strip() == b"two deployed"
+
+
+@pytest.mark.full
+def test_the_reload_of_the_systemd_unit_deploys_and_keeps_its_key_from_the_app(site: Site, tmp_path: Path) -> None:
+    """The script runs with this cluster's paths. Without the code, it deploys the current release again."""
+    if os.geteuid() or subprocess.call(["runuser", "-u", "nobody", "--", sys.executable, "-Ic", "import worker_agent"]):
+        pytest.skip("needs root, and an installation that other accounts can read")
+    script = (ROOT / "tools/deploy/systemd/reload").read_text()
+    script = script.replace("/opt/fleet-coordinator/current/bin/clusterctl", str(program("clusterctl")))
+    script = script.replace("/var/lib/fleet-master/certificates", str(site.cluster.certificates))
+    script = script.replace("fleet-worker", "nobody")
+    variables = os.environ | {"CLUSTER_CONFIG": str(site.cluster.config_path), "WORKER_AGENT_ID": "w1", "IN_UNIT": "1"}
+    probe = """
+if "IN_UNIT" in os.environ:
+    import psutil
+    command = psutil.Process().parent().cmdline()
+    assert not os.access(command[command.index("--certificate-directory") + 1], os.X_OK)
+    assert 0 not in (*os.getresuid(), *os.getresgid(), *os.getgroups())
+"""
+
+    def reload_in(directory: Path) -> None:
+        said = subprocess.check_output(["sh", "-c", script], cwd=directory, env=variables, text=True, umask=0o077)
+        assert "1 would continue" in said
+
+    task = site.client.tasks.submit("order")
+    wait_until(lambda: "approval" in task.get().waiting_reason, "the task waits")
+    try:
+        site.write(TWO + probe)
+        (site.current / "pricing.py").write_text("PRICE = 1")  # Only root can read the test's libraries.
+        reload_in(site.current)
+        site.write(variables="GREETING=edited")
+        reload_in(tmp_path)
+    finally:
+        task.cancel()
+    assert site.call("describe") == ["two", 1, "edited"]
 
 
 @pytest.mark.full
