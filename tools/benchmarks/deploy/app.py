@@ -1,25 +1,23 @@
-"""The app that `tools/bench reload` copies, and edits before each reload."""
+"""The app that `tools/bench deploy` copies, and edits before each deployment."""
 
 import asyncio
 
 from worker_agent import App, Context
 
 VERSION = 0
-PIECES = 10
+PROMPT = f"Prompt {VERSION}"
 
 app = App()
 app.pool("default", slots=64)
 
 
 @app.task(serial=True)
-async def turn(ctx: Context) -> tuple[int, int]:
-    """Stream a reply in steps. Return the user's count of turns, and the version."""
+async def turn(ctx: Context) -> tuple[int, str]:
+    """Stream a model's reply. Return the user's count of turns, and the reply."""
     turns: int = await ctx.state.get("turns", 0)
-    for number in range(PIECES):
-        await ctx.emit(f"{number} ")
-        await ctx.step("model", asyncio.sleep, 0.1)
+    reply = await ctx.llm.chat(PROMPT, stream=True)
     await ctx.state.put("turns", turns + 1)
-    return turns + 1, VERSION
+    return turns + 1, reply.text
 
 
 @app.task

@@ -1,0 +1,1 @@
+"""What users notice of `clusterctl deploy`, and how long it takes."""

@@ -1,1 +1,0 @@
-"""What users notice of `clusterctl reload`, and how long it takes."""
