@@ -61,6 +61,7 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
     parent = tmp_path_factory.mktemp("instances")
     (parent / "mine.py").write_text(APP)
     (parent / "private").write_text("hush")
+    (parent / ".deployignore").write_text("private")
     served = Served(parent / "one", *loopback_hosts(1))
     files = Machine(served.directory, "1")
     files.create()
