@@ -105,7 +105,7 @@ class Deployment:
             raise AssertionError("the deployment has failed")
 
 
-def run(emit: Emit, waiting_tasks: int = 10_000, rounds: int = 2) -> None:
+def run(emit: Emit, waiting_tasks: int = 10_000, rounds: int = 5) -> None:
     """Deploy and roll back under load, without and with waiting tasks."""
 
     def configure(config: ClusterConfig) -> ClusterConfig:
@@ -138,6 +138,11 @@ def run(emit: Emit, waiting_tasks: int = 10_000, rounds: int = 2) -> None:
         lost = sum(task.result(TIMEOUT_S) != deployment.version for task in woken)
         emit(OURS, "lost", lost, f"of {WOKEN}", {"waiting tasks": waiting_tasks})
         cluster.stop()
+
+
+def run_default(emit: Emit) -> None:
+    """Deploy and roll back once in each case."""
+    run(emit, rounds=1)
 
 
 def run_quick(emit: Emit) -> None:
