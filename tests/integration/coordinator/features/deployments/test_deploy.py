@@ -641,7 +641,7 @@ def test_a_python_cron_job_uses_the_release(site: Site) -> None:
     site.write(SOURCE + job)
     cron = site.client.cron
     cron.apply([records.CronJobSpec(id="report", schedule=YEARLY, python="shop:report")])
-    cron.trigger("report")
+    wait_until(lambda: cron.trigger("report"), "the job has an owner")
     output = wait_until(lambda: cron.history(job_id="report").launches[0].output, "the job has run")
     cron.delete("report")
     assert output.strip() == b"two deployed"
