@@ -16,7 +16,6 @@ from coordinator.common.runtime.files import named_working_directory
 from coordinator.dev.daemons import program, running_with
 from coordinator.dev.errors import LocalError
 from coordinator.dev.machine import Machine
-from coordinator.features.deployments.archive import find_import_root
 
 NAME = "fleet"
 SYSTEM_UNITS = Path("/etc/systemd/system")
@@ -98,21 +97,17 @@ class Service:
         """Return whether the caller is the service's main process."""
         return self._ask("systemctl", "show", "--value", "--property=MainPID", NAME) == str(os.getpid())
 
-    def install(self, machine: Machine, prefix: Sequence[str] = (), *, app: str) -> None:
+    def install(self, machine: Machine, prefix: Sequence[str] = ()) -> None:
         """Write the unit for this Python environment and directory, and restart it. Raises LocalError or OSError.
 
         Args:
             prefix: A command that executes `clusterctl serve`.
-            app: What a reload of the service deploys.
         """
         app_directory = named_working_directory()
-        deploy = ["--config", str(machine.config_path), "deploy", app]
-        if machine.has_joined and not find_import_root(Path(app_directory), app):
-            deploy += ["--release", "current"]  # It has no code of its own, but it has libraries and variables.
         unit = _UNIT.format(
             app_directory=app_directory,
             named_directory=json.dumps(f"PWD={app_directory}", ensure_ascii=False),
-            reload=_clusterctl_line(*deploy),
+            reload=_clusterctl_line("--config", str(machine.config_path), "deploy", "--for-worker", machine.worker_id),
             start=_clusterctl_line("serve", "--dir", str(machine.directory), prefix=prefix),
             target="multi-user.target" if self._is_root else "default.target",
         )

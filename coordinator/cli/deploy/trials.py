@@ -45,7 +45,7 @@ class Trials:
             if pool in self._proved_pools:
                 continue
             if not self._try_one_of(self._instances_of(pool) or self._start_instance(pool), pools):
-                echo(f"warning: pool {pool} has no instance, so the release was not tried there", err=True)
+                echo(f"warning: pool {pool} has no instance that answers, so the release was not tried there", err=True)
 
     def _live_instances(self) -> list[InstanceRollout]:
         instances = self._calls.releases_of(self._deployment.app).instances
@@ -92,9 +92,11 @@ class Trials:
                 problem = f"{instance.id} has not started the release within {self._timeout_s:g} s"
                 raise DefiniteError(f"{problem}; see the worker's log, or raise --wait") from None
             except CoordinatorError as error:
-                if may_retry(error) and instance is not instances[-1]:  # It has just stopped.
-                    continue
-                raise
+                if not may_retry(error):
+                    raise
+                # It may have just stopped, and a machine that is down holds up no deployment.
+                echo(f"warning: {instance.id} does not answer: {error}", err=True)
+                continue
             if result.failing_checks:
                 self._session.say(f"these health checks fail, as they did before: {', '.join(result.failing_checks)}")
             self._proved_pools.update(result.served_pools)

@@ -160,8 +160,7 @@ def _install(machine: Machine, cluster: MachineCluster, client: ClusterClient) -
         raise LocalError(_describe_removal(machine))
     sandbox = prepare_sandbox(machine.directory)
     service = Service()
-    app = worker_settings(cluster.config, machine.worker_id).app
-    service.install(machine, sandbox.prefix, app=app)
+    service.install(machine, sandbox.prefix)
     deadline_s = time.monotonic() + READY_TIMEOUT_S
     while not (summary := _summary(machine, cluster, client)):
         app_error = _app_error(machine, client)

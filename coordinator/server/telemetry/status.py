@@ -130,7 +130,8 @@ def _app_errors(inputs: StatusInputs) -> dict[str, str]:
 
 def _app_problems(inputs: StatusInputs) -> list[str]:
     """Name the workers, but not their errors, because every role can read the problems."""
-    failing = sorted(_app_errors(inputs))
+    # One that still has an earlier release is named by the deployments feature.
+    failing = sorted(name for name in _app_errors(inputs) if not inputs.metrics[name].app_report.is_ready)
     if not failing:
         return []
     return [

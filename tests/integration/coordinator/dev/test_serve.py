@@ -217,7 +217,7 @@ def test_the_service_is_valid(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     with monkeypatch.context() as patch:
         patch.setattr(subprocess, "call", lambda command, env: "restart" in command)
         with pytest.raises(LocalError, match="`systemctl restart fleet` failed"):
-            service.Service().install(Machine(tmp_path / "50% of $HOME", "1"), prefix=["/usr/bin/env", "--"], app=APP)
+            service.Service().install(Machine(tmp_path / "50% of $HOME", "1"), prefix=["/usr/bin/env", "--"])
     done = subprocess.run(["systemd-analyze", "verify", tmp_path / "fleet.service"], capture_output=True, check=True)
     assert b"fleet.service" not in done.stderr
 

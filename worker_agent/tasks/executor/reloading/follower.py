@@ -19,7 +19,7 @@ from contextlib import asynccontextmanager, suppress
 from typing import NamedTuple
 
 from coordinator.api.v1.catalog_pb2 import Catalog
-from coordinator.api.v1.release_pb2 import Deployment
+from coordinator.api.v1.release_pb2 import Deployment, Release
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model.errors import ConfigError, CoordinatorError
@@ -83,7 +83,7 @@ class ReleaseFollower:
         self._reloader = reloader
         self._was_connected_at = was_connected_at
         self._on_change = on_change
-        self._changing_to = 0
+        self._changing_to: Release | None = None
         store.keepers.append(lambda: [self.deployment.release.archive_hash])
 
     @property
@@ -94,7 +94,10 @@ class ReleaseFollower:
     @property
     def next_number(self) -> int:
         """See `InstanceStatus.next_release`."""
-        return self._changing_to or self.number
+        # All instances change at once, so each must go on serving. One that returns later is not needed for that.
+        if self._changing_to and not self.error and self._was_connected_at(self._changing_to.deployed_unix_ms):
+            return self._changing_to.number
+        return self.number
 
     async def choose_first(self) -> Deployment | None:
         """Return what to load before the worker serves. None leaves a release that needs fetching to `run`."""
@@ -181,15 +184,12 @@ class ReleaseFollower:
             wanted = self.deployment
         if self.environment and self._is_same_release(wanted):
             return
-        # All instances change at once, so each must go on serving. One that returns later is not needed for that.
-        has_failed = bool(self.error)
-        if not has_failed and self._was_connected_at(wanted.release.deployed_unix_ms):
-            self._changing_to = wanted.release.number
-            self._on_change()
+        self._changing_to = wanted.release
+        self._on_change()
         try:
             await self._load(wanted)
         finally:
-            self._changing_to = 0
+            self._changing_to = None
             self._on_change()
 
     async def _load(self, deployment: Deployment) -> None:
