@@ -75,6 +75,8 @@ class Machine:
         self.worker_id: str = ids["worker"]
         self.detects_host = bool(ids.get("detects_host"))
         """Whether the address is that of the default route, and not one that the operator chose."""
+        self.joined_llm: str = ids.get("joined_llm", "")
+        """The [llm] table that it got when it joined, as `Release.llm`."""
 
     @property
     def has_joined(self) -> bool:
@@ -82,9 +84,14 @@ class Machine:
         return self.master_id != "m1"
 
     def create(self) -> None:
-        """Create the directory and record the daemons' ids and `detects_host`."""
+        """Create the directory and record the daemons' ids, `detects_host` and `joined_llm`."""
         make_private_directory(self.directory)
-        ids = {"master": self.master_id, "worker": self.worker_id, "detects_host": self.detects_host}
+        ids = {
+            "master": self.master_id,
+            "worker": self.worker_id,
+            "detects_host": self.detects_host,
+            "joined_llm": self.joined_llm,
+        }
         write_durably(self.directory / MARKER_NAME, json.dumps(ids).encode())
 
     def save_variables(self, variables: Mapping[str, str]) -> None:

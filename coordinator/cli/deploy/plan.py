@@ -7,7 +7,6 @@ import json
 import os
 import site
 import socket
-import tomllib
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -25,9 +24,10 @@ from coordinator.common.model.errors import DefiniteError
 from coordinator.common.model.formatting import format_names
 from coordinator.common.runtime import lock
 from coordinator.common.runtime.sources import FRAMEWORK, SHARED_DATA_DIRECTORIES
+from coordinator.dev.machine import Machine
 from coordinator.features.deployments.archive import find_import_root, hash_of, make_archive
 from coordinator.features.deployments.client import GRACE_S
-from coordinator.features.deployments.environment import KEY_OPTIONS
+from coordinator.features.deployments.environment import read_llm_table
 from coordinator.features.deployments.packing import CannotPack, read_directory
 from coordinator.features.deployments.variables import check_variables
 
@@ -49,7 +49,7 @@ def plan_directory(session: Session, current: Deployment, *, left_out: Collectio
     directory = Path.cwd()
     config = session.load_config()
     # A laptop's configuration often has only addresses. That must not reset the model.
-    release = Release(llm=_read_llm_table(session.find_config()) or current.release.llm)
+    release = Release(llm=_own_llm_table(session.find_config()) or current.release.llm)
     is_example = app.startswith("worker_agent.")
     if is_example or not find_import_root(directory, app):
         _require_installed(current, directory)
@@ -155,13 +155,15 @@ def _require_installed(current: Deployment, directory: Path) -> None:
         raise CannotPack(problem)
 
 
-def _read_llm_table(config_path: Path | None) -> str:
-    """Return the file's table as `Release.llm`. This shell's overrides are no part of a release."""
-    document = tomllib.loads(config_path.read_text(encoding="utf-8-sig")) if config_path else {}
-    if "llm" not in document:
+def _own_llm_table(config_path: Path | None) -> str:
+    """Return a file's [llm] as `Release.llm`, or "" if it says nothing about the models.
+
+    The table that a machine got when it joined counts only once it is edited, or it would undo later deployments.
+    """
+    if config_path is None:
         return ""
-    table = {name: value for name, value in document["llm"].items() if name not in KEY_OPTIONS}
-    return json.dumps(table, sort_keys=True)
+    table = read_llm_table(config_path.read_text(encoding="utf-8-sig"))
+    return "" if table == Machine(config_path.parent, name="").joined_llm else table
 
 
 def _cluster_paths(session: Session, config: ClusterConfig | None) -> Iterator[Path]:

@@ -13,7 +13,7 @@ from coordinator.cli.machines import Daemons, remove_daemons
 from coordinator.cli.serve.release import import_current_release
 from coordinator.client import ClusterClient
 from coordinator.common.config.addresses import LOOPBACK, check_address, join_address, split_address
-from coordinator.common.config.loader import master_settings, worker_settings
+from coordinator.common.config.loader import master_settings, render, worker_settings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.console.output import echo
 from coordinator.common.model.errors import CoordinatorError
@@ -34,6 +34,7 @@ from coordinator.dev.own_address import default_host, is_local, leads_here, reso
 from coordinator.dev.quickstart import check_not_in_use
 from coordinator.dev.service import Service, has_systemd
 from coordinator.features.auth.enrolment.join import STATE_FILE, join_as_master
+from coordinator.features.deployments.environment import read_llm_table
 from coordinator.features.deployments.history import SAVED_DEPLOYMENT_NAME
 
 REPLACE_TIMEOUT_S = 120.0
@@ -74,6 +75,7 @@ def prepare(
 
     if join and not saved:
         _add_master(machine, config)
+        machine.joined_llm = read_llm_table(render(config))
     if config != saved or host:
         machine.create()
         save_config(directory, config)

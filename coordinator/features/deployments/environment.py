@@ -8,6 +8,7 @@
 from __future__ import annotations
 
 import json
+import tomllib
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 
@@ -95,6 +96,16 @@ def check_carried_keys(current: Deployment, new: Deployment, *, named: Collectio
 
 def _deployed_settings(deployment: Deployment, pool: str) -> AppSettings:
     return AppSettings(variables_of_pools(deployment.variables, [pool]), read_llm(deployment.release.llm, {}))
+
+
+def read_llm_table(config_text: str) -> str:
+    """Return a configuration's [llm] as `Release.llm`, or "" if it has none or only a key."""
+    table = tomllib.loads(config_text).get("llm")
+    if table is None:
+        return ""
+    deployed = {name: value for name, value in table.items() if name not in KEY_OPTIONS}
+    has_only_key = table and not deployed
+    return "" if has_only_key else json.dumps(deployed, sort_keys=True)
 
 
 def read_llm(llm_json: str, variables: Mapping[str, str]) -> LlmSettings:

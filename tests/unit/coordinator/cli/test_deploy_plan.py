@@ -1,0 +1,36 @@
+"""Which [llm] settings a release gets."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from coordinator.api.v1.release_pb2 import Deployment, Release
+from coordinator.cli.deploy.plan import plan_directory
+from coordinator.common.config.loader import render
+from coordinator.common.console.session import Session
+from coordinator.dev.app import EXAMPLE_APP
+from coordinator.dev.machine import Machine, new_cluster
+
+DEPLOYED = '{"model": "deployed"}'
+
+
+@pytest.mark.parametrize(
+    ("table", "expected"),
+    [
+        ("", DEPLOYED),
+        ('[llm]\napi_key = "secret"', DEPLOYED),
+        ('[llm]\nmodel = "from the join"', DEPLOYED),
+        ('[llm]\nmodel = "edited"\napi_key = "secret"', '{"model": "edited"}'),
+        ("[llm]", "{}"),
+    ],
+)
+def test_only_a_table_that_the_operator_wrote_changes_the_model(tmp_path: Path, table: str, expected: str) -> None:
+    """A deployment from a laptop or from a machine that joined long ago must not undo a change."""
+    machine = Machine(tmp_path, "2")
+    machine.joined_llm = '{"model": "from the join"}'
+    machine.create()
+    machine.config_path.write_text(render(machine.at_host(new_cluster(), "127.0.0.1")) + table)
+    current = Deployment(app=EXAMPLE_APP, release=Release(number=1, llm=DEPLOYED))
+    assert plan_directory(Session(config_path=machine.config_path), current).deployment.release.llm == expected
