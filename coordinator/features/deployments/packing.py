@@ -32,6 +32,8 @@ _NEVER_PACKED = GitIgnoreSpec.from_lines(
         "*.__path_hook__",  # The confinement creates it beside the app, for a package from `pip install -e`.
     ]
 )
+_LOGS = GitIgnoreSpec.from_lines(["*.log", "nohup.out"])
+"""They may quote users, and would make a directory differ from its release. An ignore file can take them back."""
 _FOREIGN_MARKERS = ("pyvenv.cfg", "conda-meta", "serve.json", "quickstart.json")
 """A directory with one of these is a virtual environment or a cluster's own, whatever its name."""
 # The header alone is not enough, because code that parses keys contains it. In JSON, the line breaks are escaped.
@@ -66,7 +68,7 @@ def read_directory(root: Path, *, left_out: Collection[Path] = (), hidden: Colle
         raise CannotPack(f"cannot deploy {root}, which holds your home directory; give the app a directory of its own")
     walk = _Walk(root, left_out=left_out, hidden=hidden)
     try:
-        paths = list(walk.files(root, _ignore_files_above(root)))
+        paths = list(walk.files(root, [_IgnoreFile(root, _LOGS), *_ignore_files_above(root)]))
         _check_size(root, paths)
         return [_read(root, path) for path in paths]
     except OSError as error:

@@ -45,8 +45,8 @@ def test_secrets_and_environments_are_left_out_whatever_the_ignore_file_says(app
 def test_ignore_files_nest_and_ours_has_the_last_word(app: Path, tmp_path: Path) -> None:
     """The repository's rules apply to an app in a part of it, and a build's output can be taken back."""
     write(tmp_path, ".git/config")
-    write(tmp_path, ".gitignore", text="*.log\ndist/\n")
-    write(app, "a.log", "dist/page.html", "notes/draft.md", "notes/kept.log", "draft.md")
+    write(tmp_path, ".gitignore", text="*.db\ndist/\n")
+    write(app, "a.log", "a.db", "dist/page.html", "notes/draft.md", "notes/kept.log", "draft.md")
     write(app, "notes/.gitignore", text="/draft.md\n!kept.log")
     write(app, ".deployignore", text="!dist/")
     assert packed(app) == {"shop.py", "dist/page.html", "notes/kept.log", "draft.md"}
