@@ -9,6 +9,9 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+RECORD_CHARS_MAX = 8_192
+"""The lists are sorted, so a package's `__init__.py` comes early. Some have thousands of files."""
+
 
 def imported_libraries() -> dict[str, str]:
     """Return their versions by name. Blocks."""
@@ -24,6 +27,7 @@ def imported_libraries() -> dict[str, str]:
 
 def _first_module(record: Path) -> str:
     """Return the name of the outermost package or module in a library's list of files, preferring a public one."""
-    lines = record.read_text(encoding="utf-8", errors="replace").splitlines()
+    with record.open(encoding="utf-8", errors="replace") as file:
+        lines = file.readlines(RECORD_CHARS_MAX)
     paths = [line.partition(".py,")[0].removesuffix("/__init__") for line in lines if ".py," in line]
     return min(paths, key=lambda path: (path.count("/"), path.startswith("_")), default="").replace("/", ".")
