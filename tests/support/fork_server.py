@@ -17,6 +17,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+from coordinator.common.runtime.build import build_version
+
 PR_SET_NAME, PR_SET_MM, PR_SET_MM_MAP = 15, 35, 14
 
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -79,6 +81,7 @@ def main(modules: list[str]) -> None:
         gc.disable()
         for module in modules:
             import_module(module)
+        build_version()  # It reads every source file, and the children inherit its result.
         gc.freeze()  # A collection in a child would copy every page.
         gc.enable()
         assert len(os.listdir("/proc/self/task")) == 1, "an import has started a thread"

@@ -89,6 +89,5 @@ class SlowVerifier(Verifier):
         return "event"
 
 
-@app.webhook("/hook", verify=SlowVerifier())
 def hook(request: WebhookRequest) -> Reply:
     return Reply(WORD)

@@ -47,6 +47,8 @@ from worker_agent.testing import StandInModel
 SOURCE = Path(apps.__file__).with_name("reloaded.py").read_text()
 TWO = SOURCE.replace('"one"', '"two"')
 HANGING_HOOK = "\n@app.on_startup\nasync def hang():\n    await until_exists({gate!r})\n"
+WEBHOOK = '\napp.webhook("/hook", verify=SlowVerifier())(hook)\n'
+"""Only the tests that call it add it, because it costs each deployment another process."""
 YEARLY = "0 0 1 1 *"
 WORKERS: dict[str, dict[str, Any]] = {
     "w1": {"app": "shop:app"},
@@ -142,14 +144,14 @@ class Site:
     def worker(self) -> psutil.Process:
         return psutil.Process(self.cluster.process("w1").process_id)
 
-    def wait_for_old_processes_to_end(self) -> None:
+    def wait_for_old_processes_to_end(self, current_count: int = 1) -> None:
         def count_handlers() -> int:
             try:
                 return sum("worker_agent.handler.main" in child.cmdline() for child in self.worker.children())
             except psutil.Error:
                 return 0
 
-        wait_until(lambda: count_handlers() == 2, "only the processes for tasks and for webhooks remain")
+        wait_until(lambda: count_handlers() == current_count, "only the current processes remain")
 
 
 @pytest.fixture(scope="module")
@@ -197,6 +199,7 @@ def site(started: Site) -> Site:
 
 def test_no_request_fails_and_no_stream_breaks_during_deployments(site: Site) -> None:
     """Streamed turns and webhooks go on through a deployment, a failed one, one without grace, and a rollback."""
+    site.deploy(SOURCE + WEBHOOK)
     token = site.client.tokens.create(unique_name("load"))
     url = f"http://{gateway_address(site.cluster, 'w1')}"
     is_done = threading.Event()
@@ -230,11 +233,11 @@ def test_no_request_fails_and_no_stream_breaks_during_deployments(site: Site) ->
         callers = [threads.submit(repeat, request) for request in [talk] * 6 + [call_webhook] * 2]
         try:
             wait_for_answers("one")
-            said = site.deploy(TWO)
+            said = site.deploy(TWO + WEBHOOK)
             wait_for_answers("two")
             site.write("import missing")
             assert site.try_deploy()[0] == 1
-            site.deploy(SOURCE.replace('"one"', '"three"'), "--grace", "0")
+            site.deploy(SOURCE.replace('"one"', '"three"') + WEBHOOK, "--grace", "0")
             wait_for_answers("three")
             answers.clear()
             site.run_deploy("--rollback")
@@ -574,8 +577,8 @@ def test_a_pools_variable_reaches_only_the_instances_of_that_pool(site: Site) ->
     for pool, values in ("chat", ["of chat"]), ("default", []):
         with site.calls_as(site.admit_instance(pool)) as calls:
             assert [each.value for each in calls.current("shop:app").variables] == values
-    for pool, reason in ("default", "different values of GREETING"), ("caht", "has no pool 'caht'"):
-        status, said = site.try_deploy("--pool", pool, "--env", "GREETING", GREETING="other")
+    for pool, name, reason in ("default", "GREETING", "different values"), ("caht", "KEY", "has no pool 'caht'"):
+        status, said = site.try_deploy("--pool", pool, "--env", name, **{name: "other"})
         assert (status, reason in said) == (1, True), said
 
 
@@ -767,10 +770,10 @@ def test_a_deployment_repairs_a_worker_that_has_started_with_a_broken_app(site: 
     site.start_daemons()
     site.cluster.wait_ready()
     task = site.client.tasks.submit("describe", {"crash": False})
-    site.deploy(TWO, "--force")
+    site.deploy(TWO + WEBHOOK, "--force")
     assert task.result(WAIT_S) == ["two", 1, "hello"]
     assert httpx.post(f"http://{gateway_address(site.cluster, 'w1')}/hook", timeout=WAIT_S).text == "two"
-    site.wait_for_old_processes_to_end()
+    site.wait_for_old_processes_to_end(current_count=2)
 
 
 @pytest.mark.full
