@@ -82,16 +82,6 @@ async def read_and_wait(ctx: Context) -> int:
 
 
 @app.task
-async def crowded(ctx: Context) -> None:
-    """Change as many keys and schedules as one task may."""
-    for number in range(100):
-        await ctx.unschedule(f"old {number}")
-        await ctx.schedule(f"new {number}", "echo", {"text": ""}, every_s=86_400)
-    for number in range(900):
-        await ctx.state.put(str(number), number)
-
-
-@app.task
 async def echo(text: str) -> str:
     return text
 

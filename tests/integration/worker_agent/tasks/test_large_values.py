@@ -161,12 +161,6 @@ def test_one_turn_takes_appends_schedules_and_waits_through_a_retry(client: Clus
 
 
 @pytest.mark.behaviour
-def test_the_most_keys_and_schedules_fit_one_commit(client: ClusterClient) -> None:
-    client.tasks.submit("crowded", user=(user := unique_name("user"))).result(WAIT_S)
-    assert (len(list(client.state.scan(user))), len(client.schedules.list(user=user))) == (900, 100)
-
-
-@pytest.mark.behaviour
 def test_the_command_line(cluster: LocalCluster) -> None:
     arguments = json.dumps({"text": TEXT}).encode()
     shown = clusterctl(cluster, "-o", "json", "tasks", "submit", "echo", "--args", "@-", "--wait", stdin=arguments)

@@ -217,3 +217,21 @@ def test_a_missing_extra_is_one_line(
     module.write_text(f"import {imported}\n")
     with pytest.raises(ConfigError, match=rf"^.*my_agent.py:1: .*pip install 'fleet-coordinator\[{extra}\]'`$"):
         load_app("my_agent:app")
+
+
+async def test_the_most_keys_and_schedules_fit_one_commit() -> None:
+    """A task changes as many of both as it may."""
+    crowded = App()
+
+    @crowded.task
+    async def fill(ctx: Context) -> None:
+        for number in range(100):
+            await ctx.unschedule(f"old {number}")
+            await ctx.schedule(f"new {number}", "fill", every_s=86_400)
+        for number in range(900):
+            await ctx.state.put(str(number), number)
+
+    async with AppTester(crowded) as tester:
+        await tester.run(fill, user="ann")
+        assert len(tester.state["ann"]) == 900
+        assert len(tester.schedules("ann")) == 100
