@@ -92,11 +92,15 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, model: StandInModel) -> It
             yield running
 
 
-@pytest.fixture
-def one_worker(tmp_path: Path, model: StandInModel) -> Iterator[LocalCluster]:
-    """For tests that deploy often and need no failover. Every restart imports the model's client again."""
-    (tmp_path / "prompts.py").write_text(APP)
-    with app_cluster(tmp_path, "prompts:app", workers=1, stop_grace_s=0.1) as running:
+@pytest.fixture(scope="module")
+def one_worker(tmp_path_factory: pytest.TempPathFactory, model: StandInModel) -> Iterator[LocalCluster]:
+    """For tests that deploy often and need no failover. Every restart imports the model's client again.
+
+    The edits stay, so a test must not edit a handler that another one runs here.
+    """
+    directory = tmp_path_factory.mktemp("one_worker")
+    (directory / "prompts.py").write_text(APP)
+    with app_cluster(directory, "prompts:app", workers=1, stop_grace_s=0.1) as running:
         yield running
 
 
@@ -200,7 +204,7 @@ def test_an_acceptance_covers_the_tasks_that_are_still_asleep(one_worker: LocalC
     wait_for_signal(late, "first")
     assert not other.get().accepted_differences
 
-    deploy(one_worker, edited.replace("Be fair.", "Be just."))
+    deploy(one_worker, edited.replace("plan trips", "plan tours"))
     late.signal("first")
     for task in early, late:
         task.signal("second")
