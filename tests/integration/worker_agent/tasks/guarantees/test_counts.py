@@ -16,7 +16,7 @@ from coordinator.dev.dashboard import running_dashboard
 from coordinator.dev.local_cluster import LocalCluster
 from tests.integration.worker_agent.tasks.guarantees.support import APP
 from tests.support.access import clusterctl
-from tests.support.app_cluster import app_cluster
+from tests.support.app_cluster import app_cluster, start_all
 from tests.support.dashboard import Visitor
 from tests.support.owners import spread_users
 from tests.support.waiting import WAIT_S, wait_until
@@ -40,6 +40,19 @@ def with_dead_letters(directory: Path, replicas: int) -> Iterator[LocalCluster]:
         yield cluster
 
 
+@pytest.fixture(scope="module")
+def single_copies(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    with with_dead_letters(tmp_path_factory.mktemp("single_copies"), replicas=1) as running:
+        yield running
+
+
+@pytest.fixture
+def cluster(single_copies: LocalCluster) -> LocalCluster:
+    """Return the cluster with one copy of each shard, once it has recovered from the previous test."""
+    start_all(single_copies)
+    return single_copies
+
+
 def run(cluster: LocalCluster, command: str) -> str:
     return " ".join(clusterctl(cluster, command).split())
 
@@ -55,9 +68,9 @@ def wait_for_all_six(cluster: LocalCluster) -> None:
     wait_until(is_complete, "all dead letters are counted")
 
 
-def test_every_display_names_the_shards_that_are_unavailable(tmp_path: Path) -> None:
+def test_every_display_names_the_shards_that_are_unavailable(cluster: LocalCluster) -> None:
     """Their worker has the only copies. Its restart completes the counts."""
-    with with_dead_letters(tmp_path, replicas=1) as cluster, running_dashboard(cluster) as address:
+    with running_dashboard(cluster) as address:
         client = cluster.client()
         visitor = Visitor(f"http://{address}").sign_in(client.tokens.create("ops", role="operator"))
         silent = [each.id for each in sorted(client.shards.list().shards, key=lambda s: s.lo) if each.primary == "w2"]
@@ -92,9 +105,9 @@ def test_every_display_names_the_shards_that_are_unavailable(tmp_path: Path) -> 
         wait_for_all_six(cluster)
 
 
-def test_a_complete_list_waits_for_a_shard_like_any_other_call(tmp_path: Path) -> None:
+def test_a_complete_list_waits_for_a_shard_like_any_other_call(cluster: LocalCluster) -> None:
     """It outlasts two partial lists, which give up after a few seconds each."""
-    with with_dead_letters(tmp_path, replicas=1) as cluster, ThreadPoolExecutor(1) as pool:
+    with ThreadPoolExecutor(1) as pool:
         client = cluster.client(timeout_s=2 * WAIT_S)
         cluster.kill("w2")
         complete = pool.submit(client.queues.dead)
