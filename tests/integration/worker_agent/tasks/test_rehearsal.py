@@ -15,6 +15,7 @@ from coordinator.client import TaskHandle
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.access import clusterctl
 from tests.support.app_cluster import app_cluster
+from tests.support.providers import openai_environment
 from tests.support.waiting import WAIT_S, wait_until
 from worker_agent.testing import StandInModel
 
@@ -104,7 +105,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     directory = tmp_path_factory.mktemp("rehearsal")
     (directory / "shop.py").write_text(APP)
     with StandInModel(default="Hello.") as model, pytest.MonkeyPatch.context() as patch:
-        for name, value in model.environment.items():
+        for name, value in openai_environment(model).items():
             patch.setenv(name, value)
         with app_cluster(directory, "shop:app", workers=1, stop_grace_s=0.1) as cluster:
             client = cluster.client()
@@ -127,7 +128,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 def rehearse(site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Rehearse:
     """Return a function that rehearses some source from another directory, and without a model's key, as CI would."""
     monkeypatch.chdir(tmp_path)
-    for name in site.model.environment:
+    for name in openai_environment(site.model):
         monkeypatch.delenv(name)
 
     def run(source: str, options: str = "", status: int = 0) -> dict[str, Any]:
