@@ -32,6 +32,8 @@ from coordinator.features.scaling.provisioning.status import PoolStatus, pool_st
 from coordinator.features.tasks.catalog import INSTANCES, POOLS
 
 INTERVAL_S = 1.0
+UNSCALED_PAUSE_S = 4.0
+"""Without an autoscaled pool, the leader only looks for a newly applied table, so that an idle master sleeps."""
 STARTUP_GRACE_S = 15.0
 """How long a new leader waits for a pool's workers to report before it starts instances in their place."""
 
@@ -93,6 +95,9 @@ class ScalingLeader:
             await asyncio.sleep(INTERVAL_S)
             state = await self._state()
             self._follow_settings(state)
+            if not autoscalers and not POOL_SCALES.of(state):
+                await asyncio.sleep(UNSCALED_PAUSE_S)
+                continue
             if state.cluster_version < CLUSTER_VERSION:
                 continue
             is_settled = self._master.clock.monotonic() >= grace_ends_s
