@@ -545,7 +545,7 @@ class Executor:
 
     def _status_of(self, pool: str, metrics: session_pb2.NodeMetrics) -> dispatch_pb2.InstanceStatus:
         request = self._registration.request
-        takes_tasks = bool(self._offered[pool]) and self._supervisor.is_ready(pool)
+        takes_tasks = bool(self._offered[pool]) and self._supervisor.is_ready(pool) and not self.releases.is_catching_up
         status = dispatch_pb2.InstanceStatus(
             slots=self._capacity.offered_slots(pool, request.instance.slots[pool]) if takes_tasks else 0,
             is_draining=self.is_draining,

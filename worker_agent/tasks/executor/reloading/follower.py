@@ -5,6 +5,7 @@ The catalog has the release's number. When that changes, the instance asks the m
 Invariants:
 
 1. A starting instance offers no slot until `has_settled`: it has the current release, or has failed to load it.
+   Nor does a returning one while it `is_catching_up`. Its own dispatcher may not have heard from the others yet.
 2. A failed load is repeated until it succeeds, or a later deployment cancels it. The old code stays meanwhile, and the
    dispatchers give it only what no instance with the current release could run (dispatcher/routing.py).
 3. On hold, an instance keeps a release that is newer than that of the restored masters.
@@ -94,10 +95,19 @@ class ReleaseFollower:
     @property
     def next_number(self) -> int:
         """See `InstanceStatus.next_release`."""
-        # All instances change at once, so each must go on serving. One that returns later is not needed for that.
-        if self._changing_to and not self.error and self._was_connected_at(self._changing_to.deployed_unix_ms):
+        if self._changing_to and not self.error and not self.is_catching_up:
             return self._changing_to.number
         return self.number
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether it was away at a deployment, and has yet to load that release or to fail.
+
+        The others change at once, so each of them must go on serving. One that returns later is not needed for that.
+        """
+        if self._changing_to is None or self.error:
+            return False
+        return not self._was_connected_at(self._changing_to.deployed_unix_ms)
 
     async def choose_first(self) -> Deployment | None:
         """Return what to load before the worker serves. None leaves a release that needs fetching to `run`."""
