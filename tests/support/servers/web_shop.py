@@ -37,7 +37,8 @@ _PAGES = {
     "/dialog": """<button onclick="confirm('Really?') && fetch('/buy', {method: 'POST', body: 'sure'})">Erase</button>
         <button disabled>Locked</button>""",
     "/slow": "<form method=post action=/held><button>Buy</button></form>",
-    "/clock": """<form method=post action=/buy><span id=left></span><button>Buy</button></form>
+    "/clock": """<form method=post action=/buy>
+        <span id=left style="display: inline-block; width: 20em"></span><button>Buy</button></form>
         <script>setInterval(() => left.textContent = performance.now(), 20)</script>""",
     "/long": "".join(f"<p>Paragraph {number} of a long article.</p>" for number in range(1000)),
     "/papers": "<a href=/terms.pdf>Terms</a> <a href=/stored.pdf target=_blank>Stored</a>",
