@@ -59,7 +59,10 @@ def plan_directory(session: Session, current: Deployment, *, left_out: Collectio
     archive = make_archive(files)
     release.archive_hash = hash_of(archive)
     size_bytes = sum(len(file.content) for file in files)
-    return Plan(_following(current, release), archive, f"{directory} ({len(files):,} file(s), {size(size_bytes)})")
+    origin = f"{directory} ({len(files):,} file(s), {size(size_bytes)})"
+    if (directory / ".env").is_file():
+        origin += ", without .env"
+    return Plan(_following(current, release), archive, origin)
 
 
 def plan_copy(session: Session, current: Deployment, earlier: Release) -> Plan:
@@ -112,20 +115,21 @@ def describe_changes(current: Deployment, new: Deployment) -> Iterator[str]:
 
 
 def describe_lost_variables(session: Session, deployment: Deployment) -> str:
-    """Name the variables that only ./.env has, or return "". An app that calls `load_dotenv` would lose them."""
+    """Name the variables whose values in ./.env will not serve, or return "". The app may call `load_dotenv`."""
     if not deployment.release.archive_hash or deployment.release.copy_of:
         return ""
     try:
-        names = set(dotenv_values(".env", interpolate=False))
+        in_file = dotenv_values(".env", interpolate=False)
     except (OSError, ValueError):
         return ""
-    names.difference_update(variable.name for variable in deployment.variables)
+    deployed = {variable.name: variable.value for variable in deployment.variables}
+    names = {name for name, value in in_file.items() if deployed.get(name) != value}
     for instance in session.client(DeployCalls).releases_of(deployment.app).instances:
         names.difference_update(instance.report.machine_variables)
     if not names:
         return ""
     needed = format_names(sorted(names))
-    return f"a release has no .env; if the app needs {needed}, run `clusterctl deploy --env-file .env`"
+    return f"a release has no .env; to use that file's {needed}, run `clusterctl deploy --env-file .env`"
 
 
 def label_of(variable: AppVariable | records.AppVariable) -> str:

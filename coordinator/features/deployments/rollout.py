@@ -81,7 +81,7 @@ def find_differences(app: str, current: Release, instances: Sequence[InstanceRol
     for names, ids in _group({each.id: ", ".join(each.report.shadowed_variables) for each in serving}).items():
         yield (
             f"on {format_names(ids)}, the machine's value of {names} is shadowed by the deployed one; "
-            "remove it from the machine and deploy again, or run `clusterctl deploy --unset NAME`"
+            "remove it there, usually from worker.env, and run `clusterctl deploy --release current`"
         )
     for names, ids in _group({each.id: ", ".join(each.report.llm_overrides) for each in serving}).items():
         yield (
