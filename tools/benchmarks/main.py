@@ -39,7 +39,8 @@ def main(arguments: list[str]) -> int:
     length.add_argument("--full", action="store_true", help="the full size, which can take more than five minutes")
     parser.add_argument("--record", action="store_true", help="put the results into the README's chart")
     parser.add_argument("--trace", type=Path, metavar="PATH", help="a CSV trace of the load (tasks, quota, scaling)")
-    parser.add_argument("--systems", metavar="A,B", help="measure only these systems (turn, waits)")
+    parser.add_argument("--systems", metavar="A,B", help="measure only these systems (stream, turn, waits)")
+    parser.add_argument("--scenarios", metavar="A,B", help="measure only these scenarios (stream)")
     options = parser.parse_args(arguments)
     if options.name is None:
         print("\n".join(modules))
@@ -60,12 +61,15 @@ def main(arguments: list[str]) -> int:
     begun_s = time.perf_counter()
     module = importlib.import_module(modules[options.name])
     selection = {}
-    if options.systems:
-        selection["systems"] = options.systems.split(",")
-        if not hasattr(module, "SYSTEMS"):
-            parser.error(f"the {options.name} benchmark does not take --systems")
-        if not set(selection["systems"]) <= set(module.SYSTEMS):
-            parser.error(f"--systems takes some of: {','.join(module.SYSTEMS)}")
+    for option, chosen in {"systems": options.systems, "scenarios": options.scenarios}.items():
+        if not chosen:
+            continue
+        selection[option] = chosen.split(",")
+        offered = getattr(module, option.upper(), ())
+        if not offered:
+            parser.error(f"the {options.name} benchmark does not take --{option}")
+        if not set(selection[option]) <= set(offered):
+            parser.error(f"--{option} takes some of: {','.join(offered)}")
     if options.trace:
         if not hasattr(module, "run_trace"):
             parser.error(f"the {options.name} benchmark does not take --trace")

@@ -1,4 +1,4 @@
-"""The stream benchmark reads whole replies from a real cluster, and gives up at its time limit."""
+"""The stream benchmark reads whole replies from a real cluster and from its peer."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -9,9 +9,8 @@ import pytest
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
-from tests.support.waiting import WAIT_S
-from tools.benchmarks.stream.benchmark import APP, PROVIDER, SOURCES, Size, measure
-from tools.benchmarks.stream.reader import Source
+from tools.benchmarks.stream.benchmark import measure
+from tools.benchmarks.stream.systems import APP, PROVIDER, System, running_peer
 from tools.dev.models import api_server
 
 pytestmark = pytest.mark.full
@@ -27,14 +26,18 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         yield running
 
 
-@pytest.mark.parametrize("source", SOURCES)
-async def test_every_token_is_measured(cluster: LocalCluster, source: Source) -> None:
+async def check_one_turn(system: System) -> None:
     emit = Mock()
-    assert await measure(emit, cluster, source, Size(users=2, turns=1, limit_s=WAIT_S, tokens=5)) == 0
+    assert await measure(emit, system, "30", duration_s=0.2) == 0
     results = {call.args[1]: call.args for call in emit.call_args_list}
-    assert results["cpu_ms_per_token"][2] > 0
-    assert len(results["token_delay_ms"][5]) == 10
+    assert results["cpu_ms_per_turn"][2] > 0
+    assert len(results["token_delay_ms"][5]) == 200
 
 
-async def test_turns_that_outlast_the_limit_fail_even_if_they_were_never_sent(cluster: LocalCluster) -> None:
-    assert await measure(Mock(), cluster, "emit", Size(users=1, turns=3, limit_s=0.1, tokens=5)) == 3
+async def test_every_token_of_ours_is_measured(cluster: LocalCluster) -> None:
+    await check_one_turn(System.of_cluster(cluster))
+
+
+async def test_every_token_of_the_peer_is_measured(cluster: LocalCluster) -> None:
+    with running_peer(cluster.config.llm.base_url) as peer:
+        await check_one_turn(peer)

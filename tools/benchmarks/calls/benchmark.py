@@ -12,15 +12,12 @@ import itertools
 import math
 import os
 import random
-import ssl
 import time
 
-import aiohttp
-
-from coordinator.common.tls.certificates import ca_files
 from coordinator.dev.local_cluster import LocalCluster
 from tools.benchmarks.result import OURS, Emit, emit_quantiles
-from tools.benchmarks.stream.benchmark import PROVIDER, WARM_UP, Size, load, running, sign_in
+from tools.benchmarks.stream.load import PERIOD_S, plan, send, warm_up
+from tools.benchmarks.stream.systems import PROVIDER, System, running
 from tools.dev.models import api_server
 from tools.dev.telephone import Caller, Exchange, Network
 
@@ -48,19 +45,19 @@ def run_turns(emit: Emit, streamed_turns: int) -> None:
     with api_server(PROVIDER) as provider_url, Exchange() as exchange:
         os.environ["TWILIO_API"] = exchange.url
         for workers in (1, 3):
-            size = Size(STREAMING_USERS, turns=streamed_turns, limit_s=20 * streamed_turns, workers=workers)
             with running(provider_url, workers, APP) as cluster:
-                asyncio.run(measure(emit, cluster, exchange, size))
+                asyncio.run(measure(emit, cluster, exchange, streamed_turns=streamed_turns))
 
 
-async def measure(emit: Emit, cluster: LocalCluster, exchange: Exchange, size: Size) -> None:
+async def measure(emit: Emit, cluster: LocalCluster, exchange: Exchange, *, streamed_turns: int) -> None:
     """Connect the callers, and emit the results of both cases."""
     client = cluster.client()
     addresses = [each.gateway_address for each in client.tasks.catalog().instances.values()]
-    trust = ssl.create_default_context(cafile=ca_files(cluster.certificates)[0])
-    async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0, ssl=trust)) as http:
-        users = await sign_in(client, http, size.users)
-        await load(http, users, "llm", WARM_UP)
+    workers = len(cluster.worker_ids)
+    system = System.of_cluster(cluster)
+    async with system.connect() as http:
+        users = await system.sign_in(http, "user", STREAMING_USERS)
+        await warm_up(http, users)
         callers = []
         links = []
         for number, address in zip(range(CALLERS), itertools.cycle(addresses)):
@@ -73,14 +70,15 @@ async def measure(emit: Emit, cluster: LocalCluster, exchange: Exchange, size: S
             await caller.hear()
             await ask(caller)
 
-        alone_ms = await converse(callers, start_s=0, duration_s=2 * size.period_s)
-        emit_quantiles(emit, OURS, "first_token_delay_ms", "ms", {"workers": size.workers, "users": 0}, alone_ms)
+        alone_ms = await converse(callers, start_s=0, duration_s=2 * PERIOD_S)
+        emit_quantiles(emit, OURS, "first_token_delay_ms", "ms", {"workers": workers, "users": 0}, alone_ms)
         # The streaming users begin spread over one period, and end likewise.
-        talking = converse(callers, start_s=size.period_s, duration_s=(size.turns - 1) * size.period_s)
-        delays_ms, turns = await asyncio.gather(talking, load(http, users, "llm", size))
-        params = {"workers": size.workers, "users": size.users}
+        talking = converse(callers, start_s=PERIOD_S, duration_s=(streamed_turns - 1) * PERIOD_S)
+        turns = plan(users, begun_s=time.monotonic(), duration_s=streamed_turns * PERIOD_S)
+        delays_ms, ended_s = await asyncio.gather(talking, send(http, turns))
+        params = {"workers": workers, "users": STREAMING_USERS}
         emit_quantiles(emit, OURS, "first_token_delay_ms", "ms", params, delays_ms)
-        emit(OURS, "failed", sum(bool(turn.failure) for turn in turns), "turns", params)
+        emit(OURS, "failed", sum(bool(turn.parse(ended_s).failure) for turn in turns), "turns", params)
         for caller in callers:
             await caller.hang_up()
 

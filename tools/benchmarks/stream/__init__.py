@@ -1,1 +1,1 @@
-"""`tools/bench stream`: the cost and the delay of streamed tokens."""
+"""`tools/bench stream`: the cost and the delay of streamed turns, up to overload."""

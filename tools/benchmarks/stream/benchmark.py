@@ -1,229 +1,216 @@
-"""Measure streamed turns over HTTP: two steps of 200-500 ms, and then 200 tokens at 50 a second.
+"""Measure the README's turn over HTTPS, on one worker and on plain aiohttp with Pydantic AI.
 
-The cluster has the settings of `clusterctl serve`, with one worker or three, and the app sets none.
+A reply has 200 tokens, at 50 a second. Each user sends a turn every 5 s, even if the last still runs. The cluster has
+the settings of `clusterctl serve`, and the app sets none. Ordinary users, P0 and a flooding user are reported apart.
 
-- `cpu_ms_per_token`: the CPU time of all of the cluster's processes, divided by the tokens that the readers got.
-- `token_delay_ms`: from when a token was due until its reader has it.
-- `first_token_delay_ms`: from when a turn was due until its first token, less the steps' own time.
-- `failed`: turns that did not succeed with every token once and in order. The reasons go to standard error.
-- `unfinished`: those of the failed turns that only ran into the case's time limit.
+- `cpu_ms_per_turn`: the CPU time of all of the system's processes, for each completed turn below P0.
+- `first_token_ms`: of the turns that were not refused, from when a turn was due, or from its last retry.
+- `first_token_with_retries_ms`: the same, always from when it was due.
+- `token_delay_ms`: from when the provider was due to send a token until its reader has it.
+- `turns`: how many were `refused` (429 or 503 with Retry-After) and `accepted`. Of the latter, how many had a first
+  token `within 2 s`, and how many `failed` to bring every token once and in order. The reasons go to standard error.
+- `refusals`: the refused requests, where clients retry.
+- `harness_cores`: the CPU time that the clients and the provider have used, for each second of arrivals.
+- `process_ready_ms`: from when a further handler process appears until the first token of its first turn.
 """
 
 from __future__ import annotations
 
 import asyncio
-import itertools
-import math
-import os
-import random
-import ssl
+import gc
 import sys
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
-from typing import get_args
 from uuid import uuid4
 
 import aiohttp
 import psutil
+import uvloop
 
-from coordinator.client import ClusterClient
-from coordinator.common.config.settings import ClusterConfig
-from coordinator.common.tls.certificates import ca_files
-from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.dev.machine import new_cluster
+from coordinator.common.runtime.open_files import raise_open_file_limit
 from tools.benchmarks.result import OURS, Emit, Params, emit_quantiles
-from tools.benchmarks.stream.reader import UNFINISHED, ObservedTurn, Source
-from tools.benchmarks.stream.tokens import TOKEN_INTERVAL_S
-from tools.benchmarks.turn.benchmark import scratch
-from tools.benchmarks.turn.systems import START_TIMEOUT_S, TurnError, call, when_ready
-from tools.dev.environment import ROOT
+from tools.benchmarks.stream import load
+from tools.benchmarks.stream.reader import Conversation, Turn
+from tools.benchmarks.stream.systems import PEER, PROVIDER, System, cpu_s, start_system
+from tools.benchmarks.turn.systems import START_TIMEOUT_S, call
 from tools.dev.models import api_server
 
-SOURCES: tuple[Source, ...] = get_args(Source)
-PROVIDER = (sys.executable, "-m", "tools.benchmarks.stream.provider")
-APP = "tools.benchmarks.stream.app:app"
-STEPS, STEP_S_MIN, STEP_S_MAX = 2, 0.2, 0.5
-SET_UP_S = 25
-"""What starting and warming up a cluster takes on a busy machine."""
+SYSTEMS = (OURS, PEER)
+WARM_UP_USERS = 4
+CALLERS = 20
+"""Together they send four turns of P0 a second."""
+CALLER_TOKENS = 25
+FLOOD_THREADS = 500
+"""The flooding user sends as much as all of the others."""
+PROMPT_MS = 2_000
+POLL_S = 0.01
 
 
 @dataclass(frozen=True, slots=True)
-class Size:
-    """How much to measure in one case."""
+class Scenario:
+    """One kind of load."""
 
     users: int
-    turns: int
-    """For each user."""
-    limit_s: float
-    """When the readers give up. A cluster that keeps up needs `(turns + 1) * period_s`."""
-    tokens: int = 200
-    workers: int = 1
-    """`clusterctl serve` runs one on each machine. With three, every shard has three replicas."""
-    sources: tuple[Source, ...] = SOURCES
-
-    @property
-    def period_s(self) -> float:
-        """The time from one of a user's turns to the next, which is that of the longest turn."""
-        return STEPS * STEP_S_MAX + self.tokens * TOKEN_INTERVAL_S
+    has_peer: bool = False
+    has_long_history: bool = False
+    has_callers: bool = False
+    has_flood: bool = False
+    retries_at_once: bool = False
+    replaces_process: bool = False
+    """Instead of sending a load, time the start of a handler process."""
 
 
-WARM_UP = Size(users=24, turns=1, limit_s=START_TIMEOUT_S, tokens=2)
-"""Enough users to reach every handler process, whose first model call imports the provider's library."""
+# The light ones come first, because a cluster keeps the handler processes that a heavier one has added.
+SCENARIOS = {
+    "process": Scenario(users=0, replaces_process=True),
+    "30": Scenario(users=30, has_peer=True),
+    "50-p0": Scenario(users=50, has_callers=True),
+    "100": Scenario(users=100, has_peer=True),
+    "50-long": Scenario(users=50, has_peer=True, has_long_history=True),
+    "250": Scenario(users=250, has_peer=True, has_callers=True),
+    "500": Scenario(users=500, has_peer=True, has_callers=True),
+    "500-retry": Scenario(users=500, has_callers=True, retries_at_once=True),
+    "500-flood": Scenario(users=500, has_callers=True, has_flood=True),
+}
 
 
-def run(emit: Emit) -> None:
-    """Measure each case for a minute, and give an overloaded cluster three more to finish."""
-    cases = itertools.product((1, 3), (30, 100, 250, 500))
-    run_sizes(emit, [Size(users, turns=12, limit_s=240, workers=workers) for workers, users in cases])
+def run(emit: Emit, systems: Sequence[str] = SYSTEMS, scenarios: Sequence[str] = tuple(SCENARIOS)) -> None:
+    """Send turns for 30 s in each scenario. Much longer, and the long histories would be summarized."""
+    run_scenarios(emit, systems, scenarios, duration_s=30)
 
 
-def run_default(emit: Emit) -> None:
-    """Measure the cases that fit in five minutes. Only those with 500 users come near their limits."""
-    sizes = [
-        Size(30, turns=2, limit_s=20, sources=("llm",)),
-        Size(100, turns=3, limit_s=25),
-        Size(250, turns=2, limit_s=35, sources=("llm",)),
-        Size(500, turns=2, limit_s=50, sources=("emit", "llm")),
-        Size(100, turns=3, limit_s=25, workers=3, sources=("llm",)),
-        Size(500, turns=2, limit_s=50, workers=3, sources=("emit",)),
-    ]
-    run_sizes(emit, sizes, budget_s=330)
+def run_default(emit: Emit, systems: Sequence[str] = SYSTEMS, scenarios: Sequence[str] = tuple(SCENARIOS)) -> None:
+    """Send turns for 12 s in each scenario. In less time, a queue would absorb an overload."""
+    run_scenarios(emit, systems, scenarios, duration_s=12)
 
 
-def run_quick(emit: Emit) -> None:
-    """Measure 12,000 tokens from each source."""
-    run_sizes(emit, [Size(30, turns=2, limit_s=18)])
+def run_quick(emit: Emit, systems: Sequence[str] = SYSTEMS, scenarios: Sequence[str] = ("process", "100")) -> None:
+    """Measure the start of a process, and a turn's cost beside the peer's."""
+    run_default(emit, systems, scenarios)
 
 
-def run_sizes(emit: Emit, sizes: Sequence[Size], budget_s: float = math.inf) -> None:
-    """Measure the sources of each size, but start no case that could outlast `budget_s`."""
-    deadline_s = time.monotonic() + budget_s
-    cases = [(size, source) for size in sizes for source in size.sources]
+def run_scenarios(emit: Emit, systems: Sequence[str], scenarios: Sequence[str], *, duration_s: float) -> None:
+    """Run each scenario on one system and then on the other, so that the machine's speed has little time to change."""
+    raise_open_file_limit()
+    gc.set_threshold(50_000, 5, 1_000)  # A full collection would pause every reader at once.
     with api_server(PROVIDER) as provider_url, ExitStack() as stack:
-        cluster = None
-        for size, source in cases:
-            if time.monotonic() + SET_UP_S + size.limit_s > deadline_s:
-                print(f"skipping {source} with {size.users} users: out of time; use --full", file=sys.stderr)
-                continue
-            if cluster is None or len(cluster.worker_ids) != size.workers:
-                stack.close()
-                cluster = stack.enter_context(running(provider_url, size.workers))
-            if asyncio.run(measure(emit, cluster, source, size)):  # Failed turns may still run, and slow the next case.
-                cluster = None
+        harness = [psutil.Process(), *psutil.Process().children()]
+        lifetimes = {name: stack.enter_context(ExitStack()) for name in systems}
+        started: dict[str, System] = {}
+        for scenario in [each for each in SCENARIOS if each in scenarios]:
+            for name in systems:
+                if name == PEER and not SCENARIOS[scenario].has_peer:
+                    continue
+                if name not in started:
+                    started[name] = lifetimes[name].enter_context(start_system(name, provider_url))
+                failed = uvloop.run(measure(emit, started[name], scenario, duration_s=duration_s, harness=harness))
+                if failed:  # Those turns may still run, and would slow what follows.
+                    lifetimes[name].close()
+                    del started[name]
 
 
-@contextmanager
-def running(provider_url: str, workers: int, app: str = APP) -> Iterator[LocalCluster]:
-    """Start a cluster as `clusterctl serve` would. It is killed at the end, so that no backlog delays the stop."""
+async def measure(
+    emit: Emit, system: System, name: str, *, duration_s: float, harness: Sequence[psutil.Process] = ()
+) -> int:
+    """Emit the results of one scenario, and return how many turns failed. Raises TurnError if the set-up fails."""
+    scenario = SCENARIOS[name]
+    params: Params = {"scenario": name}
+    async with system.connect() as http:
+        early_users = await system.sign_in(http, "early", WARM_UP_USERS)
+        await load.warm_up(http, early_users)
+        if scenario.replaces_process:
+            emit(system.name, "process_ready_ms", await time_new_process(http, system, early_users[0]), "ms", params)
+            return 0
+        groups = await prepare(http, system, scenario, duration_s=duration_s)
+        before_s = cpu_s(system.processes())
+        harness_before_s = cpu_s(harness)
+        ended_s = await load.send(http, [turn for turns in groups.values() for turn in turns])
+        used_s = cpu_s(system.processes()) - before_s
+        emit(system.name, "harness_cores", (cpu_s(harness) - harness_before_s) / duration_s, "cores", params)
 
-    def configure(config: ClusterConfig) -> ClusterConfig:
-        served = new_cluster()
-        return replace(
-            served,
-            masters=config.masters,
-            llm=replace(served.llm, base_url=provider_url),
-            workers=tuple(replace(each, app=app, gateway_tls=True) for each in config.workers),
-        )
-
-    os.environ["PYTHONPATH"] = str(ROOT)
-    with scratch() as directory, LocalCluster(directory, masters=1, workers=workers, change=configure) as cluster:
-        cluster.start()
-        cluster.wait_ready(START_TIMEOUT_S)
-        pools = cluster.client().pools
-
-        def count_ready() -> int:
-            instances = [each for pool in pools.list() if pool.name == "default" for each in pool.instances]
-            return sum(bool(each.slots) for each in instances)
-
-        wait_until(lambda: count_ready() == workers, START_TIMEOUT_S, "every worker takes tasks")
-        yield cluster
-
-
-async def measure(emit: Emit, cluster: LocalCluster, source: Source, size: Size) -> int:
-    """Emit the results of one case, and return how many turns failed. Raises TurnError if the warm-up fails."""
-    trust = ssl.create_default_context(cafile=ca_files(cluster.certificates)[0])
-    async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0, ssl=trust)) as http:
-        users = await sign_in(cluster.client(), http, max(size.users, WARM_UP.users))
-        for turn in await load(http, users, source, WARM_UP):
-            if turn.failure:
-                raise TurnError(f"a turn of the warm-up failed: {turn.failure}")
-        before_s = cpu_s(cluster)
-        turns = await load(http, users, source, size)
-        ended_s, used_s = time.monotonic(), cpu_s(cluster) - before_s
-    params: Params = {"source": source, "users": size.users, "workers": len(cluster.worker_ids)}
-    return report(emit, params, turns, ended_s, used_s)
+    completed = 0
+    failed = 0
+    for group, turns in groups.items():
+        counts = report(emit, system.name, turns, params={**params, "group": group}, ended_s=ended_s)
+        failed += counts["failed"]
+        if group != "P0":
+            completed += counts["accepted"] - counts["failed"]
+    if completed:
+        emit(system.name, "cpu_ms_per_turn", 1_000 * used_s / completed, "ms", params)
+    return failed
 
 
-async def sign_in(client: ClusterClient, http: aiohttp.ClientSession, count: int) -> list[tuple[str, str]]:
-    """Divide `count` users among the gateways, and return each one's URL and token."""
-    headers = {"Authorization": f"Bearer {client.tokens.create(f'bench-{uuid4().hex}')}"}
-    instances = client.tasks.catalog().instances.values()
-    urls = [f"{'https' if each.gateway_tls else 'http'}://{each.gateway_address}/v1" for each in instances]
-    for url in urls:
-        await when_ready(http.get, f"{url}/models", headers=headers)
-    return [
-        (url, (await call(http.post, f"{url}/tokens?user=user{number}", headers=headers))["token"])
-        for number, url in zip(range(count), itertools.cycle(urls))
-    ]
+async def prepare(
+    http: aiohttp.ClientSession, system: System, scenario: Scenario, *, duration_s: float
+) -> dict[str, list[Turn]]:
+    """Sign everybody in, and return the turns of each group of users. The first is due in a moment."""
+    users = await system.sign_in(http, "user", scenario.users)
+    callers = await system.sign_in(http, "caller", CALLERS)
+    [flooder] = await system.sign_in(http, "flooder", 1)
+    if scenario.has_long_history:
+        await load.fill_histories(http, users)
+
+    begun_s = time.monotonic() + 0.2  # Planning and reading the CPU times must not make the first turns late.
+    groups = {"users": load.plan(users, begun_s=begun_s, duration_s=duration_s)}
+    if scenario.retries_at_once:
+        for turn in groups["users"]:
+            # By then, the user's next turn takes over.
+            turn.retry_until_s = min(turn.due_s + load.PERIOD_S, begun_s + duration_s)
+    if scenario.has_callers:
+        groups["P0"] = load.plan(callers, begun_s=begun_s, duration_s=duration_s, task="urgent", tokens=CALLER_TOKENS)
+    if scenario.has_flood:
+        threads = [replace(flooder, thread=uuid4().hex) for _ in range(FLOOD_THREADS)]
+        groups["flooder"] = load.plan(threads, begun_s=begun_s, duration_s=duration_s)
+    return groups
 
 
-async def load(
-    http: aiohttp.ClientSession, users: list[tuple[str, str]], source: Source, size: Size
-) -> list[ObservedTurn]:
-    """Run the same schedule of turns every time, given each user's gateway and token. Return all turns that were due.
-
-    The users begin evenly spread over one period. A user whose reply is late sends the next turn once it ends.
-    """
-    begun_s, generator, turns = time.monotonic(), random.Random(0), []
-
-    async def converse(url: str, secret: str, own: list[ObservedTurn]) -> None:
-        for turn in own:
-            await asyncio.sleep(turn.due_s - time.monotonic())
-            await turn.run(http, url, secret)
-
-    with suppress(TimeoutError):
-        async with asyncio.timeout(size.limit_s), asyncio.TaskGroup() as group:
-            for number, (url, secret) in enumerate(users[: size.users]):
-                thread, messages = uuid4().hex, list[dict[str, str]]()
-                for index in range(size.turns):
-                    steps_s = [generator.uniform(STEP_S_MIN, STEP_S_MAX) for _ in range(STEPS)]
-                    due_s = begun_s + (index + number / size.users) * size.period_s
-                    turns.append(ObservedTurn(source, due_s, steps_s, size.tokens, thread, messages))
-                group.create_task(converse(url, secret, turns[-size.turns :]))
-    return turns
+async def time_new_process(http: aiohttp.ClientSession, system: System, conversation: Conversation) -> float:
+    """Kill the shared handler process, and return the milliseconds from its successor's start to a first token."""
+    url = f"{conversation.url}/tasks/process_id?wait_s=30"
+    task = await call(http.post, url, json={}, headers=conversation.new_headers())
+    known = {process.pid: process for process in system.processes()}
+    known[task["result"]].kill()
+    async with asyncio.timeout(START_TIMEOUT_S):
+        while all(process.pid in known for process in system.processes()):  # noqa: ASYNC110
+            await asyncio.sleep(POLL_S)
+    appeared_s = time.monotonic()
+    return 1_000 * (await load.short_turn(http, conversation) - appeared_s)
 
 
-def cpu_s(cluster: LocalCluster) -> float:
-    """Return the CPU time of the daemons and all their descendants, including those that have exited."""
-    total_s = 0.0
-    for daemon_id in (*cluster.master_ids, *cluster.worker_ids):
-        if (process_id := cluster.process(daemon_id).process_id) is None:
-            raise TurnError("; ".join(cluster.exited()))
-        for process in (root := psutil.Process(process_id), *root.children(recursive=True)):
-            with suppress(psutil.NoSuchProcess):
-                total_s += sum(process.cpu_times()[:4])
-    return total_s
+def report(emit: Emit, system: str, turns: Sequence[Turn], *, params: Params, ended_s: float) -> dict[str, int]:
+    """Emit the results of turns whose readers stopped at `ended_s`, and return the counts of `turns`."""
+    accepted = [turn for turn in turns if not turn.is_refused]
+    first_token_ms = []
+    with_retries_ms = []
+    token_delay_ms = []
+    failures = Counter[str]()
+    for turn in accepted:
+        reply = turn.parse(ended_s)
+        token_delay_ms += reply.delays_ms
+        if reply.first_token_s is not None:
+            first_token_ms.append(1_000 * (reply.first_token_s - (turn.retried_s or turn.due_s)))
+            with_retries_ms.append(1_000 * (reply.first_token_s - turn.due_s))
+        if reply.failure:
+            failures[reply.failure] += 1
 
-
-def report(emit: Emit, params: Params, turns: list[ObservedTurn], ended_s: float, used_s: float) -> int:
-    """Emit the results of turns whose readers stopped at `ended_s`, and return how many failed."""
-    if tokens := sum(len(turn.delays_ms) for turn in turns):
-        emit(OURS, "cpu_ms_per_token", 1_000 * used_s / tokens, "ms", params)
-    delays_ms = {
-        "token_delay_ms": [each for turn in turns for each in turn.delays_ms + turn.overdue_ms(ended_s)],
-        "first_token_delay_ms": [each for turn in turns for each in turn.first_token_delays_ms(ended_s)],
-    }
+    delays_ms = {"first_token_ms": first_token_ms, "token_delay_ms": token_delay_ms}
+    if any(turn.retried_s for turn in turns):
+        delays_ms["first_token_with_retries_ms"] = with_retries_ms
+        emit(system, "refusals", sum(turn.refusals for turn in turns), "requests", params)
     for metric, samples in delays_ms.items():
         if samples:
-            emit_quantiles(emit, OURS, metric, "ms", params, samples)
-            emit(OURS, metric, max(samples), "ms", {**params, "of": "max"}, samples)
-    failures = Counter(turn.failure for turn in turns if turn.failure)
+            emit_quantiles(emit, system, metric, "ms", params, samples)
+    counts = {
+        "accepted": len(accepted),
+        "refused": len(turns) - len(accepted),
+        "within 2 s": sum(each <= PROMPT_MS for each in first_token_ms),
+        "failed": failures.total(),
+    }
+    for outcome, count in counts.items():
+        emit(system, "turns", count, "turns", {**params, "of": outcome})
     for reason, count in failures.most_common(5):
-        print(f"FAILED: {count} of {len(turns)} turns with {dict(params)}: {reason[:300]}", file=sys.stderr)
-    emit(OURS, "failed", failures.total(), "turns", {**params, "of": "count"})
-    emit(OURS, "failed", 100 * failures.total() / len(turns), "%", {**params, "of": "share"})
-    emit(OURS, "unfinished", failures[UNFINISHED], "turns", params)
-    return failures.total()
+        print(f"FAILED on {system}: {count} of {len(turns)} turns with {dict(params)}: {reason:.300}", file=sys.stderr)
+    return counts

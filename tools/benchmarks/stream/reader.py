@@ -1,114 +1,134 @@
-"""Send a turn and read its server-sent events, as a front end does."""
+"""Send a turn as a chat client does, and check its reply.
+
+While the load runs, a reader only notes what arrives and when. It parses that afterwards, when CPU time is free.
+"""
 
 from __future__ import annotations
 
 import json
 import time
+from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from http import HTTPStatus
 from uuid import uuid4
 
 import aiohttp
 
-from tools.benchmarks.stream.tokens import TOKEN_INTERVAL_S
-from tools.benchmarks.turn.systems import TurnError
-
-Source = Literal["emit", "thread", "llm"]
-"""The task that runs a turn. `emit` is called as a task, `thread` through AG-UI, and `llm` as an OpenAI chat."""
+from tools.benchmarks.stream.tokens import REPLY_TOKENS, TOKEN_INTERVAL_S
 
 UNFINISHED = "not finished within the time limit"
+MESSAGES = [{"role": "user", "content": "What is next on my list?"}]
+_REFUSALS = (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE)
+
+
+@dataclass(frozen=True, slots=True)
+class Conversation:
+    """One thread of a user."""
+
+    url: str
+    """The server's /v1."""
+    secret: str
+    thread: str
+
+    def new_headers(self) -> dict[str, str]:
+        """Return the headers for a new message."""
+        return {"Authorization": f"Bearer {self.secret}", "X-Thread-Id": self.thread, "Idempotency-Key": uuid4().hex}
 
 
 @dataclass(slots=True)
-class ObservedTurn:
+class Reply:
+    """What a turn's stream has carried."""
+
+    failure: str | None = UNFINISHED
+    first_token_s: float | None = None
+    """When the first token arrived, or the reader gave up on it. None if an error came instead."""
+    delays_ms: list[float] = field(default_factory=list)
+    """For each token, from when the provider was due to send it."""
+
+
+@dataclass(slots=True)
+class Turn:
     """One turn, and what its reader has seen. Times are on the monotonic clock."""
 
-    source: Source
+    conversation: Conversation
     due_s: float
     """When the user wants to send it."""
-    steps_s: list[float]
-    tokens: int
-    thread: str = ""
-    messages: list[dict[str, str]] = field(default_factory=list)
-    """The front end's copy of the thread, which the user's turns share."""
-    delays_ms: list[float] = field(default_factory=list)
-    """For each token that has arrived."""
-    reply_due_s: float | None = None
-    """When the first token was due; None until it arrives."""
-    failure: str | None = UNFINISHED
+    task: str = "ask"
+    tokens: int = REPLY_TOKENS
+    retry_until_s: float = 0.0
+    """Until then, a refused request is sent again at once."""
+    retried_s: float | None = None
+    """When it was last sent again."""
+    refusals: int = 0
+    is_refused: bool = False
+    """Whether its last request was refused."""
+    pieces: list[tuple[float, bytes]] = field(default_factory=list)
+    """The parts of the body, each with the time of its arrival."""
+    ending: str = UNFINISHED
+    """What has gone wrong, if the pieces are not a whole reply."""
 
-    async def run(self, http: aiohttp.ClientSession, url: str, secret: str) -> None:
-        """Send the turn to a gateway's /v1 with a user's token, and read the reply. Sets `failure`."""
-        path, body = "tasks/emit", {"steps_s": self.steps_s, "tokens": self.tokens}
-        if self.source == "llm":
-            path = "chat/completions"
-            body |= {"model": "llm", "stream": True, "messages": [{"role": "user", "content": "Hello"}]}
-        elif self.source == "thread":
-            self.messages.append({"id": uuid4().hex, "role": "user", "content": json.dumps(body)})
-            path, body = "ag-ui/thread", {"threadId": self.thread, "runId": uuid4().hex, "messages": self.messages}
-        headers = {"Authorization": f"Bearer {secret}", "Accept": "text/event-stream"}
+    async def run(self, http: aiohttp.ClientSession) -> None:
+        """Send the turn and read its stream."""
+        headers = self.conversation.new_headers()
         try:
-            async with http.post(f"{url}/{path}", json=body, headers=headers) as response:
-                if not response.ok:
-                    raise TurnError(f"status {response.status}: {(await response.text()).strip()}")
-                rest = b""
-                async for data in response.content.iter_any():
-                    *events, rest = (rest + data).split(b"\n\n")
-                    now_s = time.monotonic()
-                    for event in events:
-                        self.on_event(now_s, event.decode())
-            if self.failure:
-                raise TurnError("the stream ended early")
-        except (TurnError, aiohttp.ClientError) as error:
-            self.failure = str(error) or repr(error)
+            await self._request(http, headers)
+            while self.is_refused and time.monotonic() < self.retry_until_s:
+                self.is_refused = False
+                self.retried_s = time.monotonic()
+                await self._request(http, headers)
+        except aiohttp.ClientError as error:
+            self.ending = repr(error)
 
-    def on_event(self, now_s: float, event: str) -> None:
-        """Record an event's tokens, or the end of the reply. Raises TurnError."""
-        fields = {name: value for name, _, value in (line.partition(": ") for line in event.split("\n"))}
-        kind, data = fields.get("event"), fields.get("data")
-        if data is None or kind == "accepted":
-            return
-        body = None if data == "[DONE]" else json.loads(data)
-        if body is None or (kind == "done" and body["state"] == "succeeded") or self._is_run_finished(body):
-            if len(self.delays_ms) != self.tokens:
-                raise TurnError(f"wrong tokens: got {len(self.delays_ms)} of {self.tokens}")
-            self.failure = None
-        elif kind == "output":
-            self._on_text(now_s, body)
-        elif self.source == "thread" and body["type"] not in ("RUN_ERROR", "RUN_FINISHED", "MESSAGES_SNAPSHOT"):
-            if body["type"] == "TEXT_MESSAGE_START":
-                self.messages.append({"id": body["messageId"], "role": "assistant", "content": ""})
-            elif body["type"] == "TEXT_MESSAGE_CONTENT":
-                self.messages[-1]["content"] += body["delta"]
-                self._on_text(now_s, body["delta"])
-        elif kind is None and "choices" in body:
-            self._on_text(now_s, body["choices"][0]["delta"].get("content", ""))
-        else:
-            raise TurnError(f"{kind or 'error'} event: {body.get('error') or body}")
+    async def _request(self, http: aiohttp.ClientSession, headers: dict[str, str]) -> None:
+        body = {"model": self.task, "stream": True, "max_tokens": self.tokens, "messages": MESSAGES}
+        async with http.post(f"{self.conversation.url}/chat/completions", json=body, headers=headers) as response:
+            if not response.ok:
+                text = await response.text()
+                if response.status in _REFUSALS and "Retry-After" in response.headers:
+                    self.is_refused = True
+                    self.refusals += 1
+                else:
+                    self.ending = f"status {response.status}: {text.strip()}"
+                return
+            async for data in response.content.iter_any():
+                self.pieces.append((time.monotonic(), data))
+            self.ending = "the stream ended early"
 
-    def _is_run_finished(self, body: Any) -> bool:
-        return self.source == "thread" and body.get("outcome") == {"type": "success"}
+    def parse(self, ended_s: float) -> Reply:
+        """Return the reply, given when the readers stopped. It fails unless it has every token once and in order."""
+        reply = Reply(failure=self.ending)
+        begun_s = ended_s
+        for arrived_s, data in self._events():
+            if data == "[DONE]":
+                count = len(reply.delays_ms)
+                reply.failure = None if count == self.tokens else f"wrong tokens: got {count} of {self.tokens}"
+                return reply
+            event = json.loads(data)
+            if "choices" not in event:
+                reply.failure = f"error event: {data}"
+                return reply
+            for token in event["choices"][0]["delta"].get("content", "").split():
+                index = len(reply.delays_ms)
+                number, _, stamp = token.partition("@")
+                if number != str(index):
+                    reply.failure = f"wrong tokens: got number {number} instead of {index}"
+                    return reply
+                if index == 0:
+                    begun_s = float(stamp)
+                    reply.first_token_s = arrived_s
+                reply.delays_ms.append(1_000 * (arrived_s - begun_s - index * TOKEN_INTERVAL_S))
 
-    def _on_text(self, now_s: float, text: str) -> None:
-        for token in text.split():  # The chat endpoint joins the tokens that it gets together.
-            index, _, due_s = token.partition("@")
-            if index != str(len(self.delays_ms)):
-                raise TurnError(f"wrong tokens: got number {index} instead of {len(self.delays_ms)}")
-            if self.reply_due_s is None:
-                self.reply_due_s = float(due_s)
-            self.delays_ms.append(1_000 * (now_s - float(due_s)))
+        if reply.failure == UNFINISHED:  # Leaving out what it still owes would hide a stall.
+            reply.first_token_s = reply.first_token_s or ended_s
+            dues_s = [begun_s + index * TOKEN_INTERVAL_S for index in range(len(reply.delays_ms), self.tokens)]
+            reply.delays_ms += [1_000 * (ended_s - due_s) for due_s in dues_s if due_s < ended_s]
+        return reply
 
-    def overdue_ms(self, now_s: float) -> list[float]:
-        """Return how late the tokens are that a stalled reply still owes. Leaving them out would hide the stall."""
-        if self.failure != UNFINISHED or self.reply_due_s is None:
-            return []
-        dues_s = (self.reply_due_s + index * TOKEN_INTERVAL_S for index in range(len(self.delays_ms), self.tokens))
-        return [1_000 * (now_s - due_s) for due_s in dues_s if due_s < now_s]
-
-    def first_token_delays_ms(self, now_s: float) -> list[float]:
-        """Return the user's wait for the first token, less the steps' own time. Empty if an error came instead."""
-        if self.reply_due_s is not None:
-            now_s = self.reply_due_s + self.delays_ms[0] / 1_000
-        elif self.failure != UNFINISHED:
-            return []
-        return [1_000 * (now_s - self.due_s - sum(self.steps_s))]
+    def _events(self) -> Iterator[tuple[float, str]]:
+        """Yield the time and the data of each server-sent event."""
+        rest = b""
+        for arrived_s, piece in self.pieces:
+            *events, rest = (rest + piece).split(b"\n\n")
+            for event in events:
+                if event.startswith(b"data: "):
+                    yield arrived_s, event.removeprefix(b"data: ").decode()

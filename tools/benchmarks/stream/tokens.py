@@ -1,19 +1,17 @@
-"""The reply that both the handler and the provider stream."""
-
-import asyncio
-import time
-from collections.abc import AsyncIterator
+"""The texts of a conversation. Each token has about four bytes, as a real one does."""
 
 TOKEN_INTERVAL_S = 0.02
+REPLY_TOKENS = 200
+HISTORY_TURNS = 20
+HISTORY_REPLY = "The quick brown fox jumps over the dog. " * 150
+"""1,500 tokens, so a long history has 30,000. That is just too few to be summarized."""
 
 
-async def paced_tokens(count: int) -> AsyncIterator[str]:
-    """Yield "INDEX@DUE " at each due time, which is in seconds on the machine's monotonic clock.
+def first_token(due_s: float) -> str:
+    """Return a reply's first token. Its time on the monotonic clock tells a reader when every later one was due."""
+    return f"0@{due_s:.4f} "
 
-    The first token fixes all due times. A consumer that blocks makes the later tokens late, and does not postpone them.
-    """
-    begun_s = time.monotonic()
-    for index in range(count):
-        due_s = begun_s + index * TOKEN_INTERVAL_S
-        await asyncio.sleep(due_s - time.monotonic())
-        yield f"{index}@{due_s:.4f} "
+
+def later_token(index: int) -> str:
+    """Return any other token."""
+    return f"{index} "

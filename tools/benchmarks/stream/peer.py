@@ -1,0 +1,73 @@
+"""The README's turn on plain aiohttp with Pydantic AI. Usage: PORT PROVIDER_URL CERTIFICATE KEY.
+
+It is one process that keeps its histories in memory, checks no token and counts no cost. Like our gateway, it runs on
+uvloop and serves HTTPS. The library has its defaults, so it gathers text for 100 ms, including the first token.
+"""
+
+import json
+import ssl
+import sys
+from collections import defaultdict
+
+import uvloop
+from aiohttp import web
+from openai import AsyncOpenAI
+from pydantic_ai import Agent
+from pydantic_ai.messages import ModelMessage, ModelRequest, ModelResponse, TextPart, UserPromptPart
+from pydantic_ai.models.openai import OpenAIChatModel
+from pydantic_ai.providers.openai import OpenAIProvider
+from pydantic_ai.settings import ModelSettings
+
+from tools.benchmarks.stream.provider import MODEL, list_models
+from tools.benchmarks.stream.tokens import HISTORY_REPLY
+
+
+class Chat:
+    """Serves the requests that the benchmark sends to our gateway."""
+
+    def __init__(self, provider_url: str) -> None:
+        client = AsyncOpenAI(base_url=provider_url, api_key="unused")  # It allows 1,000 connections.
+        self._agent = Agent(OpenAIChatModel(MODEL, provider=OpenAIProvider(openai_client=client)))
+        self._histories: defaultdict[str, list[ModelMessage]] = defaultdict(list)
+
+    async def complete(self, request: web.Request) -> web.StreamResponse:
+        """Stream the reply to a thread's new message, and remember both."""
+        body = await request.json()
+        message = body["messages"][-1]["content"]
+        history = self._histories[request.headers["X-Thread-Id"]]
+        if body["model"] == "recite":
+            history += [ModelRequest([UserPromptPart(message)]), ModelResponse([TextPart(HISTORY_REPLY)])]
+            return web.json_response({})
+
+        response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
+        await response.prepare(request)
+        settings = ModelSettings(max_tokens=body["max_tokens"])
+        async with self._agent.run_stream(message, message_history=history, model_settings=settings) as result:
+            async for text in result.stream_text(delta=True):
+                event = json.dumps({"choices": [{"index": 0, "delta": {"content": text}}]})
+                await response.write(f"data: {event}\n\n".encode())
+        history += result.new_messages()
+        await response.write(b"data: [DONE]\n\n")
+        return response
+
+
+def main(port: str, provider_url: str, certificate: str, key: str) -> None:
+    """Serve until the process is killed."""
+    tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    tls.load_cert_chain(certificate, key)
+    application = web.Application()
+    application.router.add_get("/v1/models", list_models)
+    application.router.add_post("/v1/chat/completions", Chat(provider_url).complete)
+    web.run_app(
+        application,
+        host="127.0.0.1",
+        port=int(port),
+        ssl_context=tls,
+        access_log=None,
+        backlog=4_096,
+        loop=uvloop.new_event_loop(),
+    )
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
