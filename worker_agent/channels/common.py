@@ -21,11 +21,11 @@ from worker_agent.sdk.context import Context
 POOL = "channels"
 
 
-def register_task(app: App, function: Callable[..., Any], *, channel: str, action: str) -> None:
+def register_task(app: App, function: Callable[..., Any], *, channel: str, action: str, priority: str = "") -> None:
     """Register a function as the task `channels.CHANNEL.ACTION`, with the traits that README.md explains."""
     name = channel_task(channel, action)
     # With cross_user, a user's token reaches only those that it lists by name.
-    app.task(function, name=name, pool=POOL, serial=True, cross_user=True, attempts_max=20)
+    app.task(function, name=name, pool=POOL, priority=priority, serial=True, cross_user=True, attempts_max=20)
     traits = TaskTraits(
         has_own_line=True,
         outlasts_outages=True,

@@ -85,7 +85,7 @@ class Submission:
     """For another user: when the handler first asked for it, so that a replay cannot undo that user's erasure."""
     is_detached: bool = False
     """It continues if its parent is cancelled."""
-    shares_deadline: bool = False
+    is_awaited: bool = False
     """The parent waits for it, so it is of no use after the parent's deadline."""
     thread: str = ""
     message: dict[str, Any] | None = None

@@ -690,7 +690,7 @@ class Context(_TaskInfo):
             ),
             trace_context=trace_context,
             is_detached=bool(detached),
-            shares_deadline=_is_awaited.get() and not detached,
+            is_awaited=_is_awaited.get() and not detached,
         )
         if submission.delay_s > 0 and not _is_awaited.get():
             task_id = await self._submitter.delay(submission)
@@ -798,6 +798,8 @@ class Context(_TaskInfo):
 
         Unless it is `detached`, the child expires at this task's deadline at the latest. To give up sooner, use
         `submit` and `select`. `asyncio.timeout` works too, as for `result`, and does not cancel the child.
+
+        If this task is P0, so is a child that is not detached and has no class of its own.
 
         Args:
             name: The task's function, or the name of a task or pipeline.

@@ -950,8 +950,11 @@ class ChildRequest(_message.Message):
 
     SUBMISSION_FIELD_NUMBER: _builtins.int
     IS_DETACHED_FIELD_NUMBER: _builtins.int
+    IS_AWAITED_FIELD_NUMBER: _builtins.int
     is_detached: _builtins.bool
     """It continues if its parent is cancelled."""
+    is_awaited: _builtins.bool
+    """Its parent waits for the result at once, as in `ctx.call`."""
     @_builtins.property
     def submission(self) -> _task_pb2.TaskSubmission:
         """Its idempotency key is unique only within the parent."""
@@ -961,10 +964,11 @@ class ChildRequest(_message.Message):
         *,
         submission: _task_pb2.TaskSubmission | None = ...,
         is_detached: _builtins.bool = ...,
+        is_awaited: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["submission", b"submission"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_detached", b"is_detached", "submission", b"submission"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_awaited", b"is_awaited", "is_detached", b"is_detached", "submission", b"submission"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

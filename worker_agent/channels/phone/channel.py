@@ -154,7 +154,8 @@ class Phone:
             "enrol": receptionist.enrol,
         }
         for action, function in functions.items():
-            register_task(app, function, channel=self.name, action=action)
+            is_caller_waiting = action in ("route", "answer", "enrol")
+            register_task(app, function, channel=self.name, action=action, priority="P0" if is_caller_waiting else "")
         verifier = self._verifier
         app.webhook(menu.PATH, verify=verifier, reply=self._reply, wait_s=verifier.wait_s_max)(self._accept)
         app.webhook(menu.RELAY_PATH, verify=_Relay(self._auth_token, self._menu, task))(lambda _: None)
@@ -163,9 +164,7 @@ class Phone:
         event = self._menu.on_request(request)
         if isinstance(event, Reply):
             return event
-        return Submit(
-            channel_task(self.name, "route"), {"event": event}, user=directory_user(event.number), priority="P0"
-        )
+        return Submit(channel_task(self.name, "route"), {"event": event}, user=directory_user(event.number))
 
     async def _reply(self, request: WebhookRequest, outcome: Outcome) -> Reply:
         if outcome.state == "pending":

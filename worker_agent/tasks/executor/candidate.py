@@ -15,6 +15,8 @@ SHARED = ""
 """The process group of the pools that have no processes of their own."""
 WEBHOOKS = "/webhooks"
 """The process group that serves webhooks and runs no tasks. No pool can have this name."""
+URGENT = "/urgent"
+"""The process group for the P0 attempts of the pools in SHARED. While it has no process, they run in SHARED."""
 
 LoadProcess = Callable[[AppEnvironment, CodeSnapshot | None], Awaitable[tuple[HandlerProcess, LoadedApp]]]
 

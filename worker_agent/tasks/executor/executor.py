@@ -41,7 +41,7 @@ from worker_agent.sandbox.service import Sandboxes
 from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt
 from worker_agent.tasks.executor.attempt.state import Services
 from worker_agent.tasks.executor.cache_versions import CacheVersions
-from worker_agent.tasks.executor.candidate import WEBHOOKS
+from worker_agent.tasks.executor.candidate import URGENT, WEBHOOKS
 from worker_agent.tasks.executor.capacity import MEMORY_INTERVAL_S, Capacity
 from worker_agent.tasks.executor.growth import Growth
 from worker_agent.tasks.executor.health import AppChecks
@@ -357,8 +357,11 @@ class Executor:
         return await self._reloader.try_release(deployment)
 
     def processes_by_pool(self, app: LoadedApp, request: catalog_pb2.RegisterAppRequest) -> dict[str, int]:
-        """Return how many processes of its own each pool of an app has here, and the webhooks too."""
+        """Return how many processes of its own each pool of an app has here, and P0 and the webhooks too."""
         processes = {name: size.processes for name, size in app.pools.items() if name in request.instance.slots}
+        mixes_classes = 0 in processes.values() and not self._settings.dedicated
+        if mixes_classes and app.has_urgent_tasks:
+            processes[URGENT] = 1
         if self._serves_webhooks and app.webhook_paths:
             processes[WEBHOOKS] = 1
         return processes

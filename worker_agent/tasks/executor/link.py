@@ -402,7 +402,7 @@ class OwnerLink:
         child = request.submission
         child.is_check = is_check
         now_ms = self._clock.wall_ms()
-        if submission.shares_deadline and self.assignment.deadline_unix_ms:
+        if submission.is_awaited and self.assignment.deadline_unix_ms:
             left_s = self._deadline.left_s()
             left_s = max(left_s, child.delay_s + 0.001)  # A deadline that is not after the delay would be invalid.
             child.deadline_s = min(child.deadline_s or left_s, left_s)

@@ -138,6 +138,13 @@ class LoadedApp(NamedTuple):
     pools: dict[str, PoolNeeds]
     webhook_paths: list[str]
 
+    @property
+    def has_urgent_tasks(self) -> bool:
+        """Whether a task or a pipeline declares the class P0, as those of a phone channel do."""
+        classes = {task.priority for task in self.definitions.tasks}
+        classes.update(pipeline.priority for pipeline in self.definitions.pipelines)
+        return catalog_pb2.TASK_PRIORITY_P0 in classes
+
 
 class RunningAttempt(Protocol):
     """The part of `ExecutorAttempt` that its process and the supervisor use."""

@@ -1,6 +1,7 @@
 """Keep handler processes running, and choose one for each attempt.
 
-Attempts normally share a process. isolation.py has the exceptions.
+Attempts normally share a process. P0 has its own, because an event loop has no priorities. isolation.py has the other
+exceptions.
 
 Invariant: all processes that take attempts run the same code, which is what the first one found (pinning.py), in the
 same environment. Only a reload changes that: it starts a `Candidate`, and `switch` then outdates all other processes.
@@ -19,7 +20,8 @@ from coordinator.common.runtime.backoff import Backoff
 from worker_agent.process.confinement.plan import Confinement
 from worker_agent.process.watchdog import Watchdog
 from worker_agent.protocol.commands import SPARE_OUTDATED, CodeSnapshot, ForgetUser
-from worker_agent.tasks.executor.candidate import SHARED, WEBHOOKS, Candidate, group_sizes
+from worker_agent.tasks.executor.candidate import SHARED, URGENT, WEBHOOKS, Candidate, group_sizes
+from worker_agent.tasks.executor.growth import BUSY_CORES
 from worker_agent.tasks.executor.isolation import IsolatedProcesses
 from worker_agent.tasks.executor.outdated import OutdatedProcesses
 from worker_agent.tasks.executor.process import AppEnvironment, HandlerProcess, LoadedApp, ProcessLimits
@@ -68,7 +70,7 @@ class Supervisor:
         self._processes: set[HandlerProcess] = set()
         """Every process that has not ended, whatever its role."""
         self._groups: dict[str, list[HandlerProcess]] = {}
-        """The started processes of each pool that has its own, and of SHARED and WEBHOOKS."""
+        """The started processes of each pool that has its own, and of SHARED, URGENT and WEBHOOKS."""
         self._sizes: dict[str, int] = {}
         """How many processes each group should have."""
         self.can_grow = True
@@ -109,6 +111,9 @@ class Supervisor:
         for group, size in group_sizes(processes_by_pool).items():
             self._groups[group] = []
             self._sizes[group] = size
+            if group == URGENT:
+                self._keepers.append(asyncio.create_task(self._keep_urgent()))
+                continue
             self._problems[group] = STARTING
             self._keepers += [asyncio.create_task(self._keep_running(group)) for _ in range(size)]
 
@@ -132,7 +137,7 @@ class Supervisor:
         if not self._groups:
             return NOT_LOADED
         for group, problem in self._problems.items():
-            if not self.is_ready(group):
+            if group != URGENT and not self.is_ready(group):
                 return problem
         return ""
 
@@ -147,7 +152,7 @@ class Supervisor:
 
     async def serving(self) -> list[HandlerProcess]:
         """Return the processes that take attempts, waiting for replacements. Raises ConfigError."""
-        while not self._groups or not all(self.is_ready(group) for group in self._groups):
+        while not self._groups or not all(self.is_ready(group) for group in self._groups if group != URGENT):
             if self.problem:
                 raise ConfigError([self.problem])
             await self._changed.wait()
@@ -157,12 +162,12 @@ class Supervisor:
         """Return one of the processes that take attempts now, if there is any."""
         return next((process for group in self._groups for process in self._usable(group)), None)
 
-    async def pick(self, pool: str) -> HandlerProcess:
+    async def pick(self, pool: str, *, is_urgent: bool = False) -> HandlerProcess:
         """Return the pool's least busy process, waiting for a replacement. Raises ConfigError if that fails."""
         while True:
-            usable = self._usable(pool)
-            if usable:
-                return min(usable, key=lambda process: len(process.attempts))
+            choices = self._choices(pool, is_urgent=is_urgent)
+            if choices:
+                return min(choices, key=lambda process: len(process.attempts))
             group = self._group_of(pool)
             problem = self._problems.get(group) if group in self._groups else REMOVED
             # A task can go to another instance, but a webhook's sender may not try again.
@@ -178,6 +183,17 @@ class Supervisor:
     async def pick_for_group(self, group_id: str) -> HandlerProcess:
         """Return the process of a crash group. See `IsolatedProcesses.pick_for_group`."""
         return await self._isolated.pick_for_group(group_id)
+
+    def _choices(self, pool: str, *, is_urgent: bool) -> list[HandlerProcess]:
+        """Return the processes that may get an attempt now."""
+        ordinary = self._usable(pool)
+        # A pool's own processes may hold what exists only once, such as a GPU, so its tasks never run elsewhere.
+        if not is_urgent or URGENT not in self._groups or self._group_of(pool) != SHARED:
+            return ordinary
+        urgent = self._usable(URGENT)
+        if any(process.usage.cores < BUSY_CORES for process in urgent):
+            return urgent
+        return urgent + ordinary  # P0 must not be the only class that is limited to one core.
 
     def _group_of(self, pool: str) -> str:
         return pool if pool in self._groups else SHARED
@@ -336,6 +352,19 @@ class Supervisor:
             else:  # No task caused this exit, so the next process may well exit too.
                 await asyncio.sleep(backoff.next_s())
             process = None
+
+    async def _keep_urgent(self) -> None:
+        """Keep a process for P0, unless the app can run only one, as when a startup hook binds a port."""
+        while not self.is_ready(SHARED):  # That one must be the process which serves all classes.
+            await self._changed.wait()
+        try:
+            process = await self._start_process(loads_models=True)
+        except ConfigError as error:
+            _log.warning("cannot start a handler process for P0, so it shares one with the other classes: %s", error)
+            return
+        self._groups[URGENT].append(process)
+        self._notify()
+        await self._keep_running(URGENT, process)
 
     async def _add_process(self, group: str, backoff: Backoff) -> HandlerProcess:
         """Start a process for a group, however many tries that takes."""

@@ -79,8 +79,12 @@ def add_commit(write: AttemptWrite, changes: Changes, read: Mapping[str, Item]) 
 def child_request(submission: Submission) -> ChildRequest:
     """Return the request that submits a child, without the deadline that it may inherit."""
     fields = dict(vars(submission))
-    del fields["shares_deadline"], fields["is_detached"]
-    return ChildRequest(submission=task_pb2.TaskSubmission(**fields), is_detached=submission.is_detached)
+    del fields["is_awaited"], fields["is_detached"]
+    return ChildRequest(
+        submission=task_pb2.TaskSubmission(**fields),
+        is_detached=submission.is_detached,
+        is_awaited=submission.is_awaited,
+    )
 
 
 def _mutation(key: str, value: str | None) -> Mutation:

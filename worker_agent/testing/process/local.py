@@ -59,7 +59,7 @@ class LocalProcess:
         self._running_s: defaultdict[str, float] = defaultdict(float)
         """By task, how long its earlier attempts took in real time."""
 
-    async def pick(self, pool: str) -> LocalProcess:
+    async def pick(self, pool: str, *, is_urgent: bool) -> LocalProcess:
         """See `Processes`."""
         return self
 

@@ -17,6 +17,7 @@ from typing import Any, TypeAlias
 from msgspec import Struct
 
 from coordinator.api.v1 import task_pb2
+from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0
 from coordinator.api.v1.dispatch_pb2 import AttemptNotice, AttemptResult, AttemptWrite
 from coordinator.api.v1.journal_pb2 import Interruption
 from coordinator.common.model.errors import CoordinatorError, QuotaExceeded, QuotaTooSmall, TaskCancelled
@@ -238,7 +239,7 @@ class ExecutorAttempt:
             return await self._services.supervisor.pick_isolated(self.user)
         if assignment.HasField("crash_group"):
             return await self._services.supervisor.pick_for_group(assignment.crash_group.id)
-        return await self._services.supervisor.pick(assignment.pool)
+        return await self._services.supervisor.pick(assignment.pool, is_urgent=assignment.priority == TASK_PRIORITY_P0)
 
     def _may_run_on_old_code(self, process: AttemptProcess) -> bool:
         """Return False if the task is new in this version, or is paused and so needs other code."""

@@ -40,10 +40,11 @@ class AttemptPermits:
 
     async def take_for_start(self) -> None:
         """Return once the handler may start in a shared process."""
+        if self._claimant.priority == TASK_PRIORITY_P0:  # A caller on the phone cannot wait for other tasks to end.
+            return
         # The thread comes first, so that attempts which wait for one keep no memory from the others.
         needed = [self._capacity.threads] if self._needs_thread else []
-        if self._claimant.priority != TASK_PRIORITY_P0:  # A caller on the phone cannot wait for a measurement.
-            needed.append(self._capacity.memory)
+        needed.append(self._capacity.memory)
         for permits in needed:
             granted = permits.request(self._claimant)
             if granted:

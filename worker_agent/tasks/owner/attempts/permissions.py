@@ -5,6 +5,7 @@ The user, the priority limit and the parent come from the attempt's stored row a
 
 from __future__ import annotations
 
+from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0
 from coordinator.api.v1.dispatch_pb2 import ChildRequest, Letter
 from coordinator.api.v1.task_pb2 import TaskSubmission
 from coordinator.common.model.keys import SYSTEM_PREFIX
@@ -73,6 +74,10 @@ class Permissions:
             caller_id=parent.id,
             priority_max=parent.priority_max,
         )
+        if request.is_awaited and parent.priority == TASK_PRIORITY_P0:  # A caller on the phone waits for it too.
+            has_own_class = sent.priority or model.declared_priority(self._context.catalog, sent.name)
+            if not has_own_class:
+                child.priority = TASK_PRIORITY_P0
         if sent.user != parent.user and sent.HasField("generation"):  # An erasure of its own user revokes the attempt.
             child.generation = sent.generation
         if sent.thread:
