@@ -1,7 +1,7 @@
 """The README's turn on plain aiohttp with Pydantic AI. Usage: PORT PROVIDER_URL CERTIFICATE KEY.
 
 It is one process that keeps its histories in memory, checks no token and counts no cost. Like our gateway, it runs on
-uvloop and serves HTTPS. The library has its defaults, so it gathers text for 100 ms, including the first token.
+uvloop and serves HTTPS. Like `ctx.llm`, it calls the model directly: an `Agent` would cost half as much again.
 """
 
 import json
@@ -12,8 +12,17 @@ from collections import defaultdict
 import uvloop
 from aiohttp import web
 from openai import AsyncOpenAI
-from pydantic_ai import Agent
-from pydantic_ai.messages import ModelMessage, ModelRequest, ModelResponse, TextPart, UserPromptPart
+from pydantic_ai.direct import model_request_stream
+from pydantic_ai.messages import (
+    ModelMessage,
+    ModelRequest,
+    ModelResponse,
+    PartDeltaEvent,
+    PartStartEvent,
+    TextPart,
+    TextPartDelta,
+    UserPromptPart,
+)
 from pydantic_ai.models.openai import OpenAIChatModel
 from pydantic_ai.providers.openai import OpenAIProvider
 from pydantic_ai.settings import ModelSettings
@@ -27,26 +36,28 @@ class Chat:
 
     def __init__(self, provider_url: str) -> None:
         client = AsyncOpenAI(base_url=provider_url, api_key="unused")  # It allows 1,000 connections.
-        self._agent = Agent(OpenAIChatModel(MODEL, provider=OpenAIProvider(openai_client=client)))
+        self._model = OpenAIChatModel(MODEL, provider=OpenAIProvider(openai_client=client))
         self._histories: defaultdict[str, list[ModelMessage]] = defaultdict(list)
 
     async def complete(self, request: web.Request) -> web.StreamResponse:
         """Stream the reply to a thread's new message, and remember both."""
         body = await request.json()
-        message = body["messages"][-1]["content"]
+        prompt = ModelRequest([UserPromptPart(body["messages"][-1]["content"])])
         history = self._histories[request.headers["X-Thread-Id"]]
         if body["model"] == "recite":
-            history += [ModelRequest([UserPromptPart(message)]), ModelResponse([TextPart(HISTORY_REPLY)])]
+            history += [prompt, ModelResponse([TextPart(HISTORY_REPLY)])]
             return web.json_response({})
 
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
         await response.prepare(request)
         settings = ModelSettings(max_tokens=body["max_tokens"])
-        async with self._agent.run_stream(message, message_history=history, model_settings=settings) as result:
-            async for text in result.stream_text(delta=True):
-                event = json.dumps({"choices": [{"index": 0, "delta": {"content": text}}]})
-                await response.write(f"data: {event}\n\n".encode())
-        history += result.new_messages()
+        async with model_request_stream(self._model, [*history, prompt], model_settings=settings) as stream:
+            async for event in stream:
+                match event:
+                    case PartStartEvent(part=TextPart(text)) | PartDeltaEvent(delta=TextPartDelta(text)):
+                        data = json.dumps({"choices": [{"index": 0, "delta": {"content": text}}]})
+                        await response.write(f"data: {data}\n\n".encode())
+        history += [prompt, stream.get()]
         await response.write(b"data: [DONE]\n\n")
         return response
 
