@@ -16,6 +16,7 @@ from pathlib import Path
 
 import click
 
+from coordinator.client import ClusterClient
 from coordinator.common.config.environment import CONFIG_VARIABLE
 from coordinator.common.config.loader import CONFIG_NAME, load
 from coordinator.common.console.output import echo, join_lines
@@ -30,14 +31,13 @@ from coordinator.dev.app import EXAMPLE_APP, Schemas, example_commands, inspect_
 from coordinator.dev.auto_reload import reloading_on_change
 from coordinator.dev.consul_agent import DEFAULT_PORTS, ConsulAgent
 from coordinator.dev.daemons import program
-from coordinator.dev.dashboard import running_dashboard
+from coordinator.dev.dashboard import background_dashboard
 from coordinator.dev.data_files import DataFiles
-from coordinator.dev.errors import LocalError
+from coordinator.dev.errors import LocalError, optional
 from coordinator.dev.local_cluster import LocalCluster, WaitTimeout
 from coordinator.dev.machine import load_config
 from coordinator.dev.stand_in import running_stand_in
 from coordinator.dev.terminal import Terminal
-from coordinator.features.auth.tokens.sign_in import sign_in_link
 from coordinator.features.quotas.policy import describe_user_budget
 
 DASHBOARD_PORT = 7100
@@ -213,25 +213,34 @@ def _run_cluster(
             cluster.start([*cluster.master_ids, *worker_ids])
             client = cluster.client(timeout_s=2.0)  # Short, so that the demo reports an outage instead of freezing.
             quickstart.wait_serving(cluster, client, worker_ids)
-            quickstart.use_dev_quotas(cluster.client())
-            with running_dashboard(cluster, DASHBOARD_PORT) as address:
-                link = sign_in_link(cluster.client().tokens, address)
-                echo(
-                    _summary(
-                        cluster, worker_ids, consul=consul, app=app, tasks=tasks, link=link, stand_in_url=stand_in_url
-                    )
-                )
-                if is_demo:
-                    for line in demo.run(client):
-                        echo(line)
-                else:
-                    with reloading_on_change(cluster, worker_ids, data_files=data_files, terminal=terminal):
-                        terminal.run()
+            with optional("users keep the default daily budget until you start this command again"):
+                quickstart.use_dev_quotas(cluster.client())
+            with optional("see `clusterctl status`"):
+                echo(_summary(cluster, worker_ids, consul=consul, app=app, tasks=tasks, stand_in_url=stand_in_url))
+            if is_demo:
+                _show_demo(cluster, client)
+            else:
+                _develop(cluster, worker_ids, data_files=data_files, terminal=terminal)
         except KeyboardInterrupt:
             echo(join_lines("", "stopping"))
         finally:
             stop_cluster(cluster)
     echo(f"stopped; the data remains in {directory}")
+
+
+def _show_demo(cluster: LocalCluster, client: ClusterClient) -> None:
+    with background_dashboard(cluster, DASHBOARD_PORT, say=echo):
+        for line in demo.run(client):
+            echo(line)
+
+
+def _develop(cluster: LocalCluster, worker_ids: Sequence[str], *, data_files: DataFiles, terminal: Terminal) -> None:
+    """Show the app's output and reload it, until interrupted."""
+    with background_dashboard(cluster, DASHBOARD_PORT, say=terminal.say), contextlib.ExitStack() as stack:
+        stack.callback(terminal.mute)  # Nothing prints any more, and the dashboard's thread must not wait for that.
+        with optional("saving a file has no effect until you start this command again"):
+            stack.enter_context(reloading_on_change(cluster, worker_ids, data_files=data_files, terminal=terminal))
+        terminal.run()
 
 
 def _summary(
@@ -241,7 +250,6 @@ def _summary(
     consul: ConsulAgent | None,
     app: str,
     tasks: Schemas,
-    link: str,
     stand_in_url: str,
 ) -> str:
     instance = cluster.client().tasks.catalog().instances[worker_ids[0]]
@@ -251,7 +259,7 @@ def _summary(
     user_limits = cluster.client().quotas.usage().accounts[0].limits
     return join_lines(
         f"The cluster is running {app} (tasks: {', '.join(tasks)}).",
-        f"  dashboard  {link} (signs you in once, within 15 minutes)",
+        "  dashboard  starting; its sign-in link follows",
         *([f"  gateway    {gateway}"] if instance.gateway_address else []),
         *([f"  Consul     {consul.ui_url}"] if consul else []),
         *([f"  models     {stand_in_url} (a stand-in, which only repeats what it is told)"] if stand_in_url else []),

@@ -230,8 +230,7 @@ def _run(machine: Machine, cluster: MachineCluster, client: ClusterClient) -> bo
                     time.sleep(RESTART_DELAY_S)
                     daemon.start()
             if not summary:
-                _create_first_token(machine, client)
-                summary = _summary(machine, cluster, client)
+                summary = _finish_start(machine, cluster, client)
                 if summary:
                     echo(summary)
                 elif not advice and time.monotonic() > started_s + UNREACHABLE_AFTER_S:
@@ -252,6 +251,18 @@ def _run(machine: Machine, cluster: MachineCluster, client: ClusterClient) -> bo
     finally:
         stop_cluster(cluster)
     return False
+
+
+def _finish_start(machine: Machine, cluster: MachineCluster, client: ClusterClient) -> str:
+    """Create the first token and release. Return what to tell the operator, or "" to be called again."""
+    try:
+        _create_first_token(machine, client)
+        return _summary(machine, cluster, client)
+    except (LocalError, OSError) as error:  # The daemons serve without either.
+        return (
+            f"warning: cannot create the first token or check the release: {error}; the cluster keeps running; "
+            "use `clusterctl tokens create` and `clusterctl deploy`"
+        )
 
 
 def _has_new_address(machine: Machine) -> bool:

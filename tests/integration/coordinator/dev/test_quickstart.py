@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shlex
 import signal
@@ -137,6 +138,29 @@ def test_check_option_passes_every_step(tmp_path: Path) -> None:
 
 
 @pytest.mark.full
+def test_the_cluster_serves_while_the_dashboard_hangs_and_after_it_fails(
+    prepared: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The dashboard's interpreter waits at a pipe before it imports anything, and then exits."""
+    gate = tmp_path / "gate"
+    os.mkfifo(gate)
+    (tmp_path / "site").mkdir()
+    (tmp_path / "site" / "sitecustomize.py").write_text(
+        f"import os, sys\nif '--supervised' in sys.orig_argv:\n    open({str(gate)!r}).read()\n    os._exit(3)\n"
+    )
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path / "site"), prepend=os.pathsep)
+    dev = Running(prepared, tmp_path / "dev.log")
+    try:
+        dev.wait_for("Ctrl-C stops everything")
+        assert "you said 'hi'" in dev.submit_printed_task()
+        gate.write_text("")
+        dev.wait_for("warning: the dashboard exited with status 3")
+        assert "you said 'hi'" in dev.submit_printed_task()
+    finally:
+        assert dev.end() == 0
+
+
+@pytest.mark.full
 def test_second_start_keeps_the_data(prepared: Path, tmp_path: Path) -> None:
     """A second start keeps the data and can run another app, from the current directory."""
     (tmp_path / "my_agent.py").write_text(
@@ -147,7 +171,7 @@ def test_second_start_keeps_the_data(prepared: Path, tmp_path: Path) -> None:
     try:
         assert re.search(r"gateway +http://127.0.0.1:[1-9]", first.wait_for("Ctrl-C stops everything"))
         assert "you said 'hi'" in first.submit_printed_task()
-        ((url, secret),) = re.findall(r"(http://\S+)/login#(\S+)", first.log.read_text())
+        ((url, secret),) = re.findall(r"(http://\S+)/login#(\S+)", first.wait_for("signs you in"))
         assert "(operator)" in Visitor(url).sign_in(secret).get("/").text
         assert secret not in (prepared / "logs" / "ui.log").read_text()
         first.run_loop("loop_14")
