@@ -3,10 +3,10 @@
 A reply has 200 tokens, at 50 a second. Each user sends a turn every 5 s, even if the last still runs. The cluster has
 the settings of `clusterctl serve`, and the app sets none. Ordinary users, P0 and a flooding user are reported apart.
 
-- `cpu_ms_per_turn`: the CPU time of all of the system's processes, for each completed turn below P0.
+- `cpu_ms_per_turn`: the CPU time of all of the system's processes, for each accepted turn below P0, if none failed.
 - `first_token_ms`: of the turns that were not refused, from when a turn was due, or from its last retry.
 - `first_token_with_retries_ms`: the same, always from when it was due.
-- `token_delay_ms`: from when the provider was due to send a token until its reader has it.
+- `token_delay_ms`: from when the provider was due to send a token until its reader has it, in a sample of turns.
 - `turns`: how many were `refused` (429 or 503 with Retry-After) and `accepted`. Of the latter, how many had a first
   token `within 2 s`, and how many `failed` to bring every token once and in order. The reasons go to standard error.
 - `refusals`: the refused requests, where clients retry.
@@ -131,15 +131,15 @@ async def measure(
         used_s = cpu_s(system.processes()) - before_s
         emit(system.name, "harness_cores", (cpu_s(harness) - harness_before_s) / duration_s, "cores", params)
 
-    completed = 0
+    accepted = 0
     failed = 0
     for group, turns in groups.items():
         counts = report(emit, system.name, turns, params={**params, "group": group}, ended_s=ended_s)
         failed += counts["failed"]
         if group != "P0":
-            completed += counts["accepted"] - counts["failed"]
-    if completed:
-        emit(system.name, "cpu_ms_per_turn", 1_000 * used_s / completed, "ms", params)
+            accepted += counts["accepted"]
+    if accepted and not failed:  # The work on a turn that was cut off would count towards the others.
+        emit(system.name, "cpu_ms_per_turn", 1_000 * used_s / accepted, "ms", params)
     return failed
 
 
@@ -189,7 +189,8 @@ def report(emit: Emit, system: str, turns: Sequence[Turn], *, params: Params, en
     failures = Counter[str]()
     for turn in accepted:
         reply = turn.parse(ended_s)
-        token_delay_ms += reply.delays_ms
+        if turn.times_every_token:
+            token_delay_ms += reply.delays_ms
         if reply.first_token_s is not None:
             first_token_ms.append(1_000 * (reply.first_token_s - (turn.retried_s or turn.due_s)))
             with_retries_ms.append(1_000 * (reply.first_token_s - turn.due_s))

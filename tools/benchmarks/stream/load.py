@@ -19,6 +19,8 @@ PERIOD_S = 5.0
 DRAIN_S = 20.0
 """How long the readers go on after the last turn was due."""
 FILLED_AT_ONCE = 10
+TIMED_TURN_INTERVAL = 11
+"""One turn in so many has every token timed. It is a prime, so that it is not always the same users' turn."""
 
 
 def plan(
@@ -35,7 +37,9 @@ def plan(
     turns = []
     for number in range(round(duration_s * turns_per_s)):
         due_s = begun_s + (number + generator.random()) / turns_per_s
-        turns.append(Turn(conversations[number % len(conversations)], due_s, task=task, tokens=tokens))
+        conversation = conversations[number % len(conversations)]
+        is_timed = number % TIMED_TURN_INTERVAL == 0
+        turns.append(Turn(conversation, due_s, task=task, tokens=tokens, times_every_token=is_timed))
     return turns
 
 

@@ -11,6 +11,7 @@ from collections import defaultdict
 
 import uvloop
 from aiohttp import web
+from aiohttp.typedefs import Handler
 from openai import AsyncOpenAI
 from pydantic_ai.direct import model_request_stream
 from pydantic_ai.messages import (
@@ -62,11 +63,20 @@ class Chat:
         return response
 
 
+@web.middleware
+async def ignore_departures(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Log no traceback for each of the readers that give up on an overloaded server."""
+    try:
+        return await handler(request)
+    except ConnectionError:
+        return web.Response()
+
+
 def main(port: str, provider_url: str, certificate: str, key: str) -> None:
     """Serve until the process is killed."""
     tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     tls.load_cert_chain(certificate, key)
-    application = web.Application()
+    application = web.Application(middlewares=[ignore_departures])
     application.router.add_get("/v1/models", list_models)
     application.router.add_post("/v1/chat/completions", Chat(provider_url).complete)
     web.run_app(

@@ -1,15 +1,17 @@
 """A chat endpoint that streams `max_tokens` paced tokens, one in each event. Usage: --port PORT.
 
 It takes its CPU time from the system under test, and 500 users ask it for 20,000 tokens a second. A token therefore
-costs only a timer and a write of prepared bytes. Each reply has its own timer: with a common tick, a server would be
-woken far less often than by a real provider.
+costs little more than a write of prepared bytes. The replies share a timer for each 4 ms. With one for each token
+interval, a server would be woken far less often than by a real provider.
 """
 
 import asyncio
 import json
+import math
 import sys
 import time
 from contextlib import suppress
+from dataclasses import dataclass, field
 
 import msgspec
 import uvloop
@@ -19,6 +21,8 @@ from tools.benchmarks.stream.tokens import REPLY_TOKENS, TOKEN_INTERVAL_S, first
 
 HEAD = {"id": "chatcmpl-1", "object": "chat.completion.chunk", "created": 1}
 TOKEN_BYTES = 4
+TICKS_PER_TOKEN = 5
+TICK_S = TOKEN_INTERVAL_S / TICKS_PER_TOKEN
 MODEL = "gpt-6.1-terra"
 """A model with a price, so that pricing is part of the cost."""
 
@@ -44,26 +48,54 @@ def http_chunk(data: bytes) -> bytes:
 CHUNKS = [http_chunk(encode_event({"content": later_token(index)})) for index in range(REPLY_TOKENS)]
 
 
-async def send_later_tokens(transport: asyncio.Transport, *, begun_s: float, count: int) -> None:
-    """Write each token after the first when it is due. A late one does not postpone the others."""
-    loop = asyncio.get_running_loop()
-    finished = asyncio.Event()
+@dataclass(slots=True)
+class Stream:
+    """A reply whose first token has been sent."""
 
-    def schedule(index: int) -> None:
-        if index >= count:
-            finished.set()
-        else:
-            loop.call_later(begun_s + index * TOKEN_INTERVAL_S - time.monotonic(), send, index)
+    transport: asyncio.Transport
+    count: int
+    sent: int = 1
+    finished: asyncio.Event = field(default_factory=asyncio.Event)
 
-    def send(index: int) -> None:
-        if transport.is_closing():
-            finished.set()
-        else:
-            transport.write(CHUNKS[index])
-            schedule(index + 1)
 
-    schedule(1)
-    await finished.wait()
+class Pacer:
+    """Writes each token at the first tick after it is due. A late one does not postpone the others."""
+
+    def __init__(self) -> None:
+        self._streams_by_tick: dict[int, list[Stream]] = {}
+
+    async def finish(self, stream: Stream, begun_s: float) -> None:
+        """Send the tokens after the first, which was due at `begun_s`."""
+        if stream.sent < stream.count:
+            self._schedule([stream], math.ceil(begun_s / TICK_S) + TICKS_PER_TOKEN)
+            await stream.finished.wait()
+
+    def _schedule(self, streams: list[Stream], tick: int) -> None:
+        if tick not in self._streams_by_tick:
+            asyncio.get_running_loop().call_later(tick * TICK_S - time.monotonic(), self._on_tick, tick)
+        self._streams_by_tick.setdefault(tick, []).extend(streams)
+
+    def _on_tick(self, tick: int) -> None:
+        # Tokens that have become due meanwhile share the write, so that catching up is cheap.
+        late_s = max(0, time.monotonic() - tick * TICK_S)
+        due = 1 + int(late_s / TOKEN_INTERVAL_S)
+        unfinished = []
+        for stream in self._streams_by_tick.pop(tick):
+            if stream.transport.is_closing():
+                stream.finished.set()
+                continue
+            end = min(stream.sent + due, stream.count)
+            stream.transport.write(b"".join(CHUNKS[stream.sent : end]))
+            stream.sent = end
+            if end == stream.count:
+                stream.finished.set()
+            else:
+                unfinished.append(stream)
+        if unfinished:
+            self._schedule(unfinished, tick + due * TICKS_PER_TOKEN)
+
+
+PACER = Pacer()
 
 
 async def complete(request: web.Request) -> web.StreamResponse:
@@ -79,7 +111,7 @@ async def complete(request: web.Request) -> web.StreamResponse:
         begun_s = time.monotonic()
         await response.write(encode_event({"role": "assistant", "content": first_token(begun_s)}))
         if request.transport is not None:
-            await send_later_tokens(request.transport, begun_s=begun_s, count=count)
+            await PACER.finish(Stream(request.transport, count), begun_s)
         await response.write_eof(encode_event({}, "stop", usage=usage) + b"data: [DONE]\n\n")
     return response
 

@@ -1,10 +1,12 @@
 """Send a turn as a chat client does, and check its reply.
 
 While the load runs, a reader only notes what arrives and when. It parses that afterwards, when CPU time is free.
+Most readers also leave the middle of a reply in their buffers until its end is due.
 """
 
 from __future__ import annotations
 
+import asyncio
 import json
 import time
 from collections.abc import Iterator
@@ -55,6 +57,8 @@ class Turn:
     """When the user wants to send it."""
     task: str = "ask"
     tokens: int = REPLY_TOKENS
+    times_every_token: bool = True
+    """Otherwise only the first token's delay is meaningful."""
     retry_until_s: float = 0.0
     """Until then, a refused request is sent again at once."""
     retried_s: float | None = None
@@ -92,6 +96,8 @@ class Turn:
                 return
             async for data in response.content.iter_any():
                 self.pieces.append((time.monotonic(), data))
+                if b"0@" in data and not self.times_every_token:
+                    await _pause_reading(response, (self.tokens - 1) * TOKEN_INTERVAL_S)
             self.ending = "the stream ended early"
 
     def parse(self, ended_s: float) -> Reply:
@@ -132,3 +138,14 @@ class Turn:
             for event in events:
                 if event.startswith(b"data: "):
                     yield arrived_s, event.removeprefix(b"data: ").decode()
+
+
+async def _pause_reading(response: aiohttp.ClientResponse, duration_s: float) -> None:
+    """Let the body gather. A whole reply has under 40 kB, so the server never has to wait for that."""
+    transport = response.connection.transport if response.connection else None
+    if transport is None or transport.is_closing():
+        return
+    transport.pause_reading()
+    await asyncio.sleep(duration_s)
+    if not transport.is_closing():
+        transport.resume_reading()
