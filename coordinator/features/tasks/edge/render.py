@@ -109,6 +109,8 @@ global
 
 defaults
     mode http
+    # Otherwise the kernel holds each streamed event for up to 200 ms, in case more follows.
+    option http-no-delay
     timeout connect 5s
     timeout check 5s
     timeout http-request 30s
