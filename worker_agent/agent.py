@@ -617,6 +617,7 @@ class WorkerAgent:
         if self._executor is not None:
             metrics.running_tasks, metrics.accepts_tasks = self._executor.running, self._executor.accepts_tasks
             metrics.app_error = self._executor.app_error
+            metrics.block_note = self._executor.block_note
             self._executor.fill_report(metrics.app_report)
         metrics.certificate_expires_unix_ms = self._certificate_expires_ms
         metrics.confinement_gaps.extend(self._confinement.gaps)

@@ -1857,6 +1857,8 @@ class NodeMetrics(Record, proto="session.NodeMetrics"):
     """host:port at which the other workers reach it; empty for a stateless instance."""
     app_error: str = ""
     """Why its app cannot start; empty if it can. It may quote a secret, so ListNodes omits it."""
+    block_note: str = ""
+    """What is blocking its handlers' event loop, or has lately had a handler process replaced for that."""
     app_report: AppReport = field(default_factory=AppReport._absent)
     """What it runs; absent without an app. Lists of workers omit it."""
     sync_ms: float = 0.0

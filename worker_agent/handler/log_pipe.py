@@ -11,6 +11,7 @@ import os
 import sys
 import threading
 import time
+from enum import IntEnum
 from typing import NamedTuple
 
 from pydantic import TypeAdapter
@@ -22,12 +23,19 @@ _RECORD_BYTES_MAX = 8 * LINE_CHARS_MAX
 """JSON needs at most six bytes for a character."""
 
 
+class Notice(IntEnum):
+    """What a record may say about its attempt instead of a line."""
+
+    HOLDS_LOOP = 1
+    """See loop_holder.py."""
+
+
 class PipedLine(NamedTuple):
     """A line of the attempt with this `RunAttempt.number`. A `text` of None follows its last line."""
 
     number: int
     unix_ms: int
-    text: str | None
+    text: str | Notice | None
 
 
 _parse = TypeAdapter(PipedLine).validate_json
@@ -45,7 +53,7 @@ class LogWriter:
     def _reset_lock(self) -> None:
         self._lock = threading.RLock()  # A signal handler or a finalizer may print during a write.
 
-    def write(self, number: int, text: str | None) -> None:
+    def write(self, number: int, text: str | Notice | None) -> None:
         """Write a record with the current time. Blocks while the pipe is full."""
         data = _MARK + json.dumps([number, time.time_ns() // 1_000_000, text], ensure_ascii=False).encode() + b"\n"
         with self._lock:

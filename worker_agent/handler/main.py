@@ -47,7 +47,8 @@ from worker_agent.errors import (
 from worker_agent.handler.data_files import DataFileReporter
 from worker_agent.handler.error_tracking import log_failure
 from worker_agent.handler.loader import format_traceback, load_app, locate_error, skip_breakpoints
-from worker_agent.handler.log_pipe import LogWriter
+from worker_agent.handler.log_pipe import LogWriter, Notice
+from worker_agent.handler.loop_holder import answer_with_loop_holder
 from worker_agent.handler.pinning import PinnedCode
 from worker_agent.handler.preload import Preload
 from worker_agent.handler.runner import Runner, describe_error
@@ -166,6 +167,7 @@ class _Service:
                 if PROCESS.refuses_unattributed:
                     require_metered_clients()
                 self._data_files.is_starting = False
+                answer_with_loop_holder(self._report_loop_holder)
                 return command.respond(None)
             case Cancel(number):
                 self._cancel(number)
@@ -291,6 +293,11 @@ class _Service:
                 budget_renews_unix_ms=cause.budget_renews_unix_ms if isinstance(cause, Throttled) else 0,
             ), Changes()
         return HandlerResult(task_pb2.ATTEMPT_OUTCOME_SUCCEEDED, result, finish_reason=reason), changes
+
+    def _report_loop_holder(self, logs: tuple[AttemptLog, ...]) -> None:
+        for number, (_task, log) in self._running.items():
+            if log in logs:
+                self._logs.write(number, Notice.HOLDS_LOOP)
 
     def _was_stopped(self, number: int, error: BaseException) -> bool:
         """Return whether an error is an ordinary cancellation. After a timeout, its traceback shows what has hung."""

@@ -2,7 +2,7 @@
 
     status      condition                                                                       HTTP
     healthy     the session is open, its lease is valid, and all checks pass                    200
-    degraded    no session or lease, an unwritable shard, or a failed dependency                200
+    degraded    no session or lease, an unwritable shard, a failed dependency, a blocked loop   200
     starting    the application has not passed its first checks                                 503
     unhealthy   shutting down, unable to persist the assignment, or a failed local check        503
 

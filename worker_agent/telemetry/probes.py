@@ -11,7 +11,14 @@ import aiohttp
 
 from coordinator.common.config.addresses import split_address
 from coordinator.common.discovery.interface import LayerCheck
-from coordinator.features.tasks.balancing.health import HEALTHY, STARTING_INTERVAL_S, LayerHealth, Verdict, layers
+from coordinator.features.tasks.balancing.health import (
+    HEALTHY,
+    STARTING_INTERVAL_S,
+    LayerHealth,
+    Verdict,
+    combine,
+    layers,
+)
 from coordinator.features.tasks.balancing.settings import HealthSettings
 
 WORKER_PATH = "/health/worker"
@@ -22,6 +29,10 @@ _log = logging.getLogger(__name__)
 
 class Application(Protocol):
     """The part of the executor that health checks use."""
+
+    @property
+    def blocked_reason(self) -> str:
+        """What is blocking the handlers' event loop now; empty if nothing is."""
 
     async def ping(self) -> object:
         """Make a round trip through the handler processes, or raise."""
@@ -49,7 +60,12 @@ class HealthProbes:
     @property
     def checks(self) -> dict[str, Verdict]:
         """The verdict of each layer."""
-        return {name: check.verdict for name, check in self._checks.items()}
+        verdicts = {name: check.verdict for name, check in self._checks.items()}
+        blocked_reason = self._application.blocked_reason
+        if blocked_reason:  # The probe would miss it: a blocked process is replaced before two pings have failed.
+            blocked = Verdict("degraded", (f"application: {blocked_reason}",))
+            verdicts["application"] = combine(verdicts["application"], blocked)
+        return verdicts
 
     @property
     def dependencies(self) -> dict[str, str]:

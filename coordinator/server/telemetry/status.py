@@ -106,7 +106,7 @@ def fill_status(response: cluster_pb2.GetStatusResponse, state: State, inputs: S
     response.critical_problems = len(critical)
     response.progress.extend(_restarts(state, inputs))
     response.progress.extend(_progress(state, inputs.plan))
-    response.notes.extend(_confinement_gaps(state, inputs))
+    response.notes.extend(_worker_notes(state, inputs))
 
 
 def _fill_failures_survived(response: cluster_pb2.GetStatusResponse, state: State, inputs: StatusInputs) -> None:
@@ -145,12 +145,17 @@ def _source_problems(state: State, inputs: StatusInputs) -> list[str]:
     return sorted({each for name in owners if name in inputs.metrics for each in inputs.metrics[name].source_problems})
 
 
-def _confinement_gaps(state: State, inputs: StatusInputs) -> list[str]:
+def _worker_notes(state: State, inputs: StatusInputs) -> list[str]:
     workers: dict[str, list[str]] = {}
     for name, metrics in sorted(inputs.metrics.items()):
-        for gap in metrics.confinement_gaps if name in state.nodes else ():
-            workers.setdefault(gap, []).append(name)
-    return [f"on {format_names(names)}, {gap}" for gap, names in workers.items()]
+        if name not in state.nodes:
+            continue
+        notes = list(metrics.confinement_gaps)
+        if metrics.block_note and name in (inputs.connected or ()):
+            notes.append(metrics.block_note)
+        for note in notes:
+            workers.setdefault(note, []).append(name)
+    return [f"on {format_names(names)}, {note}" for note, names in workers.items()]
 
 
 def _progress(state: State, plan: Plan) -> list[str]:

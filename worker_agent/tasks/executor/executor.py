@@ -43,6 +43,7 @@ from worker_agent.tasks.executor.attempt.state import Services
 from worker_agent.tasks.executor.cache_versions import CacheVersions
 from worker_agent.tasks.executor.candidate import URGENT, WEBHOOKS
 from worker_agent.tasks.executor.capacity import MEMORY_INTERVAL_S, Capacity
+from worker_agent.tasks.executor.failures import FailureLog
 from worker_agent.tasks.executor.growth import Growth
 from worker_agent.tasks.executor.health import AppChecks
 from worker_agent.tasks.executor.holder import Held, Holder, Listener
@@ -203,6 +204,7 @@ class Executor:
             residents=self._residents,
             recorded=self.recorded,
             terminal=self._terminal,
+            failures=None if self._terminal else FailureLog(),
             capacity=self._capacity,
         )
 
@@ -448,6 +450,16 @@ class Executor:
         since_s = self._streams.detached_since_s
         is_detached = since_s is not None and since_s <= self._clock.monotonic() - self._lease_s
         return self._streams.problem if is_detached and self._has_attached.is_set() else ""
+
+    @property
+    def blocked_reason(self) -> str:
+        """See `Supervisor.blocked_reason`."""
+        return self._supervisor.blocked_reason
+
+    @property
+    def block_note(self) -> str:
+        """See `Supervisor.block_note`."""
+        return self._supervisor.block_note
 
     async def ping(self) -> None:
         """See `AppChecks.ping`."""

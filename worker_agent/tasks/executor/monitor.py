@@ -14,8 +14,11 @@ from collections.abc import Callable
 import psutil
 
 MONITOR_INTERVAL_S = 0.5
+UNRESPONSIVE_S = 1.0
+BLOCKED_S_MIN = 2.0
+"""See blocking.py for what happens after these times."""
 BLOCKED_S_MAX = 10.0
-"""A process is retired after its event loop has been blocked for this long. Time spent waiting for a CPU or the disk
+"""A process is replaced after its event loop has been blocked for this long. Time spent waiting for a CPU or the disk
 does not count, because on a busy machine a new process would be no faster."""
 STOPPED_S_MAX = 2.0
 """A process is killed after a signal has stopped it for this long."""
@@ -63,9 +66,10 @@ class ProcessMonitor:
         room_bytes = self._bytes_max - self._initial_bytes
         if used_bytes > self._bytes_max:
             self._kill(f"it used {used_bytes} bytes, over worker.handler_memory_bytes_max = {self._bytes_max}")
-        elif used_bytes - self._initial_bytes > RETIRE_MEMORY_SHARE * room_bytes:
+            return
+        if used_bytes - self._initial_bytes > RETIRE_MEMORY_SHARE * room_bytes:
             self._retire(f"it uses {used_bytes} bytes, close to worker.handler_memory_bytes_max")
-        elif self._ping is None or self._ping.done():
+        if self._ping is None or self._ping.done():
             self._ping = self._send_ping()
             self.blocked_s = 0.0
         else:
@@ -91,8 +95,6 @@ class ProcessMonitor:
             self.blocked_s += MONITOR_INTERVAL_S
         if status == psutil.STATUS_STOPPED and self.blocked_s >= STOPPED_S_MAX:
             self._kill(f"it has been stopped by a signal for {self.blocked_s:g} s")
-        elif self.blocked_s >= BLOCKED_S_MAX:
-            self._retire(f"its event loop has been blocked for {self.blocked_s:.0f} s")
 
     def _read_cpu_s(self) -> float:
         times = self._process.cpu_times()

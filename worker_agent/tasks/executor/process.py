@@ -4,7 +4,7 @@ Invariant: when `ended` is done, the process and all its descendants are gone, a
 
 A process that leaks memory, blocks its event loop or has a stuck handler is *retired*: it gets no new attempts and
 exits when its current ones end. It is killed only if it exceeds the memory limit, has been stopped by a signal, or
-cannot even receive a cancellation. monitor.py watches for most of these.
+is blocked while others wait in it (blocking.py) or a cancellation does. monitor.py watches for most of these.
 
 A process that a reload has replaced is *outdated*. Its attempts go on undisturbed, and it exits after the last one.
 """
@@ -35,7 +35,8 @@ from coordinator.common.runtime.files import TEMPORARY_VARIABLES, remove_tree
 from coordinator.common.runtime.sources import RELEASE_VARIABLE
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.runtime.ticks import Activity
-from worker_agent.handler.log_pipe import LogReader
+from worker_agent.handler.log_pipe import LogReader, Notice
+from worker_agent.handler.loop_holder import ask_for_loop_holder
 from worker_agent.process.child import RunProcess, describe_exit
 from worker_agent.process.confinement.plan import Confinement
 from worker_agent.process.temporary import create_directory
@@ -74,8 +75,15 @@ from worker_agent.protocol.requests import (
 )
 from worker_agent.protocol.settings import SdkSettings
 from worker_agent.quotas.process_limits import limit_process
+from worker_agent.tasks.executor.blocking import Occupant, describe_block, has_bystanders
 from worker_agent.tasks.executor.growth import ProcessLoad
-from worker_agent.tasks.executor.monitor import BLOCKED_S_MAX, MONITOR_INTERVAL_S, ProcessMonitor
+from worker_agent.tasks.executor.monitor import (
+    BLOCKED_S_MAX,
+    BLOCKED_S_MIN,
+    MONITOR_INTERVAL_S,
+    UNRESPONSIVE_S,
+    ProcessMonitor,
+)
 from worker_agent.telemetry.recorded import RecordedMetrics
 
 IMPORT_TIMEOUT_S = 120.0
@@ -146,15 +154,11 @@ class LoadedApp(NamedTuple):
         return catalog_pb2.TASK_PRIORITY_P0 in classes
 
 
-class RunningAttempt(Protocol):
+class RunningAttempt(Occupant, Protocol):
     """The part of `ExecutorAttempt` that its process and the supervisor use."""
 
-    user: str
     task: asyncio.Task[None]
     """Ends with the attempt."""
-
-    @property
-    def is_resident(self) -> bool: ...
 
     @property
     def is_waiting(self) -> bool: ...
@@ -206,6 +210,7 @@ class AttemptProcess(Protocol):
     temporary: str
     exit_reason: str
     last_attempts: list[RunningAttempt]
+    last_loop_holders: set[RunningAttempt] | None
     retired: asyncio.Event
 
     @property
@@ -227,6 +232,7 @@ class HandlerProcess:
         settings: WorkerSettings,
         environment: AppEnvironment,
         recorded: RecordedMetrics,
+        on_blocked: Callable[[str], None],
         watchdog: Watchdog,
         on_change: Callable[[], None],
         confinement: Confinement,
@@ -239,6 +245,8 @@ class HandlerProcess:
         self._recorded = recorded
         self._watchdog = watchdog
         self._on_change = on_change
+        self._on_blocked = on_blocked
+        """Takes the cause when the process is replaced for a blocked event loop."""
         self._confinement = confinement
         self._loop = asyncio.get_running_loop()
         self._numbers = itertools.count()
@@ -264,6 +272,11 @@ class HandlerProcess:
         """By the number that names them in this process's messages and log."""
         self.last_attempts: list[RunningAttempt] = []
         """Those that it had when it ended."""
+        self._blocked_s = 0.0
+        self._loop_holders: set[RunningAttempt] = set()
+        """The attempts that were found running since its event loop last answered."""
+        self.last_loop_holders: set[RunningAttempt] | None = None
+        """None unless it was killed for a blocked event loop."""
         self.environment = environment
         self.is_started = False
         """Whether its startup hooks have run."""
@@ -387,6 +400,8 @@ class HandlerProcess:
         if number is not None:
             with contextlib.suppress(ChannelClosed, TimeoutError):
                 return await asyncio.wait_for(self.call(HandleTimeout(number)), CANCEL_GRACE_S)
+        if self._loop_holders and attempt not in self._loop_holders:  # Another task has used up its time.
+            return BLOCKED_S_MAX, ""
         return 0, ""
 
     async def _cancel(self, number: int, reply: asyncio.Future[Any], name: str) -> None:
@@ -398,7 +413,7 @@ class HandlerProcess:
         if is_acked:  # The event loop runs, so the other attempts can finish.
             self.retire(f"task {name} did not stop within {CANCEL_GRACE_S:g} s")
         else:
-            self.kill("its event loop is blocked; use a plain function for blocking code")
+            self._replace_blocked(must_kill=True)
 
     def _serve_at_once(self, number: int, request: RuntimeRequest) -> asyncio.Future[Any] | None:
         attempt = self.attempts.get(number)
@@ -425,6 +440,9 @@ class HandlerProcess:
                 end = self._log_ends.get(number)
                 if end and not end.done():
                     end.set_result(None)
+            elif isinstance(line, Notice):
+                if number in self.attempts:
+                    self._loop_holders.add(self.attempts[number])
             elif number in self.attempts:
                 self.attempts[number].write_log(unix_ms, line)
             else:
@@ -577,6 +595,45 @@ class HandlerProcess:
         if status and self.is_started:
             _log.warning("%s", self.exit_reason)
 
+    # A blocked event loop
+
+    @property
+    def is_responsive(self) -> bool:
+        """Whether its event loop answers soon enough to be given an attempt."""
+        return self._blocked_s < UNRESPONSIVE_S
+
+    @property
+    def blocked_reason(self) -> str:
+        """What is blocking its event loop; empty if nothing is."""
+        if self._blocked_s < BLOCKED_S_MIN:
+            return ""
+        return describe_block(self.attempts.values(), self._loop_holders)
+
+    def _note_blocked_time(self, blocked_s: float) -> None:
+        assert self._child is not None
+        was_responsive = self.is_responsive
+        self._blocked_s = blocked_s
+        if self.is_responsive != was_responsive:
+            self._on_change()
+        if blocked_s < BLOCKED_S_MIN:
+            self._loop_holders = set()
+        elif blocked_s < BLOCKED_S_MAX:
+            ask_for_loop_holder(self._child.process_id)
+        else:
+            self._replace_blocked(must_kill=has_bystanders(self.attempts.values(), self._loop_holders))
+
+    def _replace_blocked(self, *, must_kill: bool) -> None:
+        if self._ending.is_set():
+            return
+        cause = describe_block(self.attempts.values(), self._loop_holders)
+        reason = f"{cause}; use a plain function for blocking code"
+        self._on_blocked(reason)
+        if must_kill:
+            self.last_loop_holders = set(self._loop_holders)
+            self.kill(reason)
+        else:
+            self.retire(reason)
+
     # Measurements
 
     async def _poll_metrics(self) -> None:
@@ -624,4 +681,5 @@ class HandlerProcess:
                 self.usage = ProcessLoad(monitor.cores, len(self.attempts), monitor.used_bytes)
                 if self.attempts or monitor.blocked_s:  # Otherwise the ticks slow down, so that an idle worker sleeps.
                     self.activity.note()
+                self._note_blocked_time(monitor.blocked_s)
                 await self.activity.next_tick(MONITOR_INTERVAL_S)

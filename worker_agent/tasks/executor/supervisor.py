@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
@@ -31,6 +32,8 @@ NOT_LOADED = "the app is not loaded"
 STARTING = "the app is starting"
 REMOVED = "a reload has removed the pool"
 FORGET_TIMEOUT_S = 8.0
+BLOCK_NOTE_S = 600.0
+"""How long the status mentions a process that was replaced for a blocked event loop."""
 RETIRED_MAX = 4
 """Retired processes that may still be finishing attempts. Beyond this, replacements wait."""
 
@@ -87,6 +90,8 @@ class Supervisor:
         """Processes that have imported only libraries, to make the next reload fast."""
         self._isolated = IsolatedProcesses(self._start_isolated, isolated_max)
         self._outdated = OutdatedProcesses()
+        self._block_note = ""
+        self._block_note_until_s = 0.0
         self._background: list[asyncio.Task[None]] = []
 
     # Starting and stopping
@@ -163,7 +168,7 @@ class Supervisor:
         return next((process for group in self._groups for process in self._usable(group)), None)
 
     async def pick(self, pool: str, *, is_urgent: bool = False) -> HandlerProcess:
-        """Return the pool's least busy process, waiting for a replacement. Raises ConfigError if that fails."""
+        """Return the pool's least busy process, waiting for one that answers. Raises ConfigError if none starts."""
         while True:
             choices = self._choices(pool, is_urgent=is_urgent)
             if choices:
@@ -186,11 +191,11 @@ class Supervisor:
 
     def _choices(self, pool: str, *, is_urgent: bool) -> list[HandlerProcess]:
         """Return the processes that may get an attempt now."""
-        ordinary = self._usable(pool)
+        ordinary = self._responsive(pool)
         # A pool's own processes may hold what exists only once, such as a GPU, so its tasks never run elsewhere.
         if not is_urgent or URGENT not in self._groups or self._group_of(pool) != SHARED:
             return ordinary
-        urgent = self._usable(URGENT)
+        urgent = self._responsive(URGENT)
         if any(process.usage.cores < BUSY_CORES for process in urgent):
             return urgent
         return urgent + ordinary  # P0 must not be the only class that is limited to one core.
@@ -200,6 +205,30 @@ class Supervisor:
 
     def _usable(self, pool: str) -> list[HandlerProcess]:
         return [process for process in self._groups.get(self._group_of(pool), ()) if not process.retired.is_set()]
+
+    def _responsive(self, pool: str) -> list[HandlerProcess]:
+        return [process for process in self._usable(pool) if process.is_responsive]
+
+    # Blocked event loops
+
+    @property
+    def blocked_reason(self) -> str:
+        """What is blocking all processes of some group; empty if nothing is."""
+        for group in self._groups:
+            reasons = [process.blocked_reason for process in self._usable(group)]
+            if reasons and all(reasons):
+                return reasons[0]
+        return ""
+
+    @property
+    def block_note(self) -> str:
+        """What is blocking a group, or else has lately had a process replaced; empty if nothing has."""
+        is_recent = time.monotonic() < self._block_note_until_s
+        return self.blocked_reason or (self._block_note if is_recent else "")
+
+    def _note_block(self, reason: str) -> None:
+        self._block_note = f"a handler process was replaced in the last {BLOCK_NOTE_S / 60:g} minutes: {reason}"
+        self._block_note_until_s = time.monotonic() + BLOCK_NOTE_S
 
     # The number of shared processes
 
@@ -423,6 +452,7 @@ class Supervisor:
             settings=self._settings,
             environment=environment,
             recorded=self._recorded,
+            on_blocked=self._note_block,
             watchdog=self._watchdog,
             on_change=self._notify,
             confinement=self._confinement,

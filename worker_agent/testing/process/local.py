@@ -51,6 +51,7 @@ class LocalProcess:
         self.id = "local"
         self.task_names = frozenset(app.handlers)
         self.last_attempts: list[RunningAttempt] = []
+        self.last_loop_holders: set[RunningAttempt] | None = None
         self._app = app
         self._runner = runner
         self._connect = connect

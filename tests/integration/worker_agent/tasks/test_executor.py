@@ -259,7 +259,10 @@ def test_a_blocked_handler_is_removed_with_its_children(client: ClusterClient, t
     assert outcomes(blocked) == ["cancelled"]
     assert log_of(blocked).startswith("about to block\n")
     (tmp_path / "go").touch()
-    assert outcomes(other) == (["succeeded"] if in_thread else ["crashed", "succeeded"])
+    if in_thread:
+        assert outcomes(other) == ["succeeded"]
+    else:  # It is released if the process has said in time which task is blocking it.
+        assert outcomes(other) in (["crashed", "succeeded"], ["released", "succeeded"])
     wait_gone(*processes)
 
 

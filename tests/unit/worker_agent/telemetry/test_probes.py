@@ -12,6 +12,7 @@ from worker_agent.telemetry.probes import HealthProbes
 
 class WorkingApplication:
     status = ""
+    blocked_reason = ""
 
     async def ping(self) -> None:
         pass

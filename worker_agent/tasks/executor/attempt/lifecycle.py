@@ -39,6 +39,7 @@ from worker_agent.tasks.executor.attempt.resident import ResidentAttempt
 from worker_agent.tasks.executor.attempt.server import RequestServer
 from worker_agent.tasks.executor.attempt.state import AttemptState, Services
 from worker_agent.tasks.executor.attempt.waits import AttemptWaits
+from worker_agent.tasks.executor.blocking import result_of_block
 from worker_agent.tasks.executor.holder import Held
 from worker_agent.tasks.executor.isolation import next_crash_group
 from worker_agent.tasks.executor.link import DEADLINE_SLACK_MS, OwnerLink
@@ -67,7 +68,9 @@ class ExecutorAttempt:
     def __init__(self, held: Held, services: Services) -> None:
         assignment = held.assignment
         state = AttemptState(held)
+        self.name = assignment.name
         self.user = assignment.user
+        self.is_isolated = assignment.isolate
         self._assignment = assignment
         self._state = state
         self._services = services
@@ -272,7 +275,10 @@ class ExecutorAttempt:
         group = next_crash_group(
             self._assignment, process_id=process.id, position=suspects.index(self), suspects=len(suspects)
         )
-        return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_CRASHED, error=process.exit_reason, crash_group=group)
+        crash = AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_CRASHED, error=process.exit_reason, crash_group=group)
+        if process.last_loop_holders is None:
+            return crash
+        return result_of_block(crash, self, process.last_loop_holders)
 
     def _complete_record(self, result: AttemptResult) -> None:
         """Add what is known only at the end to the log, the result and the report."""
@@ -290,6 +296,8 @@ class ExecutorAttempt:
         if result.error:
             outcome = task_pb2.AttemptOutcome.Name(result.outcome).removeprefix("ATTEMPT_OUTCOME_")
             self._log.show_end(outcome.lower(), result.error)
+            if self._services.failures:
+                self._services.failures.add(self._assignment, result, self._clock.monotonic())
         write = self.link.commit_write(ending.changes) if ending.changes else AttemptWrite()
         write.result.CopyFrom(result)
         with suppress(TaskCancelled):  # It was revoked meanwhile, and the owner has decided without it.

@@ -19,6 +19,7 @@ from worker_agent.sandbox.service import Sandboxes
 from worker_agent.tasks.executor.blobs import BlobRouter
 from worker_agent.tasks.executor.cache_versions import Versions
 from worker_agent.tasks.executor.capacity import Capacity
+from worker_agent.tasks.executor.failures import FailureLog
 from worker_agent.tasks.executor.holder import Held, Holder
 from worker_agent.tasks.executor.process import AttemptProcess
 from worker_agent.tasks.executor.residents import MemoryReservation, Residents
@@ -52,6 +53,8 @@ class Services:
     residents: Residents
     recorded: RecordedMetrics
     terminal: Terminal | None = None
+    failures: FailureLog | None = None
+    """None if a terminal or a test shows the failures."""
     capacity: Capacity | None = None
     """None if nothing is bounded."""
     in_memory_s: Callable[[Wait, int, int], float] = in_memory_s

@@ -76,3 +76,15 @@ async def test_an_app_that_cannot_start_again_still_serves_p0(supervisor: Superv
     assert urgent is shared
     assert not supervisor.problem
     assert shared in await supervisor.serving()
+
+
+async def test_a_blocked_process_gets_no_attempt(supervisor: Supervisor) -> None:
+    """The attempt goes to another process, or waits for the replacement."""
+    shared, urgent = await start(supervisor)
+    urgent.is_responsive = False
+    assert await supervisor.pick("default", is_urgent=True) is shared
+    shared.is_responsive = False
+    picking = asyncio.create_task(supervisor.pick("default"))
+    await asyncio.sleep(5)
+    shared.retire()
+    assert await picking not in (shared, urgent)

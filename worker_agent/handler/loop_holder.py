@@ -1,0 +1,43 @@
+"""Ask a handler process which attempt is blocking its event loop.
+
+Such a process reads no command, but Python runs a signal handler in the context of the code that it interrupts. The
+answer goes through the log pipe. There is none on Windows, or while C code keeps Python from handling signals, so the
+executor must also cope without one.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import sys
+import traceback
+from collections.abc import Callable
+from types import FrameType
+from weakref import WeakSet
+
+from worker_agent.runtime.logs import AttemptLog, current_logs, warn_in_task_log
+
+
+def ask_for_loop_holder(process_id: int) -> None:
+    """Ask, from the executor. SIGWINCH is harmless by default, and has no other use without a terminal."""
+    if sys.platform != "win32":
+        with contextlib.suppress(OSError):
+            os.kill(process_id, signal.SIGWINCH)
+
+
+def answer_with_loop_holder(report: Callable[[tuple[AttemptLog, ...]], None]) -> None:
+    """Answer each question by passing the logs of the running code to `report`, and show its author where it is."""
+    warned: WeakSet[AttemptLog] = WeakSet()
+
+    def answer(_signal: int, frame: FrameType | None) -> None:
+        logs = current_logs.get()
+        with contextlib.suppress(Exception):  # It would be raised in the app's code.
+            report(logs)
+            if not warned.issuperset(logs):
+                warned.update(logs)
+                stack = "".join(traceback.format_stack(frame)).rstrip()
+                warn_in_task_log(f"the event loop is blocked here; use a plain function for blocking code\n{stack}")
+
+    if sys.platform != "win32":
+        signal.signal(signal.SIGWINCH, answer)
