@@ -100,6 +100,7 @@ from worker_agent.runtime.llm.metered_http.intercept import meter_clients
 from worker_agent.runtime.logs import AttemptLog, capture_output, current_logs
 from worker_agent.runtime.metering.attribution import PROCESS
 from worker_agent.runtime.outages import classify
+from worker_agent.runtime.pacing import start_pacing
 from worker_agent.runtime.replay.failures import is_replayed
 from worker_agent.runtime.replay.timeouts import track_timeouts
 from worker_agent.runtime.thread_context import carry_context
@@ -217,6 +218,7 @@ class _Service:
         return definitions.SerializeToString().hex(), {name: _needs_of(app, name) for name in app.pools()}
 
     async def _start(self) -> None:
+        start_pacing()
         try:
             await self._runner.start()
         except ConfigError:

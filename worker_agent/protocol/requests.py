@@ -286,8 +286,6 @@ class Append(Request[int | None]):
     values: dict[str, str | None] = msgspec.field(default_factory=dict)
     """What to put or delete in it, as in `Changes.writes`."""
     checkpoint: Checkpoint | None = None
-    starts_reply: bool = False
-    """Whether it has the first token of a reply, which no hop may hold back."""
 
 
 class StartStep(Request[int]):

@@ -1,61 +1,121 @@
-"""Decide how often the streams of one handler process send their output.
+"""Pace the streams of a handler process on one shared tick.
 
-An update costs about as much as ten tokens on its way to the reader, whatever it carries. So a process with many
-streams sends each of them less often, and more at once. Its cost then grows with the tokens, and not with the updates.
+An update costs about as much as ten tokens on its way to the reader, whatever it carries. Streams that send together
+also share their wake-ups and frames.
+
+The invariant: text waits for at most one tick, and at no later hop.
+
+- A model's reply that the attempt is emitting waits in its socket (llm/metered_http/relay.py). That also saves the work
+  of the meter and of the provider's library.
+- Other output waits in the attempt's writer (replay/writer.py).
+
+A step's first text never waits, and neither does anything of a P0 attempt.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Callable
+from contextvars import copy_context
+from functools import partial
 from weakref import WeakKeyDictionary
 
-UNPACED_STREAMS_MAX = 8
-"""A process with no more streams than this sends every value at once."""
-UPDATES_PER_S = 250
-"""What all streams of a busy process send together. With 25 streams, each sends every 0.1 s."""
-INTERVAL_S_MAX = 0.5
-WINDOW_S = 1.0
-"""A stream counts until the end of the window after its last value. It is longer than any interval."""
+TICK_S = 0.1
+UPDATES_PER_S_MAX = 250
+"""For all streams of a process together. So the tick is longer with more than 25 streams."""
+TICK_S_MAX = 0.5
+READ_ITERATIONS = 4
+"""What is in a socket reaches its reader within this many iterations of the loop. The rest takes the next tick."""
+UNPACED_CLASS = "P0"
 
 
-class StreamPace:
-    """Counts the streams of one event loop. Pure."""
+class Ticker:
+    """The tick of one event loop. It has a timer only while something waits for it.
+
+    A tick has two phases: it wakes the readers of sockets, and when they have read, it calls the senders.
+    """
 
     def __init__(self) -> None:
-        self._streams: set[int] = set()
-        """Those of the current window."""
-        self._previous_count = 0
-        self._window_end_s = -math.inf
+        self.interval_s = TICK_S
+        self._ticked_s = -math.inf
+        self._readers: list[asyncio.Future[None]] = []
+        self._senders: list[Callable[[], None]] = []
 
-    def count(self, stream_id: int, now_s: float) -> None:
-        """Count a stream that has a value to send."""
-        if now_s >= self._window_end_s:
-            self._start_window(now_s)
-        self._streams.add(stream_id)
+    def send_at_tick(self, send: Callable[[], None]) -> None:
+        """Call a function once, at the next tick, with the caller's context variables."""
+        if not self._senders:
+            self._set_timer()
+        self._senders.append(partial(copy_context().run, send))
 
-    def interval_s(self, now_s: float) -> float:
-        """Return how long a stream should leave between two updates, or 0 if the process is not busy."""
-        if now_s >= self._window_end_s:
-            self._start_window(now_s)
-        streams = max(len(self._streams), self._previous_count)
-        if streams <= UNPACED_STREAMS_MAX:
-            return 0.0
-        return min(streams / UPDATES_PER_S, INTERVAL_S_MAX)
+    async def wait_to_read(self, then: Callable[[], None]) -> None:
+        """Wait for the next tick. `then` is called when the caller has had the time to read what has arrived."""
+        tick = asyncio.get_running_loop().create_future()
+        self._readers.append(tick)
+        self.send_at_tick(then)
+        await tick
 
-    def _start_window(self, now_s: float) -> None:
-        is_recent = now_s < self._window_end_s + WINDOW_S
-        self._previous_count = len(self._streams) if is_recent else 0
-        self._streams = set()
-        self._window_end_s = now_s + WINDOW_S
+    def _set_timer(self) -> None:
+        loop = asyncio.get_running_loop()
+        delay_s = self._ticked_s + self.interval_s - loop.time()
+        if delay_s <= 0:  # Nothing has waited for a whole tick.
+            self.interval_s = TICK_S
+            delay_s = TICK_S
+        loop.call_later(delay_s, self._tick)
+
+    def _tick(self) -> None:
+        self._ticked_s = asyncio.get_running_loop().time()
+        affordable_s = len(self._senders) / UPDATES_PER_S_MAX
+        self.interval_s = min(max(TICK_S, affordable_s), TICK_S_MAX)
+        for reader in self._readers:
+            if not reader.cancelled():
+                reader.set_result(None)
+        _call_after(READ_ITERATIONS, self._senders)
+        self._readers = []
+        self._senders = []
 
 
-_paces: WeakKeyDictionary[asyncio.AbstractEventLoop, StreamPace] = WeakKeyDictionary()
-
-
-def stream_pace() -> StreamPace:
-    """Return the pace of the running event loop."""
+def _call_after(iterations: int, functions: list[Callable[[], None]]) -> None:
     loop = asyncio.get_running_loop()
-    if loop not in _paces:
-        _paces[loop] = StreamPace()
-    return _paces[loop]
+    if iterations > 1:
+        loop.call_soon(_call_after, iterations - 1, functions)
+        return
+    for function in functions:
+        loop.call_soon(function)  # Separately, so that an error in one stream stops no other.
+
+
+class Pace:
+    """What the writer of one attempt and its model calls tell each other, so that only one of them holds text back."""
+
+    def __init__(self, ticker: Ticker) -> None:
+        self.ticker = ticker
+        self.emitted_texts = 0
+        self._emitted_s = -math.inf
+        self.reply_released_s = -math.inf
+        """When a model call last passed on text that had waited for a tick, on the loop's clock."""
+
+    def on_emit(self, now_s: float, *, is_text: bool) -> bool:
+        """Note that a value is emitted, and return whether it may wait for the next tick."""
+        tick_ago_s = now_s - self.ticker.interval_s
+        has_waited = self.reply_released_s > tick_ago_s
+        follows_silence = self._emitted_s <= tick_ago_s
+        self._emitted_s = now_s
+        if is_text:
+            self.emitted_texts += 1
+        return not has_waited and not follows_silence
+
+
+_tickers: WeakKeyDictionary[asyncio.AbstractEventLoop, Ticker] = WeakKeyDictionary()
+
+
+def start_pacing() -> None:
+    """Pace the attempts on the running loop. AppTester does not, so that a test's output never depends on timing."""
+    _tickers.setdefault(asyncio.get_running_loop(), Ticker())
+
+
+def create_pace(loop: asyncio.AbstractEventLoop, task_class: str) -> Pace | None:
+    """Return the pace of a new attempt, or None if its output never waits."""
+    ticker = _tickers.get(loop)
+    if ticker is None or task_class == UNPACED_CLASS:
+        return None
+    return Pace(ticker)

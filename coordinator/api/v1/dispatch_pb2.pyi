@@ -408,15 +408,12 @@ class AttemptWrite(_message.Message):
     THREAD_CHANGES_FIELD_NUMBER: _builtins.int
     LEASE_FIELD_NUMBER: _builtins.int
     RESIDENT_USAGE_FIELD_NUMBER: _builtins.int
-    STARTS_REPLY_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """Starts at 1 in each attempt. The owner applies only the next number."""
     is_lazy: _builtins.bool
     """Nothing waits for the ack, so it is stored with the task's next write, or within a second."""
     is_progress: _builtins.bool
     """It records a finished step."""
-    starts_reply: _builtins.bool
-    """`outputs` has the first token of a reply, so it does not wait for other output on its way to the readers."""
     @_builtins.property
     def steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Serialized JournalEntry messages for the step log. The owner does not parse them."""
@@ -478,11 +475,10 @@ class AttemptWrite(_message.Message):
         thread_changes: _abc.Iterable[Global___ThreadChange] | None = ...,
         lease: _resident_pb2.ResidentLease | None = ...,
         resident_usage: _thread_pb2.TurnUsage | None = ...,
-        starts_reply: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["appends", b"appends", "changes", b"changes", "lease", b"lease", "resident_usage", b"resident_usage", "result", b"result", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["appends", b"appends", "changes", b"changes", "consumed", b"consumed", "is_lazy", b"is_lazy", "is_progress", b"is_progress", "lease", b"lease", "lines", b"lines", "number", b"number", "outputs", b"outputs", "resident_usage", b"resident_usage", "result", b"result", "starts_reply", b"starts_reply", "steps", b"steps", "thread_changes", b"thread_changes", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["appends", b"appends", "changes", b"changes", "consumed", b"consumed", "is_lazy", b"is_lazy", "is_progress", b"is_progress", "lease", b"lease", "lines", b"lines", "number", b"number", "outputs", b"outputs", "resident_usage", b"resident_usage", "result", b"result", "steps", b"steps", "thread_changes", b"thread_changes", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

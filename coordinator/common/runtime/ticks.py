@@ -18,7 +18,7 @@ IDLE_AFTER_S = 5.0
 IDLE_INTERVAL_S = 10.0
 """The default interval of metrics."""
 COALESCE_S = 0.02
-"""Streamed output waits up to this long for more at each hop, because a frame costs as much as ten tokens."""
+"""A message that nothing waits for is delayed up to this long, so that it can share a frame."""
 
 _origins_s: WeakKeyDictionary[asyncio.AbstractEventLoop, float] = WeakKeyDictionary()
 """Each event loop counts from its first use, so that the processes of one machine do not all wake together."""

@@ -38,7 +38,8 @@ from worker_agent.runtime.metering.thread_ranges import ThreadParts
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.resources import Resources
 
-REPORT_INTERVAL_S = 0.25
+REPORT_INTERVAL_S = 2.0
+"""A report matters only if this process dies. Until the call is settled, its reservation protects the budget."""
 BLOCKED_S = 1.0
 """A thread stops waiting for an event loop that runs no callback for this long. The loop may be waiting for it."""
 REPLY_CHARS_MAX = 40_000

@@ -78,7 +78,9 @@ class Replay:
         fatal = Fatal(branches, self._mute_logs)
         requests = RequiredRequests(runtime, fatal)
         files = StepFiles(fatal.fail)
-        writer = JournalWriter(runtime=runtime, journal=journal, output=output, on_error=fatal.abort)
+        writer = JournalWriter(
+            runtime=runtime, journal=journal, output=output, task_class=invocation.task_class, on_error=fatal.abort
+        )
         scopes = Scopes(fatal=fatal, branches=branches, files=files, output=output)
         order = Order(
             branches,

@@ -3,13 +3,14 @@
 The invariant: they reach the worker in the order in which they were added, so the stored journal is always a prefix of
 what has happened. An entry, and whatever belongs to it in logs and threads, goes into one atomic write.
 
-A busy process holds streamed output back for a moment (../pacing.py). It leaves with the next write at the latest.
+Streamed output may wait for the process's next tick (../pacing.py). It leaves with the next write at the latest.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from functools import cached_property
 from typing import Any
 
 import msgspec
@@ -17,7 +18,7 @@ import msgspec
 from coordinator.common.runtime.shielding import shield
 from coordinator.features.blobs.transfer import store_value
 from worker_agent.protocol.requests import Append, Changes, Commit, JournalEntry, Request, Runtime
-from worker_agent.runtime.pacing import StreamPace, stream_pace
+from worker_agent.runtime.pacing import Pace, create_pace
 from worker_agent.runtime.replay.journal import Journal
 from worker_agent.runtime.replay.output import Output
 from worker_agent.runtime.replay.records import CallRecord
@@ -45,7 +46,13 @@ class JournalWriter:
     """Sends the unsent journal entries and output to the runtime. `on_error` is called if a write fails."""
 
     def __init__(
-        self, *, runtime: Runtime, journal: Journal, output: Output, on_error: Callable[[Exception], None]
+        self,
+        *,
+        runtime: Runtime,
+        journal: Journal,
+        output: Output,
+        task_class: str,
+        on_error: Callable[[Exception], None],
     ) -> None:
         self.now_ms = 0
         """The cluster's time when a step was last allowed to start."""
@@ -62,13 +69,15 @@ class JournalWriter:
         """The reply to the last write that was not lazy."""
         self._is_awaited = False
         """Whether anybody waits for an unsent entry to be durable. Whoever sends it must then not do so lazily."""
-        self._pace: StreamPace | None = None
+        self._task_class = task_class
         self._replies: set[tuple[str, bool]] = set()
         """The arguments of `stream_output` since the last entry."""
-        self._streamed_s = 0.0
-        """When it last sent output lazily, on the loop's clock."""
-        self._output_timer: asyncio.TimerHandle | None = None
-        """Set while output is held back."""
+        self._awaits_tick = False
+
+    @cached_property
+    def pace(self) -> Pace | None:
+        """The pace of the attempt's streams, or None if they never wait."""
+        return create_pace(self._loop, self._task_class)
 
     async def flush(self, *, is_lazy: bool = False) -> None:
         """Write everything. Unless it is lazy, wait until it is durable. It always waits for earlier writes."""
@@ -106,38 +115,35 @@ class JournalWriter:
 
         A step's first text leaves at once, and so does its first other value, such as reasoning.
         """
-        if (step, is_text) not in self._replies:
-            self._replies.add((step, is_text))
-            self._send_output(starts_reply=True)
-            return
-        now_s = self._loop.time()
-        if self._pace is None:
-            self._pace = stream_pace()
-        self._pace.count(id(self), now_s)
-        self.held_count += 1
-        if self._output_timer:
-            return
-        delay_s = self._streamed_s + self._pace.interval_s(now_s) - now_s
-        if delay_s > 0:
-            self._output_timer = self._loop.call_later(delay_s, self._send_output)
-        else:
+        pace = self.pace
+        if pace is None:
             self._send_output()
+            return
+        may_wait = pace.on_emit(self._loop.time(), is_text=is_text)
+        is_first = (step, is_text) not in self._replies
+        self._replies.add((step, is_text))
+        if is_first or not may_wait:
+            self._send_output()
+            return
+        self.held_count += 1
+        if not self._awaits_tick:
+            self._awaits_tick = True
+            pace.ticker.send_at_tick(self._on_tick)
 
     def close(self) -> None:
         """Send the output that is held back, because the handler has ended."""
-        if self._output_timer:
+        if self.held_count:
             self._send_output()
 
-    def _send_output(self, *, starts_reply: bool = False) -> None:
-        entries = self._take_output()
-        if entries:
-            self._streamed_s = self._loop.time()
-            self._call([Append(entries, is_lazy=True, starts_reply=starts_reply)])
+    def _on_tick(self) -> None:
+        self._awaits_tick = False
+        if self.held_count:
+            self._send_output()
+
+    def _send_output(self) -> None:
+        self._call([Append(self._take_output(), is_lazy=True)])
 
     def _take_output(self) -> list[JournalEntry]:
-        if self._output_timer:
-            self._output_timer.cancel()
-            self._output_timer = None
         entries = self._output.unsent
         self._output.unsent = []
         self.held_count = 0

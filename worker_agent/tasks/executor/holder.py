@@ -456,7 +456,7 @@ def _send(stream: Stream | None, message: AttemptMessage) -> int:
     size_bytes = message.ByteSize()
     if stream:
         stream.messages.append(Outgoing(message, size_bytes))
-        if message.write.is_lazy and not message.write.starts_reply:
+        if message.write.is_lazy and not message.write.outputs:  # The handler process has paced its output.
             stream.wake_lazily()
         else:
             stream.wake()

@@ -45,7 +45,6 @@ def write_of_append(request: Append, attempt: int) -> AttemptWrite:
     """Return the write for an `Append`. Its changes to the user's state apply at once, without a commit."""
     write = write_of_entries(request.entries, attempt)
     write.is_progress = request.is_progress
-    write.starts_reply = request.starts_reply
     mutations = write.appends.mutations
     for key, texts in request.logs.items():
         mutations.add(key=key).log.values.extend(text.encode() for text in texts)

@@ -40,11 +40,11 @@ class Followers:
             for subscriber in list(self.by_home[home].get(subject, ())):
                 subscriber.on_change()
 
-    def notify_output(self, home: Home, task_id: str, *, is_urgent: bool) -> None:
-        """Tell the readers of a task that it has new output. Unless it is urgent, they may wait for more."""
+    def notify_output(self, home: Home, task_id: str) -> None:
+        """Tell the readers of a task that it has new output."""
         if home in self.by_home:
             for subscriber in self.by_home[home].get(task_id, ()):
-                subscriber.on_output(is_urgent=is_urgent)
+                subscriber.on_output()
 
     def of(self, home: Home) -> list[Subscriber]:
         """Return all readers of a home. One that watches several subjects is listed for each."""
@@ -65,8 +65,6 @@ class Subscriber(ABC):
         self.home = home
         self.subjects: set[str] = set()
         """Change it with `Followers.watch`."""
-        self.wake_lazily = wake
-        """Called for new output. It may be replaced by a callback that batches wake-ups."""
         self._followers = followers
         self._wake = wake
         self._is_ending = False
@@ -77,12 +75,9 @@ class Subscriber(ABC):
     def on_change(self) -> None:
         """React to a change of the followed task or thread. Also call it once after construction."""
 
-    def on_output(self, *, is_urgent: bool) -> None:
+    def on_output(self) -> None:
         """React to new output."""
-        if is_urgent:
-            self._wake(self)
-        else:
-            self.wake_lazily(self)
+        self._wake(self)
 
     @abstractmethod
     def end_erased(self) -> None:
@@ -96,6 +91,10 @@ class Subscriber(ABC):
     def has_ended(self) -> bool:
         """Whether `pull` gives the final record or an error."""
         return self._end is not None
+
+    def wake(self) -> None:
+        """Make its stream pull from it, whether or not anything is new."""
+        self._wake(self)
 
     def close(self) -> None:
         """Stop following."""

@@ -17,7 +17,6 @@ from coordinator.api.v1.task_pb2 import (
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, NotPrimary
 from coordinator.common.model.keys import key_hash
 from coordinator.common.runtime.grpc.errors import encode_error
-from coordinator.common.runtime.ticks import DelayedEvent
 from coordinator.features.tasks import model, views
 from worker_agent.data.state.writes import check_user
 from worker_agent.tasks.owner.followers import Subscriber
@@ -53,7 +52,7 @@ class FollowStream:
         self._followers: dict[int, Subscriber] = {}
         self._due: dict[Subscriber, None] = {}
         self._refusals = FollowTasksResponse()
-        self._has_news = DelayedEvent()
+        self._has_news = asyncio.Event()
 
     async def serve(
         self, requests: AsyncIterator[FollowTasksRequest], write: Callable[[FollowTasksResponse], Awaitable[None]]
@@ -84,10 +83,6 @@ class FollowStream:
     def _wake(self, follower: Subscriber) -> None:
         self._due[follower] = None
         self._has_news.set()
-
-    def _wake_lazily(self, follower: Subscriber) -> None:
-        self._due[follower] = None
-        self._has_news.set_soon()
 
     async def _read(self, requests: AsyncIterator[FollowTasksRequest]) -> None:
         async for request in requests:
@@ -157,7 +152,6 @@ class FollowStream:
             after = sent.after if sent.HasField("after") else None
             follower = owner.follow_task(home, row, after=after, wake=self._wake)
         self._followers[sent.number] = follower
-        follower.wake_lazily = self._wake_lazily
         checked_s = self._loop.time() if sent.credential.HasField("token") else None
         self._subscriptions[follower] = _Subscription(
             number=sent.number, caller=caller, credential=sent.credential, method=method, checked_s=checked_s

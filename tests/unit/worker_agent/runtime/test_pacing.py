@@ -1,75 +1,177 @@
-"""A busy process sends its output less often, and neither loses nor reorders any."""
+"""Streams send together, text waits for one tick at most, and nothing is lost or reordered."""
 
 import asyncio
+import json
+import zlib
+from collections.abc import AsyncIterator, Sequence
+from concurrent.futures import Future
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
+import httpx2
 import pytest
 
 from worker_agent.protocol.channel import resolved
-from worker_agent.protocol.requests import Append
-from worker_agent.runtime.pacing import INTERVAL_S_MAX, StreamPace
+from worker_agent.runtime.llm.formats import describe
+from worker_agent.runtime.llm.metered_http.receiver import Receiver
+from worker_agent.runtime.llm.metered_http.relay import Relay
+from worker_agent.runtime.llm.providers import KeyOwner
+from worker_agent.runtime.pacing import TICK_S, TICK_S_MAX, start_pacing
 from worker_agent.runtime.replay.calls import Replay
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
+TOKENS = list("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWX")
+TOKEN_S = 0.021
+TEXT = [{"content": each} for each in TOKENS]
+URL = "http://model/v1/chat/completions"
 
-class Reply:
-    """One attempt, and the requests that it has sent."""
 
-    def __init__(self) -> None:
-        self.sent: list[Append] = []
-        self.replay = Replay(self, Mock(patience_s=1, was_paused=False), lambda error: None)
+def now_s() -> float:
+    return asyncio.get_running_loop().time()
+
+
+class Attempt:
+    """One attempt, and when it has sent each token."""
+
+    def __init__(self, task_class: str = "P1") -> None:
+        start_pacing()
+        self.begun_s = now_s()
+        self.updates = 0
+        self.sent_s: dict[str, float] = {}
+        self.replay = Replay(self, Mock(patience_s=1, was_paused=False, task_class=task_class), lambda error: None)
 
     def call(self, request: Any) -> asyncio.Future[Any]:
-        self.sent.append(request)
+        self.updates += 1
+        for entry in request.entries:
+            self.sent_s |= dict.fromkeys(json.loads(entry.value), now_s())
         return resolved(None)
 
     @property
-    def values(self) -> list[str]:
-        return [entry.value for request in self.sent for entry in request.entries]
+    def delays_s(self) -> list[float]:
+        assert list(self.sent_s) == TOKENS
+        return [round(self.sent_s[each] - self.begun_s - index * TOKEN_S, 4) for index, each in enumerate(TOKENS)]
 
 
-TOKENS = [f'"{number}"' for number in range(50)]
-
-
-async def speak(ending: str = "stall") -> Reply:
-    reply = Reply()
-    with reply.replay.attempt():
-        await reply.replay.emit('{"reasoning":"hm"}')
-        await reply.replay.emit(TOKENS[0])
-        assert [each.starts_reply for each in reply.sent] == [True, True]
+async def speak(*, ending: str = "stall", task_class: str = "P1", after_s: float = 0) -> Attempt:
+    await asyncio.sleep(after_s)
+    attempt = Attempt(task_class)
+    with attempt.replay.attempt():
+        await attempt.replay.emit(json.dumps(TOKENS[0]))
         for token in TOKENS[1:]:
-            await asyncio.sleep(0.02)
-            await reply.replay.emit(token)
+            await asyncio.sleep(TOKEN_S)
+            await attempt.replay.emit(json.dumps(token))
         if ending == "stall":
-            await asyncio.sleep(INTERVAL_S_MAX)
+            await asyncio.sleep(TICK_S_MAX)
         elif ending == "write":
-            await reply.replay.writer.flush()
+            await attempt.replay.writer.flush()
         else:
-            reply.replay.close()
-        assert reply.values[1:] == TOKENS
-    return reply
-
-
-async def test_a_few_streams_send_each_value_at_once() -> None:
-    replies = await asyncio.gather(*(speak() for _ in range(8)))
-    assert {len(each.sent) for each in replies} == {1 + len(TOKENS)}
+            attempt.replay.close()
+        assert list(attempt.sent_s) == TOKENS
+    return attempt
 
 
 @pytest.mark.parametrize("ending", ["stall", "write", "failure"])
-async def test_many_streams_send_less_often_but_begin_at_once(ending: str) -> None:
-    replies = await asyncio.gather(*(speak(ending) for _ in range(100)))
-    assert sum(len(each.sent) for each in replies) < 100 * len(TOKENS) / 5
+async def test_a_stream_begins_at_once_and_then_sends_at_each_tick(ending: str) -> None:
+    attempt = await speak(ending=ending)
+    assert attempt.delays_s[0] == 0
+    assert max(attempt.delays_s) <= TICK_S
+    assert attempt.updates <= 12
 
 
-def test_the_pace_follows_the_number_of_streams() -> None:
-    pace = StreamPace()
-    for stream_id in range(25):
-        pace.count(stream_id, now_s=0)
-    assert pace.interval_s(now_s=1.5) == 0.1
-    assert pace.interval_s(now_s=2.5) == 0
-    for stream_id in range(1_000):
-        pace.count(stream_id, now_s=3)
-    assert pace.interval_s(now_s=3) == INTERVAL_S_MAX
-    assert pace.interval_s(now_s=60) == 0
+async def test_streams_share_their_ticks() -> None:
+    attempts = await asyncio.gather(*(speak(after_s=0.013 * number) for number in range(5)))
+    assert len({each.sent_s[token] for each in attempts for token in TOKENS[1:]}) <= 12
+
+
+async def test_a_crowd_gets_longer_ticks_and_p0_waits_for_none() -> None:
+    urgent, *crowd = await asyncio.gather(speak(task_class="P0"), *(speak() for _ in range(150)))
+    assert max(urgent.delays_s) == 0
+    assert max(each.updates for each in crowd) <= 5
+    assert max(max(each.delays_s) for each in crowd) <= TICK_S_MAX
+
+
+async def test_a_value_after_a_silence_does_not_wait() -> None:
+    attempt = Attempt()
+    with attempt.replay.attempt():
+        await attempt.replay.emit('"a"')
+        await asyncio.sleep(1)
+        await attempt.replay.emit('"b"')
+        assert attempt.updates == 2
+
+
+class BrokenReply(httpx2.AsyncByteStream):
+    """Sends a delta every `TOKEN_S`, stalls for `stall_s`, and then loses its connection."""
+
+    def __init__(self, deltas: Sequence[object], *, stall_s: float = 60, is_compressed: bool = False) -> None:
+        self._stall_s = stall_s
+        self._chunks = [f"data: {json.dumps({'choices': [{'delta': each}]})}\n\n".encode() for each in deltas]
+        self._headers = {"content-encoding": "deflate"} if is_compressed else {}
+        if is_compressed:
+            packer = zlib.compressobj()
+            self._chunks = [packer.compress(each) + packer.flush(zlib.Z_SYNC_FLUSH) for each in self._chunks]
+        request = describe("chat/completions", URL, {"model": "any", "messages": []}, 100)
+        self.receiver = Receiver(request, KeyOwner(frozenset()))
+        self.receiver.begin("text/event-stream")
+        self.read_s: list[float] = []
+        """When the caller has got each event."""
+
+    async def __aiter__(self) -> AsyncIterator[bytes]:
+        begun_s = now_s()
+        for index, chunk in enumerate(self._chunks):
+            delay_s = begun_s + index * TOKEN_S - now_s()
+            if delay_s > 0:
+                await asyncio.sleep(delay_s)
+            yield chunk
+        await asyncio.sleep(self._stall_s)
+        raise ConnectionResetError
+
+    async def relay(self, *, task_class: str = "P1", emits: bool = True) -> Attempt:
+        """Read the reply in a new attempt, as any client would."""
+        attempt = Attempt(task_class)
+        response = httpx2.Response(200, headers=self._headers, stream=self)
+        charge = Mock(is_sent_first=True, settled=Future(), settlement=AsyncMock())
+        Relay(httpx2.Request("POST", URL), response, self.receiver, charge).start(attempt.replay.writer.pace)
+
+        async def read() -> None:
+            async for line in response.aiter_lines():
+                if not line:
+                    continue
+                self.read_s.append(now_s())
+                text = json.loads(line.removeprefix("data:"))["choices"][0]["delta"].get("content")
+                if text and emits:
+                    await attempt.replay.emit(json.dumps(text))
+
+        with attempt.replay.attempt(), pytest.raises(ConnectionResetError):
+            await read()
+        return attempt
+
+
+@pytest.mark.parametrize("is_compressed", [False, True])
+@pytest.mark.parametrize("stall_s", [0, 60])
+async def test_the_text_of_a_model_is_merged_and_waits_only_once(stall_s: float, is_compressed: bool) -> None:
+    reply = BrokenReply(TEXT, stall_s=stall_s, is_compressed=is_compressed)
+    attempt = await reply.relay()
+    assert attempt.delays_s[0] == 0
+    assert max(attempt.delays_s) <= TICK_S
+    assert len(reply.read_s) == attempt.updates <= 12
+    assert reply.receiver.reading.pieces == len(TOKENS)
+
+
+async def test_the_reply_to_p0_is_not_paced() -> None:
+    attempt = await BrokenReply(TEXT).relay(task_class="P0")
+    assert max(attempt.delays_s) == 0
+
+
+async def test_a_reply_that_is_not_emitted_passes_unchanged() -> None:
+    reply = BrokenReply(TEXT)
+    await reply.relay(emits=False)
+    assert len(reply.read_s) == len(TOKENS)
+
+
+async def test_the_end_of_a_tool_call_does_not_wait() -> None:
+    fragment = {"tool_calls": [{"index": 0, "function": {"arguments": "1"}}]}
+    deltas: list[object] = [*TEXT, *[fragment] * 8]
+    reply = BrokenReply(deltas)
+    attempt = await reply.relay()
+    assert reply.read_s[-1] - attempt.begun_s == pytest.approx((len(deltas) - 1) * TOKEN_S)

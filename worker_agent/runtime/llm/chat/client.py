@@ -6,7 +6,6 @@ and notices half an answer. Its errors replace the library's, which repeat a key
 
 from __future__ import annotations
 
-import asyncio
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
@@ -38,7 +37,6 @@ from worker_agent.runtime.llm.accounts import NO_KEY, Account, Api, ModelName
 from worker_agent.runtime.llm.chat import conversation, models
 from worker_agent.runtime.llm.chat.private_parts import PrivateParts
 from worker_agent.runtime.llm.chat.request import ChatRequest, Listener
-from worker_agent.runtime.llm.chat.streams import MergedBody, PacedBody
 from worker_agent.runtime.llm.defaults import PLAIN_TOKENS
 from worker_agent.runtime.llm.endpoint import http_options
 from worker_agent.runtime.llm.errors import ModelError, ModelRefusal
@@ -49,7 +47,6 @@ from worker_agent.runtime.llm.providers import KeyOwner
 from worker_agent.runtime.llm.recognition import meterable
 from worker_agent.runtime.metering.attribution import already_metered
 from worker_agent.runtime.metering.meter import Meter
-from worker_agent.runtime.pacing import stream_pace
 
 MODELS_MAX = 64
 _RESOURCES = {
@@ -71,14 +68,6 @@ class _Call:
     response: httpx2.Response | None = None
     refusal: CoordinatorError | None = None
     """Why the meter did not let it through. The providers' clients would report that as a failed connection."""
-    has_text: bool = False
-    """Whether the listener has got the reply's first token."""
-
-    def pause_s(self) -> float:
-        """Return how long to leave between two reads of the reply. Its first token never waits."""
-        if not self.has_text:
-            return 0.0
-        return stream_pace().interval_s(asyncio.get_running_loop().time())
 
 
 _current_call: ContextVar[_Call] = ContextVar("llm_call")
@@ -97,25 +86,12 @@ class _MeteredClient(httpx2.AsyncClient):
             # The step records the reply.
             call.exchange = Exchange(call.meter, request, described, owner, is_recorded=False)
             with already_metered():
-                call.response = await call.exchange.send(partial(self._send_paced, call, request, options))
+                response: httpx2.Response = await call.exchange.send(partial(super().send, request, **options))
         except CoordinatorError as error:
             call.refusal = error
             raise
-        response = call.response
-        assert response is not None
-        if _is_open_stream(response) and "content-encoding" not in response.headers:
-            response.stream = MergedBody(response.stream, call.pause_s)
+        call.response = response
         return response
-
-    async def _send_paced(self, call: _Call, request: httpx2.Request, options: dict[str, Any]) -> httpx2.Response:
-        response = await super().send(request, **options)
-        if _is_open_stream(response):
-            response.stream = PacedBody(response.stream, call.pause_s)
-        return response
-
-
-def _is_open_stream(response: httpx2.Response) -> bool:
-    return not response.is_closed and "text/event-stream" in response.headers.get("content-type", "")
 
 
 class ChatClient:
@@ -199,15 +175,12 @@ async def _send(
     options: dict[str, Any] = {"model_settings": settings, "model_request_parameters": parameters, "instrument": False}
     if listener is None:
         return await direct.model_request(model, messages, **options)
-    call = _current_call.get()
     async with direct.model_request_stream(model, messages, **options) as stream:
         async for event in stream:
             match event:
                 case PartDeltaEvent(delta=TextPartDelta(content_delta=text)) if text:
-                    call.has_text = True
                     await listener.on_text(text)
                 case PartStartEvent(part=TextPart(content=text)) if text:
-                    call.has_text = True
                     await listener.on_text(text)
                 case PartDeltaEvent(delta=ThinkingPartDelta(content_delta=str(text))) if text and listener.on_reasoning:
                     await listener.on_reasoning(text)

@@ -1,7 +1,8 @@
 """Meter one request of an httpx, httpx2 or requests client.
 
-The caller gets the provider's response unchanged, with four exceptions:
+The caller gets the provider's response unchanged, with five exceptions:
 
+- While the attempt emits a streamed reply, the text events of each tick are joined (relay.py).
 - Inside a step that an earlier attempt left unfinished, the reply may be recorded. Nothing is sent then.
 - Half an answer is an error (ending.py). A stream without its final event raises the library's connection error. A tool
   call that is cut off becomes the status 400, which no client retries, or in a stream raises ModelRefusal.
@@ -39,6 +40,7 @@ from worker_agent.runtime.llm.metered_http.relay import Relay
 from worker_agent.runtime.llm.providers import KeyOwner, record_rate_limit
 from worker_agent.runtime.metering.call import ModelRequest
 from worker_agent.runtime.metering.meter import Meter
+from worker_agent.runtime.pacing import Pace
 from worker_agent.runtime.replay.resending import DELAY_S_MAX, WAIT_S_MAX
 
 SIGNED_WAIT_S_MAX = 240.0
@@ -176,7 +178,7 @@ class Exchange:
             response = await send()
             self._read_headers(response)
             if self._is_streamed and not response.is_closed:
-                Relay(self._http, response, self._receiver, self._charge).start()
+                Relay(self._http, response, self._receiver, self._charge).start(self._pace())
                 return response
             try:
                 body = await response.aread() if self._needs_body(response) else b""
@@ -214,6 +216,12 @@ class Exchange:
             raise
         _raise_unless_providers(self._charge.settlement_blocking())
         return response
+
+    def _pace(self) -> Pace | None:
+        """Return the attempt's pace, unless the caller is on another event loop than its tick."""
+        if asyncio.get_running_loop() is not self._meter.loop:
+            return None
+        return self._meter.replay.writer.pace
 
     def _read_headers(self, response: Any) -> None:
         if self._account.is_shared:  # The autoscaler acts on it.

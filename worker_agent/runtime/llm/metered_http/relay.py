@@ -1,8 +1,11 @@
 """Pass a streamed reply on to its caller, and meter it on the way.
 
 A *pump* reads the stream ahead of the caller, into a buffer. A stream that the caller leaves unread therefore still
-ends, is charged, and releases its reservation. The caller gets the provider's bytes unchanged, except that a reply
-which is not whole ends in an exception instead of its final event.
+ends, is charged, and releases its reservation. A reply that is not whole ends in an exception instead of its
+final event.
+
+While the attempt emits a reply's text, an async pump reads once in each tick (../../pacing.py), and joins the text
+events that have arrived. Otherwise the caller gets the provider's events unchanged, and at once.
 """
 
 from __future__ import annotations
@@ -10,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Iterator
 from concurrent.futures import wait
 from contextlib import closing
 from functools import cache, partial
@@ -21,7 +24,9 @@ from worker_agent.runtime.llm.errors import ModelRefusal, is_sent, transport_err
 from worker_agent.runtime.llm.metered_http import requests_adapter
 from worker_agent.runtime.llm.metered_http.charge import Charge, Failure, call_soon
 from worker_agent.runtime.llm.metered_http.libraries import connection_error, library_of
+from worker_agent.runtime.llm.metered_http.merging import count_events, merge_text
 from worker_agent.runtime.llm.metered_http.receiver import Receiver
+from worker_agent.runtime.pacing import Pace
 
 DRAIN_S = 5.0
 """How long to wait for a reply's usage report after the caller has closed the stream."""
@@ -37,11 +42,17 @@ class Relay:
         self._charge = charge
         self._buffer = _Buffer()
         self._unsent: list[bytes] = []
-        """What has arrived but is not in the buffer yet. It may be compressed."""
+        """What has arrived but is not in the buffer yet. For a blocking client, it may be compressed."""
+        self._pace: Pace | None = None
+        self._texts_before = 0
+        """How many texts the attempt had emitted before this reply had any."""
+        self._held: list[bytes] = []
+        """What waits for the end of a tick. The meter has not seen it yet."""
         self._stop_pump: Callable[[], object] = lambda: None
         charge.on_attempt_end = self._on_attempt_end
 
     def _on_attempt_end(self) -> None:
+        self._release_held()
         self._buffer.put(TaskCancelled("the attempt has ended"))
         self._stop_pump()
 
@@ -82,26 +93,31 @@ class Relay:
 
     # Async clients
 
-    def start(self) -> None:
+    def start(self, pace: Pace | None) -> None:
         """Read the stream in an asyncio task on the current loop."""
+        self._pace = pace
         source = self._response.stream
         loop = asyncio.get_running_loop()
-        pump = loop.create_task(self._pump(source))
+        pump = loop.create_task(self._pump(source, self._decompressed(source)))
         self._stop_pump = partial(call_soon, loop, pump.cancel)
         stream_type = _stream_type(library_of(self._response))
         self._response.stream = stream_type(source, self._buffer, partial(self._aclose, pump))
 
-    async def _pump(self, source: Any) -> None:
-        async def arriving() -> AsyncIterator[bytes]:
-            async for chunk in source:
-                self._unsent.append(chunk)
-                yield chunk
+    def _decompressed(self, source: Any) -> Any:
+        """Return the plain chunks of a body, and make the response's headers describe those."""
+        headers = self._response.headers
+        if "content-encoding" not in headers:
+            return source
+        chunks = self._decoder(aiter(source)).aiter_bytes()
+        del headers["content-encoding"]
+        headers.pop("content-length", None)
+        return chunks
 
+    async def _pump(self, source: Any, chunks: AsyncIterable[bytes]) -> None:
         last: Failure = None
         try:
             try:
-                async for decoded in self._decoder(arriving()).aiter_bytes():
-                    self._pass_on(decoded)
+                await self._read(chunks)
                 last = self._complete()
             finally:
                 await source.aclose()
@@ -117,7 +133,46 @@ class Relay:
             else:  # The caller's next call may need the quota that this one has reserved.
                 self._charge.settled.add_done_callback(lambda _: self._buffer.put(last))
 
+    async def _read(self, chunks: AsyncIterable[bytes]) -> None:
+        pace = self._pace
+        try:
+            async for chunk in chunks:
+                if self._held:  # The tick has come, and this is what has collected in the socket.
+                    self._held.append(chunk)
+                elif pace and self._is_being_emitted(pace):
+                    self._held.append(chunk)
+                    await pace.ticker.wait_to_read(then=self._release_held)
+                else:
+                    self._unsent.append(chunk)
+                    self._pass_on(chunk)
+        finally:
+            self._release_held()
+
+    def _is_being_emitted(self, pace: Pace) -> bool:
+        """Return whether the reply's first text has been emitted, and neither a tool call nor its end has begun."""
+        reading = self._receiver.reading
+        if not reading.reply.text:
+            self._texts_before = pace.emitted_texts
+            return False
+        if reading.calls_tool or reading.reply.finish_reason or self._receiver.is_done:
+            return False
+        # The reply's own text does not tell, because the library may take it for reasoning in <think> tags.
+        return pace.emitted_texts > self._texts_before
+
+    def _release_held(self) -> None:
+        if not self._pace or not self._held:
+            return
+        self._pace.reply_released_s = asyncio.get_running_loop().time()
+        arrived = b"".join(self._held)
+        merged = merge_text(arrived) if "text/event-stream" in self._receiver.content_type else arrived
+        # Each of the provider's events is at least one token, so that a call's charge does not depend on the tick.
+        self._receiver.reading.pieces += count_events(arrived) - count_events(merged)
+        self._held.clear()
+        self._unsent.append(merged)
+        self._pass_on(merged)
+
     async def _aclose(self, pump: asyncio.Task[None]) -> None:
+        self._release_held()
         task = asyncio.current_task()
         is_cancelled = bool(task and task.cancelling())
         try:

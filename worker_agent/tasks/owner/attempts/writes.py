@@ -177,7 +177,7 @@ class Writes:
                 # Readers get no output from here on until the retraction is durable.
                 attempt.hidden_from = min(attempt.hidden_from, index)
                 journal.put_retraction(attempt.home, attempt.row, entry, index=index)
-        self._followers.notify_output(attempt.home, task.id, is_urgent=write.starts_reply)
+        self._followers.notify_output(attempt.home, task.id)
         return has_retraction
 
     def _show_retractions(self, attempt: OwnerAttempt, durable_outputs: int) -> None:

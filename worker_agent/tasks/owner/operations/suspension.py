@@ -55,7 +55,7 @@ class Suspension:
             elif entry.phase in _RELEASED_PHASES:
                 self._placement.move(entry, Phase.HELD)
         for follower in self._followers.of(home):
-            follower.wake_lazily(follower)  # Its stream then checks the caller's access again.
+            follower.wake()  # Its stream then checks the caller's access again.
 
     def _resume(self, home: Home) -> None:
         home.is_suspended = False

@@ -84,9 +84,9 @@ class TaskFollower(Subscriber):
                 self._told_notice = told_notice
                 self._wake(self)
 
-    def on_output(self, *, is_urgent: bool) -> None:
+    def on_output(self) -> None:
         if self._cursor:
-            super().on_output(is_urgent=is_urgent)
+            super().on_output()
 
     def end_erased(self) -> None:
         """End as cancelled, because the task's user is being erased."""

@@ -69,7 +69,7 @@ def third_tool(client: ClusterClient, model: ScriptedModel, chat: str, is_parall
     wait_until(lambda: sum("work" in step.name for step in task.steps()) == 2, "two tools have finished")
     model.wait_held(f"{job}/third")
     yield
-    assert list(task.stream(WAIT_S)) == ["all ", "three ", "done"]
+    assert "".join(task.stream(WAIT_S)) == "all three done"
     model_calls = {f"model/{turn}": 1 for turn in range(len(replies) + 1)}
     assert model.visits(job) == {"twin": 2, "third": 2, **model_calls}
     assert client.tasks.submit(chat, {"message": "more"}, user=job).result(WAIT_S)["text"] == "2: more"

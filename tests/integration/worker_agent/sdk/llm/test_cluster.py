@@ -5,7 +5,7 @@ import gzip
 import json
 from collections.abc import Iterator
 from dataclasses import replace
-from itertools import islice
+from itertools import accumulate
 from pathlib import Path
 
 import pytest
@@ -128,7 +128,7 @@ def test_throttling_does_not_repeat_output(client: ClusterClient, provider: Prov
 def test_an_interrupted_stream_is_charged_what_it_used(client: ClusterClient, name: str, ending: str) -> None:
     user = f"{name}-{ending}"
     task = client.tasks.submit(name, {} if ending == "cancel" else {"then": ending}, user=user)
-    assert list(islice(task.stream(WAIT_S), 4)) == STALLED_WORDS
+    assert "".join(STALLED_WORDS) in accumulate(task.stream(WAIT_S))
     if ending == "cancel":
         task.cancel()
     else:
@@ -203,7 +203,7 @@ def test_the_stream_of_a_killed_worker_is_charged_what_it_used(
     cluster: LocalCluster, client: ClusterClient, provider: Provider
 ) -> None:
     task = client.tasks.submit("stall", user="kim")
-    assert list(islice(task.stream(WAIT_S), 4)) == STALLED_WORDS
+    assert "".join(STALLED_WORDS) in accumulate(task.stream(WAIT_S))
     provider.script.append(failure(400))  # A lost machine uses no attempt, so this ends the task.
     cluster.kill(worker := task.get().attempts[0].instance_id)
     cluster.restart(worker)

@@ -12,7 +12,6 @@ import pytest
 from tests.support.servers.scripted_model import script
 from tests.support.threads import Chats, User, chat_cluster
 from tests.support.waiting import WAIT_S
-from worker_agent.runtime.pacing import UNPACED_STREAMS_MAX
 
 pytestmark = [pytest.mark.campaign, pytest.mark.timeout(15 * WAIT_S)]
 TURNS = 500
@@ -47,7 +46,7 @@ def read_until_half(user: User, messages: list[dict[str, str]], *, worker_id: st
     pytest.fail(f"the stream of {user.name} ended after {shown!r}")
 
 
-@pytest.mark.parametrize("streams", [2, 3 * UNPACED_STREAMS_MAX], ids=["unpaced", "paced"])
+@pytest.mark.parametrize("streams", [2, 24])
 def test_a_paused_reply_is_shown_whole_also_after_a_reload(chats: Chats, streams: int) -> None:
     def talk(_: int) -> None:
         user = chats.user()

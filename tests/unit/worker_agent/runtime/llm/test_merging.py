@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from worker_agent.runtime.llm.chat.merging import merge_text
+from worker_agent.runtime.llm.metered_http.merging import merge_text
 
 
 def chat(delta: dict[str, Any], choice: dict[str, Any] | None = None, **fields: Any) -> dict[str, Any]:

@@ -1,6 +1,6 @@
-"""Join the text events of a streamed reply that have arrived together, before the provider's library reads them. Pure.
+"""Join the text events of a streamed reply that have arrived together, before anything else reads them. Pure.
 
-The libraries spend most of a stream's CPU time on each event, whatever its length.
+The meter and the providers' libraries spend most of a stream's CPU time on each event, whatever its length.
 
 Invariant: two events are joined only if they are neighbours, and are equal in all but their text and their sequence
 fields. Everything else passes unchanged and in order: tool calls, usage, errors, and whatever is not understood.
@@ -60,6 +60,11 @@ def merge_text(data: bytes) -> bytes:
             *events, unfinished = data.split(event_end)
             return event_end.join([*_merge(events), unfinished])
     return data
+
+
+def count_events(data: bytes) -> int:
+    """Return how many events end in a piece of a stream."""
+    return sum(map(data.count, _EVENT_ENDS))
 
 
 def _merge(events: list[bytes]) -> list[bytes]:

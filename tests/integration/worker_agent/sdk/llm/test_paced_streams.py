@@ -1,4 +1,4 @@
-"""A busy process gets the same replies from ctx.llm.chat, at the same cost, in fewer pieces."""
+"""A paced attempt gets the same replies from ctx.llm.chat, at the same cost, in fewer pieces."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -7,7 +7,7 @@ import pytest
 
 from tests.integration.worker_agent.sdk.llm.test_providers import CHAT, CLAUDE, GEMINI, RESPONSES, TOOLS, run
 from worker_agent import Context, ModelError, Outage
-from worker_agent.runtime.pacing import StreamPace
+from worker_agent.runtime.pacing import start_pacing
 from worker_agent.testing import ModelReply, StandInModel, ToolCall
 from worker_agent.testing.stand_in.script import Fault
 
@@ -21,10 +21,6 @@ def model(monkeypatch: pytest.MonkeyPatch, small_trust_store: None) -> Iterator[
         for name, value in running.environment.items():
             monkeypatch.setenv(name, value)
         yield running
-
-
-def make_busy(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(StreamPace, "interval_s", lambda self, now_s: 0.1)
 
 
 async def ask(name: str) -> tuple[Any, list[str]]:
@@ -47,24 +43,30 @@ async def ask(name: str) -> tuple[Any, list[str]]:
 
 
 @each_api
-async def test_the_reply_is_the_same(model: StandInModel, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+async def test_the_reply_is_the_same(model: StandInModel, name: str) -> None:
     model.script += 2 * [ModelReply(TEXT, reasoning="It is late.", tool_calls=[ToolCall("refund", {"order": 7})])]
-    idle_reply, idle_pieces = await ask(name)
-    make_busy(monkeypatch)
-    busy_reply, busy_pieces = await ask(name)
-    assert busy_reply == idle_reply
-    assert "".join(busy_pieces) == TEXT
-    assert busy_pieces[0] == idle_pieces[0]
+    plain_reply, plain_pieces = await ask(name)
+    start_pacing()
+    paced_reply, paced_pieces = await ask(name)
+    assert paced_reply == plain_reply
+    assert "".join(paced_pieces) == TEXT
+    assert paced_pieces[0] == plain_pieces[0]
     if name != GEMINI:
-        assert len(busy_pieces) < len(idle_pieces)
+        assert len(paced_pieces) < len(plain_pieces)
 
 
 @each_api
 @pytest.mark.parametrize("fault", ["early_end", "error_event", "disconnect"])
-async def test_half_a_reply_is_still_an_error(
-    model: StandInModel, monkeypatch: pytest.MonkeyPatch, name: str, fault: Fault
-) -> None:
+async def test_half_a_reply_is_still_an_error(model: StandInModel, name: str, fault: Fault) -> None:
     model.script.append(ModelReply(TEXT, fault=fault))
-    make_busy(monkeypatch)
+    start_pacing()
     with pytest.raises((ModelError, Outage)):
         await ask(name)
+
+
+async def test_reasoning_in_tags_stays_apart_from_the_answer(model: StandInModel) -> None:
+    model.script.append(ModelReply(f"<think> {TEXT} </think>{TEXT}"))
+    start_pacing()
+    [text, reasoning, *_], pieces = await ask(CHAT)
+    assert text == reasoning.strip() == "".join(pieces) == TEXT
+    assert pieces[0].strip() == "wörd0"
