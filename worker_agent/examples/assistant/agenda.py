@@ -13,6 +13,9 @@ from worker_agent.channels import Phone, linked_threads
 
 HOUR_S = 3_600
 DAY_S = 86_400
+DELAYS_AFTER_MESSAGE_S = {"take_notes": HOUR_S, "heartbeat": 2 * HOUR_S, "daily_summary": 0}
+POSTPONEMENT_S_MIN = 600
+"""Moving three schedules by a few seconds would slow down every turn of a conversation."""
 NO_ZONE = "The user's time zone is unknown. Ask them where they are, and call set_clock."
 
 
@@ -40,7 +43,8 @@ async def local_time(ctx: Context) -> datetime:
 async def describe_time(ctx: Context) -> str:
     """Return the time for a model, which cannot work out the day of the week."""
     clock = await read_clock(ctx)
-    return f"{await local_time(ctx):%A %Y-%m-%d %H:%M} {clock.timezone or 'UTC (time zone not set)'}"
+    now = (await ctx.now()).astimezone(ZoneInfo(clock.timezone or "UTC"))
+    return f"{now:%A %Y-%m-%d %H:%M} {clock.timezone or 'UTC (time zone not set)'}"
 
 
 async def in_user_zone(ctx: Context, time: datetime) -> datetime:
@@ -54,12 +58,15 @@ async def in_user_zone(ctx: Context, time: datetime) -> datetime:
 
 
 async def note_message(ctx: Context, thread: str) -> None:
-    """Plan what follows a conversation. Each message postpones it, so it costs its model calls only once."""
+    """Plan what follows a conversation. Later messages postpone it, so it costs its model calls only once."""
     if thread != Phone.name:  # Nobody would hear what is said there after the call.
         await ctx.state.put("thread", thread)
-    await add(ctx, "take_notes", thread, delay_s=HOUR_S)
-    await add(ctx, "heartbeat", thread, delay_s=2 * HOUR_S)
-    await add(ctx, "daily_summary", thread)
+    now = await ctx.now()
+    for loop, delay_s in DELAYS_AFTER_MESSAGE_S.items():
+        entries = await ctx.state.get(loop, {})
+        due_s = now.timestamp() + delay_s
+        if due_s >= entries.get(thread, 0) + POSTPONEMENT_S_MIN:
+            await save(ctx, loop, entries | {thread: due_s}, now=now)
     if await ctx.state.get("call_again"):  # The user is back, and has seen the reminder in writing.
         await save(ctx, "call_again", {})
 
@@ -67,8 +74,9 @@ async def note_message(ctx: Context, thread: str) -> None:
 async def add(ctx: Context, loop: str, entry: str, *, delay_s: float = 0) -> None:
     """Give a loop something to do. An equal entry is replaced."""
     entries = await ctx.state.get(loop, {})
-    entries[entry] = (await ctx.now()).timestamp() + delay_s
-    await save(ctx, loop, entries)
+    now = await ctx.now()
+    entries[entry] = now.timestamp() + delay_s
+    await save(ctx, loop, entries, now=now)
 
 
 async def remove(ctx: Context, loop: str, entry: str) -> bool:
@@ -91,14 +99,15 @@ async def take_due(ctx: Context, loop: str, *, is_time: bool = True) -> list[str
     return due
 
 
-async def save(ctx: Context, loop: str, entries: dict[str, float]) -> None:
-    """Store an agenda, and turn its loop on or off."""
+async def save(ctx: Context, loop: str, entries: dict[str, float], *, now: datetime | None = None) -> None:
+    """Store an agenda, and turn its loop on or off. Passing `now` saves a step."""
     await ctx.state.put(loop, entries)
     if not entries:
         await ctx.unschedule(loop)
         return
     first_due_s = min(entries.values())
-    if first_due_s > (await ctx.now()).timestamp() + HOUR_S:
+    now = now or await ctx.now()
+    if first_due_s > now.timestamp() + HOUR_S:
         await ctx.schedule(loop, loop, at=datetime.fromtimestamp(first_due_s - 60, UTC))  # That run enables it again.
     else:
         clock = await read_clock(ctx)

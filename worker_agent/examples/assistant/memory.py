@@ -5,7 +5,7 @@ A misled model can write anything into them. So a model gets them as data, and n
 
 import json
 
-from worker_agent import Context
+from worker_agent import Context, Workspace
 
 from . import agenda
 
@@ -22,10 +22,14 @@ COMPACT_CHARS_MIN = 8_000
 async def read(ctx: Context, path: str) -> str:
     """Return the start of a file, or "" if it cannot be read."""
     async with ctx.workspace() as workspace:
-        try:
-            return (await workspace.read(path)).decode(errors="replace")[:FILE_CHARS_MAX]
-        except OSError:
-            return ""
+        return await _read_from(workspace, path)
+
+
+async def _read_from(workspace: Workspace, path: str) -> str:
+    try:
+        return (await workspace.read(path)).decode(errors="replace")[:FILE_CHARS_MAX]
+    except OSError:
+        return ""
 
 
 async def write(ctx: Context, path: str, text: str, *, append: bool = False) -> None:
@@ -36,7 +40,8 @@ async def write(ctx: Context, path: str, text: str, *, append: bool = False) -> 
 
 async def read_notes(ctx: Context) -> str:
     """Return the files that the model always sees, or "" if there are none yet."""
-    texts = {path: await read(ctx, path) for path in ("IDENTITY.md", "MEMORY.md")}
+    async with ctx.workspace() as workspace:
+        texts = {path: await _read_from(workspace, path) for path in ("IDENTITY.md", "MEMORY.md")}
     return "\n".join(f"{path}:\n{text}" for path, text in texts.items() if text)
 
 
