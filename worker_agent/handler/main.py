@@ -108,6 +108,8 @@ from worker_agent.sdk.app import App
 
 DELAY_S_MAX = 1e9
 """Beyond every delay that the owner accepts, and small enough for any arithmetic."""
+GC_THRESHOLD = 20_000
+"""With Python's default of 700, each long history would trigger several collections, and survive them all."""
 SHOWN_ARGUMENTS_CHARS_MAX = 500
 THREADS_MAX = 1_024
 """The threads for `asyncio.to_thread`, shared by all slots and started on demand. asyncio's default is CPUs + 4."""
@@ -410,6 +412,7 @@ def main(target: str) -> None:
     """Serve the app until the executor closes the connection."""
     gc.freeze()
     gc.enable()
+    gc.set_threshold(GC_THRESHOLD)
     endpoint = os.environ.pop(ENDPOINT_VARIABLE)
     faulthandler.enable(all_threads=False)
     logs = LogWriter(os.dup(sys.stdout.fileno()))  # The app may close or redirect the original.

@@ -19,6 +19,7 @@ from coordinator.common.model.errors import InvalidRequest
 from worker_agent.runtime.llm.accounts import Account, Api, ModelName
 from worker_agent.runtime.llm.chat.conversation import Conversation
 from worker_agent.runtime.llm.chat.request import NO_THINKING, PROVIDERS_EFFORT, ChatRequest
+from worker_agent.runtime.llm.chat.shortcuts import cache_tool_schemas, skip_type_walk
 from worker_agent.runtime.llm.defaults import PLAIN_TOKENS, THINKING_TOKENS
 
 if TYPE_CHECKING:
@@ -33,6 +34,12 @@ def create_model(name: ModelName, account: Account, http: httpx2.AsyncClient) ->
 
     No client retries by itself. The task does, and holds no slot while it waits.
     """
+    model = _library_model(name, account, http)
+    cache_tool_schemas(model)
+    return model
+
+
+def _library_model(name: ModelName, account: Account, http: httpx2.AsyncClient) -> Model:
     if name.api is Api.MESSAGES:
         return _anthropic_model(name.name, account, http)
     if name.api is Api.GEMINI:
@@ -46,7 +53,9 @@ def create_model(name: ModelName, account: Account, http: httpx2.AsyncClient) ->
         base_url=account.url, api_key=account.key, http_client=http, timeout=http.timeout, max_retries=0
     )
     if name.api is Api.RESPONSES:
+        skip_type_walk(client.responses)
         return OpenAIResponsesModel(name.name, provider=OpenAIProvider(openai_client=client))
+    skip_type_walk(client.chat.completions)
     return _compatible_model(name.name, account, client)
 
 

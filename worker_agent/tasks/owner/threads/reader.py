@@ -131,11 +131,14 @@ def _read_events(home: Home, thread: Thread, wanted: ThreadRange, limit: int) ->
     is_backwards = not wanted.HasField("after")
     span = range(wanted.after + 1, min(wanted.before or length + 1, length + 1))
     positions = _positions_to_read(span, None if view == "all" else coverage, is_backwards=is_backwards)
+    if is_backwards:
+        stored = rows.scan_events_back(home, thread.id, positions)
+    else:
+        stored = ((each, rows.read_event(home, thread.id, each)) for each in positions)
 
     events: list[ThreadEvent] = []
     size_bytes = 0
-    for position in positions:
-        event = rows.read_event(home, thread.id, position)
+    for position, event in stored:
         if view == "all":
             if rewinds:
                 event.superseded_by = event.superseded_by or coverage.superseded_by(position)

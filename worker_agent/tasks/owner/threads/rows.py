@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from coordinator.api.v1.task_pb2 import Task
@@ -13,6 +13,7 @@ from worker_agent.tasks.owner.store.rows import PAGE_BYTES
 
 ROWS_PER_THREAD = 2
 """Besides its events, a thread has its head and its entry in the list of recent threads."""
+SCAN_ROWS_MAX = 64
 
 
 class OpenTurn(NamedTuple):
@@ -43,6 +44,20 @@ def read_totals(home: Home) -> ThreadTotals:
 def read_event(home: Home, thread: str, position: int) -> ThreadEvent:
     """Return one event, which is empty if there is none."""
     return ThreadEvent.FromString(home.get(model.event_key(thread, position)) or b"")
+
+
+def scan_events_back(home: Home, thread: str, positions: Iterable[int]) -> Iterator[tuple[int, ThreadEvent]]:
+    """Yield descending positions with what `read_event` would return, but read many rows with one statement."""
+    prefix = f"{model.EVENTS}{thread}/"
+    scanned: dict[str, bytes] = {}
+    count = 1
+    for position in positions:
+        key = model.event_key(thread, position)
+        if key not in scanned:
+            # Start small, because the caller may want only one event, or a few large ones may fill its page.
+            count = min(2 * count, SCAN_ROWS_MAX)
+            scanned = dict(home.scan_back(prefix, model.event_key(thread, position + 1), count))
+        yield position, ThreadEvent.FromString(scanned.get(key, b""))
 
 
 def read_rewinds(home: Home, thread: Thread) -> Sequence[ThreadEvent]:
