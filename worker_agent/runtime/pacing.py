@@ -48,11 +48,10 @@ class Ticker:
             self._set_timer()
         self._senders.append(partial(copy_context().run, send))
 
-    async def wait_to_read(self, then: Callable[[], None]) -> None:
-        """Wait for the next tick. `then` is called when the caller has had the time to read what has arrived."""
+    async def wait_to_read(self) -> None:
+        """Wait for the first phase of the tick that the caller has just asked for with `send_at_tick`."""
         tick = asyncio.get_running_loop().create_future()
         self._readers.append(tick)
-        self.send_at_tick(then)
         await tick
 
     def _set_timer(self) -> None:

@@ -103,6 +103,8 @@ async def test_a_value_after_a_silence_does_not_wait() -> None:
 class BrokenReply(httpx2.AsyncByteStream):
     """Sends a delta every `TOKEN_S`, stalls for `stall_s`, and then loses its connection."""
 
+    http_version = b"HTTP/1.1"
+
     def __init__(self, deltas: Sequence[object], *, stall_s: float = 60, is_compressed: bool = False) -> None:
         self._stall_s = stall_s
         self._chunks = [f"data: {json.dumps({'choices': [{'delta': each}]})}\n\n".encode() for each in deltas]
@@ -122,6 +124,9 @@ class BrokenReply(httpx2.AsyncByteStream):
             delay_s = begun_s + index * TOKEN_S - now_s()
             if delay_s > 0:
                 await asyncio.sleep(delay_s)
+            if self.http_version == b"HTTP/2":
+                for _ in range(5):  # As for the locks of a shared connection.
+                    await asyncio.sleep(0)
             yield chunk
         await asyncio.sleep(self._stall_s)
         raise ConnectionResetError
@@ -129,7 +134,8 @@ class BrokenReply(httpx2.AsyncByteStream):
     async def relay(self, *, task_class: str = "P1", emits: bool = True) -> Attempt:
         """Read the reply in a new attempt, as any client would."""
         attempt = Attempt(task_class)
-        response = httpx2.Response(200, headers=self._headers, stream=self)
+        extensions = {"network_stream": Mock(), "http_version": self.http_version}
+        response = httpx2.Response(200, headers=self._headers, stream=self, extensions=extensions)
         charge = Mock(is_sent_first=True, settled=Future(), settlement=AsyncMock())
         Relay(httpx2.Request("POST", URL), response, self.receiver, charge).start(attempt.replay.writer.pace)
 
@@ -156,6 +162,14 @@ async def test_the_text_of_a_model_is_merged_and_waits_only_once(stall_s: float,
     assert max(attempt.delays_s) <= TICK_S
     assert len(reply.read_s) == attempt.updates <= 12
     assert reply.receiver.reading.pieces == len(TOKENS)
+
+
+async def test_a_transport_that_suspends_for_each_chunk_does_not_fall_behind() -> None:
+    reply = BrokenReply(TEXT)
+    reply.http_version = b"HTTP/2"
+    attempt = await reply.relay()
+    assert max(attempt.delays_s) <= TICK_S
+    assert attempt.updates <= 12
 
 
 async def test_the_reply_to_p0_is_not_paced() -> None:

@@ -137,11 +137,13 @@ class Relay:
         pace = self._pace
         try:
             async for chunk in chunks:
-                if self._held:  # The tick has come, and this is what has collected in the socket.
+                if self._held:
                     self._held.append(chunk)
                 elif pace and self._is_being_emitted(pace):
                     self._held.append(chunk)
-                    await pace.ticker.wait_to_read(then=self._release_held)
+                    pace.ticker.send_at_tick(self._release_held)
+                    if _reads_backlog_at_once(self._response):
+                        await pace.ticker.wait_to_read()  # Meanwhile the reply collects in the socket, at no cost.
                 else:
                     self._unsent.append(chunk)
                     self._pass_on(chunk)
@@ -228,6 +230,14 @@ class Relay:
             wait([self._charge.settled], DRAIN_S)
         self._charge.leave()
         wait([self._charge.settled], DRAIN_S)
+
+
+def _reads_backlog_at_once(response: Any) -> bool:
+    """Return whether a response comes from httpcore's HTTP/1.1, which yields all that has arrived without suspending.
+
+    HTTP/2 or an app's own transport may suspend for each chunk. If its pump paused, it would fall behind.
+    """
+    return "network_stream" in response.extensions and response.http_version == "HTTP/1.1"
 
 
 class _Buffer:
