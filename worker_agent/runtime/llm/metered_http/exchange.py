@@ -2,7 +2,7 @@
 
 The caller gets the provider's response unchanged, with five exceptions:
 
-- While the attempt emits a streamed reply, the text events of each tick are joined (relay.py).
+- An async client's stream is decompressed. While the attempt emits it, the text events of each tick are joined.
 - Inside a step that an earlier attempt left unfinished, the reply may be recorded. Nothing is sent then.
 - Half an answer is an error (ending.py). A stream without its final event raises the library's connection error. A tool
   call that is cut off becomes the status 400, which no client retries, or in a stream raises ModelRefusal.

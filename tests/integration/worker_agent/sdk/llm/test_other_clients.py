@@ -191,19 +191,20 @@ async def test_responses_embeddings_and_media(tasks: Tasks, provider: Provider, 
     assert [each.usage.cost_usd for each in tasks.model_calls] == pytest.approx([each[2] / 1e6 for each in cases])
 
 
-async def test_a_compressed_stream_without_usage_is_estimated_and_unchanged(
+async def test_a_compressed_stream_without_usage_is_estimated_and_decompressed(
     tasks: Tasks, provider: Provider, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def handler() -> bytes:
         url = f"{provider.url}/chat/completions"
         async with httpx.AsyncClient() as http, http.stream("POST", url, json=CHAT | {"stream": True}) as response:
+            assert "content-encoding" not in response.headers
             return b"".join([each async for each in response.aiter_raw()])
 
     body = gzip.compress(sse(WORD))
     provider.script.append(
         web.Response(body=body, content_type="text/event-stream", headers={"Content-Encoding": "gzip"})
     )
-    assert (await tasks.call(handler), provider.requests) == (body, [CHAT | {"stream": True}])
+    assert (await tasks.call(handler), provider.requests) == (sse(WORD), [CHAT | {"stream": True}])
     assert [(call.usage.output_tokens, call.usage.is_estimate) for call in tasks.model_calls] == [(100, True)]
     assert "is charged an estimate" in caplog.text
 
