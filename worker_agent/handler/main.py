@@ -29,7 +29,6 @@ if __name__ == "__main__":
     gc.disable()  # Until `main`. The imports leave little garbage, and looking for it takes a quarter of the start.
 
 from coordinator.api.v1 import catalog_pb2, dispatch_pb2, task_pb2
-from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import ConfigError, Forbidden, InvalidRequest
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
 from worker_agent.errors import (
@@ -50,13 +49,10 @@ from worker_agent.handler.loader import format_traceback, load_app, locate_error
 from worker_agent.handler.log_pipe import LogWriter, Notice
 from worker_agent.handler.loop_holder import answer_with_loop_holder
 from worker_agent.handler.pinning import PinnedCode
-from worker_agent.handler.preload import Preload
 from worker_agent.handler.runner import Runner, describe_error
 from worker_agent.handler.webhooks import serve_webhook
 from worker_agent.protocol.channel import ENDPOINT_VARIABLE, RuntimeChannel
 from worker_agent.protocol.commands import (
-    SPARE_ARGUMENT,
-    SPARE_OUTDATED,
     AdmitCall,
     AnnounceMessage,
     AnswerWebhook,
@@ -95,7 +91,6 @@ from worker_agent.protocol.requests import (
 from worker_agent.protocol.settings import SdkSettings
 from worker_agent.runtime import metrics
 from worker_agent.runtime.llm import health
-from worker_agent.runtime.llm.chat.loading import import_clients
 from worker_agent.runtime.llm.metered_http.intercept import meter_clients
 from worker_agent.runtime.logs import AttemptLog, capture_output, current_logs
 from worker_agent.runtime.metering.attribution import PROCESS
@@ -379,17 +374,6 @@ def _receive_code(connection: socket.socket) -> bytes:
     return receive(int.from_bytes(receive(4)))
 
 
-def _stand_by(target: str, code: PinnedCode, connection: socket.socket) -> None:
-    """Import the libraries, and wait for a reload. Raises ConfigError if that needs a new process."""
-    preload = Preload(target.partition(":")[0], code.is_library)
-    import_clients(LlmSettings())  # Those that the environment configures. The settings come only with the app.
-    content = _receive_code(connection)
-    if code.files or not preload.is_current():
-        raise ConfigError([SPARE_OUTDATED])
-    if content:
-        code.adopt(content)
-
-
 async def _serve(create: Callable[..., _Service], connection: socket.socket) -> None:
     channel = create().channel
     await channel.loop.create_connection(lambda: channel, sock=connection)
@@ -408,6 +392,15 @@ def _new_loop() -> asyncio.AbstractEventLoop:
     return loop
 
 
+def install_patches() -> None:
+    """Patch Python and the libraries. Call it once, before importing anything that could keep the originals."""
+    capture_output()
+    skip_breakpoints(_debugging_advice)
+    carry_context()
+    meter_clients()  # An import may call a model too.
+    track_timeouts()  # A module may import `wait_for` by its name.
+
+
 def main(target: str) -> None:
     """Serve the app until the executor closes the connection."""
     gc.freeze()
@@ -416,19 +409,12 @@ def main(target: str) -> None:
     endpoint = os.environ.pop(ENDPOINT_VARIABLE)
     faulthandler.enable(all_threads=False)
     logs = LogWriter(os.dup(sys.stdout.fileno()))  # The app may close or redirect the original.
-    capture_output()
     loop = _new_loop()
-    connection, is_spare = _connect(endpoint), SPARE_ARGUMENT in sys.argv
-    code = PinnedCode(target, b"" if is_spare else _receive_code(connection))
-    skip_breakpoints(_debugging_advice)
-    carry_context()
-    meter_clients()  # Before the import, which may call a model too.
-    track_timeouts()  # The app may import `wait_for` by its name.
+    connection = _connect(endpoint)
+    code = PinnedCode(target, _receive_code(connection))
     data_files = DataFileReporter(code.is_library)
     app: App | ConfigError
     try:
-        if is_spare:
-            _stand_by(target, code, connection)
         app = load_app(target)  # Before the loop starts, because the module may call asyncio.run().
         code.seal()
     except ConfigError as error:
@@ -440,4 +426,5 @@ def main(target: str) -> None:
 
 
 if __name__ == "__main__":
+    install_patches()
     main(sys.argv[1])

@@ -47,7 +47,7 @@ class PinnedCode:
         self._roots: list[str] = []
         self._sealed_unix_ns = 0
         if content:
-            self.adopt(content)
+            self._adopt(content)
         else:
             add_app_directory(target)
         self._import_path = list(sys.path)
@@ -60,7 +60,7 @@ class PinnedCode:
         # The class itself changes, because libraries such as pkg_resources recognize a loader by its exact type.
         machinery.SourceFileLoader.get_code = get_code  # type: ignore[method-assign, assignment]
 
-    def adopt(self, content: bytes) -> None:
+    def _adopt(self, content: bytes) -> None:
         """Import from a `CodeSnapshot.content` from now on."""
         fields = marshal.loads(zstd.decompress(base64.b64decode(content)))
         sys.path[:], self._roots, self._sealed_unix_ns, self.files = fields

@@ -19,7 +19,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Protocol
+from typing import IO, Any, Protocol
 
 import psutil
 
@@ -78,28 +78,57 @@ class _Handle(Protocol):
     def close(self) -> None: ...
 
 
-class _PidfdHandle:
-    """A Popen whose pidfd and output pipe are watched by the event loop."""
+class Unreaped(Protocol):
+    """A process whose pid stays reserved after its exit, until `reap`."""
 
-    def __init__(self, popen: subprocess.Popen[bytes], watcher: _Watcher) -> None:
+    process_id: int
+    output: IO[bytes]
+
+    def has_exited(self) -> bool:
+        """Return whether `reap` would not block. Raises ChildProcessError if something else has reaped it."""
+
+    def reap(self) -> int:
+        """Release the pid, and return the exit status."""
+
+
+class _OwnChild:
+    """An `Unreaped` that this process has started."""
+
+    def __init__(self, popen: subprocess.Popen[bytes]) -> None:
         assert popen.stdout is not None
+        self.process_id = popen.pid
+        self.output = popen.stdout
         self._popen = popen
+
+    def has_exited(self) -> bool:
+        return os.waitid(os.P_PID, self.process_id, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
+
+    def reap(self) -> int:
+        return self._popen.wait()
+
+
+class _PidfdHandle:
+    """A process whose pidfd and output pipe are watched by the event loop."""
+
+    def __init__(self, process: Unreaped, watcher: _Watcher) -> None:
+        self._process = process
         self._watcher = watcher
-        self._pipe = popen.stdout
+        self._pipe = process.output
         self._loop = asyncio.get_running_loop()
+        self._status: int | None = None
         self._is_reading = False
         self._is_reaped = False
         """True if other code, such as psutil's `wait`, reaped the process. Its pid may then have been reused."""
-        self._pidfd = os.pidfd_open(popen.pid)
+        self._pidfd = os.pidfd_open(process.process_id)
         os.set_blocking(self._pipe.fileno(), False)
         self._loop.add_reader(self._pidfd, self._on_exit)
         self.resume_reading()
 
     def get_pid(self) -> int:
-        return self._popen.pid
+        return self._process.process_id
 
     def get_returncode(self) -> int | None:
-        return self._popen.returncode
+        return self._status
 
     def get_pipe_transport(self, fd: int, /) -> _PidfdHandle:
         return self
@@ -127,16 +156,16 @@ class _PidfdHandle:
         The order matters: until the process is reaped, its pid, which is also the group id, cannot be reused. One
         system call is therefore enough, and no process scan is needed.
         """
-        if self._popen.returncode is None:
+        if self._status is None:
             if not self._is_reaped:
                 with contextlib.suppress(OSError):
-                    os.killpg(self._popen.pid, signal.SIGKILL)
-            self._popen.wait()
+                    os.killpg(self._process.process_id, signal.SIGKILL)
+            self._status = self._process.reap()
             os.close(self._pidfd)
 
     def _on_exit(self) -> None:
         try:
-            if os.waitid(os.P_PID, self._popen.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
+            if not self._process.has_exited():
                 return
         except ChildProcessError:
             self._is_reaped = True
@@ -185,11 +214,12 @@ class RunProcess:
         finder: RunFinder | None = None,
         *,
         directory: str | None = None,
+        stdin: int = subprocess.DEVNULL,
     ) -> RunProcess:
         """Start a process in a new session. Raises OutOfResources, another OSError, or ValueError."""
         watcher, finder = _Watcher(sink), finder or RunFinder()
         options: dict[str, Any] = {
-            "stdin": subprocess.DEVNULL,
+            "stdin": stdin,
             "stdout": subprocess.PIPE,
             "stderr": subprocess.STDOUT,
             "env": {**environment, RUN_ID_VARIABLE: run_id},
@@ -210,6 +240,12 @@ class RunProcess:
             handle, _ = await loop.subprocess_exec(lambda: watcher, *arguments, **options)
             return cls(handle, watcher, run_id, finder)
         return cls(_start_watched(arguments, options, watcher), watcher, run_id, finder)
+
+    @classmethod
+    def adopt(cls, process: Unreaped, run_id: str, sink: Sink) -> RunProcess:
+        """Watch a process that another one has started in a new session. Needs pidfds, and raises OSError."""
+        watcher = _Watcher(sink)
+        return cls(_PidfdHandle(process, watcher), watcher, run_id, RunFinder())
 
     @property
     def process_id(self) -> int:
@@ -326,7 +362,7 @@ def _start_watched(arguments: Sequence[str], options: Mapping[str, Any], watcher
             raise OutOfResources(*error.args) from error
         raise
     try:
-        return _PidfdHandle(popen, watcher)
+        return _PidfdHandle(_OwnChild(popen), watcher)
     except OSError:  # No descriptor for the pidfd. The process did start, so this is not OutOfResources.
         popen.kill()
         popen.communicate()

@@ -6,6 +6,7 @@ import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
+from typing import Literal
 
 from coordinator.common.config.environment import PREFIX
 from coordinator.common.runtime.sources import TERMINAL_VARIABLE
@@ -35,9 +36,16 @@ def without_secrets(environment: Mapping[str, str] = os.environ) -> dict[str, st
 def erase_from_command_line(secret: str) -> None:
     """Overwrite a secret in /proc/PID/cmdline, which every process on Linux can read, even a confined one."""
     if sys.platform == "linux" and secret:
-        with suppress(OSError):
-            start, end = map(int, Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[45:47])
-            if start:  # Some emulators report no address.
-                value = os.fsencode(secret)
-                erased = ctypes.string_at(start, end - start).replace(value, b"x" * len(value))
-                ctypes.memmove(start, erased, len(erased))
+        value = os.fsencode(secret)
+        overwrite_in_proc("cmdline", value, b"x" * len(value))
+
+
+def overwrite_in_proc(file: Literal["cmdline", "environ"], old: bytes, new: bytes) -> None:
+    """Replace a value in a file of /proc/self, which shows what the process was started with, by one as long."""
+    assert len(old) == len(new)
+    with suppress(OSError):
+        fields = Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()
+        start, end = map(int, fields[45:47] if file == "cmdline" else fields[47:49])
+        if start:  # Some emulators report no address.
+            changed = ctypes.string_at(start, end - start).replace(old, new)
+            ctypes.memmove(start, changed, len(changed))

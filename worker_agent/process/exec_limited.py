@@ -2,7 +2,7 @@
 
     python -I -S exec_limited.py [--secret NAME=PATH]... [--memory BYTES] [--cpu SECONDS] [--files COUNT]
         [--user NAME] [--python-file PATH]... [--directory PATH]
-        [--confine mounts|landlock] [--hide PATH]... [--read-only PATH]... [--own PATH] [--show PATH]
+        [--confine mounts|landlock] [--hide PATH]... [--read-only PATH]... [--own PATH] [--show PATH] [--join PID]
         -- PROGRAM [ARGUMENT...]
 
 Handler processes and jobs start through this script if they use one of these options. It imports no third-party
@@ -15,6 +15,8 @@ Order rules:
 - Mounts need the worker's privileges, so they precede the change of user. Landlock drops them, so it follows.
 - Nothing is imported after the user changes, because the new user may be unable to read the standard library.
 - The working directory is entered after the user changes, so that the user's permissions apply.
+
+With `--join`, the `--read-only` paths are frozen in the mount namespace of that confined process, instead of a new one.
 
 The memory limit is RLIMIT_DATA on Linux and RLIMIT_AS elsewhere. At its CPU time limit a process receives SIGXCPU, and
 SIGKILL one second later.
@@ -114,7 +116,10 @@ def confine(pairs: list[tuple[str, str]], options: dict[str, str]) -> None:
     kinds = ("hide", "read-only", "own", "show")
     hidden, read_only, own, shown = ([path for name, path in pairs if name == kind] for kind in kinds)
     try:
-        if options["confine"] == "mounts":
+        if "join" in options:
+            mounts.freeze_for(int(options["join"]), read_only)
+            read_only = []
+        elif options["confine"] == "mounts":
             mounts.protect(hidden, read_only, own=own, shown=shown)
             hidden = read_only = own = shown = []
         ruleset = landlock.build_ruleset(hidden, read_only, own=own, shown=shown)

@@ -13,10 +13,6 @@ from worker_agent.protocol.requests import Changes, Invocation, Request
 from worker_agent.protocol.settings import SdkSettings
 from worker_agent.protocol.webhooks import AdmittedCall, Reply, Routed
 
-SPARE_ARGUMENT = "--spare"
-"""Makes a handler process import the app's libraries while it waits. See handler/preload.py."""
-SPARE_OUTDATED = "the spare process has imported other libraries than the app needs"
-
 
 class HandlerResult(msgspec.Struct, array_like=True):
     """The fields of an AttemptResult that a handler process decides."""

@@ -72,11 +72,10 @@ class ResourceSampler:
         total_s, memory_bytes, rates = 0.0, 0, []
         for process in (self._process, *self._descendants()):
             with suppress(psutil.Error), process.oneshot():
-                times, memory = process.cpu_times(), process.memory_info()
+                times = process.cpu_times()
                 total_s += times.user + times.system + times.children_user + times.children_system
                 rates.append(self._rate(process, times.user + times.system))
-                # Count shared libraries once. A browser maps them into dozens of processes.
-                memory_bytes += memory.rss - (0 if process is self._process else getattr(memory, "shared", 0))
+                memory_bytes += process.memory_info().rss if process is self._process else own_bytes(process)
         # The total includes short-lived children, but drops when one exits without being credited to its parent, as on
         # Windows. The surviving processes then give a lower bound.
         total = self._rate("tree", total_s)
@@ -156,3 +155,16 @@ class ResourceSampler:
 
 def _percent(part: float | None, whole: float | None) -> float | None:
     return None if part is None or not whole else min(100.0, 100 * part / whole)
+
+
+def own_bytes(process: psutil.Process) -> int:
+    """Return what a process adds to the memory of its tree. Raises psutil.Error.
+
+    That leaves out mapped files, which a browser has in dozens of processes. Forked processes divide what they share.
+    """
+    with suppress(OSError):
+        for line in Path(f"/proc/{process.pid}/smaps_rollup").read_bytes().splitlines():
+            if line.startswith(b"Pss_Anon:"):
+                return int(line.split()[1]) * 1024
+    memory = process.memory_info()
+    return int(memory.rss - getattr(memory, "shared", 0))

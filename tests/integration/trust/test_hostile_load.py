@@ -19,6 +19,7 @@ from coordinator.common.model.errors import InvalidArguments, Overloaded, TaskFa
 from coordinator.common.tls.credentials import open_channel
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
+from tests.support.handlers import handlers_of
 from tests.support.waiting import WAIT_S, wait_until
 from tools.benchmarks.abuse.attacks import Targets, costly_arguments, gzip_bomb, post
 from tools.benchmarks.abuse.benchmark import find_targets
@@ -61,7 +62,7 @@ def status(address: str, request: bytes) -> int:
 def test_costly_arguments_fail_alone(cluster: LocalCluster, kind: str) -> None:
     """The request fails at the dispatcher or before its handler, and no process that serves others is replaced."""
     tasks, arguments = cluster.client().tasks, costly_arguments()[kind]
-    before = {each.pid for each in daemons(cluster)[1].children() if "handler.main" in " ".join(each.cmdline())}
+    before = {each.pid for each in handlers_of(daemons(cluster)[1].pid)}
     hostile, ordinary = tasks.submit_many(
         [{"name": "count", "arguments": arguments, "user": "mallory"}, {"name": "count", "user": "ann"}]
     )

@@ -25,6 +25,7 @@ from coordinator.common.config.sdk import LlmSettings, SandboxSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import TaskFailed
 from coordinator.dev.local_cluster import LocalCluster
+from tests.support import handlers
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.apps import sandbox
 from tests.support.cluster import unique_name
@@ -100,7 +101,9 @@ def running(mark: str) -> list[psutil.Process]:
 
 
 def worker_of(cluster: LocalCluster, handler: psutil.Process) -> str:
-    return next(each for each in cluster.worker_ids if cluster.process(each).process_id == handler.ppid())
+    return next(
+        each for each in cluster.worker_ids if cluster.process(each).process_id == handlers.worker_of(handler).pid
+    )
 
 
 def used(client: ClusterClient, user: str, counter: str) -> float:

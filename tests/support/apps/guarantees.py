@@ -1,10 +1,10 @@
 """Handlers that a test advances by hand. Each notes its start in the file `gate`, and may wait for `gate.LABEL`."""
 
 import asyncio
-import os
 from pathlib import Path
 from typing import Any
 
+from tests.support.handlers import own_worker
 from worker_agent import App, Context, PermanentError
 
 SLOTS = {"single": 1, "wide": 3, "reserved": 2, "paced": 2, "small": 1, "batch": 8, "ten": 10}
@@ -99,9 +99,9 @@ async def notify(ctx: Context, gate: str, task_id: str) -> None:
 @app.task(pool="ejecting", attempts_max=1)
 async def place(failing_pid: int = 0) -> int:
     """It returns the process id of its worker, or fails there."""
-    if os.getppid() == failing_pid:
+    if own_worker().pid == failing_pid:
         raise ConnectionError
-    return os.getppid()
+    return own_worker().pid
 
 
 @app.task

@@ -6,6 +6,7 @@ import time
 from pathlib import Path
 
 from coordinator.features.tasks.balancing.algorithms import ALGORITHMS
+from tests.support.handlers import own_worker
 from worker_agent import App
 
 FAULTS_VARIABLE = "ROUTING_APP_FAULTS"
@@ -16,7 +17,7 @@ _background: list[asyncio.Task[None]] = []
 
 
 def _has(fault: str) -> bool:
-    return Path(os.environ[FAULTS_VARIABLE], f"{fault}.{os.getppid()}").exists()
+    return Path(os.environ[FAULTS_VARIABLE], f"{fault}.{own_worker().pid}").exists()
 
 
 def _block_while(fault: str) -> None:
@@ -48,7 +49,7 @@ def work(sleep_s: float = 0, hold: bool = False) -> int:
     if hold:
         _block_while("hold")
     time.sleep(sleep_s)
-    return os.getppid()
+    return own_worker().pid
 
 
 for name in (*ALGORITHMS, "ejection"):

@@ -6,6 +6,7 @@ New instances wait while the file $SCALING_APP_WAIT exists, and crash if $SCALIN
 import os
 import time
 
+from tests.support.handlers import own_worker
 from worker_agent import App, Context
 
 while os.path.exists(os.environ.get("SCALING_APP_WAIT", "")):
@@ -22,7 +23,7 @@ def hold(until: str) -> int:
     """Run until a file exists, and return the worker's process id."""
     while not os.path.exists(until):
         time.sleep(0.05)
-    return os.getppid()
+    return own_worker().pid
 
 
 @app.task(pool="gpt")

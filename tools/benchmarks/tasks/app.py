@@ -4,11 +4,14 @@ import asyncio
 import os
 import time
 
+import psutil
+
 from coordinator.features.tasks.balancing.algorithms import ALGORITHMS
 from tools.benchmarks.tasks.sink import SLOTS_VARIABLE, record, record_async
 from worker_agent import App
 
 SLOTS = int(os.environ.get(SLOTS_VARIABLE, 1))
+ANCESTOR_PIDS = {each.pid for each in psutil.Process().parents()}
 SLOWDOWN = 4
 
 app = App()
@@ -31,7 +34,7 @@ async def nap(duration_s: float) -> None:
 async def serve(number: int, service_s: float, slow_worker_pid: int) -> int:
     """Wait as for a model call, and longer on the slow instance."""
     start_s = time.monotonic()
-    await asyncio.sleep(service_s * (SLOWDOWN if os.getppid() == slow_worker_pid else 1))
+    await asyncio.sleep(service_s * (SLOWDOWN if slow_worker_pid in ANCESTOR_PIDS else 1))
     return record(number, start_s)
 
 

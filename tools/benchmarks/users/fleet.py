@@ -20,6 +20,7 @@ from coordinator.features.tasks.client import TaskRequest
 from tools.benchmarks.turn.systems import TurnError
 from tools.benchmarks.users.app import THREAD
 from tools.dev.environment import ROOT
+from worker_agent.telemetry.resources import own_bytes
 
 APP = "tools.benchmarks.users.app:app"
 WORKERS = 3
@@ -107,8 +108,7 @@ class Fleet:
 
     def memory_bytes(self) -> int:
         """Return the resident memory of all processes, without mapped files, which the system can reclaim."""
-        infos = [process.memory_info() for process in self._processes()]
-        return sum(info.rss - getattr(info, "shared", 0) for info in infos)
+        return sum(map(own_bytes, self._processes()))
 
     def cpu_s(self) -> float:
         """Return the CPU time that all processes have used."""

@@ -15,6 +15,7 @@ from coordinator.common.model.errors import CoordinatorError
 from coordinator.dev.local_cluster import LocalCluster, WaitTimeout, wait_until
 from tools.benchmarks.result import OURS, Emit, Params
 from tools.benchmarks.turn.systems import TurnError
+from worker_agent.telemetry.resources import own_bytes
 
 Item = TypeVar("Item")
 Outcome = TypeVar("Outcome")
@@ -124,7 +125,7 @@ class Fleet:
 
     def _memory_bytes(self) -> int:
         """Return the resident memory of all processes, without mapped files, which the system can reclaim."""
-        return sum(each.rss - getattr(each, "shared", 0) for each in map(psutil.Process.memory_info, self._processes()))
+        return sum(map(own_bytes, self._processes()))
 
 
 def _time_s(add: Callable[[int], None], count: int) -> float:

@@ -8,6 +8,7 @@ import sys
 import tempfile
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
+from itertools import pairwise
 from pathlib import Path
 
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
@@ -38,9 +39,18 @@ class Confinement:
     secrets: tuple[str, ...] = ()
     """The paths that sandboxes hide, even if the processes here are not confined."""
 
+    @property
+    def uses_mounts(self) -> bool:
+        """Whether the processes get a mount namespace."""
+        return self.options[-2:] == MOUNTS
+
+    def paths(self, option: str) -> list[str]:
+        """Return the outermost real paths that one of the options names. Blocks."""
+        return outermost([value for name, value in pairwise(self.options) if name == option])
+
     def protecting_app(self, app: str, directory: str) -> Confinement:
         """Return a confinement that also covers the app's files where a later deployment has put them. Blocks."""
-        if self.options[-2:] != MOUNTS:
+        if not self.uses_mounts:
             return self
         read_only = _repeat("--read-only", policy.app_sources(app, directory))
         return replace(self, options=(*read_only, *self.options))
@@ -112,6 +122,11 @@ def plan_confinement(config: ClusterConfig, settings: WorkerSettings, source: Pa
             variables["TMPDIR"] = directory
             break
     return plan([*options, "--confine", "landlock"], variables, gaps)
+
+
+def freeze_for(process_id: int, paths: Iterable[str]) -> bool:
+    """Make further paths read-only for a process that is confined with mounts. Return whether that worked. Blocks."""
+    return not _try(["--join", str(process_id), *_repeat("--read-only", paths), *MOUNTS])
 
 
 def _repeat(option: str, paths: Iterable[str | Path]) -> list[str]:

@@ -85,6 +85,15 @@ def unshare(flags: int) -> None:
     _call("unshare", flags)
 
 
+def join_namespaces(process_id: int, flags: int) -> None:
+    """Move this process into the namespaces of another."""
+    descriptor = os.pidfd_open(process_id)
+    try:
+        _call("setns", descriptor, flags)
+    finally:
+        os.close(descriptor)
+
+
 def mount(source: str, target: str, flags: int = 0, kind: str = "", options: str = "") -> None:
     """Call mount(2)."""
     _call("mount", os.fsencode(source), os.fsencode(target), kind.encode(), flags, options.encode(), what=target)

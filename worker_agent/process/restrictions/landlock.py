@@ -50,6 +50,11 @@ def enforce(ruleset: int) -> None:
     os.close(ruleset)
 
 
+def enter_own_domain() -> None:
+    """Keep the file rules, but lose access to the other processes that have them. Raises OSError."""
+    enforce(_create({"/": _handled_rights()}, _handled_rights(), SCOPE_SIGNAL))
+
+
 def _handled_rights() -> int:
     # Version 2 added the right to rename between directories, and version 3 the right to truncate.
     return (1 << {1: 13, 2: 14}.get(kernel.landlock_abi(), 15)) - 1

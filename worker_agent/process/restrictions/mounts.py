@@ -34,9 +34,7 @@ def protect(hidden: list[str], read_only: list[str], *, own: list[str], shown: l
     stand_ins |= {path: True for path in hidden if os.path.dirname(path) in passages and path not in stand_ins}
 
     _pin({entry for path in hidden + read_only for entry in route(path)}, covered, scratch)
-    for path in filter(os.path.exists, outermost(read_only)):
-        kernel.mount(path, path, MS_BIND | MS_REC)
-        kernel.set_read_only(path)
+    _freeze(read_only)
     _cover_directory(scratch)
     _create_stand_in(blank := os.path.join(scratch, "blank"), is_directory=False)
     for path in sorted(covered, key=os.path.isdir):  # Files first, while the blank file is visible.
@@ -54,6 +52,18 @@ def protect(hidden: list[str], read_only: list[str], *, own: list[str], shown: l
     for path in kept.keys() & outermost(shown):
         kernel.set_read_only(path)
     os.chdir(directory)  # The old working directory may be beneath a new mount.
+
+
+def freeze_for(process_id: int, read_only: list[str]) -> None:
+    """Join the namespace of a process that has called `protect`, and freeze further paths in it. Raises OSError."""
+    kernel.join_namespaces(process_id, kernel.CLONE_NEWNS | (kernel.CLONE_NEWUSER if os.geteuid() else 0))
+    _freeze(read_only)
+
+
+def _freeze(paths: list[str]) -> None:
+    for path in filter(os.path.exists, outermost(paths)):
+        kernel.mount(path, path, MS_BIND | MS_REC)
+        kernel.set_read_only(path)
 
 
 def _enter_namespace() -> None:

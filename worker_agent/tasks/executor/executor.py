@@ -43,11 +43,12 @@ from worker_agent.tasks.executor.attempt.state import Services
 from worker_agent.tasks.executor.cache_versions import CacheVersions
 from worker_agent.tasks.executor.candidate import URGENT, WEBHOOKS
 from worker_agent.tasks.executor.capacity import MEMORY_INTERVAL_S, Capacity
+from worker_agent.tasks.executor.environment import AppEnvironment
 from worker_agent.tasks.executor.failures import FailureLog
 from worker_agent.tasks.executor.growth import Growth
 from worker_agent.tasks.executor.health import AppChecks
 from worker_agent.tasks.executor.holder import Held, Holder, Listener
-from worker_agent.tasks.executor.process import CANCEL_GRACE_S, AppEnvironment, HandlerProcess, LoadedApp, ProcessLimits
+from worker_agent.tasks.executor.process import CANCEL_GRACE_S, HandlerProcess, LoadedApp, ProcessLimits
 from worker_agent.tasks.executor.registration import Registration
 from worker_agent.tasks.executor.reloading.follower import ReleaseFollower
 from worker_agent.tasks.executor.reloading.reload import AppReloader
@@ -267,8 +268,6 @@ class Executor:
         instance.gateway_tls = gateway_tls
         loops = [self._stay_registered(), self._follow_limits(), self._follow_metrics(), self._quotas.keep_renewing()]
         loops += [self.releases.run(), self._follow_memory()]
-        if self._terminal:
-            loops.append(self._reloader.keep_spares())
         self._background = [asyncio.create_task(each) for each in loops]
 
     async def drain(self, grace_s: float) -> None:

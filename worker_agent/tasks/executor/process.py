@@ -17,10 +17,8 @@ import itertools
 import json
 import logging
 import secrets
-import sys
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
@@ -28,11 +26,9 @@ import msgspec
 import psutil
 
 from coordinator.api.v1 import catalog_pb2
-from coordinator.api.v1.release_pb2 import AppReport, Deployment
 from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model.errors import ConfigError, InvalidRequest, TaskCancelled
 from coordinator.common.runtime.files import TEMPORARY_VARIABLES, remove_tree
-from coordinator.common.runtime.sources import RELEASE_VARIABLE
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.runtime.ticks import Activity
 from worker_agent.handler.log_pipe import LogReader, Notice
@@ -43,7 +39,6 @@ from worker_agent.process.temporary import create_directory
 from worker_agent.process.watchdog import Watchdog
 from worker_agent.protocol.channel import ENDPOINT_VARIABLE, ChannelClosed, RuntimeChannel
 from worker_agent.protocol.commands import (
-    SPARE_ARGUMENT,
     AnnounceMessage,
     Cancel,
     Close,
@@ -73,9 +68,11 @@ from worker_agent.protocol.requests import (
     SettleTokens,
     Submit,
 )
-from worker_agent.protocol.settings import SdkSettings
 from worker_agent.quotas.process_limits import limit_process
 from worker_agent.tasks.executor.blocking import Occupant, describe_block, has_bystanders
+from worker_agent.tasks.executor.environment import AppEnvironment
+from worker_agent.tasks.executor.forking.launch import new_run_id
+from worker_agent.tasks.executor.forking.starter import ProcessStarter
 from worker_agent.tasks.executor.growth import ProcessLoad
 from worker_agent.tasks.executor.monitor import (
     BLOCKED_S_MAX,
@@ -117,25 +114,6 @@ class ProcessLimits(NamedTuple):
 
     cpu_cores: float | None = None
     memory_gb: float | None = None
-
-
-@dataclass(frozen=True)
-class AppEnvironment:
-    """What all processes of one version start with, even if the links and files change afterwards."""
-
-    directory: str
-    variables: dict[str, str] = field(repr=False)
-    sdk: SdkSettings = field(repr=False)
-    deployment: Deployment = field(repr=False)
-    report: AppReport = field(compare=False)
-    """Only the lists of variables."""
-    is_trial: bool = False
-    """Its processes never get a task."""
-
-    @property
-    def release_root(self) -> str:
-        """Where the app's module is in the release; empty if it comes from the machine."""
-        return self.variables.get(RELEASE_VARIABLE, "")
 
 
 class LoadedApp(NamedTuple):
@@ -236,12 +214,12 @@ class HandlerProcess:
         watchdog: Watchdog,
         on_change: Callable[[], None],
         confinement: Confinement,
-        is_spare: bool,
+        starter: ProcessStarter,
     ) -> None:
         """Start the process. `on_change` is called when it is retired and when it has exited."""
-        self.id = f"handler-{secrets.token_hex(8)}"
+        self.id = new_run_id()
         self._settings = settings
-        self._is_spare = is_spare
+        self._starter = starter
         self._recorded = recorded
         self._watchdog = watchdog
         self._on_change = on_change
@@ -535,7 +513,7 @@ class HandlerProcess:
             self.last_attempts = list(self.attempts.values())
             await self._stop(self._child, exited)
         except OSError as error:
-            self.exit_reason = f"cannot create a handler process: {error}"
+            self.exit_reason = self.exit_reason or f"cannot create a handler process: {error}"
         finally:
             if self.temporary:  # Nothing waits for it, so that the tasks of a dead process are retried at once.
                 self._loop.run_in_executor(None, remove_tree, self.temporary)
@@ -545,20 +523,9 @@ class HandlerProcess:
             self._on_change()
 
     async def _start_child(self, port: int) -> RunProcess:
-        command = [sys.executable, "-P", "-u", "-m", "worker_agent.handler.main", self._settings.app]
-        if self._is_spare:
-            command.append(SPARE_ARGUMENT)
-        environment = {
-            **self.environment.variables,
-            **dict(self._confinement.variables),
-            **dict.fromkeys(TEMPORARY_VARIABLES, self.temporary),
-            ENDPOINT_VARIABLE: f"{port}:{self._token}",
-            # A replay must iterate over a set in the same order.
-            "PYTHONHASHSEED": str(self.environment.sdk.hash_seed),
-        }
-        directory = self.environment.directory
-        confinement = await in_thread(self._confinement.protecting_app, self._settings.app, directory)
-        child = await RunProcess.start(confinement.wrap(command), environment, self.id, self, directory=directory)
+        variables = dict.fromkeys(TEMPORARY_VARIABLES, self.temporary)
+        variables[ENDPOINT_VARIABLE] = f"{port}:{self._token}"
+        child = await self._starter.start(self, self.environment, variables)
         _prefer_to_kill(child.process_id)
         return child
 

@@ -20,12 +20,14 @@ from coordinator.common.model.errors import ConfigError, TimedOut
 from coordinator.common.runtime.backoff import Backoff
 from worker_agent.process.confinement.plan import Confinement
 from worker_agent.process.watchdog import Watchdog
-from worker_agent.protocol.commands import SPARE_OUTDATED, CodeSnapshot, ForgetUser
+from worker_agent.protocol.commands import CodeSnapshot, ForgetUser
 from worker_agent.tasks.executor.candidate import SHARED, URGENT, WEBHOOKS, Candidate, group_sizes
+from worker_agent.tasks.executor.environment import AppEnvironment
+from worker_agent.tasks.executor.forking.starter import ProcessStarter
 from worker_agent.tasks.executor.growth import BUSY_CORES
 from worker_agent.tasks.executor.isolation import IsolatedProcesses
 from worker_agent.tasks.executor.outdated import OutdatedProcesses
-from worker_agent.tasks.executor.process import AppEnvironment, HandlerProcess, LoadedApp, ProcessLimits
+from worker_agent.tasks.executor.process import HandlerProcess, LoadedApp, ProcessLimits
 from worker_agent.telemetry.recorded import RecordedMetrics
 
 NOT_LOADED = "the app is not loaded"
@@ -66,6 +68,7 @@ class Supervisor:
         self._on_change = on_change
         self._confinement = confinement
         self._watchdog = Watchdog(grace_s=0.5)
+        self._starter = ProcessStarter(settings.app, confinement, self._watchdog)
         self._changed = asyncio.Event()
         self._limits = ProcessLimits()
         self._code: CodeSnapshot | None = None
@@ -86,8 +89,6 @@ class Supervisor:
         """The retired processes that their keepers must not replace."""
         self._first: HandlerProcess | None = None
         """A process that has imported the current code, and belongs to no group yet."""
-        self._spares: list[HandlerProcess] = []
-        """Processes that have imported only libraries, to make the next reload fast."""
         self._isolated = IsolatedProcesses(self._start_isolated, isolated_max)
         self._outdated = OutdatedProcesses()
         self._block_note = ""
@@ -132,6 +133,7 @@ class Supervisor:
         for process in self._processes:
             process.retire()
         await asyncio.gather(*(process.ended for process in self._processes))
+        await self._starter.close()
         await self._watchdog.stop()
 
     # Choosing a process
@@ -242,7 +244,8 @@ class Supervisor:
         """Return the resident memory of the handler processes now."""
         sizes = {process: process.measure_memory() for process in self._processes}
         shared_bytes_max = max((sizes.get(process, 0) for process in self._usable(SHARED)), default=0)
-        return MemoryUse(total_bytes=sum(sizes.values()), shared_bytes_max=shared_bytes_max)
+        total_bytes = max(0, sum(sizes.values()) - self._starter.measure_saved_bytes())
+        return MemoryUse(total_bytes=total_bytes, shared_bytes_max=shared_bytes_max)
 
     def add_shared(self) -> None:
         """Start another shared process in the background. If that fails, the others simply go on."""
@@ -303,15 +306,6 @@ class Supervisor:
         """Return the releases that some process uses."""
         return {process.environment.deployment.release.archive_hash for process in self._processes}
 
-    def warm_up(self) -> None:
-        """Start the processes for the next reload: one for tasks, and one for webhooks if there are any."""
-        if self._environment is None:
-            return
-        self._spares = [spare for spare in self._spares if not spare.retired.is_set()]
-        wanted = 2 if WEBHOOKS in self._groups else 1
-        while len(self._spares) < wanted:
-            self._spares.append(self._spawn(self._environment, is_spare=True))
-
     def candidate(self, environment: AppEnvironment) -> Candidate:
         """Return a new version that has yet to be loaded. It gets as many shared processes as the load has needed."""
         return Candidate(environment, self._load_for_candidate, shared_count=max(1, len(self._usable(SHARED))))
@@ -329,39 +323,28 @@ class Supervisor:
         self.can_grow = True
         self._problems = {}
         self._first = None
-        kept = set(self._spares)
-        kept.update(process for process in self._processes if process.environment.is_trial)
+        kept = {process for process in self._processes if process.environment.is_trial}
         for group, processes in self._groups.items():
             kept.update(processes)
             self._keepers += [asyncio.create_task(self._keep_running(group, process)) for process in processes]
         replaced = [process for process in self._processes - kept if not process.is_outdated]
         self._outdated.add(replaced, grace_s)
+        self._forget_unused_versions()
         self._changed.set()
         self._changed.clear()
 
     async def _load_for_candidate(
         self, environment: AppEnvironment, code: CodeSnapshot | None
     ) -> tuple[HandlerProcess, LoadedApp]:
-        """Import the app in a spare process if one fits, or else in a new one. Raises ConfigError."""
-        while True:
-            process = self._take_spare(environment) or self._spawn(environment)
-            try:
-                app = await process.load(code)
-            except BaseException as error:
-                process.retire()
-                if str(error) == SPARE_OUTDATED:  # It has imported other libraries than the app needs.
-                    continue
-                raise
-            process.confine(self._limits)
-            return process, app
-
-    def _take_spare(self, environment: AppEnvironment) -> HandlerProcess | None:
-        while self._spares:
-            spare = self._spares.pop(0)
-            if spare.environment == environment and not spare.retired.is_set():
-                return spare
-            spare.retire()
-        return None
+        """Import the app in a new process. Raises ConfigError."""
+        process = self._spawn(environment)
+        try:
+            app = await process.load(code)
+        except BaseException:
+            process.retire()
+            raise
+        process.confine(self._limits)
+        return process, app
 
     # Keeping processes running
 
@@ -447,7 +430,7 @@ class Supervisor:
             raise
         return process
 
-    def _spawn(self, environment: AppEnvironment, *, is_spare: bool = False) -> HandlerProcess:
+    def _spawn(self, environment: AppEnvironment) -> HandlerProcess:
         process = HandlerProcess(
             settings=self._settings,
             environment=environment,
@@ -456,11 +439,21 @@ class Supervisor:
             watchdog=self._watchdog,
             on_change=self._notify,
             confinement=self._confinement,
-            is_spare=is_spare,
+            starter=self._starter,
         )
         self._processes.add(process)
-        process.ended.add_done_callback(lambda _: self._processes.discard(process))
+        process.ended.add_done_callback(lambda _: self._on_ended(process))
         return process
+
+    def _on_ended(self, process: HandlerProcess) -> None:
+        self._processes.discard(process)
+        self._forget_unused_versions()
+
+    def _forget_unused_versions(self) -> None:
+        in_use = {process.environment.id for process in self._processes}
+        if self._environment is not None:
+            in_use.add(self._environment.id)
+        self._starter.keep_only(in_use)
 
     def _count_retired(self) -> int:
         """Count this version's retired processes that are still finishing attempts."""

@@ -256,16 +256,6 @@ def test_tasks_pools_signatures_and_webhooks_follow_the_code(project: Project) -
     refusal.value.close()
 
 
-@pytest.mark.full
-def test_no_library_is_imported_before_code_that_precedes_it(project: Project) -> None:
-    """A spare process that has already imported it is discarded. The module `this` prints when it is imported."""
-    project.save(f"import this\n{SOURCE}")
-    wait_until(lambda: project.dev.log.read_text().count("Readability") >= 2, "the spare process has imported it")
-    assert "error:" not in project.save(
-        f"import sys\nassert 'this' not in sys.modules\nimport this\n{SOURCE}", "version"
-    )
-
-
 @pytest.mark.parametrize(
     ("arguments", "typed", "status", "expected"),
     [

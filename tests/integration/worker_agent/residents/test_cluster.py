@@ -3,7 +3,6 @@
 from collections.abc import Iterator
 from dataclasses import replace
 
-import psutil
 import pytest
 from anyio.from_thread import start_blocking_portal
 
@@ -16,6 +15,7 @@ from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.apps.residents import MEMORY_MB
 from tests.support.cluster import unique_name
 from tests.support.faults.freezing import frozen
+from tests.support.handlers import handlers_of
 from tests.support.owners import owner_of
 from tests.support.servers.llm import TOKENS, Provider, failure
 from tests.support.waiting import WAIT_S, wait_until
@@ -166,9 +166,8 @@ def test_a_crash_of_the_handler_process_loses_no_message(
     cluster: LocalCluster, client: ClusterClient, user: str
 ) -> None:
     first = tell(client, user, say="one")
-    for child in psutil.Process(cluster.process(first["holder"]).process_id).children():
-        if "handler.main" in " ".join(child.cmdline()):
-            child.kill()
+    for child in handlers_of(cluster.process(first["holder"]).process_id):
+        child.kill()
     wait_until(lambda: not directory_of(first["run"]), "its files are deleted")
     assert tell(client, user, say="two")["messages"] == ["one", "two"]
 

@@ -17,6 +17,7 @@ from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.extras import requires_extra
 from coordinator.common.model.providers import ANTHROPIC, GOOGLE, OPENAI, PROVIDERS, Provider
+from worker_agent.protocol.settings import SdkSettings
 from worker_agent.runtime.llm.accounts import Accounts
 from worker_agent.runtime.metering.prices import Prices
 from worker_agent.runtime.resources import Resources
@@ -42,6 +43,15 @@ def import_clients(settings: LlmSettings) -> list[Provider]:
             with suppress(ConfigError), _without_garbage_collection():
                 _import(provider)
     return list(_imported)
+
+
+def import_ahead(settings: SdkSettings) -> None:
+    """Import all that `preload` would, without a thread or a connection, so that the process can be forked."""
+    for provider in import_clients(settings.llm):
+        from worker_agent.runtime.llm.chat.client import ChatClient
+
+        ChatClient(settings).warm_up(provider)
+        import_module("genai_prices.data_snapshot").get_snapshot()
 
 
 async def preload(resources: Resources) -> None:

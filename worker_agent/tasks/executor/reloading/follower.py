@@ -29,7 +29,7 @@ from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.threads import in_thread
 from coordinator.features.deployments.client import RELOAD_TIMEOUT_S, get_deployment
 from worker_agent.releases.store import ReleaseStore
-from worker_agent.tasks.executor.process import AppEnvironment
+from worker_agent.tasks.executor.environment import AppEnvironment
 from worker_agent.tasks.executor.reloading.reload import AppReloader
 from worker_agent.tasks.executor.reloading.source import AppSource
 

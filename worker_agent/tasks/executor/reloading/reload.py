@@ -22,14 +22,12 @@ from coordinator.api.v1.catalog_pb2 import RegisterAppRequest
 from coordinator.api.v1.release_pb2 import Deployment
 from coordinator.common.model.errors import ConfigError, CoordinatorError
 from worker_agent.tasks.executor.candidate import Candidate
+from worker_agent.tasks.executor.environment import AppEnvironment
 from worker_agent.tasks.executor.health import AppChecks
-from worker_agent.tasks.executor.process import AppEnvironment, LoadedApp
+from worker_agent.tasks.executor.process import LoadedApp
 from worker_agent.tasks.executor.registration import Registration
 from worker_agent.tasks.executor.reloading.source import AppSource
 from worker_agent.tasks.executor.supervisor import Supervisor
-
-WARM_UP_DELAY_S = 1.0
-"""Keeps the next spare process from competing with the first call after a reload."""
 
 _log = logging.getLogger(__name__)
 
@@ -64,7 +62,6 @@ class AppReloader:
         self._registration = registration
         self._check_timeout_s = check_timeout_s
         self._reloading = asyncio.Lock()
-        self._has_begun = asyncio.Event()
 
     async def reload(
         self, deployment: Deployment, *, grace_s: float, checks_health: bool = True
@@ -73,7 +70,6 @@ class AppReloader:
         if self._reloading.locked():
             yield self._progress(app_pb2.RELOAD_STAGE_WAITING)
         async with self._reloading, self._source.open(deployment) as environment:
-            self._has_begun.set()
             yield self._progress(app_pb2.RELOAD_STAGE_IMPORTING)
             with self._supervisor.candidate(environment) as candidate:
                 app = await candidate.load()
@@ -106,15 +102,6 @@ class AppReloader:
             served_pools=sorted(request.instance.slots),
             failing_checks=failing_checks,
         )
-
-    async def keep_spares(self) -> None:
-        """Keep processes ready that have imported the app's libraries, for a developer who waits for each reload."""
-        while True:
-            self._has_begun.clear()
-            await asyncio.sleep(WARM_UP_DELAY_S)
-            if not self._reloading.locked() and not self._has_begun.is_set():
-                self._supervisor.warm_up()
-                await self._has_begun.wait()
 
     async def _check(self, candidate: Candidate) -> list[str]:
         """Return the names of the failing health checks. Raises ConfigError unless the old version fails them too.

@@ -26,7 +26,7 @@ from coordinator.features.deployments.variables import variables_of_pools
 from worker_agent.process.environment import without_secrets
 from worker_agent.protocol.settings import SdkSettings
 from worker_agent.releases.store import ReleaseStore
-from worker_agent.tasks.executor.process import AppEnvironment
+from worker_agent.tasks.executor.environment import AppEnvironment
 
 _DAEMON_VARIABLES = re.compile("WORKER_AGENT_.*|OPTIONS")
 """In an environment file, these are the command line of the worker and of its systemd unit."""

@@ -40,6 +40,7 @@ from tests.support.cluster import Cluster, unique_name
 from tests.support.files import list_files, read_files
 from tests.support.forking import run_clusterctl
 from tests.support.gateway import gateway_address
+from tests.support.handlers import handlers_of
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
 from worker_agent.testing import StandInModel
@@ -145,13 +146,7 @@ class Site:
         return psutil.Process(self.cluster.process("w1").process_id)
 
     def wait_for_old_processes_to_end(self, current_count: int = 1) -> None:
-        def count_handlers() -> int:
-            try:
-                return sum("worker_agent.handler.main" in child.cmdline() for child in self.worker.children())
-            except psutil.Error:
-                return 0
-
-        wait_until(lambda: count_handlers() == current_count, "only the current processes remain")
+        wait_until(lambda: len(handlers_of(self.worker.pid)) == current_count, "only the current processes remain")
 
 
 @pytest.fixture(scope="module")
@@ -720,7 +715,7 @@ def test_a_worker_that_cannot_load_a_release_holds_up_no_other(site: Site) -> No
         return [site.client.deployments.get(worker_id).version for worker_id in ("w1", "w2", "w3")]
 
     old = versions()[0]
-    site.write(SOURCE + "import psutil\nassert 'w2' not in psutil.Process().parent().cmdline()")
+    site.write(SOURCE + "import psutil\nassert all('w2' not in p.cmdline() for p in psutil.Process().parents())")
     status, said = site.try_deploy()
     assert (status, "but w2 cannot load it" in said) == (1, True), said
     assert [version == old for version in versions()] == [False, True, False]
