@@ -16,6 +16,7 @@ from typing import Any
 
 ACCEPT_INTERVAL_S = 0.01
 ACCEPT_RETRY_S = 1.0
+CREDIT_MAX = 64
 LATE_S = 0.05
 """A loop that ends a sleep this late is short of CPU time."""
 
@@ -44,12 +45,27 @@ async def listen(host: str, port: int) -> list[socket.socket]:
     return sockets
 
 
+class AcceptCredit:
+    """Connections that a port may accept beyond its rate, because earlier ones came from known callers.
+
+    The kernel's queue has no priorities, so a phone call would wait there behind turns that are about to be refused.
+    """
+
+    def __init__(self) -> None:
+        self.connections = 0
+
+    def earn(self) -> None:
+        """Count a connection that has authenticated. It earns two, so that the rate can follow a rising load."""
+        self.connections = min(self.connections + 2, CREDIT_MAX)
+
+
 async def accept_forever(
     listener: socket.socket,
     on_accept: Callable[[socket.socket, str], None],
     accepts_per_s: int,
     *,
     is_lossless: bool = False,
+    credit: AcceptCredit | None = None,
 ) -> None:
     """Pass each new socket and its remote address to `on_accept`, until cancelled or the listener is shut down.
 
@@ -61,12 +77,13 @@ async def accept_forever(
     """
     loop, batch_size_max = asyncio.get_running_loop(), round(accepts_per_s * ACCEPT_INTERVAL_S)
     batch_size = batch_size_max
+    credit = credit or AcceptCredit()
     accept: Callable[[socket.socket], Awaitable[tuple[socket.socket, Any]]]
     accept = _accept if is_lossless and os.name != "nt" else loop.sock_accept
     while True:
         accepted = 0
         try:
-            while accepted < batch_size:
+            while accepted < batch_size + credit.connections:
                 connection, remote = listener.accept() if accepted else await accept(listener)
                 accepted += 1
                 on_accept(connection, f"{remote[0]}:{remote[1]}")
@@ -77,6 +94,9 @@ async def accept_forever(
                 return
             _log.warning("cannot accept connections: %s", error.strerror or error)  # Probably out of descriptors.
             await asyncio.sleep(ACCEPT_RETRY_S)
+        if accepted > batch_size:
+            credit.connections -= accepted - batch_size
+            accepted = batch_size
         late_at_s = loop.time() + ACCEPT_INTERVAL_S + LATE_S
         await asyncio.sleep(accepted / accepts_per_s if batch_size == batch_size_max else ACCEPT_INTERVAL_S)
         batch_size = max(1, batch_size // 4) if loop.time() > late_at_s else min(batch_size + 1, batch_size_max)

@@ -23,7 +23,7 @@ from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.http.connection import PROGRESS_BYTES, HttpConnection
 from coordinator.common.runtime.loop_budget import LoopBudget
 from coordinator.common.runtime.open_files import open_file_limit
-from coordinator.common.runtime.sockets import accept_forever, listen
+from coordinator.common.runtime.sockets import AcceptCredit, accept_forever, listen
 
 BACKLOG = 4_096
 ANONYMOUS_MAX = 512
@@ -93,6 +93,7 @@ class HttpListener:
         self._stop_timeout_s = stop_timeout_s
         self._tls = tls
         self._budget = LoopBudget(PAUSE_S)
+        self._credit = AcceptCredit()
         self._runner: web.AppRunner | None = None
         self._is_closing = False
         self._sockets: list[socket.socket] = []
@@ -133,7 +134,9 @@ class HttpListener:
         await self._runner.setup()
         self._is_closing = False
         for each in self._sockets:
-            self._acceptors.spawn(accept_forever(each, self._accept, self._limits.accepts_per_s, is_lossless=True))
+            self._acceptors.spawn(
+                accept_forever(each, self._accept, self._limits.accepts_per_s, is_lossless=True, credit=self._credit)
+            )
         return join_address(host, self._sockets[0].getsockname()[1])
 
     async def close(self) -> None:
@@ -236,6 +239,8 @@ class HttpListener:
         connection = self._connections.get(request.protocol)
         if connection is None or connection.is_authenticated:
             return
+        if not connection.caller:
+            self._credit.earn()
         load = self._loads.get(caller, _Load())
         if load.requests >= self._requests_max or (request.body_exists and load.body_bytes >= CALLER_BODY_BYTES_MAX):
             raise self._refusal(connection, load.describe(caller))
