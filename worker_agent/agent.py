@@ -75,6 +75,9 @@ from worker_agent.data.state.upkeep import Upkeep
 from worker_agent.data.users.service import UserService
 from worker_agent.link.client import Links
 from worker_agent.link.relay import Relays
+from worker_agent.load.meter import UtilizationMeter
+from worker_agent.load.utilization import AppLoad
+from worker_agent.process.cgroup_limits import read_limits, usable_cores
 from worker_agent.process.confinement.plan import app_directory, plan_confinement, releases_directory
 from worker_agent.protocol.settings import SdkSettings
 from worker_agent.quotas.service import QuotaService
@@ -559,10 +562,16 @@ class WorkerAgent:
         """Sample system metrics for routing. The first sample is early, so that a new worker shows its load."""
         process = psutil.Process()
         before = read_counters(process)
+        limits = read_limits()
+        meter = UtilizationMeter(cores=usable_cores(limits), memory_bytes=limits.memory_bytes)
         await next_tick(self._heartbeat_s)
         while True:
             after = read_counters(process)
-            self._metrics, before = compute_metrics(before, after, self._reporter.resources), after
+            resources = self._reporter.resources
+            self._metrics = compute_metrics(before, after, resources)
+            before = after
+            app = self._executor.app_load() if self._executor else AppLoad()
+            self._metrics.utilization.CopyFrom(meter.measure(app, used_bytes=resources.get("memory_bytes", 0)))
             await self._activity.next_tick(max(self._heartbeat_s, SAMPLE_INTERVAL_S))
 
     async def _refresh_registration(self, discovery: Discovery) -> None:

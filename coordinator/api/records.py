@@ -1793,9 +1793,28 @@ class Node(Record, proto="types.Node"):
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class Utilization(Record, proto="session.Utilization"):
+    """How near a worker is to its capacity. All values are from 0 to 100."""
+
+    percent: float = 0.0
+    """The highest of the next three."""
+    slots_percent: float = 0.0
+    """The busy slots of its fullest pool."""
+    memory_percent: float = 0.0
+    """The memory of its processes, of what they may use."""
+    loops_percent: float = 0.0
+    """The time for which its event loops are busy or waiting for a core. The handlers' loops count together, over
+    as many processes as it may start."""
+    worker_loop_percent: float = 0.0
+    """The same for the worker's own loop alone, which serves its shards and its gateway."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
 class NodeMetrics(Record, proto="session.NodeMetrics"):
     """Resource usage of one worker."""
 
+    utilization: Utilization = field(default_factory=Utilization._absent)
+    """The measure of its load."""
     cpu_percent: float = 0.0
     """CPU utilization of the host or of the worker's cgroup limit, whichever is higher, 0 to 100."""
     memory_percent: float = 0.0

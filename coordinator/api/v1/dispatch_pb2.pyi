@@ -230,6 +230,8 @@ class InstanceStatus(_message.Message):
     APP_FIELD_NUMBER: _builtins.int
     RELEASE_FIELD_NUMBER: _builtins.int
     NEXT_RELEASE_FIELD_NUMBER: _builtins.int
+    UTILIZATION_PERCENT_FIELD_NUMBER: _builtins.int
+    IS_ELASTIC_FIELD_NUMBER: _builtins.int
     slots: _builtins.int
     """Its slots in the pool."""
     is_draining: _builtins.bool
@@ -266,6 +268,10 @@ class InstanceStatus(_message.Message):
     """The number of the release that gets its new attempts; 0 for none, and if it cannot load the current one."""
     next_release: _builtins.int
     """The same, or the next one while it changes over along with the other instances."""
+    utilization_percent: _builtins.float
+    """See `Utilization`."""
+    is_elastic: _builtins.bool
+    """The app has not sized this pool, so the instance is overloaded when it has no free slot."""
     def __init__(
         self,
         *,
@@ -287,10 +293,12 @@ class InstanceStatus(_message.Message):
         app: _builtins.str = ...,
         release: _builtins.int = ...,
         next_release: _builtins.int = ...,
+        utilization_percent: _builtins.float = ...,
+        is_elastic: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "app_version", b"app_version", "cpu_percent", b"cpu_percent", "health", b"health", "health_reason", b"health_reason", "is_dedicated", b"is_dedicated", "is_draining", b"is_draining", "is_stateless", b"is_stateless", "memory_percent", b"memory_percent", "next_release", b"next_release", "release", b"release", "reloads", b"reloads", "resident_free_mb", b"resident_free_mb", "resident_room_mb", b"resident_room_mb", "resident_total_mb", b"resident_total_mb", "slots", b"slots", "thinking_ms", b"thinking_ms", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "app_version", b"app_version", "cpu_percent", b"cpu_percent", "health", b"health", "health_reason", b"health_reason", "is_dedicated", b"is_dedicated", "is_draining", b"is_draining", "is_elastic", b"is_elastic", "is_stateless", b"is_stateless", "memory_percent", b"memory_percent", "next_release", b"next_release", "release", b"release", "reloads", b"reloads", "resident_free_mb", b"resident_free_mb", "resident_room_mb", b"resident_room_mb", "resident_total_mb", b"resident_total_mb", "slots", b"slots", "thinking_ms", b"thinking_ms", "utilization_percent", b"utilization_percent", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

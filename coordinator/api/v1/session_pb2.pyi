@@ -485,6 +485,46 @@ class LaunchToken(_message.Message):
 Global___LaunchToken: _TypeAlias = LaunchToken  # noqa: Y015
 
 @_typing.final
+class Utilization(_message.Message):
+    """How near a worker is to its capacity. All values are from 0 to 100."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PERCENT_FIELD_NUMBER: _builtins.int
+    SLOTS_PERCENT_FIELD_NUMBER: _builtins.int
+    MEMORY_PERCENT_FIELD_NUMBER: _builtins.int
+    LOOPS_PERCENT_FIELD_NUMBER: _builtins.int
+    WORKER_LOOP_PERCENT_FIELD_NUMBER: _builtins.int
+    percent: _builtins.float
+    """The highest of the next three."""
+    slots_percent: _builtins.float
+    """The busy slots of its fullest pool."""
+    memory_percent: _builtins.float
+    """The memory of its processes, of what they may use."""
+    loops_percent: _builtins.float
+    """The time for which its event loops are busy or waiting for a core. The handlers' loops count together, over as many
+    processes as it may start.
+    """
+    worker_loop_percent: _builtins.float
+    """The same for the worker's own loop alone, which serves its shards and its gateway."""
+    def __init__(
+        self,
+        *,
+        percent: _builtins.float = ...,
+        slots_percent: _builtins.float = ...,
+        memory_percent: _builtins.float = ...,
+        loops_percent: _builtins.float = ...,
+        worker_loop_percent: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["loops_percent", b"loops_percent", "memory_percent", b"memory_percent", "percent", b"percent", "slots_percent", b"slots_percent", "worker_loop_percent", b"worker_loop_percent"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Utilization: _TypeAlias = Utilization  # noqa: Y015
+
+@_typing.final
 class NodeMetrics(_message.Message):
     """Resource usage of one worker."""
 
@@ -550,6 +590,7 @@ class NodeMetrics(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    UTILIZATION_FIELD_NUMBER: _builtins.int
     CPU_PERCENT_FIELD_NUMBER: _builtins.int
     MEMORY_PERCENT_FIELD_NUMBER: _builtins.int
     DISK_PERCENT_FIELD_NUMBER: _builtins.int
@@ -638,6 +679,10 @@ class NodeMetrics(_message.Message):
     probe_lateness_ms: _builtins.float
     """The longest delay of its timers during those probes, if any was slow. A busy process measures long times too."""
     @_builtins.property
+    def utilization(self) -> Global___Utilization:
+        """The measure of its load."""
+
+    @_builtins.property
     def confinement_gaps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """What the worker cannot deny to its handlers, cron jobs and sandboxes, and why."""
 
@@ -676,6 +721,7 @@ class NodeMetrics(_message.Message):
     def __init__(
         self,
         *,
+        utilization: Global___Utilization | None = ...,
         cpu_percent: _builtins.float = ...,
         memory_percent: _builtins.float = ...,
         disk_percent: _builtins.float = ...,
@@ -712,9 +758,9 @@ class NodeMetrics(_message.Message):
         round_trips_ms: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
         probe_lateness_ms: _builtins.float = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["app_report", b"app_report"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["app_report", b"app_report", "utilization", b"utilization"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_tasks", b"accepts_tasks", "app_error", b"app_error", "app_report", b"app_report", "block_note", b"block_note", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "clock_skew_ms", b"clock_skew_ms", "confinement_gaps", b"confinement_gaps", "cpu_percent", b"cpu_percent", "disk_level", b"disk_level", "disk_percent", b"disk_percent", "disk_read_bytes_per_s", b"disk_read_bytes_per_s", "disk_write_bytes_per_s", b"disk_write_bytes_per_s", "health", b"health", "health_checks", b"health_checks", "health_reasons", b"health_reasons", "memory_percent", b"memory_percent", "network_received_bytes_per_s", b"network_received_bytes_per_s", "network_sent_bytes_per_s", b"network_sent_bytes_per_s", "open_streams", b"open_streams", "peer_address", b"peer_address", "probe_lateness_ms", b"probe_lateness_ms", "rejected_per_s", b"rejected_per_s", "relayed_peers", b"relayed_peers", "resident_memory_bytes", b"resident_memory_bytes", "round_trips_ms", b"round_trips_ms", "running_launches", b"running_launches", "running_tasks", b"running_tasks", "slowdown", b"slowdown", "source_problems", b"source_problems", "sync_ms", b"sync_ms", "unreachable_peer_ports", b"unreachable_peer_ports", "unreachable_peers", b"unreachable_peers", "unserved_ms", b"unserved_ms", "unwritable_shards", b"unwritable_shards", "write_ms", b"write_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_tasks", b"accepts_tasks", "app_error", b"app_error", "app_report", b"app_report", "block_note", b"block_note", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "clock_skew_ms", b"clock_skew_ms", "confinement_gaps", b"confinement_gaps", "cpu_percent", b"cpu_percent", "disk_level", b"disk_level", "disk_percent", b"disk_percent", "disk_read_bytes_per_s", b"disk_read_bytes_per_s", "disk_write_bytes_per_s", b"disk_write_bytes_per_s", "health", b"health", "health_checks", b"health_checks", "health_reasons", b"health_reasons", "memory_percent", b"memory_percent", "network_received_bytes_per_s", b"network_received_bytes_per_s", "network_sent_bytes_per_s", b"network_sent_bytes_per_s", "open_streams", b"open_streams", "peer_address", b"peer_address", "probe_lateness_ms", b"probe_lateness_ms", "rejected_per_s", b"rejected_per_s", "relayed_peers", b"relayed_peers", "resident_memory_bytes", b"resident_memory_bytes", "round_trips_ms", b"round_trips_ms", "running_launches", b"running_launches", "running_tasks", b"running_tasks", "slowdown", b"slowdown", "source_problems", b"source_problems", "sync_ms", b"sync_ms", "unreachable_peer_ports", b"unreachable_peer_ports", "unreachable_peers", b"unreachable_peers", "unserved_ms", b"unserved_ms", "unwritable_shards", b"unwritable_shards", "utilization", b"utilization", "write_ms", b"write_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

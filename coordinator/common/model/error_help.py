@@ -10,7 +10,7 @@ LINKED = frozenset(
     QuotaExceeded QuotaTooSmall ResidentError SandboxEnded StaleRead StepTimeout TaskCancelled TaskExpired TaskFailed
     TaskFinished TaskNotFound ThreadChanged TimedOut TooFewReplicas TooManySchedules TooManySignals Unauthenticated
     UnknownTask Unreachable UrlRefused UserErased UserSuspended VersionConflict WaitCycle WorkerUnreachable
-    WorkspaceTooLarge WouldMissDeadline
+    TooBusy WorkspaceTooLarge WouldMissDeadline
     """.split()
 )
 

@@ -31,6 +31,7 @@
     │   ├── VersionConflict       a key does not have the expected version
     │   ├── Expired               the deadline passed before the request started
     │   ├── Overloaded            a queue is full
+    │   │   └── TooBusy           a turn could not start soon enough
     │   └── Unreachable           the connection failed
     │       └── WorkerUnreachable the masters responded, but the worker with the data did not
     ├── IndefiniteError           it may have been applied; retry only with the same request id
@@ -290,6 +291,10 @@ class Overloaded(DefiniteError):
         super().__init__(message)
         self.retry_after_s = retry_after_s
         """How long to wait before a retry; 0 if the server gives no hint."""
+
+
+class TooBusy(Overloaded):
+    """A turn was refused, because it could not have started soon enough. The message is meant for the end user."""
 
 
 class Unreachable(DefiniteError):

@@ -114,6 +114,8 @@ def error_of_detail(detail: cluster_pb2.ErrorDetail, status: str = "") -> Coordi
         return NotPrimary(detail.message, detail.primary_id, detail.primary_address, detail.shard_id)
     if detail.code == "Overloaded":
         return errors.Overloaded(detail.message, detail.retry_after_ms / 1_000)
+    if detail.code == "TooBusy":
+        return errors.TooBusy(detail.message, detail.retry_after_ms / 1_000)
     if detail.code == "QuotaExceeded":
         return errors.QuotaExceeded(detail.message, detail.retry_after_ms / 1_000, is_user_limit=detail.is_user_limit)
     if detail.code == "QueueFull":

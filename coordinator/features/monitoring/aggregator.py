@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from coordinator.api.v1.metrics_pb2 import HandlerProgress, MetricSample
-from coordinator.api.v1.session_pb2 import Heartbeat
+from coordinator.api.v1.session_pb2 import Heartbeat, Utilization
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import NodeState
 from coordinator.common.model.formatting import format_names
@@ -113,6 +113,8 @@ class Aggregator:
             samples = _decode(heartbeat.samples)
             worker.sampled_at_s, worker.own = now_s, samples.get(_THIS_NODE, Sample())
             worker.by_pool = {subject.name: each for subject, each in samples.items() if subject.scope == "pool"}
+        if metrics.HasField("utilization"):  # Unlike the samples, it comes with every heartbeat.
+            worker.own.values.update(_utilization_values(metrics.utilization))
         if heartbeat.HasField("dispatcher"):
             # The original handlers would keep the heartbeat in memory.
             pools = {
@@ -313,8 +315,28 @@ def _decode(messages: Iterable[MetricSample]) -> dict[Subject, Sample]:
     return samples
 
 
+def _utilization_values(utilization: Utilization) -> dict[str, float]:
+    values = {
+        "utilization": utilization.percent,
+        "slot_utilization": utilization.slots_percent,
+        "memory_utilization": utilization.memory_percent,
+        "loop_utilization": utilization.loops_percent,
+        "worker_loop_utilization": utilization.worker_loop_percent,
+    }
+    return {name: value for name, value in values.items() if 0 <= value <= 100}
+
+
 def _derive_load(values: dict[str, float]) -> None:
-    if "busy_slots" in values and "queue_depth" in values:
-        values["demand"] = max(0, values["busy_slots"] - values.get("throttled_slots", 0)) + values["queue_depth"]
-        if values.get("slots"):
-            values["utilization"] = min(100, 100 * values["busy_slots"] / values["slots"])
+    """Add the demand and the utilization of a pool or the cluster, if all dispatchers have reported."""
+    # An instance reports the slots of its fullest pool, which may be another one.
+    values.pop("slot_utilization", None)
+    values.pop("utilization", None)
+    if "busy_slots" not in values or "queue_depth" not in values:
+        return
+    working_slots = max(0, values["busy_slots"] - values.get("throttled_slots", 0))
+    refused_slots = values.get("refusal_rate", 0) * values.get("service_time", 0) / 1000  # Little's law.
+    values["demand"] = working_slots + values["queue_depth"] + refused_slots
+    if values.get("slots"):
+        values["slot_utilization"] = min(100, 100 * values["busy_slots"] / values["slots"])
+        shares = ("slot_utilization", "memory_utilization", "loop_utilization")
+        values["utilization"] = max(values.get(name, 0) for name in shares)

@@ -36,6 +36,7 @@ from coordinator.features.blobs.reference import split_reference
 from coordinator.features.blobs.remote import RemoteBlobs
 from coordinator.features.tasks import catalog_cache, history, model
 from coordinator.features.tasks.following import FollowStream, Subscription
+from coordinator.features.tasks.refusals import RetryPauses
 
 T = TypeVar("T")
 Submitted = SubmitOutcome | CoordinatorError
@@ -91,6 +92,7 @@ class TaskRouter:
         self._lanes: dict[str, tuple[Lane, int]] = {}
         """The lane of each home that has unanswered submissions, and their number. Later ones must follow them."""
         self._streams: dict[str, FollowStream] = {}
+        self._pauses = RetryPauses()
         self._credential: CredentialSource | None = None
         self._pending: set[asyncio.Future[Any]] = set()
         self._background = BackgroundTasks()
@@ -121,11 +123,25 @@ class TaskRouter:
     async def submit(self, submission: TaskSubmission) -> SubmitOutcome:
         """Submit one task and wait until it is durable.
 
+        After TooBusy, a client tries again until its timeout. A gateway leaves that to its own caller.
+
         Raises:
             DefiniteError: It was refused, for example with UnknownTask, InvalidArguments or QueueFull.
             IndefiniteError: It may have been accepted. Submitting again is safe with an idempotency key.
         """
-        outcome = await self._enqueue(submission, await self.calls.map.table(self._timeout_s), _current_trace_context())
+        loop = asyncio.get_running_loop()
+        is_gateway = bool(self.catalog.instance_id)
+        retry_until_s = loop.time() + (0 if is_gateway else self._timeout_s)
+        while True:
+            if submission.is_interactive:
+                await self._pauses.wait(submission)
+            table = await self.calls.map.table(self._timeout_s)
+            outcome = await self._enqueue(submission, table, _current_trace_context())
+            if not isinstance(outcome, errors.TooBusy):
+                break
+            self._pauses.begin(submission, outcome.retry_after_s)
+            if loop.time() + outcome.retry_after_s > retry_until_s:
+                break
         if isinstance(outcome, CoordinatorError):
             raise outcome
         return outcome
@@ -208,7 +224,7 @@ class TaskRouter:
         if count > 1:
             self._lanes[item.home] = lane, count - 1
         is_certain = not isinstance(outcome, CoordinatorError) or isinstance(
-            outcome, errors.InvalidRequest | errors.QueueFull
+            outcome, errors.InvalidRequest | errors.QueueFull | errors.TooBusy
         )
         if item.may_be_applied and not is_certain:
             outcome = errors.OutcomeUnknown(f"the task may have been accepted: {outcome}")

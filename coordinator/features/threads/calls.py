@@ -160,6 +160,7 @@ class ThreadCalls:
         blobs = self.router.blobs(self.user)
         submission.arguments = await transfer.store_value(blobs, submission.arguments, PAYLOAD_INLINE_BYTES_MAX)
         submission.MergeFrom(options or task_pb2.TaskSubmission())
+        submission.is_interactive = True
         return await self.router.submit(submission)
 
     def follow(self, thread: str, after: int) -> AsyncGenerator[task_pb2.TaskUpdate, None]:

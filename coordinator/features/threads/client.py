@@ -58,6 +58,7 @@ class AsyncThreadsClient(Namespace):
             seen: With `replaces`, as for `rewind`.
 
         Raises:
+            TooBusy: The cluster stayed overloaded, although the client tried again until its timeout.
             DefiniteError: It was refused, as by `tasks.submit`.
             IndefiniteError: It may have been accepted. Posting again is safe with a `message_id`.
 

@@ -38,7 +38,7 @@ class ScaledPool:
             if load is not None:
                 busy = min(load, fleet.ready * 10)
                 metrics = {"busy_slots": busy, "queue_depth": load - busy, "healthy_instances": fleet.ready}
-                metrics |= {"utilization": 10 * busy / (fleet.ready or 1), **extra}
+                metrics |= {"slot_utilization": 10 * busy / (fleet.ready or 1), **extra}
             seen = ScalingInputs(self._now_s, START_MS + self._now_s * 1_000, metrics, fleet, self.forecast)
             decision = self._autoscaler.decide(self.scale, seen)
             if self._autoscaler.should_record(self.scale, decision, self._now_s):

@@ -130,6 +130,7 @@ nav:
           - scale/autoscaling.md
           - scale/provisioning.md
           - scale/balancing.md
+          - scale/overload.md
           - scale/bottlenecks.md
   - Concepts:
       - concepts/shards.md

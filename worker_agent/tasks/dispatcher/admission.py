@@ -91,9 +91,8 @@ class Admission:
         run_s = self._forecast.needed_s(entry, now_s)
         if (1 + MARGIN) * wait_s + run_s <= left_s:
             return
-        if slot_wait_s > line_wait_s:  # The autoscaler and alerts must see what is turned away for lack of slots.
-            self._meter.observe("request_rate", entry, 1)
-            self._meter.observe("sla_percent", entry, 0)
+        if slot_wait_s > line_wait_s:
+            self._meter.on_refused(entry)
         raise WouldMissDeadline(
             f"task {entry.name} would probably miss its deadline of {left_s:.3g} s: it would wait about "
             f"{wait_s:.3g} s in pool {self._pool} and run for {run_s:.3g} s; "

@@ -64,6 +64,11 @@ class TaskCounts:
         """The tasks that hold a slot. A resident holds none, and neither does an idle attempt."""
         self._idle: set[QueueEntry] = set()
 
+    @property
+    def idle(self) -> int:
+        """The number of running tasks that hold no slot."""
+        return len(self._idle)
+
     def on_move(self, entry: QueueEntry, phase: Phase | None) -> None:
         """Count a task that is about to leave `entry.phase` for another."""
         old = entry.phase

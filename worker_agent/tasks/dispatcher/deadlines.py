@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from statistics import median_low
 from typing import NamedTuple
@@ -124,6 +124,14 @@ class _Backlog:
         return of_others
 
 
+class _Ahead(NamedTuple):
+    """The tasks of one class and handler that start before a new task: its own user's, and the others'."""
+
+    name: str
+    own: int
+    others: int
+
+
 class Forecast:
     """The run times and backlogs of one pool."""
 
@@ -188,21 +196,27 @@ class Forecast:
             free: How many of them are free.
             weight: How many tasks its user starts in each pass of the round robin.
         """
-        own_backlog = self._backlogs[entry.priority, entry.name].sizes[entry.user]
-        rounds = math.ceil((own_backlog + 1) / weight)
         ahead = 0
         work_s = 0.0
-        for (priority, name), backlog in self._backlogs.items():
-            if priority <= entry.priority and name in rivals and backlog.sizes:
-                own = backlog.sizes[entry.user]
-                others = backlog.count_others(entry.user, rounds)
-                ahead += own + others
-                times = self._slot_times[name]
-                work_s += own * times.predict_s(entry.user, now_s) + others * times.typical_s(now_s)
+        for each in self._ahead_of(entry, rivals, weight):
+            ahead += each.own + each.others
+            times = self._slot_times[each.name]
+            work_s += each.own * times.predict_s(entry.user, now_s) + each.others * times.typical_s(now_s)
         if ahead < free or not slots:
             return 0.0
         # Of the tasks ahead and this one, `free` start at once. The others wait for the work to drain.
         return work_s * (ahead + 1 - free) / (ahead + 1) / slots
+
+    def count_ahead(self, entry: QueueEntry, *, rivals: Collection[str], weight: float) -> int:
+        """Return how many ready tasks would start before a new one. See `queue_wait_s` for the arguments."""
+        return sum(each.own + each.others for each in self._ahead_of(entry, rivals, weight))
+
+    def _ahead_of(self, entry: QueueEntry, rivals: Collection[str], weight: float) -> Iterator[_Ahead]:
+        own_backlog = self._backlogs[entry.priority, entry.name].sizes[entry.user]
+        rounds = math.ceil((own_backlog + 1) / weight)
+        for (priority, name), backlog in self._backlogs.items():
+            if priority <= entry.priority and name in rivals and backlog.sizes:
+                yield _Ahead(name, own=backlog.sizes[entry.user], others=backlog.count_others(entry.user, rounds))
 
     def line_wait_s(self, line: Iterable[QueueEntry], user: str, now_s: float) -> float:
         """Predict how long a user's serial tasks take."""

@@ -54,11 +54,27 @@ class SlotLimits:
         self._claims = claims
         self.background_at_s = -math.inf
         """When the next background task may start."""
+        self.running_limit: int | None = None
+        """How many tasks may hold a slot while this worker's own loop lags. P0 may exceed it."""
+        self.running_peak = 0
+        """The most that have done so since that was set."""
+
+    @property
+    def running(self) -> int:
+        """The number of this dispatcher's tasks that hold a slot."""
+        return len(self._claims) - self._counts.idle
+
+    @property
+    def is_at_running_limit(self) -> bool:
+        """Whether this worker owns as many running tasks as it can serve."""
+        return self.running_limit is not None and self.running >= self.running_limit
 
     def hold_reason(self, entry: QueueEntry) -> str:
         """Return why a ready task may not take a free slot, or ""."""
         if self._hold.is_on:
             return ON_HOLD
+        if self.is_at_running_limit and entry.priority != P0:
+            return "the worker that holds its shard is overloaded"
         if entry.is_in_outage and self._has_enough_retries():
             return "half of the slots are already trying a provider again"
         if entry.next_stage and self._pipelines.is_backed_up(entry):

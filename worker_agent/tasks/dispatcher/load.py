@@ -51,7 +51,7 @@ class LoadMeter:
 
     def observe(self, metric: str, entry: QueueEntry, value: float) -> None:
         """Record an event."""
-        window = self.arrivals if metric == "request_rate" else self.events
+        window = self.arrivals if metric in ("request_rate", "refusal_rate") else self.events
         window.add(EventKey(metric, entry.priority, entry.stage), value)
         self._new_users.add(entry.user)
         self._observer(metric, entry, value)
@@ -68,6 +68,12 @@ class LoadMeter:
         if not entry.is_resident:
             self.totals[entry.priority].submitted_total += 1
             self.observe("request_rate", entry, 1)
+
+    def on_refused(self, entry: QueueEntry) -> None:
+        """Count a task that was turned away for lack of slots, so that the autoscaler and the alerts see it."""
+        self.observe("request_rate", entry, 1)
+        self.observe("refusal_rate", entry, 1)
+        self.observe("sla_percent", entry, 0)
 
     def on_started(self, claim: Claim, now_ms: int) -> None:
         """Note that a task's handler has been called for the first time."""

@@ -87,6 +87,11 @@ class Dispatcher:
         """When `advance` is due if nothing happens."""
         return min([pool.wake_at_s for pool in self.pools.values()], default=math.inf)
 
+    def follow_lag(self, pressure: float) -> bool:
+        """Call `Pool.follow_lag` on every pool, and return whether any needs further samples."""
+        are_crowded = [pool.follow_lag(pressure) for pool in self.pools.values()]
+        return any(are_crowded)
+
     def count_resting(self, counted_as: str, user: str, change: int) -> None:
         """Change the count of a user's tasks that are not in memory. `counted_as` is an encoded `RestingKey`."""
         key = RestingKey.parse(counted_as)

@@ -15,8 +15,9 @@ from coordinator.api.v1 import dispatch_pb2, task_pb2
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P6 as BACKGROUND
 from coordinator.api.v1.dispatch_pb2 import AttemptResult, PoolOffer
 from coordinator.api.v1.task_pb2 import Task
-from coordinator.features.tasks.model import RETRIED_OUTCOMES, Priority
+from coordinator.features.tasks.model import DEFAULT_SLOTS, RETRIED_OUTCOMES, Priority
 from coordinator.features.tasks.settings import PoolSettings
+from worker_agent.load.lag import running_limit
 from worker_agent.tasks.dispatcher import demand, usage
 from worker_agent.tasks.dispatcher.admission import Admission
 from worker_agent.tasks.dispatcher.context import PoolContext
@@ -29,6 +30,7 @@ from worker_agent.tasks.dispatcher.load import LoadMeter
 from worker_agent.tasks.dispatcher.obstacles import Obstacles, ended_attempts
 from worker_agent.tasks.dispatcher.queues import Lane, ReadyQueues
 from worker_agent.tasks.dispatcher.routing import Routing, count_free_slots, is_fit
+from worker_agent.tasks.dispatcher.shedding import Shedding
 from worker_agent.tasks.dispatcher.throttles import FlowGates
 
 RECHECK_S = demand.RENEW_S
@@ -74,6 +76,9 @@ class Pool:
             routing=self.routing,
             forecast=self.forecast,
             meter=self.meter,
+        )
+        self.shedding = Shedding(
+            context, routing=self.routing, limits=self.limits, forecast=self.forecast, meter=self.meter
         )
         self._gates = FlowGates()
         self._clock = context.clock
@@ -224,6 +229,19 @@ class Pool:
 
     # Filling slots
 
+    def follow_lag(self, pressure: float) -> bool:
+        """Limit the running tasks by the lag of this worker's loop. Return whether further samples are needed."""
+        limits = self.limits
+        running = limits.running_peak
+        limits.running_peak = limits.running
+        is_elastic = any(offer.status.is_elastic for offer in self.routing.offers.values())
+        is_crowded = is_elastic and running >= DEFAULT_SLOTS
+        limit = running_limit(pressure, running=running, running_min=DEFAULT_SLOTS) if is_crowded else None
+        if limit != limits.running_limit:
+            limits.running_limit = limit
+            self.needs_fill = True
+        return is_crowded
+
     def fill(self) -> None:
         """Claim tasks for the free slots, announce the demand that remains, and set `wake_at_s`."""
         now_s = self._clock.monotonic()
@@ -237,6 +255,7 @@ class Pool:
             if self.settings.reserved_slots:
                 demand.divide_reserve(usable, self.settings.reserved_slots)
             is_done = self._claim_slots(usable, now_s, now_ms)
+            self.limits.running_peak = max(self.limits.running_peak, self.limits.running)
             self._announce(usable, now_s, now_ms)
 
         self.needs_fill = False  # What has changed meanwhile is the result of this call.
@@ -279,6 +298,7 @@ class Pool:
                 blocked.add(lane)
                 continue
             self.ready.record_claim(lane, now_ms)
+            self.shedding.on_claim(entry, now_s)
             if entry.priority == BACKGROUND:
                 self.limits.on_background_claim(now_s)
             entry.run = entry.run or RunTiming(started_ms=now_ms)

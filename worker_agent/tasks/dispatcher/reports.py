@@ -28,7 +28,14 @@ _PHASE_METRICS = {Phase.SERIAL: "tasks_blocked", Phase.READY: "queue_depth", Pha
 """Tasks in any other phase count as "tasks_delayed"."""
 _RESTING_PHASES = {DELAYED: Phase.DELAYED, "waiting": Phase.SUSPENDED, "taken": Phase.TAKEN}
 """The phase that a task would have if it were in memory, by `RestingKey.kind`."""
-_ZERO_WHEN_IDLE = (*_PHASE_METRICS.values(), "tasks_delayed", "request_rate", "tasks_completed", "oldest_wait_time")
+_ZERO_WHEN_IDLE = (
+    *_PHASE_METRICS.values(),
+    "tasks_delayed",
+    "request_rate",
+    "refusal_rate",
+    "tasks_completed",
+    "oldest_wait_time",
+)
 
 
 class _Group(NamedTuple):

@@ -6,7 +6,7 @@ a pool is *elastic*. Its slots protect nothing, so what is scarce has a bound of
     memory      permits, which grow in steps while there is room; slots are withdrawn while the machine is nearly full
     threads     permits for plain handlers
     sandboxes   permits, by the machine's memory; residents.py has the rule for residents
-    CPU         growth.py starts more processes
+    CPU         growth.py starts more processes, and overload.py fewer attempts
     isolation   processes, by the machine's memory
 """
 
@@ -121,5 +121,9 @@ class Capacity:
     def offered_slots(self, pool: str, registered: int) -> int:
         """Return how many of a pool's slots may be used now."""
         if self._is_memory_short and pool in self.elastic_pools:
-            return self._pools[pool].slots  # That is enough for its batches.
+            return self.slots_min(pool)
         return registered
+
+    def slots_min(self, pool: str) -> int:
+        """Return the slots that an elastic pool keeps in any shortage. That is enough for its batches."""
+        return self._pools[pool].slots

@@ -31,6 +31,7 @@ from coordinator.common.runtime.sources import TERMINAL_VARIABLE
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.runtime.ticks import next_tick
 from coordinator.features.deployments.history import is_deployed
+from worker_agent.load.utilization import AppLoad
 from worker_agent.process.cgroup_limits import read_limits, usable_cores
 from worker_agent.process.confinement.plan import NO_CONFINEMENT, Confinement, app_directory
 from worker_agent.protocol.commands import CodeSnapshot
@@ -48,6 +49,7 @@ from worker_agent.tasks.executor.failures import FailureLog
 from worker_agent.tasks.executor.growth import Growth
 from worker_agent.tasks.executor.health import AppChecks
 from worker_agent.tasks.executor.holder import Held, Holder, Listener
+from worker_agent.tasks.executor.overload import InstanceThrottle
 from worker_agent.tasks.executor.process import CANCEL_GRACE_S, HandlerProcess, LoadedApp, ProcessLimits
 from worker_agent.tasks.executor.registration import Registration
 from worker_agent.tasks.executor.reloading.follower import ReleaseFollower
@@ -177,6 +179,7 @@ class Executor:
         # The attempts, and what they use.
         self._attempts: dict[asyncio.Task[None], ExecutorAttempt] = {}
         self._has_attempts = asyncio.Event()
+        self._throttle = InstanceThrottle(self._holder, self._capacity, self._supervisor)
         self._quotas = InstanceQuotas(
             client=cluster.quotas,
             instance_id=settings.id,
@@ -267,7 +270,7 @@ class Executor:
         instance.gateway_address = gateway_address
         instance.gateway_tls = gateway_tls
         loops = [self._stay_registered(), self._follow_limits(), self._follow_metrics(), self._quotas.keep_renewing()]
-        loops += [self.releases.run(), self._follow_memory()]
+        loops += [self.releases.run(), self._follow_memory(), self._throttle.run()]
         self._background = [asyncio.create_task(each) for each in loops]
 
     async def drain(self, grace_s: float) -> None:
@@ -536,6 +539,7 @@ class Executor:
         self._attempts[attempt.task] = attempt
         attempt.task.add_done_callback(self._attempts.pop)
         self._has_attempts.set()
+        self._throttle.note_start(held.assignment.priority)
         return attempt.link
 
     def _send_status(self) -> None:
@@ -568,6 +572,8 @@ class Executor:
             weight=self._weight,
             cpu_percent=metrics.cpu_percent // STATUS_STEP_PERCENT * STATUS_STEP_PERCENT,
             memory_percent=metrics.memory_percent // STATUS_STEP_PERCENT * STATUS_STEP_PERCENT,
+            utilization_percent=metrics.utilization.percent // STATUS_STEP_PERCENT * STATUS_STEP_PERCENT,
+            is_elastic=pool in self._capacity.elastic_pools,
             thinking_ms=self.recorded.thinking_ms,
             is_dedicated=self._settings.dedicated,
             app_version=self._app_version,
@@ -595,6 +601,7 @@ class Executor:
         while await self._has_attempts.wait():
             await next_tick(MEMORY_INTERVAL_S)
             self._measure_memory()
+            self._resize()
             if not self._attempts:
                 self._has_attempts.clear()
 
@@ -608,6 +615,16 @@ class Executor:
             process_bytes=handlers.shared_bytes_max,
         )
 
+    def app_load(self) -> AppLoad:
+        """Return what the app is using of its slots and its event loops."""
+        slots_shares = [pool.busy / pool.slots for pool in self._holder.pools.values() if pool.slots]
+        groups = self._supervisor.group_loads(shared_max=self._growth.processes_max if self._may_grow else 1)
+        return AppLoad(slots_share=max(slots_shares, default=0.0), groups=groups)
+
+    @property
+    def _may_grow(self) -> bool:
+        return bool(self._capacity.elastic_pools) and self._supervisor.can_grow and not self.is_draining
+
     def _resize(self) -> None:
         """Start or stop a shared process, if the load calls for that."""
         processes = self._supervisor.shared
@@ -617,9 +634,8 @@ class Executor:
         now_s = self._clock.monotonic()
         loads = [process.usage for process in processes]
         self._growth.observe(loads, now_s)
-        may_grow = bool(self._capacity.elastic_pools) and self._supervisor.can_grow and not self.is_draining
         unused = [process for process in processes if not process.attempts]
-        if may_grow and self._growth.wants_more(loads, now_s, self._capacity.available_bytes):
+        if self._may_grow and self._growth.wants_more(loads, now_s, self._capacity.available_bytes):
             _log.info("the handler processes are busy; starting number %d", len(processes) + 1)
             self._supervisor.add_shared()
             self._growth.reset()

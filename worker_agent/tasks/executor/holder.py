@@ -196,6 +196,14 @@ class Holder:
             pool.spare = spare
             self._on_slots_changed(offer.pool, tell=self.streams if has_grown else ())
 
+    def limit(self, pool: str, limit: int | None) -> None:
+        """Set `Slots.limit`."""
+        slots = self.pools[pool]
+        has_changed = limit != slots.limit
+        slots.set_limit(limit)
+        if has_changed:  # A dispatcher that did not know would pay two writes for each task that is declined.
+            self._on_slots_changed(pool, tell=[stream for stream in self.streams if stream.held])
+
     def set_has_slot(self, held: Held, has_slot: bool) -> None:
         """Free an attempt's slot, during a wait or at its end, or occupy one again."""
         if has_slot != held.has_slot:

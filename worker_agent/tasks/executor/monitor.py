@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import time
 from collections.abc import Callable
 
 import psutil
@@ -43,8 +42,6 @@ class ProcessMonitor:
     ) -> None:
         self.blocked_s = 0.0
         """For how long the last ping has been unanswered, as far as the process is to blame."""
-        self.cores = 0.0
-        """The CPU that it has used between the last two checks."""
         self.used_bytes = 0
         self._process = psutil.Process(process_id)
         self._bytes_max = bytes_max
@@ -55,7 +52,6 @@ class ProcessMonitor:
         self._ping: asyncio.Future[None] | None = None
         self._cpu_s = self._read_cpu_s()
         """The process's CPU time at the last check."""
-        self._checked_s = time.monotonic()
 
     def check(self) -> None:
         """Measure the process, and retire or kill it if necessary."""
@@ -76,13 +72,10 @@ class ProcessMonitor:
             self._on_unanswered_ping(computed_s)
 
     def _measure_cpu(self) -> float:
-        """Update `cores`, and return the CPU time since the last check."""
+        """Return the CPU time since the last check."""
         cpu_s = self._read_cpu_s()
-        now_s = time.monotonic()
         computed_s = cpu_s - self._cpu_s
-        self.cores = computed_s / max(now_s - self._checked_s, MONITOR_INTERVAL_S)
         self._cpu_s = cpu_s
-        self._checked_s = now_s
         return computed_s
 
     def _on_unanswered_ping(self, computed_s: float) -> None:

@@ -33,6 +33,7 @@ from coordinator.common.runtime.threads import in_thread
 from coordinator.common.runtime.ticks import Activity
 from worker_agent.handler.log_pipe import LogReader, Notice
 from worker_agent.handler.loop_holder import ask_for_loop_holder
+from worker_agent.load.handler_loop import HandlerLoop
 from worker_agent.process.child import RunProcess, describe_exit
 from worker_agent.process.confinement.plan import Confinement
 from worker_agent.process.temporary import create_directory
@@ -238,7 +239,9 @@ class HandlerProcess:
         """Tells `_live` to stop the process."""
         self._background: list[asyncio.Task[Any]] = []
         self._limits = ProcessLimits()
-        self.usage = ProcessLoad(cores=0, attempts=0, memory_bytes=0)
+        self.loop: HandlerLoop | None = None
+        """The measurements of its event loop, once it has started."""
+        self.usage = ProcessLoad(busy_share=0, attempts=0, memory_bytes=0)
         """As last measured."""
         self._requests = 0
         """The calls of `request` in progress."""
@@ -636,16 +639,18 @@ class HandlerProcess:
     async def _monitor(self) -> None:
         assert self._child is not None
         with contextlib.suppress(psutil.Error):  # The process has gone, which `_live` notices too.
+            self.loop = HandlerLoop(self._child.process_id, send_ping=lambda: self.call(Ping()))
             monitor = ProcessMonitor(
                 self._child.process_id,
                 bytes_max=self._settings.handler_memory_bytes_max,
-                ping=lambda: self.call(Ping()),
+                ping=self.loop.ping,
                 retire=self.retire,
                 kill=self.kill,
             )
             while not self._ending.is_set():
                 monitor.check()
-                self.usage = ProcessLoad(monitor.cores, len(self.attempts), monitor.used_bytes)
+                self.loop.measure()
+                self.usage = ProcessLoad(self.loop.use.busy_share, len(self.attempts), monitor.used_bytes)
                 if self.attempts or monitor.blocked_s:  # Otherwise the ticks slow down, so that an idle worker sleeps.
                     self.activity.note()
                 self._note_blocked_time(monitor.blocked_s)

@@ -18,13 +18,15 @@ from typing import NamedTuple
 from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model.errors import ConfigError, TimedOut
 from coordinator.common.runtime.backoff import Backoff
+from worker_agent.load.handler_loop import HandlerLoop
+from worker_agent.load.utilization import HandlerGroup
 from worker_agent.process.confinement.plan import Confinement
 from worker_agent.process.watchdog import Watchdog
 from worker_agent.protocol.commands import CodeSnapshot, ForgetUser
 from worker_agent.tasks.executor.candidate import SHARED, URGENT, WEBHOOKS, Candidate, group_sizes
 from worker_agent.tasks.executor.environment import AppEnvironment
 from worker_agent.tasks.executor.forking.starter import ProcessStarter
-from worker_agent.tasks.executor.growth import BUSY_CORES
+from worker_agent.tasks.executor.growth import BUSY_SHARE
 from worker_agent.tasks.executor.isolation import IsolatedProcesses
 from worker_agent.tasks.executor.outdated import OutdatedProcesses
 from worker_agent.tasks.executor.process import HandlerProcess, LoadedApp, ProcessLimits
@@ -198,7 +200,7 @@ class Supervisor:
         if not is_urgent or URGENT not in self._groups or self._group_of(pool) != SHARED:
             return ordinary
         urgent = self._responsive(URGENT)
-        if any(process.usage.cores < BUSY_CORES for process in urgent):
+        if any(process.usage.busy_share < BUSY_SHARE for process in urgent):
             return urgent
         return urgent + ordinary  # P0 must not be the only class that is limited to one core.
 
@@ -231,6 +233,19 @@ class Supervisor:
     def _note_block(self, reason: str) -> None:
         self._block_note = f"a handler process was replaced in the last {BLOCK_NOTE_S / 60:g} minutes: {reason}"
         self._block_note_until_s = time.monotonic() + BLOCK_NOTE_S
+
+    # Load
+
+    def loops(self, pool: str) -> list[HandlerLoop]:
+        """Return the event loops that take a pool's attempts."""
+        return [process.loop for process in self._usable(pool) if process.loop and not process.is_disconnected]
+
+    def group_loads(self, shared_max: int) -> list[HandlerGroup]:
+        """Return the use of each group's loops. The shared group may grow to `shared_max` processes."""
+        return [
+            HandlerGroup([loop.use for loop in self.loops(group)], shared_max if group == SHARED else size)
+            for group, size in self._sizes.items()
+        ]
 
     # The number of shared processes
 

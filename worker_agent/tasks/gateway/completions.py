@@ -89,7 +89,9 @@ class ChatRoutes:
         make = partial(make_turn, chat, definition, has_thread=thread is not None)
         turn = await asyncio.to_thread(make) if is_large else make()
         key = turn_key(request.headers, turn.digest)
-        submission = task_pb2.TaskSubmission(name=chat.model, user=user, trace_context=trace_context(request))
+        submission = task_pb2.TaskSubmission(
+            name=chat.model, user=user, is_interactive=True, trace_context=trace_context(request)
+        )
         if thread is None:
             submission.idempotency_key = key
             task_id = await answer_with_code(router, last_user_text(chat), user=user, name=chat.model)

@@ -10,7 +10,7 @@ from aiohttp.typedefs import Handler
 from grpc import StatusCode
 
 from coordinator.api.v1.task_pb2 import TaskOutput
-from coordinator.common.model.errors import CoordinatorError, PayloadTooLarge, QuotaExceeded
+from coordinator.common.model.errors import CoordinatorError, PayloadTooLarge, QuotaExceeded, TooBusy
 from coordinator.common.runtime.grpc.errors import error_status, log_internal_error
 from worker_agent.tasks.gateway import schema
 from worker_agent.telemetry.unserved import Unserved
@@ -65,7 +65,7 @@ def describe_error(error: Exception) -> tuple[int, schema.Error]:
 
 def error_headers(error: Exception, status: int) -> dict[str, str]:
     """Return the headers that go with an error."""
-    if isinstance(error, QuotaExceeded):
+    if isinstance(error, QuotaExceeded | TooBusy):
         return {"Retry-After": str(math.ceil(error.retry_after_s))}
     return _ERROR_HEADERS.get(status, {})
 

@@ -146,12 +146,14 @@ class TaskRoutes:
         token, router = await self.authorize(request, "SubmitTasks")
         query = parse_query(request, schema.SubmitQuery)
         query.user = query.user or token.scope.user or ""
+        is_streamed = EVENT_STREAM in request.headers.get("Accept", "")
         with submitting(request, token, query.user, request.match_info["name"]):
             submission = _parse_submission(request, query)
+            submission.is_interactive = is_streamed or query.wait_s > 0
             submission.arguments = await blobs.read_arguments(request, router.blobs(query.user))
             outcome = await router.submit(submission)
         accepted = schema.Accepted(outcome.id, outcome.is_duplicate)
-        if EVENT_STREAM in request.headers.get("Accept", ""):
+        if is_streamed:
             return await self._stream(request, router, outcome.id, encode_event("accepted", schema.encode(accepted)))
         # The task exists now. An error response would make the caller submit it again.
         with suppress(CoordinatorError):

@@ -31,6 +31,7 @@ from worker_agent.data.state.interface import HostedShard, ShardHost
 from worker_agent.data.state.routing import Reroute
 from worker_agent.data.state.writes import PendingWrite
 from worker_agent.data.storage.interface import Reader
+from worker_agent.load.lag import Lag, sample_own_lag_s
 from worker_agent.session.cluster_clock import ClusterClock
 from worker_agent.tasks.dispatcher.machine import Dispatcher
 from worker_agent.tasks.dispatcher.metrics import TaskMetrics
@@ -52,6 +53,8 @@ SWEEP_S_MAX = 60.0
 SWEEP_S_MIN = 1.0
 """Even a shard that stays over its budget is not swept more often."""
 READY_POLL_S = 0.05
+OWNER_LAG_S = 0.06
+"""The tolerated lag of this worker's loop. Its own instance tolerates less, so that tasks first go to other ones."""
 _log = logging.getLogger(__name__)
 
 
@@ -108,6 +111,8 @@ class Owners:
         self.node = TaskNode(context, config.session.suspect_s)
         self.driver = Driver(self.node)
         self.closed = asyncio.Event()
+        self.has_new_tasks = asyncio.Event()
+        """Set it when callers submit tasks."""
         self._shards = shards
         self._core = core
         self._quotas = quotas
@@ -142,11 +147,22 @@ class Owners:
             self._serving[shard] = self._tasks.spawn(self._own(shard))
             if len(self._tasks) == 1:  # The first shard. A worker without any does not follow the catalog.
                 self._tasks.spawn(self._follow_catalog())
+                self._tasks.spawn(self._follow_lag())
         elif shard in self._serving:
             self._serving.pop(shard).cancel()
             if shard in self._owners:
                 self.driver.discard(self._owners[shard], f"shard {shard.shard_id} stopped serving")
             self._unapplied.pop(shard, None)
+
+    async def _follow_lag(self) -> None:
+        """Start fewer tasks while this worker lags. Their instances may be idle, but their writes all come here."""
+        while await self.has_new_tasks.wait():
+            lag = Lag()
+            is_crowded = True
+            while is_crowded:
+                lag.observe(await sample_own_lag_s(), tolerated_s=OWNER_LAG_S)
+                is_crowded = self.driver.apply(self.node.dispatcher.follow_lag, lag.pressure)
+            self.has_new_tasks.clear()
 
     async def _own(self, shard: HostedShard) -> None:
         """Give a shard an owner, and a new one whenever that is discarded."""

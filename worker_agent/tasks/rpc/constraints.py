@@ -91,6 +91,7 @@ def _clamp(status: InstanceStatus) -> None:
     # With the constant first, `max` turns NaN into 0.
     status.cpu_percent = min(max(0, status.cpu_percent), 100)
     status.memory_percent = min(max(0, status.memory_percent), 100)
+    status.utilization_percent = min(max(0, status.utilization_percent), 100)
     status.thinking_ms = min(max(0, status.thinking_ms), 1e9)
     status.health = status.health[:NAME_CHARS_MAX]
     status.health_reason = status.health_reason[:ERROR_CHARS_MAX]

@@ -168,7 +168,7 @@ class Intake:
             if refusal is None:
                 valid.append(item)
                 if item.needs_charge:
-                    charges.append(self._charge_item(item))
+                    charges.append(self._charge_item(item, owner))
         if charges:
             await asyncio.gather(*charges)
         if not valid:
@@ -182,6 +182,7 @@ class Intake:
             # The caller may have given up on a slow commit. Refusing its retry would leave the outcome unknown.
             if not self._driver.apply(_are_stored, owner, valid):
                 raise
+        self._owners.has_new_tasks.set()
         changed_homes = self._driver.apply(_accept, owner, valid)
         await self._driver.settle_all(changed_homes)
 
@@ -207,7 +208,13 @@ class Intake:
         except (CoordinatorError, TimeoutError) as error:
             item.outcome = _deliveries_unavailable(error)
 
-    async def _charge_item(self, item: _Item) -> None:
+    async def _charge_item(self, item: _Item, owner: Owner) -> None:
+        if item.task.is_interactive and not owner.is_closed:
+            try:  # Otherwise a user would use up the quota by trying again.
+                self._driver.apply(owner.acceptance.check_load, item.task)
+            except CoordinatorError as error:
+                item.quota_refusal = error
+                return
         item.quota_refusal = await self._charge(item.task, item.gateway)
 
     async def _charge(self, task: TaskSubmission, gateway: str) -> CoordinatorError | None:

@@ -27,7 +27,7 @@ def dashboard() -> dict[str, Any]:
             },
         ),
         _metrics("Instances", "pool", "healthy_instances", "desired_instances"),
-        _metrics("Slot utilization", "pool", "utilization"),
+        _metrics("Utilization", "pool", "utilization"),
         _metrics("Queue depth", "pool", "queue_depth"),
         _metrics("Request rate", "pool", "request_rate"),
         _metrics("Task latency", "pool", "response_time_p50", "response_time_p95", "response_time_p99"),

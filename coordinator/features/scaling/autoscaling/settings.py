@@ -40,7 +40,7 @@ INDIRECT_RULES = (
 BUILT_IN_RULES = {
     "tracking": (
         # While the slots are at least as full as the CPU, tracking bounds both, and this rule would only fight it.
-        ScalingRule("scale_out", "cpu_percent > 70 and cpu_percent > utilization", 120, 1),
+        ScalingRule("scale_out", "cpu_percent > 70 and cpu_percent > slot_utilization", 120, 1),
         _FAST_RULE,
         ScalingRule("memory", "memory_percent > 85"),
         *INDIRECT_RULES,

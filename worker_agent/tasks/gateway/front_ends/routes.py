@@ -15,7 +15,7 @@ from aiohttp import web
 
 from coordinator.api.v1.task_pb2 import TaskSubmission
 from coordinator.api.v1.thread_pb2 import ThreadEvent
-from coordinator.common.model.errors import InvalidRequest, Overloaded, RefusalReason, Refused
+from coordinator.common.model.errors import InvalidRequest, Overloaded, RefusalReason, Refused, TooBusy
 from coordinator.features.auth.tokens.model import Token
 from coordinator.features.blobs.reference import parse_reference
 from coordinator.features.blobs.transfer import download_value
@@ -26,7 +26,7 @@ from worker_agent.tasks.gateway import schema
 from worker_agent.tasks.gateway.bodies import FileSource
 from worker_agent.tasks.gateway.front_ends import ag_ui, ai_sdk, intents, pages
 from worker_agent.tasks.gateway.front_ends.runs import HISTORY_EVENTS, RECENT_EVENTS, FrontEndRun
-from worker_agent.tasks.gateway.responses import describe_error, json_response
+from worker_agent.tasks.gateway.responses import describe_error, error_headers, json_response
 from worker_agent.tasks.gateway.routes import TaskRoutes, submitting, trace_context
 from worker_agent.tasks.gateway.threads import ThreadRoutes, attachment_url, parse_file, read_json
 
@@ -72,7 +72,10 @@ class FrontEndRoutes:
             await run.answer(answers)
             run.turns |= await run.give_results(ag_ui.tool_results(body))
         position = run.page.thread.length
-        outcome = await _carry_out(request, token, run, intent, copy=copy, page=lambda: ag_ui.page(body))
+        try:
+            outcome = await _carry_out(request, token, run, intent, copy=copy, page=lambda: ag_ui.page(body))
+        except TooBusy as error:
+            return await self._stream(request, _ag_ui_busy(renderer, error), ag_ui.error_event)
         if isinstance(outcome, intents.Refuse):
             return await self._stream(request, _ag_ui_refusal(run, renderer, outcome), ag_ui.error_event)
         if outcome.stored:
@@ -100,7 +103,10 @@ class FrontEndRoutes:
         await run.load(RECENT_EVENTS)
         copy = body.read_copy()
         intent = await _decide(run, copy)
-        outcome = await _carry_out(request, token, run, intent, copy=copy, page=body.page)
+        try:
+            outcome = await _carry_out(request, token, run, intent, copy=copy, page=body.page)
+        except TooBusy as error:  # `useChat` shows the body as it is.
+            return web.Response(status=429, text=str(error), headers=error_headers(error, 429))
         if isinstance(outcome, intents.Refuse):
             return _ai_sdk_refusal(outcome.text)
         assert outcome.stored
@@ -278,6 +284,11 @@ async def _ag_ui_refusal(run: FrontEndRun, renderer: ag_ui.Renderer, refusal: in
     renderer.position = run.page.thread.length
     yield renderer.snapshot(run.history(renderer.position), keeps_unsent=True)
     yield [*renderer.mark(run.page.thread), ag_ui.error_event(refusal.text, "not_sent")]
+
+
+async def _ag_ui_busy(renderer: ag_ui.Renderer, error: TooBusy) -> Batches:
+    """Fail the run in the same way, but without the cost of a snapshot."""
+    yield [renderer.start(), ag_ui.error_event(str(error), "not_sent")]
 
 
 async def _ag_ui_events(run: FrontEndRun, renderer: ag_ui.Renderer, position: int) -> Batches:

@@ -193,7 +193,7 @@ class Exchange:
 
     async def _submit(self, params: types.CallToolRequestParams) -> str:
         submission = task_pb2.TaskSubmission(
-            name=params.name, user=self._user, trace_context=trace_context(self._request)
+            name=params.name, user=self._user, is_interactive=True, trace_context=trace_context(self._request)
         )
         arguments = json.dumps(params.arguments or {}, ensure_ascii=False)
         key = self._request.headers.get("Idempotency-Key")

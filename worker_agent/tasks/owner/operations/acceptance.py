@@ -8,6 +8,7 @@ from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import TaskSubmission
 from coordinator.common.model.errors import RefusalReason, Refused, UserErased, UserSuspended
 from coordinator.features.tasks import model
+from coordinator.features.threads.codes import find_code
 from worker_agent.data.state.generation import being_erased
 from worker_agent.tasks.dispatcher import deadlines
 from worker_agent.tasks.owner import admission
@@ -98,6 +99,8 @@ class Acceptance:
         if task.has_deadline and caller and caller.attempt:
             entry.continues = deadlines.continue_run(caller)
         interrupts = admission.interrupts(submission, context.catalog)
+        if submission.is_interactive:
+            self._check_load(submission, entry, row)
         if not submission.is_committed:
             self._check_room(entry, row, is_delayed=submission.delay_s > 0, interrupts=interrupts)
         if not is_in_order:  # Last, so that a repeat still succeeds and an invalid one gets its own error.
@@ -114,6 +117,26 @@ class Acceptance:
         if task.thread in context.delivery_tasks:
             self._notices.on_accepted(entry, task)
         return True
+
+    def check_load(self, submission: TaskSubmission) -> None:
+        """Raise TooBusy or InvalidRequest if `accept` would now, for a new interactive submission. Change nothing."""
+        context = self._context
+        if find_code(submission.message.text):  # It may be an answer, which only `accept` can tell.
+            return
+        now_ms = context.clock.wall_ms()
+        row = admission.admit(submission, catalog=context.catalog, settings=context.settings, now_ms=now_ms)
+        entry = LiveTask(row.task, self._homes.get(model.home_of(submission)), self._table.source)
+        self._check_load(submission, entry, row)
+
+    def _check_load(self, submission: TaskSubmission, entry: LiveTask, row: TaskRow) -> None:
+        pool = self._context.dispatcher.pool(entry.pool)
+        if not pool.ready.lanes or submission.delay_s > 0:
+            return
+        line = self._lines.find(entry, row) if row.task.serial else None
+        in_line = len(line.tasks) if line else 0
+        if in_line == 1 and admission.interrupts(submission, self._context.catalog):  # It stops a turn.
+            return
+        pool.shedding.check(entry, in_line=in_line)
 
     def _prepare_thread(self, home: Home, submission: TaskSubmission) -> None:
         """Make the last checks of a turn. Then keep its attachments, and stop the turns that its message overrides."""

@@ -169,7 +169,7 @@ def _metrics(workload: Workload, ready: int, load: float, busy: float, backlog: 
         "total_instances": ready,
     }
     if slots:
-        metrics["utilization"] = 100 * busy / slots
+        metrics["slot_utilization"] = 100 * busy / slots
         metrics["cpu_percent"] = workload.cpu_percent_full * busy / slots
         metrics["wait_time"] = backlog * workload.service_s * 1_000 / slots
     return metrics

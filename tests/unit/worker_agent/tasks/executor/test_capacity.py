@@ -177,7 +177,7 @@ async def test_an_outage_takes_at_most_half_of_the_permits() -> None:
     assert permits.may_await_provider(claimant("without a permit"))
 
 
-BUSY = ProcessLoad(cores=0.9, attempts=50, memory_bytes=GIB)
+BUSY = ProcessLoad(busy_share=0.9, attempts=50, memory_bytes=GIB)
 
 
 @pytest.mark.parametrize(
@@ -187,7 +187,7 @@ BUSY = ProcessLoad(cores=0.9, attempts=50, memory_bytes=GIB)
         ([BUSY], 1.5, 8 * GIB, False),
         ([BUSY], 4, 2 * GIB, False),
         ([BUSY._replace(attempts=1)], 4, 8 * GIB, False),
-        ([BUSY, BUSY._replace(cores=0.2)], 4, 8 * GIB, False),
+        ([BUSY, BUSY._replace(busy_share=0.2)], 4, 8 * GIB, False),
     ],
 )
 def test_a_process_is_added_only_if_it_helps(
@@ -203,6 +203,6 @@ def test_a_process_is_added_only_if_it_helps(
 @pytest.mark.parametrize(("processes", "shrinks"), [(1, False), (2, True)])
 def test_a_lasting_calm_gives_up_a_process_but_never_the_last(processes: int, shrinks: bool) -> None:
     growth = Growth(4)
-    growth.observe(processes * [BUSY._replace(cores=0)], now_s=0)
+    growth.observe(processes * [BUSY._replace(busy_share=0)], now_s=0)
     assert not growth.wants_fewer(CALM_S - 1)
     assert growth.wants_fewer(CALM_S) == shrinks

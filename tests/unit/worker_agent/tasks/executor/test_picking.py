@@ -56,7 +56,7 @@ async def test_p0_can_use_more_than_one_core(supervisor: Supervisor) -> None:
     shared, urgent = await start(supervisor)
     urgent.attempts = {1: Mock()}
     assert await supervisor.pick("default", is_urgent=True) is urgent
-    urgent.usage.cores = 1
+    urgent.usage.busy_share = 1
     assert await supervisor.pick("default", is_urgent=True) is shared
 
 

@@ -1,0 +1,65 @@
+"""Utilization, and the limit on attempts while a loop lags."""
+
+import pytest
+
+from worker_agent.load.lag import SAMPLE_S, Lag, running_limit
+from worker_agent.load.loops import LoopTimes, LoopUse
+from worker_agent.load.utilization import AppLoad, HandlerGroup, compute_utilization
+
+
+def loop(*, cpu: float = 0, runnable: float = 0, unanswered: float = 0) -> LoopUse:
+    """Return a loop that has had these shares of a minute."""
+    use = LoopUse(LoopTimes(0, 0, 0), now_s=0)
+    use.observe(LoopTimes(60 * cpu, 60 * runnable, 60 * unanswered), now_s=60)
+    return use
+
+
+@pytest.mark.parametrize(
+    ("worker", "app", "cores", "percent"),
+    [
+        pytest.param(loop(cpu=1), AppLoad(), 16, 100, id="one saturated loop on 16 cores"),
+        pytest.param(loop(cpu=0.3, runnable=0.9), AppLoad(), 2, 90, id="waiting for a core"),
+        pytest.param(loop(), AppLoad(0, [HandlerGroup([loop(cpu=1)], 4)]), 4, 25, id="more processes may start"),
+        pytest.param(loop(), AppLoad(0, [HandlerGroup([loop(unanswered=0.8)], 1)]), 4, 80, id="blocking calls"),
+        pytest.param(loop(cpu=0.1), AppLoad(0, [HandlerGroup([loop(cpu=0.2)], 1)]), 0.5, 60, id="a CPU quota"),
+        pytest.param(loop(), AppLoad(slots_share=0.4), 2, 40, id="slots"),
+        pytest.param(loop(), AppLoad(), 2, 10, id="memory"),
+    ],
+)
+def test_utilization_is_the_scarcest_share(worker: LoopUse, app: AppLoad, cores: float, percent: float) -> None:
+    """Whatever runs out first decides."""
+    assert compute_utilization(worker, app, cores=cores, memory_share=0.1).percent == pytest.approx(percent)
+
+
+def test_one_long_stall_takes_no_slot() -> None:
+    """A garbage collection or a paused virtual machine is not overload."""
+    lag = Lag()
+    lag.observe(30, tolerated_s=0.04)
+    limit = running_limit(lag.pressure, running=100, running_min=10)
+    assert limit is not None
+    assert limit > 100
+
+
+def test_the_limit_has_a_floor_and_ends_with_the_lag() -> None:
+    """It cannot get stuck: a second after any overload it is gone, although no task has finished."""
+    lag = Lag()
+    for _ in range(1_000):
+        lag.observe(5, tolerated_s=0.04)
+    assert running_limit(lag.pressure, running=10, running_min=10) == 10
+    for _ in range(round(1 / SAMPLE_S)):
+        lag.observe(0.001, tolerated_s=0.04)
+    assert running_limit(lag.pressure, running=10, running_min=10) is None
+
+
+@pytest.mark.parametrize("capacity", [30, 300])
+def test_the_limit_settles_at_the_capacity(capacity: int) -> None:
+    """Under endless demand, as many attempts run as the loop can serve with the tolerated lag."""
+    lag = Lag()
+    running = 0
+    history = []
+    for _ in range(500):
+        lag.observe(0.04 * (running / capacity) ** 3, tolerated_s=0.04)
+        limit = running_limit(lag.pressure, running=running, running_min=10)
+        running = min(running + 5, limit or 500)
+        history.append(running)
+    assert all(0.85 * capacity <= each <= 1.15 * capacity for each in history[200:])

@@ -1,0 +1,129 @@
+"""Which turns an overloaded pool refuses."""
+
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+from coordinator.common.model.errors import TooBusy
+from tests.support.drivers.owner import POOL, Fleet
+
+LIMIT = 10
+
+
+def lagging_fleet() -> Fleet:
+    fleet = Fleet()
+    fleet.attach(slots=500, is_elastic=True).holder.limit(POOL, LIMIT)
+    fleet.wait(1)
+    return fleet
+
+
+def turn(fleet: Fleet, user: str, **fields: Any) -> str:
+    return fleet.submit(user=user, is_interactive=True, **fields)
+
+
+def crowd(fleet: Fleet, users: list[str]) -> list[str]:
+    """Return the users whose turns are accepted."""
+    accepted = []
+    for user in users:
+        with suppress(TooBusy):
+            turn(fleet, user)
+            accepted.append(user)
+    return accepted
+
+
+MANY = [f"user{number}" for number in range(60)]
+
+
+def test_a_refusal_stores_nothing_and_accepted_turns_all_run() -> None:
+    """Beyond a short queue, turns get plain words and a time to retry."""
+    fleet = lagging_fleet()
+    accepted = crowd(fleet, MANY)
+    assert len(fleet.assigned) == LIMIT
+    assert LIMIT < len(accepted) < 3 * LIMIT
+    with pytest.raises(TooBusy, match="Please try again") as refusal:
+        turn(fleet, "late")
+    assert refusal.value.retry_after_s >= 1
+
+    fleet.failover()  # Whatever was stored would now be loaded.
+    served = []
+    while fleet.assigned:
+        served.append(fleet.assigned[0].assignment.user)
+        fleet.finish()
+    assert sorted(served) == sorted(accepted)
+    turn(fleet, "late")
+
+
+def test_the_lowest_class_is_refused_first_and_p0_starts_at_once() -> None:
+    """A queue that still takes P2 is already too long for P3, and one that is full for P2 is empty for P1."""
+    fleet = lagging_fleet()
+    crowd(fleet, MANY[: LIMIT + 5])
+    with pytest.raises(TooBusy):
+        turn(fleet, "ann", priority="P3")
+    turn(fleet, "ann")
+
+    crowd(fleet, MANY[LIMIT + 5 :])
+    urgent = turn(fleet, "bob", priority="P1")
+    call = turn(fleet, "eve", priority="P0")
+    assert fleet.assigned[-1].task_id == call
+    fleet.finish()
+    assert fleet.assigned[-1].task_id == urgent
+
+
+def test_only_new_interactive_turns_are_refused() -> None:
+    """A channel's message waits. A repeat gets its turn's id, and a message may still interrupt its user's turn."""
+    fleet = lagging_fleet()
+    first = turn(fleet, "ann", name="chat", idempotency_key="one")
+    crowd(fleet, MANY)
+    fleet.submit(user="telegram")
+    assert turn(fleet, "ann", name="chat", idempotency_key="one") == first
+    turn(fleet, "ann", name="chat", on_busy="ON_BUSY_INTERRUPT")
+
+
+def test_a_user_who_floods_is_refused_alone() -> None:
+    """The flood reaches the limit and fills its own queue. Another user starts at once, and the flood counts once."""
+    fleet = lagging_fleet()
+    assert len(crowd(fleet, ["eve"] * 100)) < 3 * LIMIT
+    other = turn(fleet, "ann")
+    assert fleet.assigned[-1].task_id == other
+    assert fleet.observed["refusal_rate"] == [1]
+
+
+def test_a_backlog_of_other_work_refuses_no_turn() -> None:
+    """Neither one user's batch nor many users' background tasks are ahead of a turn."""
+    fleet = lagging_fleet()
+    for user in MANY:
+        fleet.submit(user=user, priority="P5")
+        fleet.submit(user="batch")
+    fleet.wait(3)
+    turn(fleet, "ann")
+
+
+@pytest.mark.parametrize(
+    "offer",
+    [None, {"slots": 0, "is_elastic": True}, {"slots": 2}, {"slots": 500, "is_elastic": True}],
+    ids=["scaled to zero", "starting", "sized by the app", "idle"],
+)
+def test_a_pool_that_is_not_overloaded_refuses_nothing(offer: dict[str, Any] | None) -> None:
+    """A burst is accepted, although no task has ever finished."""
+    fleet = Fleet()
+    if offer:
+        fleet.attach(**offer)
+    assert crowd(fleet, MANY) == MANY
+
+
+def test_a_lagging_shard_worker_refuses_although_its_instances_are_idle() -> None:
+    """It claims no more tasks below P0 until it has caught up."""
+    fleet = Fleet()
+    fleet.attach(slots=500, is_elastic=True)
+    crowd(fleet, MANY[:LIMIT])
+    dispatcher = fleet.worker.node.dispatcher
+    dispatcher.follow_lag(2)
+    queued = crowd(fleet, MANY[LIMIT:])
+    turn(fleet, "eve", priority="P0")
+    assert len(queued) < 2 * LIMIT
+    assert len(fleet.assigned) == LIMIT + 1
+
+    dispatcher.follow_lag(0)
+    fleet.settle()
+    assert len(fleet.assigned) == LIMIT + 1 + len(queued)

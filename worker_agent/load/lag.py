@@ -1,0 +1,56 @@
+"""Decide how many attempts may run while an event loop lags.
+
+Utilization says how near a loop is to its capacity, and lag says how far beyond. A turn passes through its loops dozens
+of times before its first token, so a lag of 50 ms already costs it a second.
+
+Invariant: the limit follows only from the present lag and the attempts that are running. It has no memory in which it
+could get stuck, and it does not depend on how long tasks or models take.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+SAMPLE_S = 0.06
+"""It does not divide the tick on which text is paced, so the samples meet every phase of that."""
+SAMPLE_WEIGHT = 0.2
+SAMPLE_PRESSURE_MAX = 4.0
+"""A sample counts as no more than this. One stall, such as a garbage collection, then leaves the pressure below 1."""
+CALM_PRESSURE = 0.25
+"""Below this there is no limit."""
+STEP_SHARE = 0.03
+STEP_ATTEMPTS = 2
+"""At a pressure of 0.5, each sample allows this share of the running attempts more, and this many on top."""
+
+
+class Lag:
+    """The recent lag of one event loop. Pure."""
+
+    def __init__(self) -> None:
+        self.pressure = 0.0
+        """The lag as a multiple of what is tolerated."""
+
+    def observe(self, lag_s: float, *, tolerated_s: float) -> None:
+        """Take a sample."""
+        sample = min(lag_s / tolerated_s, SAMPLE_PRESSURE_MAX)
+        self.pressure += SAMPLE_WEIGHT * (sample - self.pressure)
+
+
+def running_limit(pressure: float, *, running: int, running_min: int) -> int | None:
+    """Return how many attempts may run until the next sample, or None for any number. Pure.
+
+    At a pressure of 1, those that end are replaced. Below that their number may grow, and above it must shrink.
+    """
+    if pressure < CALM_PRESSURE:
+        return None
+    step = STEP_ATTEMPTS + STEP_SHARE * running
+    change = round(step * (1 / pressure - 1))
+    return max(running_min, running + change)
+
+
+async def sample_own_lag_s() -> float:
+    """Sleep until the next sample, and return how late the running loop was."""
+    loop = asyncio.get_running_loop()
+    due_s = loop.time() + SAMPLE_S
+    await asyncio.sleep(SAMPLE_S)
+    return max(0.0, loop.time() - due_s)

@@ -1,0 +1,58 @@
+"""Measure the share of time for which a process's event loop is busy or waiting for a core."""
+
+from __future__ import annotations
+
+import math
+from pathlib import Path
+from typing import NamedTuple
+
+import psutil
+
+from worker_agent.process.cgroup_limits import read_text
+
+SMOOTHING_S = 1.5
+"""The time constant of the moving average."""
+
+
+class LoopTimes(NamedTuple):
+    """Three totals, each of which is a lower bound of the time for which a loop could not take new work."""
+
+    cpu_s: float
+    """Of all threads, which take the interpreter's lock from the loop."""
+    runnable_s: float
+    """The main thread's time on a core or waiting for one. Only Linux counts that."""
+    unanswered_s: float
+    """For how long pings have waited. Only this shows a blocking call."""
+
+
+def read_loop_times(process: psutil.Process, *, unanswered_s: float = 0.0) -> LoopTimes:
+    """Return the totals of a process whose main thread runs the loop. Raises psutil.Error once it is gone."""
+    times = process.cpu_times()
+    running_and_waiting_ns = read_text(Path(f"/proc/{process.pid}/schedstat")).split()[:2]
+    runnable_s = sum(map(int, running_and_waiting_ns)) / 1e9
+    return LoopTimes(cpu_s=times.user + times.system, runnable_s=runnable_s, unanswered_s=unanswered_s)
+
+
+class LoopUse:
+    """The recent use of one event loop. Pure."""
+
+    def __init__(self, times: LoopTimes, now_s: float) -> None:
+        self.busy_share = 0.0
+        """From 0 to 1."""
+        self.cores = 0.0
+        """The CPU time of the loop's process per second."""
+        self._times = times
+        self._measured_s = now_s
+
+    def observe(self, times: LoopTimes, now_s: float) -> None:
+        """Take newer totals."""
+        elapsed_s = now_s - self._measured_s
+        if elapsed_s <= 0:
+            return
+        busy_s = max(after - before for after, before in zip(times, self._times, strict=True))
+        cpu_s = times.cpu_s - self._times.cpu_s
+        weight = 1 - math.exp(-elapsed_s / SMOOTHING_S)
+        self.busy_share = min(1.0, self.busy_share + weight * (busy_s / elapsed_s - self.busy_share))
+        self.cores += weight * (cpu_s / elapsed_s - self.cores)
+        self._times = times
+        self._measured_s = now_s
