@@ -82,3 +82,11 @@ def stand_by(ctx: BlockingContext, end: str) -> None:
 async def crash() -> None:
     await asyncio.sleep(POLL_S)
     os._exit(1)
+
+
+@app.task
+async def stutter(ctx: Context, message: str) -> None:
+    """Keep blocking the event loop for a moment, until the file exists that the message names."""
+    while not os.path.exists(message):  # noqa: ASYNC240
+        time.sleep(0.03)  # noqa: ASYNC251
+        await asyncio.sleep(0)

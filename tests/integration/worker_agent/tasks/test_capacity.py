@@ -6,11 +6,14 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+import httpx
 import pytest
 
 from coordinator.client import ClusterClient
 from coordinator.common.model.errors import TaskError
+from coordinator.dev.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
+from tests.support.gateway import gateway_address
 from tests.support.waiting import WAIT_S, wait_until
 from worker_agent.process.cgroup_limits import read_limits, usable_cores
 from worker_agent.tasks.executor.capacity import PLAIN_HANDLERS_MAX
@@ -25,9 +28,14 @@ if any(each.endswith("worker-agent") for each in sys.orig_argv):
 
 
 @pytest.fixture(scope="module")
-def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterClient]:
-    with app_cluster(tmp_path_factory.mktemp("capacity"), APP, workers=1, slots=0) as cluster:
-        yield cluster.client()
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    with app_cluster(tmp_path_factory.mktemp("capacity"), APP, workers=1, slots=0) as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def client(cluster: LocalCluster) -> ClusterClient:
+    return cluster.client()
 
 
 @pytest.fixture
@@ -59,6 +67,39 @@ def test_two_hundred_turns_stream_at_once_and_each_value_arrives(client: Cluster
     assert [*beginning, *last] == list(range(tasks[-1].result(WAIT_S)))
     for task in tasks[::20]:
         assert list(task.stream(WAIT_S)) == list(range(task.result(WAIT_S)))
+
+
+def test_turns_are_refused_while_handlers_block_their_loops(
+    cluster: LocalCluster, client: ClusterClient, end: Path
+) -> None:
+    """A refusal stores nothing. Stops and health checks are served, and every accepted turn ends."""
+    token = client.tokens.create("crowd")
+    url = f"http://{gateway_address(cluster, 'w1')}"
+    responses: dict[str, httpx.Response] = {}
+    with httpx.Client(base_url=url, headers={"Authorization": f"Bearer {token}"}, timeout=WAIT_S) as http:
+
+        def is_next_user_refused() -> bool:
+            user = f"guest{len(responses)}"
+            message = {"task": "stutter", "text": str(end)}
+            responses[user] = http.post("/v1/threads/main/messages", params={"user": user}, json=message)
+            return not responses[user].is_success
+
+        wait_until(is_next_user_refused, "a turn is refused")
+        refused_user, refusal = responses.popitem()
+        assert refusal.status_code == 429, refusal.text
+        assert refusal.json()["message"] == "The service is busy right now. Please try again in a few seconds."
+        assert int(refusal.headers["Retry-After"]) >= 1
+        assert not client.threads.list(user=refused_user).threads
+        assert http.get("/health").is_success
+        stopped_user, _ = responses.popitem()
+        assert client.threads.stop("main", user=stopped_user) == 1
+
+    queued = client.tasks.submit("hurry", user="ann")
+    end.touch()
+    client.threads.post("stutter", str(end), user=refused_user, thread="main").result(WAIT_S)
+    queued.result(WAIT_S)
+    wait_until(lambda: count_running(client) == 0, "the turns have ended")
+    assert {task.state for user in responses for task in client.tasks.list(user=user).tasks} == {"succeeded"}
 
 
 @pytest.mark.full
