@@ -16,7 +16,6 @@ from typing import Any
 
 ACCEPT_INTERVAL_S = 0.01
 ACCEPT_RETRY_S = 1.0
-CREDIT_MAX = 64
 LATE_S = 0.05
 """A loop that ends a sleep this late is short of CPU time."""
 
@@ -45,48 +44,38 @@ async def listen(host: str, port: int) -> list[socket.socket]:
     return sockets
 
 
-class AcceptCredit:
-    """Connections that a port may accept beyond its rate, because earlier ones came from known callers.
-
-    The kernel's queue has no priorities, so a phone call would wait there behind turns that are about to be refused.
-    """
-
-    def __init__(self) -> None:
-        self.connections = 0
-
-    def earn(self) -> None:
-        """Count a connection that has authenticated. It earns two, so that the rate can follow a rising load."""
-        self.connections = min(self.connections + 2, CREDIT_MAX)
-
-
 async def accept_forever(
     listener: socket.socket,
     on_accept: Callable[[socket.socket, str], None],
     accepts_per_s: int,
     *,
     is_lossless: bool = False,
-    credit: AcceptCredit | None = None,
+    has_credit: Callable[[], bool] = lambda: False,
 ) -> None:
     """Pass each new socket and its remote address to `on_accept`, until cancelled or the listener is shut down.
 
     The rate bounds the CPU time that a flood can take. It also gives each connection time to authenticate before newer
     ones displace it. Other clients wait in the kernel's backlog. The rate falls while the loop is late, because a
-    fixed one would take all the time of a process that gets only a part of a core.
+    fixed one would take all the time of a process that gets only a part of a core. A connection does not count
+    while the port `has_credit`, which `on_accept` must use up.
 
     With `is_lossless`, cancellation drops no connection, except on Windows, whose event loop cannot report readiness.
     """
     loop, batch_size_max = asyncio.get_running_loop(), round(accepts_per_s * ACCEPT_INTERVAL_S)
     batch_size = batch_size_max
-    credit = credit or AcceptCredit()
     accept: Callable[[socket.socket], Awaitable[tuple[socket.socket, Any]]]
     accept = _accept if is_lossless and os.name != "nt" else loop.sock_accept
     while True:
         accepted = 0
         try:
-            while accepted < batch_size + credit.connections:
-                connection, remote = listener.accept() if accepted else await accept(listener)
-                accepted += 1
+            connection, remote = await accept(listener)
+            while True:
+                if not has_credit():
+                    accepted += 1
                 on_accept(connection, f"{remote[0]}:{remote[1]}")
+                if accepted == batch_size:
+                    break
+                connection, remote = listener.accept()
         except (BlockingIOError, ConnectionError):
             pass
         except OSError as error:
@@ -94,9 +83,6 @@ async def accept_forever(
                 return
             _log.warning("cannot accept connections: %s", error.strerror or error)  # Probably out of descriptors.
             await asyncio.sleep(ACCEPT_RETRY_S)
-        if accepted > batch_size:
-            credit.connections -= accepted - batch_size
-            accepted = batch_size
         late_at_s = loop.time() + ACCEPT_INTERVAL_S + LATE_S
         await asyncio.sleep(accepted / accepts_per_s if batch_size == batch_size_max else ACCEPT_INTERVAL_S)
         batch_size = max(1, batch_size // 4) if loop.time() > late_at_s else min(batch_size + 1, batch_size_max)

@@ -73,6 +73,8 @@ class HttpConnection(asyncio.Protocol):
         """Who last authenticated on this connection. A proxy shares one between callers."""
         self.is_authenticated = False
         """Whether the latest request has authenticated."""
+        self.has_credit = False
+        """Whether the head of its first request is read as promptly as a known caller's."""
         self._socket = connection
         self._budget = budget
         self._on_close: Callable[[HttpConnection, str], None] | None = on_close
@@ -196,7 +198,8 @@ class HttpConnection(asyncio.Protocol):
         if self._transport is None or self._on_close is None:
             return
         while self._held and self._passed_bytes < self._allowed_bytes and self._resuming is None:
-            if (self.caller and len(self._held) <= SLICE_BYTES) or self._budget.has_time():
+            is_prompt = bool(self.caller) or self.has_credit
+            if (is_prompt and len(self._held) <= SLICE_BYTES) or self._budget.has_time():
                 self._pass_slice()
             else:
                 self._resuming = self._loop.create_task(self._resume())

@@ -23,7 +23,7 @@ from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.http.connection import PROGRESS_BYTES, HttpConnection
 from coordinator.common.runtime.loop_budget import LoopBudget
 from coordinator.common.runtime.open_files import open_file_limit
-from coordinator.common.runtime.sockets import AcceptCredit, accept_forever, listen
+from coordinator.common.runtime.sockets import accept_forever, listen
 
 BACKLOG = 4_096
 ANONYMOUS_MAX = 512
@@ -38,6 +38,10 @@ LINGER_S = 2.0
 LAST_REQUEST_S = 1.0
 """How long a closing port waits for one more request on each open connection. It may already be on its way."""
 CLOSE_POLL_S = 0.01
+CREDIT_EARNED = 2
+CREDIT_MAX = 128
+"""Each connection that authenticates lets this many new ones pass the limits on anonymous floods. Those limits have no
+priorities, so a phone call would otherwise wait behind a crowd of users who are about to be refused."""
 
 OnRefusal = Callable[[str, str, str, str], None]
 """Receives the caller, action, reason and remote address, like `audit.refused`."""
@@ -93,7 +97,7 @@ class HttpListener:
         self._stop_timeout_s = stop_timeout_s
         self._tls = tls
         self._budget = LoopBudget(PAUSE_S)
-        self._credit = AcceptCredit()
+        self._credit = 0
         self._runner: web.AppRunner | None = None
         self._is_closing = False
         self._sockets: list[socket.socket] = []
@@ -135,7 +139,13 @@ class HttpListener:
         self._is_closing = False
         for each in self._sockets:
             self._acceptors.spawn(
-                accept_forever(each, self._accept, self._limits.accepts_per_s, is_lossless=True, credit=self._credit)
+                accept_forever(
+                    each,
+                    self._accept,
+                    self._limits.accepts_per_s,
+                    is_lossless=True,
+                    has_credit=lambda: self._credit > 0,
+                )
             )
         return join_address(host, self._sockets[0].getsockname()[1])
 
@@ -180,6 +190,9 @@ class HttpListener:
         if surplus := self._find_surplus():
             surplus.abort("too many connections")
         connection = HttpConnection(accepted, address, self._runner.server(), self._budget, self._forget)
+        if self._credit:
+            self._credit -= 1
+            connection.has_credit = True
         self._connections[connection.http] = connection
         self._by_caller.setdefault("", {})[connection] = None
         self._openings.spawn(connection.open(self._tls))
@@ -220,8 +233,9 @@ class HttpListener:
             raise ConnectionResetError
         connection.begin(request)
         try:
-            if not connection.caller:
+            if not connection.caller and not connection.has_credit:
                 await self._budget.wait()
+            connection.has_credit = False
             return await handler(request)
         except (web.HTTPException, ConnectionError):
             raise
@@ -240,7 +254,7 @@ class HttpListener:
         if connection is None or connection.is_authenticated:
             return
         if not connection.caller:
-            self._credit.earn()
+            self._credit = min(self._credit + CREDIT_EARNED, CREDIT_MAX)
         load = self._loads.get(caller, _Load())
         if load.requests >= self._requests_max or (request.body_exists and load.body_bytes >= CALLER_BODY_BYTES_MAX):
             raise self._refusal(connection, load.describe(caller))
