@@ -63,6 +63,7 @@ class RecordedMetrics:
                     samples[subject].add(name, value)
         for sample in samples.values():
             if "gpt_replies_per_min" in sample.values:
+                sample.add("gpt_calls_waiting", 0)
                 sample.add("gpt_calls_unanswered", 0)
         for (pool, name), cause in self._notes.items():
             for sample in map(samples.__getitem__, _subjects(pool)):

@@ -14,12 +14,13 @@ from coordinator.features.monitoring.registry import METRICS
 LEVELS = ("no data", "ok", "warning", "critical", "emergency")
 INDICATORS = {
     "cpu_percent": ("CPU usage", (70, 85, 95)),
+    "loop_utilization": ("Event loops", (80, 90, 95)),
     "memory_percent": ("Memory usage", (75, 90, 95)),
     "disk_percent": ("Disk usage", (80, 90, 95)),
     "queue_depth": ("Queue depth", (50, 100, 200)),
-    "response_time": ("Response time", (1_000, 3_000, 5_000)),
+    "task_latency": ("Response time", (1_000, 3_000, 5_000)),
     "error_rate": ("Error rate", (1, 5, 10)),
-    "gpt_response_time": ("Model latency", (2_000, 5_000, 10_000)),
+    "gpt_latency": ("Model latency", (2_000, 5_000, 10_000)),
 }
 """Each metric's title, and the values above which its level is warning, critical and emergency."""
 ALTERNATIVES = {

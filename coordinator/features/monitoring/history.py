@@ -31,7 +31,10 @@ RETENTION_MS: dict[MetricScope, dict[int, int]] = {
     **{scope: {RAW: 2 * DAY_MS, MINUTE_MS: 30 * DAY_MS, HOUR_MS: 366 * DAY_MS} for scope in SCOPES},
     "node": {RAW: HOUR_MS, MINUTE_MS: 6 * HOUR_MS, HOUR_MS: 30 * DAY_MS},  # 1,440 frames: 230 MB for 1,000 workers.
 }
-_EVERY_MINUTE = ("gpt_tokens_per_min", "gpt_response_time", "gpt_thinking_time", "active_users", "tasks_completed")
+_EVERY_MINUTE = (
+    *("gpt_tokens_per_min", "gpt_response_time", "gpt_thinking_time", "gpt_latency"),
+    *("active_users", "tasks_completed", "task_latency"),
+)
 _EVERY_SAMPLE = (
     *("cpu_percent", "memory_percent", "disk_read_rate", "disk_write_rate", "network_receive_rate"),
     *("network_send_rate", "request_rate", "response_time", "error_rate", "queue_depth"),

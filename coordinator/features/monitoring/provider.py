@@ -12,3 +12,8 @@ PROVIDER_HANGING = (
     "(max(gpt_failure_percent, 5m) > 50% or (gpt_calls_unanswered + queue_depth >= 8 and usual_quiet_time < 30s))))"
 )
 """The calls take far longer than usual, or earlier ones have timed out, or tasks pile up."""
+PROVIDER_THROTTLING = (
+    "gpt_latency > 5s or gpt_throttled_per_min > 3/min",
+    "gpt_calls_waiting + queue_depth_gpt + tasks_throttled > 20 or gpt_throttled_per_min > 20/min",
+)
+"""The provider is slow or refuses, and many calls are affected. Few tokens are no sign: a quiet cluster has few too."""

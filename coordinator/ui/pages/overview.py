@@ -22,6 +22,8 @@ from coordinator.ui.security import STATUS
 DECISIONS_BY_KIND = {"scale": 3, "remediation": 2, "alert": 2, "node": 2, "move": 1, "master": 1, "settings": 1}
 """How many events of each kind to show, so that a busy kind does not hide the others."""
 CHARTED = (*INDICATORS, *(metric for metric, _ in ALTERNATIVES.values()))
+NO_SIGN_OF_STRAIN = ("task_latency", "gpt_latency", "loop_utilization")
+"""One task or model call may rightly take long, and a loop may be full for a second. Alerts report what lasts."""
 OLDER_REFRESH_S = 60.0
 """Finding a rare kind makes a master scan its whole event log."""
 
@@ -66,11 +68,10 @@ async def _overview(view: View) -> Context:
     return context | {
         "status": status,
         "problems": status.problems if status else (),
-        # A task may rightly run for long, so a long response time is no sign of strain.
         "strained": [
             each
             for each in (capacity.indicators if capacity else ())
-            if each.level in ("critical", "emergency") and each.metric != "response_time"
+            if each.level in ("critical", "emergency") and each.metric not in NO_SIGN_OF_STRAIN
         ],
         "full_pools": [pool for pool in context["pools"] or () if pool.waiting and 0 < pool.slots <= pool.running],
         "decisions": await _decisions(view, context["events"] or ()),

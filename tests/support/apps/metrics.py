@@ -14,6 +14,7 @@ app = App()
 async def ask(ctx: Context) -> None:
     record("gpt_tokens_per_min", 500)
     record("gpt_response_time", 6_000)
+    record("gpt_latency", 6_000)
     gc.collect()
 
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from worker_agent.runtime.llm.errors import ModelError, ModelRefusal, describe_fault
 from worker_agent.runtime.metrics import current_pool, note, record
 
+WAITING_S = 5.0
 UNANSWERED_S = 30.0
 
 
@@ -58,7 +59,11 @@ def watch_request(host: str) -> Iterator[OpenRequest]:
 
 
 def gauges() -> list[tuple[str, str, int]]:
-    """Return (pool, metric, value) for each pool with unanswered requests."""
-    silent_s = time.monotonic() - UNANSWERED_S
-    counts = Counter(request.pool for request in list(_open) if request.heard_at_s < silent_s)
-    return [(pool, "gpt_calls_unanswered", count) for pool, count in counts.items()]
+    """Return (pool, metric, value) for each pool with requests that wait for content."""
+    now_s = time.monotonic()
+    requests = list(_open)
+    rows = []
+    for metric, silence_s in (("gpt_calls_waiting", WAITING_S), ("gpt_calls_unanswered", UNANSWERED_S)):
+        counts = Counter(request.pool for request in requests if request.heard_at_s < now_s - silence_s)
+        rows += [(pool, metric, count) for pool, count in counts.items()]
+    return rows

@@ -67,6 +67,8 @@ class Providers:
                     record_usage(reading.usage())
                     record("gpt_response_time", 1000 * (ended_s - started_s))
                     record("gpt_thinking_time", 1000 * ((reading.answered_at_s or ended_s) - started_s))
+                    if not reading.has_reasoned_silently:  # Otherwise nobody knows when the model began.
+                        record("gpt_latency", 1000 * ((reading.began_at_s or ended_s) - started_s))
                 if reading.answered_at_s:
                     record("gpt_first_token_time", 1000 * (reading.answered_at_s - started_s))
             if request.operation == "chat" and request.parameters.get("stream") and not reading.counted:

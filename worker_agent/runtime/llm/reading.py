@@ -44,6 +44,8 @@ class PartialReply:
         """Whether the provider may have worked on the request."""
         self.charges_most = False
         """Whether to charge all the reserved output, because the provider may have done work that it never reports."""
+        self.began_at_s: float | None = None
+        """The `perf_counter` time at which a stream first had or announced any output, which may be reasoning."""
         self.answered_at_s: float | None = None
         """The `perf_counter` time at which a streamed answer began."""
         self.pieces = 0
@@ -58,6 +60,7 @@ class PartialReply:
         """Whether the caller is asked to run a tool. Tools that the provider runs do not count."""
         self._calls_by_index: dict[object, dict[str, Any]] = {}
         self._is_stream = False
+        self._has_announced_output = False
         self._other_bytes = 0
         """Output that `reply` does not hold, such as further choices."""
         self._counts = ProviderCounts(has_output=request.operation != "embeddings")
@@ -68,6 +71,13 @@ class PartialReply:
     def is_counted(self) -> bool:
         """Whether the provider's final count has arrived."""
         return bool(self.counted and (self.reply.finish_reason or not self._is_stream))
+
+    @property
+    def has_reasoned_silently(self) -> bool:
+        """Whether the provider counted reasoning of which its stream gave no sign."""
+        if not self._is_stream or self._has_announced_output or self.reply.reasoning:
+            return False
+        return self._counts.has_reasoning
 
     def response(self) -> ModelResponse:
         """Describe what has arrived for the meter."""
@@ -133,6 +143,8 @@ class PartialReply:
                 self._add_anthropic_event(event)
             case _:
                 self._add_openai_event(event)
+        if not self.began_at_s and (self.pieces or self._has_announced_output):
+            self.began_at_s = time.perf_counter()
         if not self.answered_at_s and (self.reply.text or self.reply.tool_calls):
             self.answered_at_s = time.perf_counter()
 
@@ -244,6 +256,7 @@ class PartialReply:
     def _add_openai_event(self, event: Any) -> None:
         match event:
             case {"type": "response.output_item.added", "item": {"type": kind}}:
+                self._has_announced_output = True
                 self.calls_tool |= kind in _CLIENT_CALLS
             case {"type": str(kind), "delta": str(piece)}:
                 self.pieces += 1
@@ -270,6 +283,7 @@ class PartialReply:
             case {"type": "message_delta", "delta": delta}:
                 self.reply.finish_reason = delta.get("stop_reason") or ""
             case {"type": "content_block_start", "content_block": block}:
+                self._has_announced_output = True
                 self._add_block(block | {"input": None})  # A tool's arguments follow as deltas.
             case {"type": "content_block_delta", "delta": block}:
                 self.pieces += 1

@@ -68,6 +68,8 @@ class ProviderCounts:
         """What selects one of a model's price lists: `service_tier` and `speed`."""
         self.billed_usd: float | None = None
         """What the response says that the call has cost."""
+        self.has_reasoning = False
+        """Whether some of the output tokens were reasoning."""
         self._has_output = has_output
         self._reported: dict[str, Any] = {}
 
@@ -94,6 +96,7 @@ class ProviderCounts:
         for iteration in _objects(reported.get("iterations")):
             if iteration.get("type") in _SEPARATE_ITERATIONS:
                 amounts.update(_amounts(iteration))
+        self.has_reasoning = amounts["output_reasoning_tokens"] > 0
         output = reported.get("completion_tokens", reported.get("output_tokens"))
         is_output_counted = type(output) is int and 0 <= output < COUNT_MAX
         self._store(amounts, is_complete=is_output_counted or not self._has_output)
@@ -111,6 +114,7 @@ class ProviderCounts:
                 modality = _GEMINI_MODALITIES.get(str(detail.get("modality")))
                 if modality:
                     amounts[unit_pattern.format(modality)] += _count(detail, "tokenCount")
+        self.has_reasoning = _count(reported, "thoughtsTokenCount") > 0
         self._store(amounts, is_complete=True)
 
     def _store(self, amounts: Counter[str], is_complete: bool) -> None:

@@ -96,7 +96,9 @@ class LoadMeter:
     def on_first_output(self, claim: Claim, now_ms: int) -> None:
         """Note a task's first output."""
         claim.task.has_output = True
-        self.observe("first_output_time", claim.entry, _latency_ms(claim, now_ms))
+        latency_ms = _latency_ms(claim, now_ms)
+        self.observe("first_output_time", claim.entry, latency_ms)
+        self.observe("task_latency", claim.entry, latency_ms)
 
     def on_end(self, claim: Claim, result: AttemptResult, *, duration_ms: int, now_ms: int) -> None:
         """Record the end of an attempt, and exclude the waits that the task asked for from its latency."""
@@ -115,7 +117,10 @@ class LoadMeter:
             self.observe("service_time", entry, service_ms)
         if has_succeeded:
             self.observe("tasks_completed", entry, 1)
-            self.observe("response_time", entry, _latency_ms(claim, now_ms))
+            latency_ms = _latency_ms(claim, now_ms)
+            self.observe("response_time", entry, latency_ms)
+            if not claim.task.has_output:
+                self.observe("task_latency", entry, latency_ms)
         if has_failed:
             totals.failed_total += 1
         self.progress.on_end(claim, result.outcome)

@@ -29,7 +29,7 @@ def dashboard() -> dict[str, Any]:
         _metrics("Instances", "pool", "healthy_instances", "desired_instances"),
         _metrics("Utilization", "pool", "utilization"),
         _metrics("Queue depth", "pool", "queue_depth"),
-        _metrics("Request rate", "pool", "request_rate"),
+        _metrics("Request rate", "pool", "request_rate", "refusal_rate"),
         _metrics("Task latency", "pool", "response_time_p50", "response_time_p95", "response_time_p99"),
         _metrics("Waiting", "class", "wait_time_p50", "wait_time_p95", "wait_time_p99"),
         _metrics("Error rate", "pool", "error_rate"),

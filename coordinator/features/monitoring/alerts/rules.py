@@ -154,6 +154,17 @@ _SYMPTOMS = (
         pages=True,
         inhibited_by=_POOL_CAUSES,
     ),
+    # A pool that refuses turns keeps its queue short, so no rule about waiting notices it.
+    _rule(
+        "tasks_refused",
+        "refusal_rate > request_rate * 0.01 and pending_instances == 0",
+        "pool",
+        2,
+        "Turns are refused because of overload. Add workers, or raise instances_max; "
+        "`clusterctl capacity plan --users N` says how many you need.",
+        pages=True,
+        inhibited_by=_POOL_CAUSES,
+    ),
     _rule(
         "tasks_late",
         "overdue_time > 30s and pending_instances == 0",
@@ -240,6 +251,14 @@ _BUILT_IN = (
         pages=True,
     ),
     _rule(
+        "high_loop_usage",
+        "avg(loop_utilization, 1m) > 90",
+        "node",
+        5,
+        "The event loops are almost always busy. Add workers; see `clusterctl bottlenecks`.",
+        inhibited_by=["high_cpu_usage", "critical_cpu_usage"],
+    ),
+    _rule(
         "high_memory_usage",
         "memory_percent > 90 or host_memory_percent > 90",
         "node",
@@ -267,7 +286,14 @@ _BUILT_IN = (
         "Model calls are slow, or the provider has begun to hang. Check its status page.",
         inhibited_by=["provider_hanging"],
     ),
-    _rule("gpt_52_latency_high", "gpt_response_time > 5000", "pool", 10, "Model calls are slow.", channels=["slack"]),
+    _rule(
+        "gpt_52_latency_high",
+        "gpt_latency > 5000",
+        "pool",
+        10,
+        "The model is slow to begin its replies. Check the provider's status page, and stream long replies.",
+        channels=["slack"],
+    ),
     _rule("queue_backlog", "queue_depth > 100", "pool", 5, "Tasks are waiting. See `clusterctl scale status`."),
     _rule(
         "error_rate_spike",

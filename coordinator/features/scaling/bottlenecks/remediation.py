@@ -30,6 +30,7 @@ Outcome = Remediate | str
 """An action, or the reason why it is withheld."""
 
 HOST_FULL_PERCENT = 90
+LOOP_FULL_PERCENT = 80
 _ALL_OFF = CacheSwitches()
 _USAGE = {CPU.name: "cpu_percent", MEMORY.name: "memory_percent"}
 
@@ -67,6 +68,9 @@ class _Planner:
             if self._is_caused_by_neighbours(each):
                 each.withheld.append("all actions: other processes load the host more than this worker does")
                 continue
+            if each.signature == CPU.name and self._is_busy_with_shards(each.subject):
+                each.withheld.append("scale out: the load is on the worker's shards; add a worker that holds shards")
+                continue
             if each.signature == GPT.name and each.subject in outages:
                 each.withheld.append(f"scale out {each.subject}: the provider is not serving the present instances")
                 continue
@@ -98,6 +102,11 @@ class _Planner:
         values = self._metrics.values(Subject("node", bottleneck.subject))
         host = values.get(f"host_{metric}", 0)
         return host > HOST_FULL_PERCENT and values.get(metric, 0) < host / 2
+
+    def _is_busy_with_shards(self, node_id: str) -> bool:
+        values = self._metrics.values(Subject("node", node_id))
+        is_loop_full = values.get("worker_loop_utilization", 0) > LOOP_FULL_PERCENT
+        return is_loop_full and not self._state.nodes[node_id].is_stateless
 
     def _scale_out(self, pool: str, cause: Bottleneck) -> Outcome:
         settings, scale = self._config.scaling.pool(pool), POOL_SCALES.of(self._state).get(pool)

@@ -7,7 +7,12 @@ from coordinator.common.config.diagnostics import Report
 from coordinator.common.config.toml import KeyPath
 from coordinator.common.model.options import DAY_S, Range
 from coordinator.features.monitoring.expression import check_expression
-from coordinator.features.monitoring.provider import PROVIDER_FAILING, PROVIDER_HANGING, PROVIDER_UNAVAILABLE
+from coordinator.features.monitoring.provider import (
+    PROVIDER_FAILING,
+    PROVIDER_HANGING,
+    PROVIDER_THROTTLING,
+    PROVIDER_UNAVAILABLE,
+)
 from coordinator.features.monitoring.registry import MetricScope
 
 
@@ -30,6 +35,8 @@ NETWORK = Signature("network_congestion", "node", "high", "Review the network in
 DISK = Signature("disk_io", "node", "medium", "Upgrade the storage.")
 SIGNATURES = (PROVIDER, GPT, MEMORY, CPU, NETWORK, DISK)
 """Most severe first."""
+_LOOPS_FULL = "avg(loop_utilization, 30s) > 90"
+"""It is part of two indicators, because nothing else shows a worker that fills one core of sixteen, or its quota."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,17 +52,17 @@ class BottleneckSettings:
     """Minimum time between two scale-outs or two restarts in a pool, and between two cache changes on a worker."""
     provider_outage: tuple[str, ...] = (PROVIDER_UNAVAILABLE, PROVIDER_FAILING, PROVIDER_HANGING)
     """Indicators per pool, of which one is enough. There is no action, because more instances would not help."""
-    gpt_throttling: tuple[str, ...] = ("gpt_response_time > 5s", "gpt_tokens_per_min < 500", "queue_depth_gpt > 20")
+    gpt_throttling: tuple[str, ...] = PROVIDER_THROTTLING
     """Indicators per pool. The action is to scale out."""
     memory_pressure: tuple[str, ...] = (
         "memory_percent > 90 or host_memory_percent > 90",
-        "swap_usage > 50 or host_memory_percent > 95",
+        "memory_percent > 95 or host_memory_percent > 95 or (swap_usage > 50 and host_memory_percent > 80)",
         "gc_frequency > 10/min",
     )
     """Indicators per worker. The actions are to scale out and to restart the heaviest instance."""
     cpu_saturation: tuple[str, ...] = (
-        "cpu_percent > 95 or host_cpu_percent > 95",
-        "load_avg > cpu_cores * 2",
+        f"cpu_percent > 95 or host_cpu_percent > 95 or {_LOOPS_FULL}",
+        f"load_avg > cpu_cores * 2 or {_LOOPS_FULL}",
         "context_switches > 50000/s",
     )
     """Indicators per worker. The action is to scale out."""

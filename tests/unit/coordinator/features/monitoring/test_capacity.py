@@ -19,9 +19,9 @@ from coordinator.features.monitoring import capacity
         ("memory_percent", (75, 90, 95)),
         ("disk_percent", (80, 90, 95)),
         ("queue_depth", (50, 100, 200)),
-        ("response_time", (1_000, 3_000, 5_000)),
+        ("task_latency", (1_000, 3_000, 5_000)),
         ("error_rate", (1, 5, 10)),
-        ("gpt_response_time", (2_000, 5_000, 10_000)),
+        ("gpt_latency", (2_000, 5_000, 10_000)),
     ],
 )
 def test_a_level_starts_above_its_threshold(metric: str, thresholds: tuple[int, ...]) -> None:

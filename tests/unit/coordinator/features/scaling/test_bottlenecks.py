@@ -36,18 +36,20 @@ from tests.support.drivers.machine import MachineDriver
 
 POOL, W1, W2 = Subject("pool", "gpt"), Subject("node", "w1"), Subject("node", "w2")
 THRESHOLDS = {
-    "gpt_throttling": {"gpt_response_time": 5000, "gpt_tokens_per_min": 500, "queue_depth_gpt": 20},
+    "gpt_throttling": {"gpt_latency": 5000, "queue_depth_gpt": 20},
     "memory_pressure": {"memory_percent": 90, "swap_usage": 50, "gc_frequency": 10},
     "cpu_saturation": {"cpu_percent": 95, "load_avg": 8, "context_switches": 50_000},
     "network_congestion": {"network_latency": 200, "packet_loss": 1, "bandwidth_utilization": 90},
     "disk_io": {"disk_queue_depth": 10, "disk_utilization": 90, "io_wait": 20},
 }
 EXCEEDED = {
-    signature: {name: value + (-0.1 if "tokens" in name else 0.1) for name, value in values.items()}
-    for signature, values in THRESHOLDS.items()
+    signature: {name: value + 0.1 for name, value in values.items()} for signature, values in THRESHOLDS.items()
 }
-GPT, MEMORY, CPU, NETWORK, DISK = EXCEEDED.values()
-QUIET_HOST = {"host_cpu_percent": 0, "host_memory_percent": 0}
+CALM = {"gpt_calls_waiting": 0, "tasks_throttled": 0, "host_memory_percent": 85}
+"""Values that indicators need beside those above."""
+GPT = EXCEEDED["gpt_throttling"] | CALM
+_, MEMORY, CPU, NETWORK, DISK = EXCEEDED.values()
+QUIET_HOST = {"host_cpu_percent": 0, "loop_utilization": 0, "gpt_throttled_per_min": 0}
 
 
 class Fleet(MachineDriver):
@@ -124,13 +126,23 @@ def test_any_two_indicators_match(signature: str, severity: str) -> None:
         for exceeded in map(dict, combinations(EXCEEDED[signature].items(), count)):
             for others in (THRESHOLDS[signature], {}):
                 fleet = Fleet()
-                fleet.data[POOL if "gpt" in signature else W1] |= others | exceeded | (QUIET_HOST if others else {})
+                fleet.data[POOL if "gpt" in signature else W1] |= (
+                    CALM | others | exceeded | (QUIET_HOST if others else {})
+                )
                 fleet.wait(5)
                 assert [(each.signature, each.severity) for each in fleet.found] == [(signature, severity)] * (
                     count > 1
                 )
                 for found in fleet.found:
-                    assert sum(each.HasField("is_met") for each in found.indicators) == (3 if others else count)
+                    assert sum(each.HasField("is_met") for each in found.indicators) == (len(others) or count)
+
+
+def test_no_instance_is_added_for_the_load_on_shards() -> None:
+    """The report says what would help."""
+    fleet = Fleet()
+    fleet.data[W1] |= {"loop_utilization": 99, "worker_loop_utilization": 99}
+    assert not fleet.wait(60)
+    assert "add a worker that holds shards" in fleet.found[0].withheld[0]
 
 
 def test_a_bottleneck_must_last_and_outlives_an_election() -> None:

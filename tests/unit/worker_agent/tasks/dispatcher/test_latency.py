@@ -21,6 +21,7 @@ class Pool(Fleet):
     def check(self, wait_ms: int, first_output_ms: int, completion_ms: int) -> None:
         found = [self.observed[name] for name in ("wait_time", "first_output_time", "response_time")]
         assert found == [[wait_ms], [first_output_ms], [completion_ms]]
+        assert self.observed["task_latency"] == [first_output_ms]
 
 
 @pytest.fixture
@@ -109,3 +110,4 @@ def test_a_redrive_starts_a_new_clock(fleet: Pool) -> None:
     fleet.start()
     fleet.finish()
     assert (fleet.observed["wait_time"], fleet.observed["response_time"]) == ([0, 1_000], [1_000])
+    assert fleet.observed["task_latency"] == [1_000]

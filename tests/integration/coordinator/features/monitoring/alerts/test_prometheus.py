@@ -33,7 +33,7 @@ app = App()
 
 @app.task(pool="gpt")
 async def ask(ctx: Context) -> None:
-    for metric in ("gpt_response_time", "gpt_thinking_time", "gpt_tokens_per_min"):
+    for metric in ("gpt_latency", "gpt_response_time", "gpt_thinking_time", "gpt_tokens_per_min"):
         record(metric, 6000)
     record("gpt_cached_input_percent", 50)
 """
