@@ -2509,13 +2509,18 @@ class CapacityPlan(Record, proto="metrics.CapacityPlan"):
 class PlanCapacityResponse(Record, proto="metrics.PlanCapacityResponse"):
     """The resources for a load."""
 
+    workers: int = 0
+    """The workers to run: as measured, or else by the benchmark."""
+    answer: str = ""
+    """The same as a sentence."""
+    basis: str = ""
+    """What the answer rests on."""
     model: CapacityPlan = field(default_factory=CapacityPlan._absent)
-    """From a fixed model for heavy agents, with 5 users per instance. One that mostly waits for a model needs far
-    less."""
+    """The specification's formula, which assumes heavy agents with 5 users per instance."""
     measured: CapacityPlan = field(default_factory=CapacityPlan._absent)
-    """From the last day's use per active user; unset without enough history."""
+    """The users and instances from the cost of a turn at the last day's peak; unset without enough load."""
     growth: Sequence[CapacityPlan] = field(default_factory=list)
-    """The growth projection of the same model, which does not depend on the request."""
+    """The growth projection of the formula, which does not depend on the request."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

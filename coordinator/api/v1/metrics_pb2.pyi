@@ -711,7 +711,7 @@ class PlanCapacityRequest(_message.Message):
     users: _builtins.int
     """Concurrent users."""
     peak_factor: _builtins.float
-    """Peak load relative to normal load; 1.5 if unset."""
+    """Multiplies the users. If unset, it is 1, and 1.5 in the specification's formula."""
     def __init__(
         self,
         *,
@@ -734,31 +734,43 @@ class PlanCapacityResponse(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    WORKERS_FIELD_NUMBER: _builtins.int
+    ANSWER_FIELD_NUMBER: _builtins.int
+    BASIS_FIELD_NUMBER: _builtins.int
     MODEL_FIELD_NUMBER: _builtins.int
     MEASURED_FIELD_NUMBER: _builtins.int
     GROWTH_FIELD_NUMBER: _builtins.int
+    workers: _builtins.int
+    """The workers to run: as measured, or else by the benchmark."""
+    answer: _builtins.str
+    """The same as a sentence."""
+    basis: _builtins.str
+    """What the answer rests on."""
     @_builtins.property
     def model(self) -> Global___CapacityPlan:
-        """From a fixed model for heavy agents, with 5 users per instance. One that mostly waits for a model needs far less."""
+        """The specification's formula, which assumes heavy agents with 5 users per instance."""
 
     @_builtins.property
     def measured(self) -> Global___CapacityPlan:
-        """From the last day's use per active user; unset without enough history."""
+        """The users and instances from the cost of a turn at the last day's peak; unset without enough load."""
 
     @_builtins.property
     def growth(self) -> _containers.RepeatedCompositeFieldContainer[Global___CapacityPlan]:
-        """The growth projection of the same model, which does not depend on the request."""
+        """The growth projection of the formula, which does not depend on the request."""
 
     def __init__(
         self,
         *,
+        workers: _builtins.int = ...,
+        answer: _builtins.str = ...,
+        basis: _builtins.str = ...,
         model: Global___CapacityPlan | None = ...,
         measured: Global___CapacityPlan | None = ...,
         growth: _abc.Iterable[Global___CapacityPlan] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["measured", b"measured", "model", b"model"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["growth", b"growth", "measured", b"measured", "model", b"model"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "basis", b"basis", "growth", b"growth", "measured", b"measured", "model", b"model", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

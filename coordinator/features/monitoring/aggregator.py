@@ -303,6 +303,11 @@ class Aggregator:
         published = {name for values in self._published.values() for name in values}
         cluster |= combine([Sample(pool) for pool in pools], {*_POOL_TOTALS, *published} - cluster.keys())
         cluster["shards_unavailable"] = sum(unserved_primaries(state).values())
+        holders = [worker.own.values for name, worker in self._workers.items() if name in state.shard_index]
+        loops = [values["worker_loop_utilization"] for values in holders if "worker_loop_utilization" in values]
+        if loops:
+            cluster["shard_workers"] = len(loops)
+            cluster["shard_loop_utilization"] = sum(loops) / len(loops)
 
 
 def _decode(messages: Iterable[MetricSample]) -> dict[Subject, Sample]:

@@ -1,9 +1,9 @@
-"""Capacity levels, the planning model and the growth projection. Pure."""
+"""Capacity levels, and the specification's planning formula and growth projection. Pure."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 
 from coordinator.api.v1.metrics_pb2 import CapacityIndicator, CapacityPlan, GetCapacityResponse
 from coordinator.common.model.errors import InvalidRequest
@@ -30,10 +30,6 @@ ALTERNATIVES = {
 }
 """The metric and title that replace an indicator while their value is higher."""
 
-STREAMS_PER_WORKER = 100
-"""The replies that a two-core worker streams at once; see "Streaming" in tools/benchmarks/README.md."""
-
-# The planning model is an assumption about heavy agents, such as those that each drive a browser.
 USERS_PER_INSTANCE = 5
 PEAK_FACTOR = 1.5
 # A base instance has 2 cores and 4 GB. A reasoning model's long calls need 1.5 times the CPU and twice the memory.
@@ -45,14 +41,10 @@ GROWTH_USERS = {"Month 1": 10, "Month 3": 50, "Month 6": 100, "Month 12": 250, "
 GROWTH_INSTANCES_MIN = 3
 USERS_MAX = 10**9
 PEAK_FACTOR_MAX = 1_000
-
-TARGET_UTILIZATION = 0.7
-MEASURED_MINUTES_MIN = 5
-MEASURED_CLUSTER_METRICS = ("active_users", "total_instances")
-MEASURED_POOL_METRICS = ("busy_slots", "slots", "total_instances", "cpu_cores_used", "memory_bytes")
-
-Usage = Mapping[str, Mapping[int, float]]
-"""The history of one subject, by metric and minute."""
+FORMULA_NOTE = (
+    f"The specification's formula assumes heavy agents with {USERS_PER_INSTANCE} users on an instance, and measures "
+    "nothing."
+)
 
 
 def assess(values: Mapping[str, float]) -> GetCapacityResponse:
@@ -73,12 +65,12 @@ def assess(values: Mapping[str, float]) -> GetCapacityResponse:
 
 
 def plan(users: int, peak_factor: float = PEAK_FACTOR, instances_min: int = 0) -> CapacityPlan:
-    """Return the resources that the model requires for concurrent users. Raises InvalidRequest."""
+    """Return the resources that the formula requires for concurrent users. Raises InvalidRequest."""
     if not 0 <= users <= USERS_MAX:
         raise InvalidRequest(f"invalid number of users {users}; use 0 to {USERS_MAX}")
     if not 1 <= peak_factor <= PEAK_FACTOR_MAX:
         raise InvalidRequest(f"invalid peak factor {peak_factor:g}; use 1 to {PEAK_FACTOR_MAX}")
-    instances = max(instances_min, _ceil(_ceil(users / USERS_PER_INSTANCE) * peak_factor))
+    instances = max(instances_min, round_up(round_up(users / USERS_PER_INSTANCE) * peak_factor))
     return CapacityPlan(
         users=users,
         instances=instances,
@@ -86,17 +78,6 @@ def plan(users: int, peak_factor: float = PEAK_FACTOR, instances_min: int = 0) -
         memory_gb=instances * INSTANCE_MEMORY_GB,
         disk_gb=instances * INSTANCE_DISK_GB,
         network_mbps=instances * INSTANCE_NETWORK_MBPS,
-    )
-
-
-def scope_note(users: int, peak_factor: float) -> str:
-    """Say which agents the planning model is for, and what the others need for the same load."""
-    workers = max(1, _ceil(users * peak_factor / STREAMS_PER_WORKER))
-    return (
-        f"An agent that mostly waits for a model needs about {workers:,} two-core worker{'' if workers == 1 else 's'} "
-        f"for {users:,} concurrent users, and one to spare: the benchmarks measured {STREAMS_PER_WORKER} streaming "
-        f"replies on each. The figures for heavy agents, such as those that each drive a browser, are not measured. "
-        f"They assume {USERS_PER_INSTANCE} users per instance."
     )
 
 
@@ -108,37 +89,6 @@ def growth(peak_factor: float = 1.0) -> list[CapacityPlan]:
     return plans
 
 
-def plan_from_usage(users: int, peak_factor: float, cluster: Usage, pools: Sequence[Usage]) -> CapacityPlan | None:
-    """Extrapolate the use per active user linearly, at 70% utilization. Return None without enough history.
-
-    Disk space and bandwidth are measured only per host, so they are left unset.
-    """
-    minutes = [at_ms for at_ms, count in cluster["active_users"].items() if count]
-    if len(minutes) < MEASURED_MINUTES_MIN:
-        return None
-
-    def mean(usage: Usage, metric: str) -> float:
-        return sum(usage[metric].get(at_ms, 0) for at_ms in minutes) / len(minutes)
-
-    def total(metric: str) -> float:
-        return sum(mean(pool, metric) for pool in pools)
-
-    pools = [pool for pool in pools if mean(pool, "slots")]
-    if not total("total_instances") or not total("memory_bytes"):
-        return None
-    scale = users * peak_factor / mean(cluster, "active_users") / TARGET_UTILIZATION
-    # Sums over pools count an instance once for each pool that it serves.
-    distinct = mean(cluster, "total_instances") / total("total_instances")
-    needed = [scale * mean(pool, "total_instances") * mean(pool, "busy_slots") / mean(pool, "slots") for pool in pools]
-    instances = max(1, _ceil(max(*needed, distinct * sum(map(_ceil, needed)))))
-    return CapacityPlan(
-        users=users,
-        instances=instances,
-        cpu_cores=round(scale * distinct * total("cpu_cores_used"), 2),
-        memory_gb=round(instances * total("memory_bytes") / total("total_instances") / TARGET_UTILIZATION / 2**30, 2),
-    )
-
-
-def _ceil(value: float) -> int:
+def round_up(value: float) -> int:
     """Round up, ignoring floating-point error: 50 * 1.1 is 55.00000000000001."""
     return math.ceil(round(value, 6))

@@ -107,11 +107,11 @@ class AsyncMetricsClient(Namespace):
         return from_proto(records.GetCapacityResponse, response)
 
     async def plan(self, users: int, peak_factor: float | None = None) -> records.PlanCapacityResponse:
-        """Return the resources for concurrent users, by the model and by measured use, and the growth projection.
+        """Return the workers that a number of users needs, and the specification's formula for comparison.
 
         Args:
-            users: The number of concurrent users.
-            peak_factor: The ratio of peak to average load. By default, that of `clusterctl capacity plan`.
+            users: The users who are active in the busiest five minutes.
+            peak_factor: Multiplies `users`. By default 1, and 1.5 in the formula.
         """
         request = metrics_pb2.PlanCapacityRequest(users=users, peak_factor=peak_factor)
         response = await self._masters.call(lambda link: link.stub(MetricsServiceStub).PlanCapacity, request)

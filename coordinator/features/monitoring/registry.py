@@ -185,6 +185,8 @@ METRICS: dict[str, Metric] = {
     **_define(
         "leader",
         (),
+        ("shard_workers", "", "sum", "Workers that hold shards and report their utilization."),
+        ("shard_loop_utilization", "%", "mean", "Their mean worker_loop_utilization."),
         ("shards_unavailable", "", "sum", "Shards without a serving primary."),
         ("shards_under_replicated", "", "sum", "Shards that lack an in-sync replica; no data during a restart."),
         ("masters_unavailable", "", "sum", "Masters that do not follow the leader, or do not vote."),

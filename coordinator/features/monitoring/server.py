@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import math
-from collections import defaultdict
 from collections.abc import Iterable
 
 from coordinator.api.v1 import cluster_pb2, metrics_pb2, metrics_pb2_grpc
@@ -16,12 +15,13 @@ from coordinator.features.monitoring.histograms import availability, queries, st
 from coordinator.features.monitoring.histograms.keeper import Histograms
 from coordinator.features.monitoring.history import DAY_MS, HOUR_MS, MINUTE_MS, History
 from coordinator.features.monitoring.monitor import Monitor
+from coordinator.features.monitoring.planning.answer import plan_capacity
+from coordinator.features.monitoring.planning.peak import read_peak
 from coordinator.features.monitoring.registry import (
     CLUSTER,
     METRICS,
     NAMES_BY_SCOPE,
     PERCENTILES,
-    MetricScope,
     Subject,
     find_metric,
     parse_scope,
@@ -106,16 +106,9 @@ class MetricsService(metrics_pb2_grpc.MetricsServiceServicer):
     async def PlanCapacity(
         self, request: metrics_pb2.PlanCapacityRequest, context: Call
     ) -> metrics_pb2.PlanCapacityResponse:
-        peak_factor = request.peak_factor if request.HasField("peak_factor") else capacity.PEAK_FACTOR
-        model, now_ms = capacity.plan(request.users, peak_factor), self._master.clock.wall_ms()
-
-        def measure(history: History) -> metrics_pb2.CapacityPlan | None:
-            cluster = _read_usage(history, "cluster", capacity.MEASURED_CLUSTER_METRICS, now_ms)[""]
-            pools = _read_usage(history, "pool", capacity.MEASURED_POOL_METRICS, now_ms)
-            return capacity.plan_from_usage(request.users, peak_factor, cluster, list(pools.values()))
-
-        measured = await self._monitor.use_history(measure)
-        return metrics_pb2.PlanCapacityResponse(model=model, measured=measured, growth=capacity.growth())
+        peak_factor = request.peak_factor if request.HasField("peak_factor") else None
+        peak = await self._monitor.use_history(read_peak, self._master.clock.wall_ms())
+        return plan_capacity(request.users, peak_factor, peak)
 
     async def GetLatestFrames(
         self, request: metrics_pb2.GetLatestFramesRequest, context: Call
@@ -148,17 +141,6 @@ def _step_ms(step_s: float) -> int:
     if not 0 <= step_s <= STEP_S_MAX:
         raise InvalidRequest(f"invalid step of {step_s:g} s; use a positive step of at most a year")
     return math.ceil(step_s * 1000)
-
-
-def _read_usage(
-    history: History, scope: MetricScope, metrics: Iterable[str], now_ms: int
-) -> defaultdict[str, dict[str, dict[int, float]]]:
-    """Return the last day's values by subject name, metric and minute."""
-    usage: defaultdict[str, dict[str, dict[int, float]]] = defaultdict(lambda: defaultdict(dict))
-    for metric in metrics:
-        for name, points in history.query(metric, scope, "", now_ms - DAY_MS, now_ms, MINUTE_MS).items():
-            usage[name][metric] = dict(points)
-    return usage
 
 
 async def render_exposition(master: Master) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coordinator.features.monitoring.capacity import PEAK_FACTOR, scope_note
+from coordinator.features.monitoring.capacity import FORMULA_NOTE
 from coordinator.ui.charts import FORECAST_AHEAD_MS, read_history, scaling_figure
 from coordinator.ui.period import read_period
 from coordinator.ui.routing import Action, Context, Done, PageRoute, View, gather
@@ -12,7 +12,8 @@ PLAN_REFRESH_S = 60.0
 
 
 async def _scaling(view: View) -> Context:
-    users, peak = view.number("users", int, "100"), view.number("peak", float, str(PEAK_FACTOR))
+    users = view.number("users", int, "100")
+    peak = view.number("peak", float) if view.text("peak") else None
     context = await gather(
         scaling=view.read(view.cluster.scaling.status),
         plan=view.read(view.cluster.metrics.plan, users, peak, interval_s=PLAN_REFRESH_S),
@@ -20,8 +21,7 @@ async def _scaling(view: View) -> Context:
     pools = {each.pool: each for each in context["scaling"].pools} if context["scaling"] else {}
     name = view.text("pool") or min(pools, default="")
     context |= {"users": users, "peak": peak, "pools": pools, "pool": pools.get(name)}
-    if context["plan"]:  # Otherwise the numbers may be invalid.
-        context["plan_scope"] = scope_note(users, peak)
+    context["formula_note"] = FORMULA_NOTE
     return context | await _pool(view, name) if name else context
 
 

@@ -14,6 +14,7 @@ from coordinator.common.model.errors import CoordinatorError
 from coordinator.features.monitoring import capacity as model
 from coordinator.features.monitoring.cli.formatting import format_value
 from coordinator.features.monitoring.client import MetricsClient
+from coordinator.features.monitoring.planning.answer import plan_capacity
 
 MEASURE_TIMEOUT_S = 3.0
 RESOURCES = ("Instances", "CPU cores", "Memory (GB)", "Disk (GB)", "Network (Mbit/s)")
@@ -52,48 +53,41 @@ def show(session: Session, pool: str) -> None:
 
 
 @capacity.command()
-@click.option("--users", type=int, required=True, help="Concurrent users.")
-@click.option("--peak", type=float, default=model.PEAK_FACTOR, show_default=True, help=PEAK_HELP)
+@click.option("--users", type=int, required=True, help="Users who are active in the busiest five minutes.")
+@click.option("--peak", type=float, help="Multiply the users by this. [default: 1, and 1.5 with --formula]")
+@click.option("--formula", is_flag=True, help="Also show the specification's formula for heavy agents.")
 @pass_session
-def plan(session: Session, users: int, peak: float) -> None:
-    """Estimate the resources for a number of users.
+def plan(session: Session, users: int, peak: float | None, formula: bool) -> None:
+    """Say how many workers a number of users needs.
 
-    It gives the workers for an agent that mostly waits for a model, from the benchmarks, and a table for heavy agents,
-    which assumes 5 users per instance. Neither needs a cluster. If one is running, a second column extrapolates from
-    its use per active user.
+    It measures what a turn cost at the last day's peak, and plans for 70% utilization. Without a cluster, or before
+    it has had some load, it uses the benchmark's figure for streaming chat.
 
     \b
     Examples:
-      clusterctl capacity plan --users 100
-      clusterctl capacity plan --users 500 --peak 2
+      clusterctl capacity plan --users 500
+      clusterctl capacity plan --users 100 --peak 2 --formula
     """
-    response = PlanCapacityResponse(
-        model=from_proto(CapacityPlan, model.plan(users, peak)),
-        growth=[from_proto(CapacityPlan, each) for each in model.growth()],
-    )
+    response = from_proto(PlanCapacityResponse, plan_capacity(users, peak, None))
     session.timeout_s = min(session.timeout_s, MEASURE_TIMEOUT_S)
+    notes = []
     try:
         response = session.client(MetricsClient).plan(users, peak)
-        note = f"No measured use: it needs {model.MEASURED_MINUTES_MIN} minutes with active users in the last day."
     except CoordinatorError as error:
-        note = f"No measured use: {error}"
-    plans = {"HEAVY AGENTS": response.model}
-    if response.measured:
-        plans["MEASURED"] = response.measured
-        note = (
-            f"MEASURED extrapolates the last day's use per active user, at {model.TARGET_UTILIZATION:.0%} utilization."
-        )
-    columns = [Column("RESOURCE"), *(Column(title, right=True) for title in plans)]
-    rows = list(zip(RESOURCES, *map(_resources, plans.values()), strict=True))
-    scope = paragraph(model.scope_note(users, peak))
-    session.show(response, lambda: join_sections(scope, table(columns, rows), paragraph(note)))
+        notes.append(f"Cannot read the cluster's measurements: {error}")
+    sections = [paragraph(text) for text in (response.answer, response.basis, *notes)]
+    if formula:
+        columns = [Column("RESOURCE"), Column("FORMULA", right=True)]
+        rows = list(zip(RESOURCES, _resources(response.model), strict=True))
+        sections += [paragraph(model.FORMULA_NOTE), table(columns, rows)]
+    session.show(response, lambda: join_sections(*sections))
 
 
 @capacity.command()
 @click.option("--peak", type=float, default=1.0, show_default=True, help=PEAK_HELP)
 @pass_session
 def growth(session: Session, peak: float) -> None:
-    """Project the resources of heavy agents for the first two years.
+    """Project the first two years by the specification's formula.
 
     Every row has at least 3 instances. This command needs no cluster.
 
@@ -104,7 +98,7 @@ def growth(session: Session, peak: float) -> None:
     plans = [from_proto(CapacityPlan, each) for each in model.growth(peak)]
     columns = [Column("TIMELINE"), *(Column(title.upper(), right=True) for title in ("Users", *RESOURCES))]
     rows = [[each.timeline, str(each.users), *_resources(each)] for each in plans]
-    scope = paragraph(model.scope_note(plans[-1].users, peak))
+    scope = paragraph(f"{model.FORMULA_NOTE} For your app, run `clusterctl capacity plan`.")
     session.show({"growth": [to_plain(each) for each in plans]}, lambda: join_sections(scope, table(columns, rows)))
 
 

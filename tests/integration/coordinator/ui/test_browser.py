@@ -245,7 +245,7 @@ async def test_scaling_page_shows_decisions_and_plans(page: Page, client: Cluste
     client.scaling.set_size("default", 3)
     await page.get_by_label("Concurrent users").fill("1000")
     await page.keyboard.press("Enter")
-    await expect(row(page, "Capacity planner", "Heavy agents")).to_contain_text("2,400")
+    await expect(row(page, "The specification's formula", "Heavy agents")).to_contain_text("2,400")
     assert "users=1000" in page.url
     await expect(page.locator(".legend")).to_contain_text("Instances")
 
@@ -298,7 +298,7 @@ async def test_every_section_by_keyboard_on_a_phone(page: Page) -> None:
         assert await page.evaluate("document.documentElement.scrollWidth") == 400, name
         await expect(page.locator("main img")).to_have_count(0)
     await expect(page.locator("html")).to_have_attribute("data-theme", "dark")
-    await expect(page.locator(".tile")).to_have_count(7)
+    await expect(page.locator(".tile")).to_have_count(8)
     await expect(card(page, "Bottleneck")).to_contain_text("cpu_cores")  # On a busy host, CPU saturation comes first.
     await expect(card(page, "CPU usage").locator(".js-line").first).to_be_attached()
 

@@ -130,7 +130,8 @@ def test_demand_without_instances_and_history_survive_a_failover(
     data = cluster.directory / cluster.config.data_directory
     start_ms = (int(time.time()) // 3600 - 3) * HOUR_MS
     minutes = range(start_ms, start_ms + HOUR_MS, MINUTE_MS)
-    usage = {"active_users": 5, "total_instances": 1, "slots": 10, "busy_slots": 7, "memory_bytes": 2**30}
+    usage = {"active_users": 5, "total_instances": 1, "slot_utilization": 70, "busy_slots": 70}
+    usage |= {"request_rate": 7, "service_time": 10_000}
     history = History(data / new / HISTORY_FILE)
     history.restore("cluster", MINUTE_MS, [pack("cluster", at_ms, {"": usage}) for at_ms in minutes])
     history.restore("pool", MINUTE_MS, [pack("pool", at_ms, {"gpt": usage}) for at_ms in minutes])
@@ -141,4 +142,4 @@ def test_demand_without_instances_and_history_survive_a_failover(
     with cluster.client([old]) as local:
         wait_until(lambda: local.metrics.plan(100).measured, "it has copied the history")
     address = next(master.grpc_address for master in cluster.config.masters if master.id == old)
-    assert "HEAVY AGENTS  MEASURED" in Cli(capsys)(f"--address {address} capacity plan --users 100")
+    assert "run 20 workers" in Cli(capsys)(f"--address {address} capacity plan --users 100")

@@ -51,33 +51,16 @@ def test_invalid_loads_are_refused(users: int, peak: float) -> None:
         capacity.plan(users, peak)
 
 
-@pytest.mark.parametrize(("instances", "expected"), [(2, (20, 20, 40)), (4, (30, 40, 60))], ids=["shared", "separate"])
-def test_measured_use_is_extrapolated(instances: int, expected: tuple[int, ...]) -> None:
-    """Two pools of two instances each, at 70% and 35%, grow tenfold. Shared instances follow the busier pool."""
-
-    def usage(minutes: int = 5, **values: float) -> capacity.Usage:
-        return {metric: dict.fromkeys(range(minutes), value) for metric, value in values.items()}
-
-    pools = [
-        usage(busy_slots=busy, slots=20, total_instances=2, cpu_cores_used=1.4, memory_bytes=2.8 * 2**30)
-        for busy in (14, 7)
-    ]
-    plan = capacity.plan_from_usage(50, 2, usage(active_users=10, total_instances=instances), pools)
-    assert plan is not None
-    assert (plan.instances, plan.cpu_cores, plan.memory_gb) == expected
-    assert capacity.plan_from_usage(50, 2, usage(4, active_users=10, total_instances=instances), pools) is None
-
-
 @pytest.mark.parametrize(
     ("command", "status", "expected"),
     [
         (
-            "capacity plan --users 100",
+            "capacity plan --users 100 --formula",
             0,
             "Instances 30 CPU cores 90 Memory (GB) 240 Disk (GB) 300 Network (Mbit/s) 3000",
         ),
-        ("capacity plan --users 100", 0, "waits for a model needs about 2 two-core workers for 100 concurrent users"),
-        ("capacity growth", 0, "needs about 5 two-core workers for 500 concurrent users"),
+        ("capacity plan --users 100", 0, "For 100 users at the peak, run 1 worker with 2 cores"),
+        ("capacity growth", 0, "The specification's formula"),
         ("capacity growth", 0, "Year 2 500 100 300 800 1000"),
         ("metrics list", 0, "cpu_percent % pool,node"),
         ("metrics list -o yaml", 0, "name: cpu_percent"),

@@ -1,0 +1,77 @@
+"""Find the last day's peak in the history of metrics."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from coordinator.features.monitoring.history import DAY_MS, MINUTE_MS, History
+from coordinator.features.monitoring.registry import MetricScope
+
+STEP_MS = 10_000
+AROUND_MS = 10 * MINUTE_MS
+PEAK_SHARE = 0.8
+"""The samples with this share of the busiest minute's load belong to the peak."""
+PEAK_SAMPLES_MIN = 3
+_COMMON = ("busy_slots", "total_instances", "cpu_cores")
+_METRICS: dict[MetricScope, tuple[str, ...]] = {
+    "cluster": (*_COMMON, "active_users", "request_rate", "service_time", "shard_workers", "shard_loop_utilization"),
+    "pool": (*_COMMON, "demand", "slot_utilization", "loop_utilization", "memory_utilization"),
+}
+
+Values = Mapping[str, float]
+"""The metrics of one subject at one time. A missing one reads as 0."""
+
+
+class Usage(NamedTuple):
+    """The samples of the cluster or of a pool."""
+
+    peak: Sequence[Values]
+    day: Sequence[Values]
+
+
+class Peak(NamedTuple):
+    """The time at which the cluster did the most work."""
+
+    cluster: Usage
+    pools: Mapping[str, Usage]
+
+
+def read_peak(history: History, now_ms: int) -> Peak | None:
+    """Return the last day's peak, or None if no load has lasted for half a minute."""
+
+    def read(scope: MetricScope, start_ms: int, end_ms: int, step_ms: int) -> dict[str, dict[int, dict[str, float]]]:
+        samples = defaultdict[str, dict[int, dict[str, float]]](dict)
+        for metric in _METRICS[scope]:
+            for name, points in history.query(metric, scope, "", start_ms, end_ms, step_ms).items():
+                for at_ms, value in points:
+                    samples[name].setdefault(at_ms, defaultdict(float))[metric] = value
+        return samples
+
+    day = (now_ms - DAY_MS, now_ms, MINUTE_MS)
+    minutes = read("cluster", *day)[""]
+    busiest_ms = max(minutes, key=lambda at_ms: _load(minutes[at_ms]), default=None)
+    if busiest_ms is None:
+        return None
+
+    # A minute in which the load rose or fell mixes two states, so look closer.
+    around = (busiest_ms - AROUND_MS, busiest_ms + AROUND_MS, STEP_MS)
+    cluster = read("cluster", *around)[""]
+    load_min = PEAK_SHARE * _load(minutes[busiest_ms])
+    times_ms = [at_ms for at_ms, values in cluster.items() if _load(values) > load_min]
+    if len(times_ms) < PEAK_SAMPLES_MIN:
+        return None
+
+    def usage(close: Mapping[int, Values], by_minute: Mapping[int, Values]) -> Usage:
+        peak = [close[at_ms] for at_ms in times_ms if at_ms in close]
+        return Usage(peak=peak, day=[*close.values(), *by_minute.values()])
+
+    pool_minutes = read("pool", *day)
+    pools = {name: usage(samples, pool_minutes[name]) for name, samples in read("pool", *around).items()}
+    return Peak(cluster=usage(cluster, minutes), pools=pools)
+
+
+def _load(values: Values) -> float:
+    """Return the running turns that the arrivals explain. Turns that pile up in an outage cost nothing."""
+    return min(values["busy_slots"], values["request_rate"] * values["service_time"] / 1000)
