@@ -46,7 +46,7 @@ jobs:
           python-version: ${{ matrix.python }}
       - name: Static checks and the default tier
         if: runner.os == 'Linux'
-        run: tools/test
+        run: PYTHON=python tools/test # The matrix's version, even if the runner has a newer one.
       - name: Windows tier
         if: runner.os == 'Windows'
         env:

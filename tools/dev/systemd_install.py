@@ -16,6 +16,7 @@ import time
 from pathlib import Path
 
 from tools.dev import environment
+from tools.dev.check_python import is_in_home_directory
 from tools.dev.environment import ROOT, InstallError, python_of, run
 
 TOOL = "deploy/systemd/install"
@@ -36,7 +37,8 @@ def main(arguments: list[str]) -> None:
     options = _parse(arguments)
     if sys.platform != "linux" or os.geteuid() != 0 or not shutil.which("systemctl"):
         raise InstallError("needs root on Linux with systemd; run it with sudo")
-    if (python := Path(sys.executable).resolve()).parts[1] in ("home", "root"):
+    if is_in_home_directory():
+        python = Path(sys.executable).resolve()
         raise InstallError(f"services cannot read {python}; name a system-wide Python with PYTHON=/usr/bin/python3")
     os.umask(0o022)
     try:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -16,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from tools.dev import environment as environments
+from tools.dev.check_python import PYTHON_MAX
 from tools.dev.environment import ROOT
 
 
@@ -172,7 +174,52 @@ def test_missing_python_gives_a_one_line_error(tmp_path: Path) -> None:
     )
     assert done.returncode == 1
     assert done.stderr.count("\n") == 1
-    assert "needs Python 3.11 or later" in done.stderr
+    assert "needs Python 3.11 to 3.14" in done.stderr
+
+
+def choose_python(directory: Path, pythons: dict[str, str], tool: str = "quickstart", **variables: str) -> str:
+    """Return the command that a tool starts with. Each of `pythons` runs its statement before it is checked."""
+    (directory / "dirname").symlink_to(str(shutil.which("dirname")))
+    for name, statement in pythons.items():
+        code = f"import runpy, sys; {statement}; del sys.argv[:2]; runpy.run_path(sys.argv[0], run_name='__main__')"
+        check = shlex.join([sys.executable, "-c", code])
+        (directory / name).write_text(f'#!/bin/sh\ncase "$2" in *bootstrap.py) echo {name};; *) {check} "$@";; esac\n')
+        (directory / name).chmod(0o755)
+    environment = {"PATH": str(directory), **variables}
+    return subprocess.check_output([ROOT / "tools" / tool], env=environment, text=True).strip()
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        pytest.param("sys.exit(127)", id="dead shim"),
+        pytest.param("sys.version_info = (3, 99, 0)", id="too new"),
+        pytest.param("sys.modules.update(pip=None, ensurepip=None)", id="no pip"),
+        pytest.param("sys.modules.update(_sqlite3=None)", id="no sqlite"),
+    ],
+)
+def test_the_newest_python_that_works_is_chosen(tmp_path: Path, fault: str) -> None:
+    """A newer version goes before the system's default, unless it is broken."""
+    assert choose_python(tmp_path, {"python3": "pass", "python3.13": "pass", "python3.14": fault}) == "python3.13"
+
+
+def test_a_named_python_is_used(tmp_path: Path) -> None:
+    """PYTHON goes before a newer version."""
+    assert choose_python(tmp_path, {"mine": "pass", "python3.14": "pass"}, PYTHON="mine") == "mine"
+
+
+def test_install_keeps_to_the_active_environment(tmp_path: Path) -> None:
+    """A newer Python further down the PATH is outside that environment."""
+    assert choose_python(tmp_path, {"python3": "pass", "python3.14": "pass"}, "install") == "python3"
+
+
+def test_images_and_launchers_follow_the_newest_supported_python() -> None:
+    """A new classifier in pyproject.toml cannot leave them behind."""
+    newest = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())[-1]
+    assert newest == ".".join(map(str, PYTHON_MAX))
+    assert f"in python{newest} " in (ROOT / "tools/dev/run").read_text()
+    for name in ("Dockerfile", "Dockerfile.windows"):
+        assert f"ARG BASE=python:{newest}-" in (ROOT / "tools/deploy/docker" / name).read_text()
 
 
 def test_unknown_tool_is_a_usage_error() -> None:

@@ -1,13 +1,14 @@
 # One image for masters, workers and clusterctl. From the root of the checkout:
 #   docker build -f tools/deploy/docker/Dockerfile -t fleet-coordinator .
 # APT_PACKAGES adds programs for the sandbox. For ctx.browser, add "browser" to EXTRAS and set APT_PACKAGES=chromium.
-FROM python:3.11-slim-bookworm AS build
+ARG BASE=python:3.14-slim-bookworm
+FROM $BASE AS build
 ARG EXTRAS=kubernetes,llm,postgres,rabbitmq,redis,residents,s3
 COPY . /source
 RUN python -m venv /opt/venv \
     && /opt/venv/bin/python /source/tools/dev/bootstrap.py install "server,$EXTRAS"
 
-FROM python:3.11-slim-bookworm
+FROM $BASE
 ARG APT_PACKAGES=""
 RUN apt-get update && apt-get install -y --no-install-recommends bubblewrap curl $APT_PACKAGES \
     && rm -rf /var/lib/apt/lists/*

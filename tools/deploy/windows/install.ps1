@@ -6,7 +6,7 @@ Install Fleet Coordinator from this checkout, and start one service.
 
 .DESCRIPTION
 Creates a virtual environment under Program Files on first use, and runs `clusterctl service install`.
-Needs Python 3.11 or later, installed for all users. See tools\docs\deploy\windows.md.
+Needs Python 3.11 to 3.14, installed for all users. See tools\docs\deploy\windows.md.
 
 .EXAMPLE
 tools\deploy\windows\install.ps1 master -Id m1 -Config C:\Cluster\cluster.toml -AllowFrom 10.0.0.0/24
@@ -28,7 +28,8 @@ param(
     [string]$Account,
     # Addresses or subnets that the firewall admits to this Python interpreter. By default, no rule is added.
     [string[]]$AllowFrom,
-    [string]$Python = 'py',
+    # By default, the newest supported one that is installed for all users.
+    [string]$Python,
     [string]$Destination = "$env:ProgramFiles\FleetCoordinator"
 )
 
@@ -44,10 +45,25 @@ $interpreter = Join-Path $Destination 'Scripts\python.exe'
 $clusterctl = Join-Path $Destination 'Scripts\clusterctl.exe'
 $printBase = '-c', 'import sys; print(sys._base_executable)'
 
+# Services cannot read a user's profile, and that user could replace the code that they run.
+$inProfile = "$(Split-Path $env:USERPROFILE)\*"
+
+function Find-Python {
+    # The launcher lists its interpreters with the newest first. By itself it would take that one, even if unsupported.
+    foreach ($line in Invoke-Program 'py' '-0p') {
+        if ($line -notmatch '[A-Z]:\\.*\.exe') { continue }
+        $candidate = $Matches[0]
+        if ($candidate -like $inProfile -or -not (Test-Path -LiteralPath $candidate)) { continue }
+        $null = & $candidate -B (Join-Path $checkout 'tools\dev\check_python.py') install
+        if (-not $LASTEXITCODE) { return $candidate }
+    }
+    throw 'found no Python 3.11 to 3.14 that is installed for all users; install one, or name it with -Python'
+}
+
 if (-not (Test-Path -LiteralPath $clusterctl)) {
+    if (-not $Python) { $Python = Find-Python }
     $base = Invoke-Program $Python $printBase
-    # Services cannot read a user's profile, and that user could replace the code that they run.
-    if ($base -like "$(Split-Path $env:USERPROFILE)\*") {
+    if ($base -like $inProfile) {
         throw "$base is in a user profile; install Python for all users, and name it with -Python"
     }
     Invoke-Program $base ('-m', 'venv', $Destination)

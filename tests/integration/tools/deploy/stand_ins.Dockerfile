@@ -1,5 +1,5 @@
 # Debian's builds of the third-party servers, so that the tests need no registry. The context holds `consul`.
-FROM python:3.11-slim-bookworm AS servers
+FROM python:3.14-slim-bookworm AS servers
 RUN apt-get update && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends \
     nginx postgresql prometheus rabbitmq-server redis-server
 COPY consul /usr/local/bin/
@@ -23,5 +23,5 @@ CMD echo "$POSTGRES_PASSWORD" > /tmp/password && initdb -U "$POSTGRES_USER" --pw
     && echo "host all all all scram-sha-256" >> $PGDATA/pg_hba.conf && exec postgres -h 0.0.0.0
 
 # Kubernetes' pause container, and Grafana, which Debian lacks.
-FROM python:3.11-slim-bookworm AS idle
+FROM python:3.14-slim-bookworm AS idle
 CMD ["python", "-c", "import signal as s; s.signal(s.SIGCHLD, s.SIG_IGN); s.signal(s.SIGTERM, lambda *_: exit()); s.pause()"]

@@ -8,7 +8,7 @@ import pytest
 from coordinator.api.v1.catalog_pb2 import AppInstance, Catalog
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.tasks.edge.model import Backend, Edge, select_backends
-from coordinator.features.tasks.edge.render import render_arr, render_nginx
+from coordinator.features.tasks.edge.render import render_arr, render_haproxy, render_nginx
 
 
 def select(**instances: dict[str, Any]) -> tuple[Backend, ...]:
@@ -69,3 +69,8 @@ def test_arr_lists_each_host_once() -> None:
     assert [(server.get("address"), server[0].get("httpPort")) for server in servers] == [("a", "8080"), ("b", "8080")]
     with pytest.raises(InvalidRequest, match="several gateways use a"):
         render_arr(Edge(select(a={}, b={"gateway_address": "a:8081"})))
+
+
+def test_haproxy_does_not_hold_back_streamed_events() -> None:
+    """Without this option, each event of a plain HTTP stream takes 200 ms."""
+    assert "option http-no-delay" in render_haproxy(Edge())
