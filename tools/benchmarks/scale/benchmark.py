@@ -26,7 +26,7 @@ from tools.benchmarks.scale.scenario import Fleet, Scenario
 
 
 def run(emit: Emit) -> None:
-    """Measure the clusters at full size. Needs an idle machine with memory for 100 instances."""
+    """Measure the clusters at full size. Needs an idle machine with memory for 100 instances, and over two cores."""
 
     async def both() -> None:  # On one event loop, because gRPC may complete calls after their channel has closed.
         await measure(emit, partial(ProtocolFleet, workers=1_000, shards=16_384), restart_s=25, kill_interval_s=15)

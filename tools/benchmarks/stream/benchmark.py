@@ -45,6 +45,8 @@ CALLERS = 20
 CALLER_TOKENS = 25
 FLOOD_THREADS = 500
 """The flooding user sends as much as all of the others."""
+COST_DRAIN_S = 90.0
+"""A turn's cost is known only if all turns end. On a slow machine, the peer's one core falls far behind."""
 PROMPT_MS = 2_000
 POLL_S = 0.01
 
@@ -54,6 +56,7 @@ class Scenario:
     """One kind of load."""
 
     users: int
+    drain_s: float = load.DRAIN_S
     has_peer: bool = False
     has_long_history: bool = False
     has_callers: bool = False
@@ -66,10 +69,10 @@ class Scenario:
 # The light ones come first, because a cluster keeps the handler processes that a heavier one has added.
 SCENARIOS = {
     "process": Scenario(users=0, replaces_process=True),
-    "30": Scenario(users=30, has_peer=True),
+    "30": Scenario(users=30, has_peer=True, drain_s=COST_DRAIN_S),
     "50-p0": Scenario(users=50, has_callers=True),
-    "100": Scenario(users=100, has_peer=True),
-    "50-long": Scenario(users=50, has_peer=True, has_long_history=True),
+    "100": Scenario(users=100, has_peer=True, drain_s=COST_DRAIN_S),
+    "50-long": Scenario(users=50, has_peer=True, has_long_history=True, drain_s=COST_DRAIN_S),
     "250": Scenario(users=250, has_peer=True, has_callers=True),
     "500": Scenario(users=500, has_peer=True, has_callers=True),
     "500-retry": Scenario(users=500, has_callers=True, retries_at_once=True),
@@ -127,7 +130,7 @@ async def measure(
         groups = await prepare(http, system, scenario, duration_s=duration_s)
         before_s = cpu_s(system.processes())
         harness_before_s = cpu_s(harness)
-        ended_s = await load.send(http, [turn for turns in groups.values() for turn in turns])
+        ended_s = await load.send(http, [turn for turns in groups.values() for turn in turns], scenario.drain_s)
         used_s = cpu_s(system.processes()) - before_s
         emit(system.name, "harness_cores", (cpu_s(harness) - harness_before_s) / duration_s, "cores", params)
 
