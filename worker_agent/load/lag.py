@@ -21,6 +21,7 @@ CALM_PRESSURE = 0.25
 STEP_SHARE = 0.03
 STEP_ATTEMPTS = 2
 """At a pressure of 0.5, each sample allows this share of the running attempts more, and this many on top."""
+ATTEMPTS_TO_BLAME = 100
 
 
 class Lag:
@@ -34,6 +35,15 @@ class Lag:
         """Take a sample."""
         sample = min(lag_s / tolerated_s, SAMPLE_PRESSURE_MAX)
         self.pressure += SAMPLE_WEIGHT * (sample - self.pressure)
+
+
+def blame_attempts(worker_pressure: float, *, running: int) -> float:
+    """Return the part of the pressure on a worker's own loop that its attempts must relieve. Pure.
+
+    That loop also makes TLS handshakes, refuses turns and replicates. The fewer attempts are left, the less it would
+    help to stop those too, and a crowd at the door would then have nobody served.
+    """
+    return worker_pressure * min(1.0, running / ATTEMPTS_TO_BLAME)
 
 
 def running_limit(pressure: float, *, running: int, running_min: int) -> int | None:

@@ -17,7 +17,7 @@ from coordinator.api.v1.dispatch_pb2 import AttemptResult, PoolOffer
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.features.tasks.model import DEFAULT_SLOTS, RETRIED_OUTCOMES, Priority
 from coordinator.features.tasks.settings import PoolSettings
-from worker_agent.load.lag import running_limit
+from worker_agent.load.lag import blame_attempts, running_limit
 from worker_agent.tasks.dispatcher import demand, usage
 from worker_agent.tasks.dispatcher.admission import Admission
 from worker_agent.tasks.dispatcher.context import PoolContext
@@ -236,6 +236,7 @@ class Pool:
         limits.running_peak = limits.running
         is_elastic = any(offer.status.is_elastic for offer in self.routing.offers.values())
         is_crowded = is_elastic and running >= DEFAULT_SLOTS
+        pressure = blame_attempts(pressure, running=running)
         limit = running_limit(pressure, running=running, running_min=DEFAULT_SLOTS) if is_crowded else None
         if limit != limits.running_limit:
             limits.running_limit = limit

@@ -10,13 +10,13 @@ import math
 import time
 
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0
-from worker_agent.load.lag import Lag, running_limit, sample_own_lag_s
+from worker_agent.load.lag import Lag, blame_attempts, running_limit, sample_own_lag_s
 from worker_agent.tasks.executor.capacity import Capacity
 from worker_agent.tasks.executor.holder import Holder
 from worker_agent.tasks.executor.supervisor import Supervisor
 
 WORKER_LAG_S = 0.04
-WORKER_LAG_WITH_P0_S = 0.012
+WORKER_LAG_WITH_P0_S = 0.015
 """P0 has its own handler process, but shares the worker's loop, and passes through it about twenty times."""
 CALL_S = 300.0
 """For how long after a P0 attempt the lower lag applies. It costs throughput, so an app without calls is spared."""
@@ -67,7 +67,7 @@ class InstanceThrottle:
         # One process that answers is enough, because it can take the new attempts.
         handler_pressure = min((loop.sample_pressure() for loop in self._supervisor.loops(pool)), default=0.0)
         return running_limit(
-            max(worker_lag.pressure, handler_pressure),
+            max(blame_attempts(worker_lag.pressure, running=running), handler_pressure),
             running=running,
             running_min=self._capacity.slots_min(pool),
         )

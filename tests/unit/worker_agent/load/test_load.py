@@ -2,7 +2,7 @@
 
 import pytest
 
-from worker_agent.load.lag import SAMPLE_S, Lag, running_limit
+from worker_agent.load.lag import SAMPLE_S, Lag, blame_attempts, running_limit
 from worker_agent.load.loops import LoopTimes, LoopUse
 from worker_agent.load.utilization import AppLoad, HandlerGroup, compute_utilization
 
@@ -63,3 +63,13 @@ def test_the_limit_settles_at_the_capacity(capacity: int) -> None:
         running = min(running + 5, limit or 500)
         history.append(running)
     assert all(0.85 * capacity <= each <= 1.15 * capacity for each in history[200:])
+
+
+def test_lag_from_elsewhere_leaves_some_users_served() -> None:
+    """However late handshakes make the worker's loop, more than the minimum of attempts run."""
+    lag = Lag()
+    for _ in range(100):
+        lag.observe(5, tolerated_s=0.04)
+    limit = running_limit(blame_attempts(lag.pressure, running=15), running=15, running_min=10)
+    assert limit is not None
+    assert limit > 15

@@ -118,7 +118,7 @@ def test_a_lagging_shard_worker_refuses_although_its_instances_are_idle() -> Non
     fleet.attach(slots=500, is_elastic=True)
     crowd(fleet, MANY[:LIMIT])
     dispatcher = fleet.worker.node.dispatcher
-    dispatcher.follow_lag(2)
+    dispatcher.follow_lag(20)
     queued = crowd(fleet, MANY[LIMIT:])
     turn(fleet, "eve", priority="P0")
     assert len(queued) < 2 * LIMIT

@@ -1,0 +1,46 @@
+"""What a router does after TooBusy."""
+
+import asyncio
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from coordinator.api.v1.task_pb2 import SubmitOutcome, SubmitTasksResponse, TaskSubmission
+from coordinator.common.model.errors import TooBusy
+from coordinator.common.runtime.grpc.errors import encode_error
+from coordinator.features.tasks.router import TaskRouter
+
+PAUSE_S = 2
+REFUSED = SubmitOutcome(error=encode_error(TooBusy("busy", retry_after_s=PAUSE_S)))
+ACCEPTED = SubmitOutcome(id="accepted")
+
+
+def router_that_gets(*outcomes: SubmitOutcome) -> TaskRouter:
+    calls = AsyncMock()
+    calls.call_primary.side_effect = [SubmitTasksResponse(outcomes=[each]) for each in outcomes]
+    return TaskRouter(Mock(timeout_s=5), calls)
+
+
+def turn(user: str) -> TaskSubmission:
+    return TaskSubmission(name="chat", user=user, is_interactive=True)
+
+
+async def test_a_client_tries_again_until_its_timeout() -> None:
+    """Two pauses fit into the timeout, and a third does not."""
+    assert await router_that_gets(REFUSED, REFUSED, ACCEPTED).submit(turn("ann")) == ACCEPTED
+    with pytest.raises(TooBusy):
+        await router_that_gets(REFUSED, REFUSED, REFUSED).submit(turn("ann"))
+
+
+async def test_a_gateway_holds_back_a_retry_that_comes_at_once() -> None:
+    """The refusal itself is prompt, and other users do not wait."""
+    router = router_that_gets(REFUSED, ACCEPTED, ACCEPTED)
+    router.catalog.instance_id = "w1"
+    loop = asyncio.get_running_loop()
+    pause_end_s = loop.time() + PAUSE_S
+    with pytest.raises(TooBusy):
+        await router.submit(turn("ann"))
+    await router.submit(turn("bob"))
+    assert loop.time() < pause_end_s
+    await router.submit(turn("ann"))
+    assert loop.time() >= pause_end_s
