@@ -16,6 +16,7 @@ from collections.abc import Callable
 from types import FrameType
 from weakref import WeakSet
 
+from worker_agent.runtime.app_code import FRAMEWORK_PATHS
 from worker_agent.runtime.logs import AttemptLog, current_logs, warn_in_task_log
 
 
@@ -36,8 +37,14 @@ def answer_with_loop_holder(report: Callable[[tuple[AttemptLog, ...]], None]) ->
             report(logs)
             if not warned.issuperset(logs):
                 warned.update(logs)
-                stack = "".join(traceback.format_stack(frame)).rstrip()
+                stack = _format_stack(frame)
                 warn_in_task_log(f"the event loop is blocked here; use a plain function for blocking code\n{stack}")
 
     if sys.platform != "win32":
         signal.signal(signal.SIGWINCH, answer)
+
+
+def _format_stack(frame: FrameType | None) -> str:
+    hidden = (*FRAMEWORK_PATHS, "<frozen ")
+    shown = [each for each in traceback.extract_stack(frame) if not each.filename.startswith(hidden)]
+    return "".join(traceback.format_list(shown)).rstrip()

@@ -7,7 +7,16 @@ from pathlib import Path
 
 from worker_agent import App, Context
 
+HOLD_VARIABLE = "BLOCKING_APP_HOLD"
+"""Names a file. No process starts while it exists."""
+
 app = App()
+
+
+@app.on_startup
+def hold_start() -> None:
+    while Path(os.environ[HOLD_VARIABLE]).exists():
+        time.sleep(0.02)
 
 
 @app.task

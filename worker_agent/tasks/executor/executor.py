@@ -563,7 +563,9 @@ class Executor:
 
     def _status_of(self, pool: str, metrics: session_pb2.NodeMetrics) -> dispatch_pb2.InstanceStatus:
         request = self._registration.request
-        takes_tasks = bool(self._offered[pool]) and self._supervisor.is_ready(pool) and not self.releases.is_catching_up
+        is_only_urgent = self._supervisor.is_ready_only_for_urgent(pool)
+        has_process = is_only_urgent or self._supervisor.is_ready(pool)
+        takes_tasks = bool(self._offered[pool]) and has_process and not self.releases.is_catching_up
         status = dispatch_pb2.InstanceStatus(
             slots=self._capacity.offered_slots(pool, request.instance.slots[pool]) if takes_tasks else 0,
             is_draining=self.is_draining,
@@ -582,6 +584,9 @@ class Executor:
             release=self.releases.number,
             next_release=self.releases.next_number,
         )
+        if is_only_urgent and status.health == "healthy":  # Other classes would wait here, so prefer other instances.
+            status.health = "degraded"
+            status.health_reason = "a handler process is being replaced"
         if any(task.resident_memory_mb and task.pool == pool for task in request.tasks):
             status.resident_total_mb = self._residents.total_mb
             status.resident_free_mb = max(0, self._residents.free_mb)

@@ -159,6 +159,11 @@ class Supervisor:
         """Return whether a pool has a process that takes attempts."""
         return bool(self._usable(pool))
 
+    def is_ready_only_for_urgent(self, pool: str) -> bool:
+        """Return whether a pool's shared process is being replaced, while the one for P0 takes attempts."""
+        is_being_replaced = self._group_of(pool) == SHARED and not self.is_ready(pool) and SHARED not in self._problems
+        return is_being_replaced and URGENT in self._groups and self.is_ready(URGENT)
+
     async def serving(self) -> list[HandlerProcess]:
         """Return the processes that take attempts, waiting for replacements. Raises ConfigError."""
         while not self._groups or not all(self.is_ready(group) for group in self._groups if group != URGENT):

@@ -5,16 +5,26 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
+import psutil
 import pytest
 
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
+from tests.support.apps.blocking import HOLD_VARIABLE
 from tests.support.handles import first_output, outcomes
 from tests.support.waiting import WAIT_S, wait_until
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+def hold(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    path = tmp_path_factory.mktemp("hooks") / "hold"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(HOLD_VARIABLE, str(path))
+        yield path
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory, hold: Path) -> Iterator[LocalCluster]:
     directory = tmp_path_factory.mktemp("cluster")
     with app_cluster(directory, "tests.support.apps.blocking:app", workers=1) as running:
         wait_until(lambda: process_of(running, "P0") != process_of(running, "P2"), "P0 has its own process")
@@ -69,3 +79,18 @@ def test_tasks_leave_a_blocked_process(cluster: LocalCluster, tmp_path: Path) ->
     (tmp_path / "unblock").touch()
     assert outcomes(blocker) == ["crashed", "succeeded"]
     assert any("in block_until" in line.text for line in blocker.logs())
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("lost_class", ["P2", "P0"])
+def test_p0_runs_while_either_process_is_replaced(cluster: LocalCluster, hold: Path, lost_class: str) -> None:
+    """The replacement is kept in its startup hook meanwhile."""
+    lost = psutil.Process(process_of(cluster, lost_class))
+    hold.touch()
+    try:
+        lost.kill()
+        wait_until(lambda: not lost.is_running(), "the process is gone")
+        assert process_of(cluster, "P0") != lost.pid
+    finally:
+        hold.unlink()
+    wait_until(lambda: process_of(cluster, "P0") != process_of(cluster, "P2"), "both processes run")
