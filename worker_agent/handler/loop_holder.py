@@ -1,6 +1,6 @@
-"""Ask a handler process which attempt is blocking its event loop.
+"""Tell the executor which attempt is blocking the event loop, when it asks with SIGWINCH.
 
-Such a process reads no command, but Python runs a signal handler in the context of the code that it interrupts. The
+A blocked loop reads no command, but Python runs a signal handler in the context of the code that it interrupts. The
 answer goes through the log pipe. There is none on Windows, or while C code keeps Python from handling signals, so the
 executor must also cope without one.
 """
@@ -8,7 +8,6 @@ executor must also cope without one.
 from __future__ import annotations
 
 import contextlib
-import os
 import signal
 import sys
 import traceback
@@ -18,13 +17,6 @@ from weakref import WeakSet
 
 from worker_agent.runtime.app_code import FRAMEWORK_PATHS
 from worker_agent.runtime.logs import AttemptLog, current_logs, warn_in_task_log
-
-
-def ask_for_loop_holder(process_id: int) -> None:
-    """Ask, from the executor. SIGWINCH is harmless by default, and has no other use without a terminal."""
-    if sys.platform != "win32":
-        with contextlib.suppress(OSError):
-            os.kill(process_id, signal.SIGWINCH)
 
 
 def answer_with_loop_holder(report: Callable[[tuple[AttemptLog, ...]], None]) -> None:

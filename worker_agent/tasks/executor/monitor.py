@@ -7,7 +7,10 @@ finish.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
+import signal
+import sys
 from collections.abc import Callable
 
 import psutil
@@ -23,6 +26,13 @@ STOPPED_S_MAX = 2.0
 """A process is killed after a signal has stopped it for this long."""
 RETIRE_MEMORY_SHARE = 0.75
 """Retire a process once it has used this share of the room between its initial size and the limit."""
+
+
+def ask_for_loop_holder(process_id: int) -> None:
+    """See handler/loop_holder.py. SIGWINCH is harmless by default, and has no other use without a terminal."""
+    if sys.platform != "win32":
+        with contextlib.suppress(OSError):
+            os.kill(process_id, signal.SIGWINCH)
 
 
 class ProcessMonitor:

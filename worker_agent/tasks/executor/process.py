@@ -32,7 +32,6 @@ from coordinator.common.runtime.files import TEMPORARY_VARIABLES, remove_tree
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.runtime.ticks import Activity
 from worker_agent.handler.log_pipe import LogReader, Notice
-from worker_agent.handler.loop_holder import ask_for_loop_holder
 from worker_agent.load.handler_loop import HandlerLoop
 from worker_agent.process.child import RunProcess, describe_exit
 from worker_agent.process.confinement.plan import Confinement
@@ -81,6 +80,7 @@ from worker_agent.tasks.executor.monitor import (
     MONITOR_INTERVAL_S,
     UNRESPONSIVE_S,
     ProcessMonitor,
+    ask_for_loop_holder,
 )
 from worker_agent.telemetry.recorded import RecordedMetrics
 

@@ -25,7 +25,7 @@ def hooks() -> AsyncMock:
 async def supervisor(monkeypatch: pytest.MonkeyPatch, hooks: AsyncMock) -> AsyncIterator[Supervisor]:
     def spawn(*_: object, **__: object) -> AsyncMock:
         retired = asyncio.Event()
-        usage = Mock(cores=0)
+        usage = Mock(busy_share=0)
         return AsyncMock(attempts={}, retired=retired, retire=retired.set, confine=Mock(), start=hooks, usage=usage)
 
     monkeypatch.setattr(Supervisor, "_spawn", spawn)
