@@ -10,6 +10,8 @@ from coordinator.common.model.errors import TooBusy
 from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.features.tasks.router import TaskRouter
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 PAUSE_S = 2
 REFUSED = SubmitOutcome(error=encode_error(TooBusy("busy", retry_after_s=PAUSE_S)))
 ACCEPTED = SubmitOutcome(id="accepted")
