@@ -1790,6 +1790,9 @@ class Node(Record, proto="types.Node"):
     """When it was last taken out for that; 0 if never."""
     slow_count: int = 0
     """How often that has happened in a row. Each time doubles how long it stays out."""
+    first_worker: str = ""
+    """The id of its machine's first worker; empty if it is that one. A machine holds one copy of a shard. Never
+    changes."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

@@ -85,6 +85,7 @@ def node_text(view: records.NodeView) -> str:
         ("worker", node.id),
         ("state", f"{state_text(node)}, for {age(node.state_since_unix_ms, now_ms)}"),
         ("zone", node.zone or NOTHING),
+        *([("machine", f"that of {node.first_worker}")] if node.first_worker else []),
         ("weight", f"{node.weight:g}"),
         ("gRPC", node.grpc_address or NOTHING),
         ("peer", metrics.peer_address or NOTHING),

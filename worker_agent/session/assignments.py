@@ -170,8 +170,9 @@ class AssignmentTracker:
         views: dict[int, ShardView] = {}
         ignored: list[str] = []
         before, self._entries = self._entries, {}
-        min_in_sync = max(self._min_in_sync, assignment.min_in_sync)
+        copies_min = max(self._min_in_sync, assignment.min_in_sync)
         for entry in assignment.shards:
+            min_in_sync = copies_min + entry.duplicate_replicas
             shard = entry.shard
             known = before.get(shard.id)
             if known is not None and known[0] == entry and known[1].min_in_sync == min_in_sync:

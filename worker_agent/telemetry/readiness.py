@@ -61,4 +61,8 @@ class Readiness:
         if connected[worker_id].is_stateless:
             return True
         replicas = (await self._cluster.status()).settings.replicas
-        return has_caught_up(worker_id, (await self._cluster.shards.list()).shards, connected, replicas)
+        # It cannot supply a replica of a shard that its machine already holds.
+        machines = {node.id: node.first_worker or node.id for node in connected.values()}
+        here = {name for name, machine in machines.items() if machine == machines[worker_id]}
+        shards = [shard for shard in (await self._cluster.shards.list()).shards if here.isdisjoint(shard.in_sync)]
+        return has_caught_up(worker_id, shards, connected, replicas)

@@ -877,6 +877,7 @@ class ShardAssignment(_message.Message):
     SEAL_FIELD_NUMBER: _builtins.int
     PARENTS_FIELD_NUMBER: _builtins.int
     INITIALIZED_FIELD_NUMBER: _builtins.int
+    DUPLICATE_REPLICAS_FIELD_NUMBER: _builtins.int
     role: Global___ReplicaRole.ValueType
     """The receiving worker's role."""
     handoff_to: _builtins.str
@@ -890,6 +891,10 @@ class ShardAssignment(_message.Message):
     initialized: _builtins.bool
     """True once every initial replica has created its store. Nothing is served until then. Replicas of a new shard, or of
     one with parents, report ACCEPTED when their store exists.
+    """
+    duplicate_replicas: _builtins.int
+    """How many in-sync replicas are the second on their machine, at the end of a move within it. They are not copies
+    for `min_in_sync`.
     """
     @_builtins.property
     def shard(self) -> _types_pb2.Shard:
@@ -909,10 +914,11 @@ class ShardAssignment(_message.Message):
         seal: _builtins.bool = ...,
         parents: _abc.Iterable[_builtins.int] | None = ...,
         initialized: _builtins.bool = ...,
+        duplicate_replicas: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["shard", b"shard"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["handoff_to", b"handoff_to", "initialized", b"initialized", "move_id", b"move_id", "parents", b"parents", "role", b"role", "seal", b"seal", "shard", b"shard"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["duplicate_replicas", b"duplicate_replicas", "handoff_to", b"handoff_to", "initialized", b"initialized", "move_id", b"move_id", "parents", b"parents", "role", b"role", "seal", b"seal", "shard", b"shard"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -55,6 +55,7 @@ def node_to_proto(node: Node) -> types_pb2.Node:
         slow_reason=node.slow_reason,
         slow_since_unix_ms=node.slow_since_ms,
         slow_count=node.slow_count,
+        first_worker=node.first_worker,
     )
 
 
@@ -81,6 +82,7 @@ def node_from_proto(message: types_pb2.Node) -> Node:
         slow_reason=message.slow_reason,
         slow_since_ms=WallMs(message.slow_since_unix_ms),
         slow_count=message.slow_count,
+        first_worker=message.first_worker,
     )
 
 

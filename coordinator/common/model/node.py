@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from coordinator.common.model.clock import UNSET_MS, WallMs
@@ -50,6 +51,13 @@ class Node:
     """When it was last taken out for that."""
     slow_count: int = 0
     """How often that has happened in a row."""
+    first_worker: str = ""
+    """The id of its machine's first worker; empty if it is that one. Invariant: it never changes."""
+
+    @property
+    def machine(self) -> str:
+        """The name of its machine. Copies and failures are counted by this."""
+        return self.first_worker or self.id
 
     @property
     def is_suspect(self) -> bool:
@@ -79,3 +87,13 @@ class Node:
     def has_labels(self, required: tuple[tuple[str, str], ...]) -> bool:
         """True when it has every one of these labels."""
         return set(required) <= set(self.labels)
+
+
+def machines_of(nodes: Mapping[str, Node], worker_ids: Iterable[str]) -> set[str]:
+    """Return the machines of some workers. A removed worker counts as a machine of its own."""
+    return {nodes[name].machine if name in nodes else name for name in worker_ids}
+
+
+def count_copies(nodes: Mapping[str, Node], holders: Iterable[str]) -> int:
+    """Return how many copies of a shard these workers have. Two replicas on one machine are one copy."""
+    return len(machines_of(nodes, holders))

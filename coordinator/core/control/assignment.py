@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from coordinator.api.v1 import session_pb2
 from coordinator.common.model import Move, MoveKind, MovePhase, Shard
 from coordinator.common.model.codec import shard_to_proto
+from coordinator.common.model.node import count_copies
 from coordinator.core.control.feature import control_parts
 from coordinator.core.machine.shard_index import shards_naming
 from coordinator.core.machine.state import (
@@ -55,6 +56,7 @@ class AssignmentIndex:
         # Shards and moves are immutable, so an identity check is enough.
         if cached is None or cached[0] is not shard or cached[1] is not move:
             entry = session_pb2.Assignment(shards=[_shard_assignment(shard, move, node_id)])
+            entry.shards[0].duplicate_replicas = len(shard.in_sync) - count_copies(state.nodes, shard.in_sync)
             cached = entries[shard.id] = (shard, move, entry.SerializeToString(deterministic=True))
         return cached[2]
 

@@ -12,10 +12,11 @@ from collections.abc import Callable
 
 from coordinator.common.config.settings import SessionSettings
 from coordinator.common.model import Monotonic
+from coordinator.common.model.node import machines_of
 from coordinator.core.control.liveness import ADMITTED
 from coordinator.core.machine.state import State
 
-LATE_WORKERS_MIN = 5
+LATE_MACHINES_MIN = 5
 LATE_SHARE_MIN = 0.2
 SLOWDOWN = 4
 """The factor by which the suspicion and expiry timeouts grow."""
@@ -47,9 +48,12 @@ class Damping:
             return
         self._checked_at = now
         admitted = {node.id for node in state.nodes.values() if node.state in ADMITTED}
-        late = len(admitted - self._responsive(now))
-        if late >= max(LATE_WORKERS_MIN, LATE_SHARE_MIN * len(admitted)):
-            self._late, self._admitted = late, len(admitted)
+        late = admitted - self._responsive(now)
+        # The workers of one machine are one failure, however many they are.
+        machine_count = len(machines_of(state.nodes, admitted))
+        if len(machines_of(state.nodes, late)) >= max(LATE_MACHINES_MIN, LATE_SHARE_MIN * machine_count):
+            self._late = len(late)
+            self._admitted = len(admitted)
             self.ends_at = Monotonic(now + self._settings.session_lease_s)
 
     def reserve_failover(self, now: Monotonic) -> Monotonic | None:

@@ -13,6 +13,7 @@ from typing import cast
 
 from coordinator.common.model import ClusterSettings, LogRecord, Move, MovePhase, Node, Shard, WallMs
 from coordinator.common.model.errors import RefusalReason, Refused
+from coordinator.common.model.node import count_copies
 from coordinator.core.machine.shard_index import update_index
 from coordinator.core.machine.state import Change, MoveChanged, NodeChanged, SettingsChanged, ShardChanged, State
 
@@ -103,7 +104,8 @@ class Draft:
         if shard.eligible:
             # Eligibility ends as soon as any possible primary could acknowledge a write.
             needed = (max(self.nodes[name].min_in_sync, self.settings.min_in_sync) for name in shard.in_sync)
-            is_writable = any(len(shard.in_sync) >= count for count in needed)
+            copies = count_copies(self.nodes, shard.in_sync)
+            is_writable = any(copies >= count for count in needed)
             eligible = () if is_writable else tuple(name for name in shard.eligible if name not in shard.in_sync)
             shard = replace(shard, eligible=eligible)
         before = self.shards.get(shard.id)

@@ -97,7 +97,7 @@ _VERSION_1: dict[str, Handler] = {
     "admit_master": masters.admit_master,
     "set_members": masters.set_members,
 }
-_CORE = MachinePart(handlers={1: _VERSION_1, 3: {}})
+_CORE = MachinePart(handlers={1: _VERSION_1, 3: {}, nodes.SHARED_MACHINES_VERSION: {}})
 
 _PROPOSED_FROM_VERSION_3 = frozenset({"add_secrets_key", "reset_watermark", "set_node_slow"})
 """These were registered under versions that were already in use, so some masters of version 2 do not know them.
@@ -148,6 +148,8 @@ def refusal_if_disabled(command: command_pb2.Command, cluster_version: int) -> R
         # Always allow clearing: every master that has applied the mark knows this command.
         return None
     required = version_to_propose(operation)
+    if operation == "register_node" and command.register_node.node.first_worker:
+        required = nodes.SHARED_MACHINES_VERSION
     if required <= cluster_version:
         return None
     return _version_refusal(operation, required, cluster_version)

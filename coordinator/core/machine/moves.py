@@ -8,6 +8,8 @@ it was based on. This is the compare-and-set on the configuration number in Paci
 Ordering rule: the set of replicas whose acks the primary requires grows before the command and shrinks after it. So
 promotion follows the report that the target has caught up, cutover follows the report of the handoff, and removal comes
 last.
+
+A machine holds one replica of a shard. It has two only during a move between its own workers, and they count as one.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ from dataclasses import replace
 from coordinator.api.v1 import command_pb2
 from coordinator.common.model import Move, MoveKind, MovePhase, Node, NodeState, Shard
 from coordinator.common.model.errors import RefusalReason, Refused
+from coordinator.common.model.node import count_copies, machines_of
 from coordinator.core.machine.draft import Draft
 from coordinator.core.machine.restoring import base_sequence_at
 
@@ -136,6 +139,8 @@ def _check_move(draft: Draft, shard: Shard, kind: MoveKind, source: str, target:
         return
     if target in shard.replicas:
         raise precondition(f"worker {target} already holds shard {shard.id}")
+    if node.machine in machines_of(draft.nodes, without_name(shard.replicas, source)):
+        raise precondition(f"another worker on the machine of {target} already holds shard {shard.id}")
     if not node.may_receive:
         raise precondition(f"worker {target} is {_describe_node(node)} and cannot receive a shard")
 
@@ -153,8 +158,7 @@ def promote_replica(draft: Draft, command: command_pb2.PromoteReplica) -> None:
         raise precondition(f"move {move.id} is in phase {move.phase.name.lower()}; its target is already in sync")
     in_sync = with_name(shard.in_sync, move.target)
     # Once the shard is fully replicated, clear `absent`: those workers are no longer preferred as targets.
-    leaving = 1 if move.source in in_sync else 0
-    is_replicated = len(in_sync) - leaving >= draft.settings.replicas
+    is_replicated = count_copies(draft.nodes, without_name(in_sync, move.source)) >= draft.settings.replicas
     shard = draft.put_shard(
         replace(
             shard,
@@ -211,12 +215,19 @@ def _release_source(draft: Draft, move: Move, shard: Shard) -> None:
     """Complete a move, removing its source unless the shard still needs it."""
     is_admitted = draft.node(move.source).state in (NodeState.ACTIVE, NodeState.DRAINING)
     can_stay = move.kind is not MoveKind.SURPLUS and is_admitted
-    if can_stay and len(shard.in_sync) <= draft.settings.replicas:
+    if can_stay and not _is_spare(draft, shard, move.source):
         # Another replica was lost during the move. Keeping the source avoids a new copy.
         end_move(draft, move, MovePhase.DONE, f"{move.source} keeps its copy to maintain the replica count")
         return
     draft.put_shard(replace(shard, epoch=draft.next_epoch(shard), in_sync=without_name(shard.in_sync, move.source)))
     end_move(draft, move, MovePhase.DONE, f"removed replica on {move.source}")
+
+
+def _is_spare(draft: Draft, shard: Shard, node_id: str) -> bool:
+    """Return whether a shard has more copies than it needs, or another on the machine of this worker."""
+    if count_copies(draft.nodes, shard.in_sync) > draft.settings.replicas:
+        return True
+    return machines_of(draft.nodes, [node_id]) <= machines_of(draft.nodes, without_name(shard.in_sync, node_id))
 
 
 def abort_move(draft: Draft, command: command_pb2.AbortMove) -> None:
@@ -240,7 +251,7 @@ def roll_back(draft: Draft, move: Move, why: str) -> None:
         return
     shard = draft.shard(move.shard_id)
     in_sync, wanted = shard.in_sync, draft.settings.replicas
-    if move.kind is not MoveKind.TRANSFER and move.target != shard.primary and len(in_sync) > wanted:
+    if move.kind is not MoveKind.TRANSFER and move.target != shard.primary and _is_spare(draft, shard, move.target):
         in_sync = without_name(in_sync, move.target)
     draft.put_shard(
         replace(
@@ -248,7 +259,7 @@ def roll_back(draft: Draft, move: Move, why: str) -> None:
             epoch=draft.next_epoch(shard),
             in_sync=in_sync,
             joining=without_name(shard.joining, move.target),
-            absent=() if len(in_sync) >= wanted else shard.absent,
+            absent=() if count_copies(draft.nodes, in_sync) >= wanted else shard.absent,
         )
     )
     end_move(draft, move, MovePhase.ABORTED, why)
@@ -273,6 +284,8 @@ def assign_shards(draft: Draft, command: command_pb2.AssignShards) -> None:
             raise Refused(RefusalReason.STALE, f"shard {shard.id} has been assigned before; move its replicas instead")
         if not replicas or len(set(replicas)) != len(replicas):
             raise Refused(RefusalReason.INVALID, f"shard {shard.id} needs distinct workers, not {replicas}")
+        if count_copies(draft.nodes, replicas) != len(replicas):
+            raise precondition(f"shard {shard.id} needs workers on distinct machines, not {replicas}")
         for name in replicas:
             node = draft.node(name)
             if not node.may_receive:

@@ -21,6 +21,8 @@ from coordinator.core.machine.quarantine import retract_loss
 from coordinator.core.machine.shard_index import shards_naming
 
 NAME_LENGTH_MAX = 63
+SHARED_MACHINES_VERSION = 6
+"""The cluster version from which a machine may have several workers."""
 SLOW_REMEMBERED_MS = 3_600_000
 """A worker that is marked as slow again within this time continues its `slow_count`."""
 
@@ -59,6 +61,10 @@ def register_node(draft: Draft, command: command_pb2.RegisterNode) -> None:
     if not reported.incarnation:
         raise Refused(RefusalReason.INVALID, f"worker {reported.id} sent no incarnation; upgrade the worker")
     before = draft.nodes.get(reported.id)
+    if before is not None:
+        reported = replace(reported, first_worker=before.first_worker)
+    elif draft.cluster_version < SHARED_MACHINES_VERSION:
+        reported = replace(reported, first_worker="")
     if before is None or before.state is NodeState.LEFT:
         node = replace(
             reported,
@@ -82,7 +88,7 @@ def register_node(draft: Draft, command: command_pb2.RegisterNode) -> None:
         skip_reserved_epochs(draft, before.id)
     keeps_state = not restarted and before.state is not NodeState.DOWN
     # A narrow link can cost a worker its session, so the mark outlasts that. A new process may have a new disk.
-    is_another_slow = any(other.is_slow for other in draft.nodes.values() if other.id != before.id)
+    is_another_slow = any(other.is_slow for other in draft.nodes.values() if other.machine != before.machine)
     stays_slow = not restarted and not is_another_slow
     draft.put_node(
         replace(
@@ -180,23 +186,30 @@ def set_node_weight(draft: Draft, command: command_pb2.SetNodeWeight) -> None:
 
 
 def set_node_slow(draft: Draft, command: command_pb2.SetNodeSlow) -> None:
-    """Mark a worker as slow, or clear the mark. The leader then drops its replicas, or the planner restores them."""
+    """Mark a worker as slow, or clear the mark. The leader then drops its replicas, or the planner restores them.
+
+    The same goes for the other workers of its machine, which have the same disk and network.
+    """
     node = _require_incarnation(draft, command.node_id, command.incarnation)
     if node.is_slow == command.is_slow:
         return
+    workers = [each for _, each in sorted(draft.nodes.items()) if each.machine == node.machine]
     if not command.is_slow:
-        draft.put_node(replace(node, slow_reason=""))
+        for worker in workers:
+            draft.put_node(replace(worker, slow_reason=""))
         draft.record("node", node.id, f"is no longer treated as slow: {command.reason}")
         return
     if not node.is_serving:
         raise Refused(RefusalReason.PRECONDITION, f"worker {node.id} is not serving, so it cannot be marked as slow")
     for other in draft.nodes.values():
-        if other.is_slow:
+        if other.is_slow and other.machine != node.machine:
             raise Refused(RefusalReason.PRECONDITION, f"worker {other.id} is already marked as slow; only one may be")
     is_repeated = draft.time_ms - node.slow_since_ms < SLOW_REMEMBERED_MS
     count = node.slow_count + 1 if is_repeated else 1
     reason = command.reason or "it is slower than its peers"
-    draft.put_node(replace(node, slow_reason=reason, slow_since_ms=draft.time_ms, slow_count=count))
+    for worker in workers:
+        if worker.is_serving:
+            draft.put_node(replace(worker, slow_reason=reason, slow_since_ms=draft.time_ms, slow_count=count))
     draft.record("node", node.id, f"is slow: {reason}")
 
 

@@ -1,4 +1,4 @@
-"""Adjust the replica count and `min_in_sync` to the number of shard workers, if `replicas_max` is set.
+"""Adjust the replica count and `min_in_sync` to the number of machines with shard workers, if `replicas_max` is set.
 
 A worker counts until it is drained or removed, so a failure never lowers either number. `min_in_sync` rises only once
 every shard has its replicas, and falls together with the replica count, so neither change refuses a write.
@@ -6,32 +6,38 @@ every shard has its replicas, and falls together with the replica count, so neit
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
 from coordinator.common.model import ClusterSettings, Node, NodeState, Shard
+from coordinator.common.model.node import count_copies
 from coordinator.core.machine.draft import Draft
 from coordinator.core.machine.state import NodeChanged, SettingsChanged, ShardChanged
 
 
-def settings_for(settings: ClusterSettings, nodes: Iterable[Node], shards: Iterable[Shard]) -> ClusterSettings:
-    """Return the settings with the replica count and `min_in_sync` that this number of workers calls for."""
+def settings_for(settings: ClusterSettings, nodes: Mapping[str, Node], shards: Iterable[Shard]) -> ClusterSettings:
+    """Return the settings with the replica count and `min_in_sync` that this number of machines calls for."""
     if not settings.replicas_max:
         return settings
-    workers = sum(not (node.is_stateless or node.drain_requested or node.state is NodeState.LEFT) for node in nodes)
+    machines = len({node.machine for node in nodes.values() if _is_counted(node)})
     # Four machines survive only one failure, because of their masters, so the fourth adds capacity instead of a copy.
-    holders = workers if workers <= 3 else workers - 1
+    holders = machines if machines <= 3 else machines - 1
     replicas = max(1, min(holders, settings.replicas_max))
     # With two replicas, requiring both would stop writes after one failure.
-    needs_two = replicas > 2 and (settings.min_in_sync > 1 or all(len(shard.in_sync) > 2 for shard in shards))
+    have_three = (count_copies(nodes, shard.in_sync) > 2 for shard in shards)
+    needs_two = replicas > 2 and (settings.min_in_sync > 1 or all(have_three))
     return replace(settings, replicas=replicas, min_in_sync=2 if needs_two else 1)
+
+
+def _is_counted(node: Node) -> bool:
+    return not (node.is_stateless or node.drain_requested or node.state is NodeState.LEFT)
 
 
 def follow_workers(draft: Draft) -> None:
     """Update the settings after a command."""
     if not any(isinstance(change, NodeChanged | ShardChanged | SettingsChanged) for change in draft.changes):
         return
-    settings = settings_for(draft.settings, draft.nodes.values(), draft.shards.values())
+    settings = settings_for(draft.settings, draft.nodes, draft.shards.values())
     if settings != draft.settings:
         draft.put_settings(settings)
         for _, shard in sorted(draft.shards.items()):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from coordinator.common.model import NodeState, WallMs
+from coordinator.common.model.node import count_copies
 from coordinator.core.machine.shard_summary import summarize_shards
 from coordinator.core.machine.state import State
 
@@ -31,4 +32,5 @@ def restart_explains_missing_replicas(state: State, now_ms: WallMs) -> bool:
 
 def count_under_replicated(state: State) -> int:
     """Count the shards that have lost an in-sync replica."""
-    return sum(0 < len(shard.in_sync) < state.settings.replicas for shard in summarize_shards(state).impaired)
+    counts = (count_copies(state.nodes, shard.in_sync) for shard in summarize_shards(state).impaired)
+    return sum(0 < copies < state.settings.replicas for copies in counts)

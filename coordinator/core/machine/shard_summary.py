@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 from collections import Counter
-from functools import cached_property
+from collections.abc import Callable
+from functools import cached_property, partial
 
 from immutables import Map
 
-from coordinator.common.model import Shard
+from coordinator.common.model import Node, Shard
+from coordinator.common.model.node import count_copies
 from coordinator.core.machine.state import State
 
 
 class ShardSummary:
     """Totals of one version of the shards. Each is computed on first use and must not be modified."""
 
-    def __init__(self, shards: Map[int, Shard], replicas: int) -> None:
+    def __init__(self, shards: Map[int, Shard], replicas: int, nodes: Map[str, Node]) -> None:
+        self._nodes = nodes  # Only for their machines, which never change.
         self.shards = shards
         self.replicas = replicas
 
@@ -31,21 +34,24 @@ class ShardSummary:
     @cached_property
     def impaired(self) -> list[Shard]:
         """The shards that are under-replicated, uninitialized, quarantined, in recovery or being restored."""
+        # Counting by machine takes several times as long, and a large cluster does this after each change.
+        has_shared_machines = any(node.first_worker for node in self._nodes.values())
+        count: Callable[[tuple[str, ...]], int] = partial(count_copies, self._nodes) if has_shared_machines else len
         return [
             shard
             for shard in self.shards.values()
-            if len(shard.in_sync) < self.replicas or not shard.may_change or shard.restoring_from
+            if count(shard.in_sync) < self.replicas or not shard.may_change or shard.restoring_from
         ]
 
 
-_latest = [ShardSummary(Map(), 0)]
+_latest = [ShardSummary(Map(), 0, Map())]
 
 
 def summarize_shards(state: State) -> ShardSummary:
     """Return the summary of a state. Its maps are immutable, so the same object means the same shards."""
     [summary] = _latest
     if summary.shards is not state.shards or summary.replicas != state.settings.replicas:
-        summary = _latest[0] = ShardSummary(state.shards, state.settings.replicas)
+        summary = _latest[0] = ShardSummary(state.shards, state.settings.replicas, state.nodes)
     return summary
 
 

@@ -138,18 +138,18 @@ class _Balancer:
         """Return (distance, worker) for the preferred target that does not reduce the shard's spread across zones."""
         projection = self._projection
         domains = projection.domains
-        holders = shard.in_sync
-        others = {projection.domain(name) for name in holders if name != source}
+        blocked = projection.blocked_by(shard.in_sync, leaving=source)
+        others = {projection.domain(name) for name in shard.in_sync if name != source}
         if len(others | {projection.domain(source)}) > len(others):
             if target_domains <= others:
                 return None
             return ring.first(
                 shard_position(shard.lo),
-                lambda name: name in targets and name not in holders and domains[name] not in others,
+                lambda name: name in targets and name not in blocked and domains[name] not in others,
             )
-        if len(targets) <= len(holders) and targets.issubset(holders):
+        if len(targets) <= len(blocked) and targets.issubset(blocked):
             return None
-        return ring.first(shard_position(shard.lo), lambda name: name in targets and name not in holders)
+        return ring.first(shard_position(shard.lo), lambda name: name in targets and name not in blocked)
 
     def _reason(self, source: str, target: str) -> str:
         projection = self._projection

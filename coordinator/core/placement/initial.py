@@ -48,7 +48,7 @@ def assign_new_shards(
 
 def _choose(projection: Projection, shard: Shard) -> Choice:
     holders: tuple[str, ...] = ()
-    while len(holders) < min(projection.replicas, len(projection.eligible)):
+    while len(holders) < min(projection.replicas, projection.machine_count):
         name = projection.choose(shard.lo, holders, overflow=True)
         assert name is not None, "an eligible worker without this shard must exist"
         projection.add_load(name, 1)

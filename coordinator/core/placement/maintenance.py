@@ -9,10 +9,20 @@ from __future__ import annotations
 from collections import Counter
 
 from coordinator.common.model import MoveKind, Node, NodeState, Shard
+from coordinator.common.model.node import count_copies
 from coordinator.core.placement.projection import Projection, is_draining
 from coordinator.core.placement.ring import shard_position
 
 WORKERS_NAMED_MAX = 4
+
+
+def drop_duplicates(projection: Projection) -> None:
+    """Remove the second replica on a machine. A quarantine can leave one, by ending a move within that machine."""
+    for shard in projection.movable_shards():
+        duplicates = projection.duplicates(shard.in_sync)
+        if duplicates and all(map(projection.is_serving, shard.in_sync)):
+            source = max(name for name in duplicates if name != shard.primary)
+            projection.add(shard, source, "", MoveKind.SURPLUS, "two copies on one machine")
 
 
 def drop_surplus(projection: Projection, *, paused: bool) -> None:
@@ -24,7 +34,7 @@ def drop_surplus(projection: Projection, *, paused: bool) -> None:
         if len(shard.in_sync) <= projection.replicas:
             continue
         serving = [name for name in shard.in_sync if projection.is_serving(name)]
-        if len(serving) <= projection.replicas:
+        if count_copies(projection.nodes, serving) <= projection.replicas:
             continue
         draining = [name for name in serving if is_draining(projection.nodes[name])]
         if paused and not draining:
@@ -120,7 +130,8 @@ def _repair_one(projection: Projection, shard: Shard) -> None:
         _repair_with(projection, shard, returned)
         return
     held = [name for name in shard.absent if projection.repair_delay_end_ms(projection.nodes.get(name)) is not None]
-    if len(shard.in_sync) > 1 and len(held) >= missing:
+    copies_expected = count_copies(projection.nodes, [*shard.in_sync, *held])
+    if len(shard.in_sync) > 1 and copies_expected >= projection.replicas:
         delay = f"{projection.settings.repair_delay_s:g} s"
         projection.refusals.shard(shard.id, what, f"waiting for {', '.join(held)} to come back, for at most {delay}")
         return
@@ -145,8 +156,11 @@ def _refuse_if_primary_down(projection: Projection, shard: Shard, what: str, nod
     return True
 
 
-def _explain_no_target(projection: Projection, holders: tuple[str, ...]) -> str:
-    others = [node for node in projection.nodes.values() if node.id not in holders and node.state is not NodeState.LEFT]
+def _explain_no_target(projection: Projection, holders: tuple[str, ...], leaving: str = "") -> str:
+    blocked = projection.blocked_by(holders, leaving)
+    others = [node for node in projection.nodes.values() if node.id not in blocked and node.state is not NodeState.LEFT]
+    if not others and len(blocked) > len(holders):
+        return "it, because every machine already has a copy"
     if not others:
         return (
             "it, because there is no other worker"
@@ -158,9 +172,10 @@ def _explain_no_target(projection: Projection, holders: tuple[str, ...]) -> str:
     return f"it ({', '.join(named)}{more})"
 
 
-def _returned_workers(projection: Projection, shard: Shard) -> list[str]:
+def _returned_workers(projection: Projection, shard: Shard, leaving: str = "") -> list[str]:
     """Return the shard's absent replicas whose workers are eligible again."""
-    return [name for name in shard.absent if name in projection.eligible and name not in projection.stalled]
+    unfit = projection.stalled.union(projection.blocked_by(shard.in_sync, leaving))
+    return [name for name in shard.absent if name in projection.eligible and name not in unfit]
 
 
 def _unavailable_reason(projection: Projection, node: Node) -> str:
@@ -208,12 +223,12 @@ def _drain_one(projection: Projection, shard: Shard, source: str) -> None:
     if _refuse_if_primary_down(projection, shard, what, source):
         return
     others = tuple(name for name in shard.in_sync if name != source)
-    returned = _returned_workers(projection, shard)
+    returned = _returned_workers(projection, shard, leaving=source)
     target = min(returned) if returned else None
     if target is None:
         target = _choose_drain_target(projection, shard, source, others)
     if target is None:
-        why = f"no worker can receive {_explain_no_target(projection, shard.in_sync)}"
+        why = f"no worker can receive {_explain_no_target(projection, shard.in_sync, leaving=source)}"
         projection.refusals.shard(shard.id, what, why, source)
         return
     state = "slow" if projection.nodes[source].is_slow else "draining"
@@ -225,7 +240,7 @@ def _choose_drain_target(projection: Projection, shard: Shard, source: str, othe
     target = projection.choose(shard.lo, others, spread_only=True)
     if target is not None and target != source:
         return target
-    return projection.choose(shard.lo, shard.in_sync, overflow=True)
+    return projection.choose(shard.lo, shard.in_sync, leaving=source, overflow=True)
 
 
 def spread_zones(projection: Projection) -> None:

@@ -15,7 +15,8 @@ so `control/shards/split_merge.py` decides them.
 Invariants:
 
 - A shard has at most one move, and only eligible workers are targets.
-- No move takes a shard below min(configured replicas, eligible workers) in-sync replicas.
+- No move leaves two replicas of a shard on one machine. Zones are only a preference.
+- No move takes a shard below min(configured replicas, eligible machines) in-sync replicas.
 - Only a surplus replica is removed without a replacement.
 - The same state and time give the same plan.
 - Applying plans repeatedly ends with an empty plan.
@@ -33,10 +34,10 @@ from coordinator.core.machine.replica_count import settings_for
 from coordinator.core.machine.state import State
 from coordinator.core.placement.balance import balance
 from coordinator.core.placement.initial import assign_new_shards
-from coordinator.core.placement.maintenance import drain, drop_surplus, repair, spread_zones
+from coordinator.core.placement.maintenance import drain, drop_duplicates, drop_surplus, repair, spread_zones
 from coordinator.core.placement.plan import DrainCheck, Exclusions, LoadChange, Plan, within_budgets
 from coordinator.core.placement.primaries import transfer
-from coordinator.core.placement.projection import Projection, is_draining
+from coordinator.core.placement.projection import Projection
 from coordinator.core.placement.ring import Ring, RingMember
 
 RING_CACHE_SIZE = 4
@@ -75,6 +76,7 @@ class Planner:
         projection = Projection(state, self._settings, now_ms, self.get_ring, exclusions=exclusions)
         paused = state.settings.rebalance_paused
         _refuse_unassigned(projection)
+        drop_duplicates(projection)
         drop_surplus(projection, paused=paused)
         repair(projection)
         drain(projection)
@@ -112,10 +114,10 @@ class Planner:
         if node.state is NodeState.ACTIVE:
             draining = replace(draining, state=NodeState.DRAINING)
         nodes = state.nodes.set(node_id, draining)
-        settings = settings_for(state.settings, nodes.values(), state.shards.values())
+        settings = settings_for(state.settings, nodes, state.shards.values())
         plan, projection = self._plan(replace(state, nodes=nodes, settings=settings), now_ms)
         problems = list(projection.refusals.about(node_id))
-        others = [other.id for other in projection.nodes.values() if other.may_receive and not is_draining(other)]
+        others = {member.machine for member in projection.eligible.values()} - {node.machine}
         below = [
             shard.id
             for shard in projection.movable_shards()

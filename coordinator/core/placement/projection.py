@@ -12,7 +12,7 @@ Invariant: between calls, `load` and `primaries` equal the counts implied by `ho
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 
 from coordinator.common.config.settings import PlacementSettings
@@ -45,7 +45,15 @@ def is_draining(node: Node) -> bool:
 
 def ring_member(node: Node) -> RingMember:
     """Convert a worker to a ring member."""
-    return RingMember(node.id, node.zone, node.weight)
+    return RingMember(node.id, node.zone, node.weight, first_worker=node.first_worker)
+
+
+def _find_neighbours(nodes: Collection[Node]) -> dict[str, set[str]]:
+    """Return the other workers of its machine, for each worker that is not alone there."""
+    by_machine: dict[str, set[str]] = {}
+    for node in nodes:
+        by_machine.setdefault(node.machine, set()).add(node.id)
+    return {name: workers - {name} for workers in by_machine.values() if len(workers) > 1 for name in workers}
 
 
 class Projection:
@@ -82,13 +90,16 @@ class Projection:
         self.eligible = {
             node.id: ring_member(node) for node in self.nodes.values() if node.may_receive and not is_draining(node)
         }
+        self.machine_count = len({member.machine for member in self.eligible.values()})
+        """The number of machines with an eligible worker."""
+        self._neighbours = _find_neighbours(self.nodes.values())
         self.domains = {node.id: ring_member(node).domain for node in self.nodes.values()}
         self._serving = {node.id for node in self.nodes.values() if node.is_serving}
         self._get_ring = get_ring
         self._ring: Ring | None = None
         self._count_loads()
         self._set_bands(len(self.shards) if shard_count is None else shard_count)
-        self.has_zones = len({member.domain for member in self.eligible.values()}) < len(self.eligible)
+        self.has_zones = len({member.domain for member in self.eligible.values()}) < self.machine_count
 
     @property
     def ring(self) -> Ring:
@@ -147,7 +158,7 @@ class Projection:
             # The bottom and the goal assume that workers within the repair delay will return.
             self.bands[name] = upper if upper == lower else Band(lower.fair, lower.low, upper.middle, upper.high)
         self.fair_now = now
-        copies = min(self.replicas, len(self.eligible)) or 1
+        copies = min(self.replicas, self.machine_count) or 1
         self.primary_bands = {name: band_around(share / copies) for name, share in now.items()}
         self.level: dict[str, int] = {}
         self._pools: tuple[set[str], ...] = (set(), set(), set(), set())
@@ -222,6 +233,20 @@ class Projection:
         """Return a worker's failure domain. A removed worker is its own domain."""
         return self.domains.get(name) or f"\0{name}"
 
+    def blocked_by(self, holders: tuple[str, ...], leaving: str = "") -> Collection[str]:
+        """Return the workers that cannot receive a shard: its holders, and all on a machine where a replica stays."""
+        if not self._neighbours:
+            return holders
+        blocked = set(holders)
+        for name in holders:
+            if name != leaving:
+                blocked.update(self._neighbours.get(name, ()))
+        return blocked
+
+    def duplicates(self, holders: Collection[str]) -> list[str]:
+        """Return the holders that share a machine with another."""
+        return [name for name in holders if name in self._neighbours and not self._neighbours[name].isdisjoint(holders)]
+
     def relative_load(self, name: str, extra: int = 0) -> float:
         """Return an eligible worker's load, plus `extra`, divided by its fair share."""
         return (self.load[name] + extra) / max(self.fair_now[name], 1e-9)
@@ -258,6 +283,7 @@ class Projection:
         lo: int,
         holders: tuple[str, ...],
         *,
+        leaving: str = "",
         spread_only: bool = False,
         overflow: bool = False,
         exclude: frozenset[str] = frozenset(),
@@ -268,14 +294,15 @@ class Projection:
 
         Args:
             lo: Start of the shard's key range.
-            holders: Workers that already hold the shard.
+            holders: Workers that already hold the shard. No other worker of their machines is chosen.
+            leaving: The holder that the new replica replaces. Its machine may be chosen.
             spread_only: Require an unused failure domain.
             overflow: Fall back to the least loaded full worker, since a badly placed replica is better than none.
             exclude: Further workers to skip.
         """
         position = shard_position(lo)
         taken = {self.domain(name) for name in holders}
-        holders = (*holders, *self.stalled, *exclude)
+        holders = (*self.blocked_by(holders, leaving), *self.stalled, *exclude)
         for level in (LOW, FAIR, OPEN):
             name = self._nearest(position, level, holders, taken)
             if name is not None:

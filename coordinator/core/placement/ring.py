@@ -10,7 +10,7 @@ this by skipping full workers. The caller tracks loads; see `projection.py`.
 A shard's position is the hash of its `lo`, which spreads adjacent ranges around the ring. The lower half of a split and
 the result of a merge keep their position, so a split alone causes no move.
 
-A worker's failure domain is its zone, or the worker itself if it has no zone.
+A worker's failure domain is its zone, or its machine if it has no zone.
 """
 
 from __future__ import annotations
@@ -39,11 +39,17 @@ class RingMember:
     id: str
     zone: str = ""
     weight: float = 1.0
+    first_worker: str = ""
+
+    @property
+    def machine(self) -> str:
+        """As `Node.machine`."""
+        return self.first_worker or self.id
 
     @property
     def domain(self) -> str:
         """The failure domain. The NUL prefix keeps worker ids from colliding with zone names."""
-        return self.zone or f"\0{self.id}"
+        return self.zone or f"\0{self.machine}"
 
 
 def shard_position(lo: int) -> int:

@@ -2,8 +2,8 @@
 
 A worker's fair share is its part of all replicas by weight, with two limits:
 
-- A worker holds at most one replica of a shard, so its share cannot exceed the shard count. The excess goes to the
-  other workers.
+- A machine holds at most one replica of a shard, so its share cannot exceed the shard count. The excess goes to the
+  other machines. Its workers divide its share.
 - Replicas go to distinct failure domains where possible, which limits a domain's share in the same way. With two
   replicas, domains of three and four workers hold half each. To avoid overloading a small domain, it takes at most
   ZONE_STRETCH_MAX times its share by weight. Beyond that, replicas share a domain and the planner reports it.
@@ -16,6 +16,7 @@ Invariant: sum(low) <= total replicas <= sum(high), and the shares add up to the
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from math import ceil, floor, fsum
@@ -55,6 +56,16 @@ def band_around(fair: float) -> Band:
 
 def fair_shares(members: Sequence[RingMember], shards: int, replicas: int) -> dict[str, float]:
     """Return each worker's fair number of replicas."""
+    weights: defaultdict[str, float] = defaultdict(float)
+    for member in members:
+        weights[member.machine] += member.weight
+    zones = {member.machine: member.zone for member in members}
+    machines = [RingMember(name, zones[name], weight) for name, weight in weights.items()]
+    shares = _machine_shares(machines, shards, replicas)
+    return {member.id: shares[member.machine] * (member.weight / weights[member.machine]) for member in members}
+
+
+def _machine_shares(members: Sequence[RingMember], shards: int, replicas: int) -> dict[str, float]:
     if not members or not shards:
         return {member.id: 0.0 for member in members}
     copies = float(shards * min(replicas, len(members)))

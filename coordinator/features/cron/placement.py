@@ -148,18 +148,20 @@ class JobPlacer:
 
     def _choose_backup(self, job: CronJob, owner: str, backups: list[str]) -> str:
         taken = frozenset((owner, *backups))
-        zones = frozenset(self._nodes[name].zone for name in taken if name in self._nodes and self._nodes[name].zone)
-        name = self._pick(job, lambda name: self._backed[name] < self._backed_max[name], taken, zones)
+        domains = frozenset(ring_member(self._nodes[name]).domain for name in taken if name in self._nodes)
+        name = self._pick(job, lambda name: self._backed[name] < self._backed_max[name], taken, domains)
         self._backed[name] += 1
         return name
 
-    def _pick(self, job: CronJob, has_room: Callable[[str], bool], taken: frozenset[str], zones: frozenset[str]) -> str:
-        """Pick a worker from the ring, preferring an unused zone first and spare capacity second."""
+    def _pick(
+        self, job: CronJob, has_room: Callable[[str], bool], taken: frozenset[str], domains: frozenset[str]
+    ) -> str:
+        """Pick a worker from the ring, preferring an unused zone or machine first and spare capacity second."""
         ring, position, members = self._get_ring(), name_position(job.id), self._members
         free = self._eligible(job) - taken
         tests: tuple[Callable[[str], bool], ...] = (
-            lambda name: name in free and members[name].zone not in zones and has_room(name),
-            lambda name: name in free and members[name].zone not in zones,
+            lambda name: name in free and members[name].domain not in domains and has_room(name),
+            lambda name: name in free and members[name].domain not in domains,
             lambda name: name in free and has_room(name),
             lambda name: name in free,
         )

@@ -17,6 +17,7 @@ def check_hello(hello: Hello, constraints: WorkerConstraints, state: State) -> N
     require_value(node.id, "stateless", node.is_stateless, not constraints.holds_shards)
     require_value(node.id, "weight", node.weight, constraints.weight)
     require_value(node.id, "zone", node.zone, constraints.zone)
+    require_value(node.id, "first_worker", node.first_worker, "")
     require_value(node.id, "labels", dict(node.labels), dict(constraints.labels))
     listed = INSTANCES.of(state).get(node.id)
     if listed and listed.gateway_address and listed.incarnation == node.incarnation and not allows_gateway(constraints):

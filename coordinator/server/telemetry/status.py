@@ -14,6 +14,7 @@ from coordinator.api.v1 import cluster_pb2, session_pb2, types_pb2
 from coordinator.common.model import Node, NodeState, Shard, WallMs
 from coordinator.common.model.clock import format_offset
 from coordinator.common.model.formatting import NAMES_SHOWN, format_duration, format_names
+from coordinator.common.model.node import count_copies
 from coordinator.common.model.outliers import MASTER_SYNC_MS_MAX, slow_outliers
 from coordinator.common.tls.certificates import RENEWAL_WINDOW
 from coordinator.core.control.shards.stats import CorruptCopy
@@ -68,7 +69,7 @@ class StatusInputs:
 
 def is_under_replicated(shard: Shard, state: State) -> bool:
     """Return whether the shard has fewer in-sync replicas than configured."""
-    return len(shard.in_sync) < state.settings.replicas
+    return count_copies(state.nodes, shard.in_sync) < state.settings.replicas
 
 
 def is_unavailable(shard: Shard, state: State) -> bool:
@@ -113,7 +114,8 @@ def _fill_failures_survived(response: cluster_pb2.GetStatusResponse, state: Stat
     voters = [master for master in inputs.masters if not master.is_standby]
     voting = sum(master.role not in ("unreachable", "learner") for master in voters)
     response.master_failures_survived = max(0, voting - (len(voters) // 2 + 1))
-    copies = [sum(state.nodes[name].is_serving for name in shard.in_sync) for shard in shards_with_problems(state)]
+    serving = {node.id for node in state.nodes.values() if node.is_serving}
+    copies = [count_copies(state.nodes, serving.intersection(shard.in_sync)) for shard in shards_with_problems(state)]
     copies += [0 for health in inputs.shard_health if health.is_lost]
     response.copies_min = min([state.settings.replicas, *copies]) if state.shards else 0
     # Any replica may become primary, and then enforces the `min_in_sync` that its worker was started with.

@@ -20,6 +20,7 @@ from coordinator.common.model import (
     Shard,
     WallMs,
 )
+from coordinator.common.model.node import machines_of
 from coordinator.core.machine.state import State
 from coordinator.core.placement import Plan, PlannedMove, Planner
 from coordinator.features.cron.machine.tables import JOBS
@@ -196,6 +197,7 @@ def check_move(state: State, move: PlannedMove) -> None:
         assert move.target in shard.in_sync
     else:
         assert move.target not in shard.replicas
+        assert state.nodes[move.target].machine not in machines_of(state.nodes, set(shard.replicas) - {move.source})
 
 
 def settle(

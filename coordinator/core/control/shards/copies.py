@@ -21,6 +21,7 @@ from coordinator.api.v1 import cluster_pb2, command_pb2, session_pb2
 from coordinator.api.v1.types_pb2 import ShardCopy
 from coordinator.common.model import HASH_SPACE, Monotonic, NodeState, Shard, WallMs
 from coordinator.common.model.codec import fork_from_proto, fork_to_proto
+from coordinator.common.model.node import count_copies
 from coordinator.common.model.shard import Fork
 from coordinator.core.control.interface import (
     Action,
@@ -201,7 +202,7 @@ class CopyControl:
         return [shard for shard in self._state.shards.values() if shard.lo < hi and lo < shard.hi]
 
     def _is_replicated(self, shard: Shard, responsive: frozenset[str]) -> bool:
-        if len(shard.in_sync) < self._state.settings.replicas:
+        if count_copies(self._state.nodes, shard.in_sync) < self._state.settings.replicas:
             return False
         if shard.parents or shard.restoring_from or shard.id in self._pending_forks:
             return False

@@ -20,6 +20,7 @@ from collections.abc import Callable
 from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
 from coordinator.common.config.settings import PlacementSettings
 from coordinator.common.model import Monotonic, MoveKind, Node, Shard, WallMs
+from coordinator.common.model.node import machines_of
 from coordinator.core.control.interface import Action, Applied, Event, ProposalEnded, Reaction, Tokens
 from coordinator.core.control.proposals import Proposals
 from coordinator.core.control.shards.failed_copies import FailedCopies
@@ -182,7 +183,7 @@ class MemoryPressureControl:
             others = [nodes[other] for other in shard.in_sync if other != name]
             return (
                 name in shard.in_sync
-                and target.id not in shard.replicas
+                and target.machine not in machines_of(nodes, shard.replicas)
                 and shard.may_change
                 and shard.id not in self._state.move_of_shard
                 and nodes[shard.primary].is_serving

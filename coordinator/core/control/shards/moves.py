@@ -37,6 +37,7 @@ from typing import assert_never
 
 from coordinator.api.v1 import command_pb2
 from coordinator.common.model import Monotonic, Move, MoveKind, MovePhase, NodeState, Shard, WallMs
+from coordinator.common.model.node import machines_of
 from coordinator.core.control.interface import (
     Action,
     Applied,
@@ -306,7 +307,8 @@ class MoveControl:
             # A replica that was dropped without going offline failed to write, so it does not qualify.
             is_back_soon = 0.0 <= self._back_at[name] - short_since <= QUICK_RETURN_S
             is_fit = nodes[name].may_receive and not nodes[name].drain_requested and name not in unfit
-            if is_back_soon and is_fit and (shard.id, name) not in self._preempted_at:
+            adds_copy = nodes[name].machine not in machines_of(nodes, shard.in_sync)
+            if is_back_soon and is_fit and adds_copy and (shard.id, name) not in self._preempted_at:
                 return name
         return ""
 

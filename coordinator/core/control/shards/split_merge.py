@@ -282,9 +282,12 @@ class SplitMergeControl:
         is_free = len(self._state.moves) < self._settings.moves_max
         if not targets or not sources or not is_free or not self._state.nodes[targets[0]].may_receive:
             return None
+        # If the target's machine holds the shard already, only that replica can move to it.
+        nodes = self._state.nodes
+        beside_target = [name for name in sources if nodes[name].machine == nodes[targets[0]].machine]
         start = command_pb2.StartMove(
             shard_id=upper.id,
-            source=sources[0],
+            source=(beside_target or sources)[0],
             target=targets[0],
             kind=types_pb2.MoveKind.ValueType(MoveKind.BALANCE.value),
             reason=f"{ALIGN_REASON} {lower.id}",

@@ -3,7 +3,8 @@
 A write waits for every in-sync replica, so one slow disk or link delays all users without ever reaching a timeout.
 
 1. A worker that diagnosis.py has found slow for `SUSTAINED_S` is marked in the replicated state, so that a new leader
-   knows it too. Only one worker has the mark at a time. It receives no shards, but stays a member and runs tasks.
+   knows it too. It receives no shards, but stays a member and runs tasks. The other workers of its machine get the
+   mark with it, and only one machine has it at a time.
 2. It is dropped from each shard that keeps two in-sync replicas, or `min_in_sync` if that is more. That includes the
    shards of which it is primary. The planner moves its other replicas away, as in a drain.
 3. The mark is cleared after a backoff, once its probes have been fast for `SUSTAINED_S`. The backoff doubles each time,
@@ -17,6 +18,7 @@ from collections.abc import Callable
 
 from coordinator.api.v1 import command_pb2, session_pb2
 from coordinator.common.model import Monotonic, Node, Shard, WallMs
+from coordinator.common.model.node import count_copies, machines_of
 from coordinator.common.runtime.backoff import backoff_s
 from coordinator.core.control.interface import Action, Applied, Event, ProposalEnded, Reaction, Tokens
 from coordinator.core.control.proposals import Proposals
@@ -60,7 +62,7 @@ class SlowWorkerControl:
         self._reports = reports
         self._responsive = responsive
         self._metrics_of = metrics_of
-        self._marked_id = next((node.id for node in state.nodes.values() if node.is_slow), "")
+        self._marked_ids = {node.id for node in state.nodes.values() if node.is_slow}
         self._slow_since: dict[str, Monotonic] = {}
         self._lasting: list[Finding] = []
         """The workers that have been slow for `SUSTAINED_S`."""
@@ -69,16 +71,16 @@ class SlowWorkerControl:
         self._out_since: Monotonic | None = None
         """When this leader first saw the mark. The backoff does not use the wall clock, which may step."""
         # An inherited mark needs a check, even if no probe is slow any more.
-        self._check_at: Monotonic | None = Monotonic(0) if self._marked_id else None
+        self._check_at: Monotonic | None = Monotonic(0) if self._marked_ids else None
 
     def problems(self) -> tuple[str, ...]:
         """Return a warning for each slow worker that has to stay. The status describes the marked one."""
-        why = f"{self._marked_id} is out already" if self._marked_id else "its copies are needed"
+        why = f"{min(self._marked_ids)} is out already" if self._marked_ids else "its copies are needed"
         return tuple(
             f"worker {finding.node_id} slows down writes: {finding.reason}; it stays a replica because {why}; "
             "repair it, or add a worker and drain it"
             for finding in self._lasting
-            if finding.node_id != self._marked_id and (self._marked_id or self._is_needed(finding.node_id))
+            if finding.node_id not in self._marked_ids and (self._marked_ids or self._is_needed(finding.node_id))
         )
 
     def needs_check(self, metrics: session_pb2.NodeMetrics) -> bool:
@@ -102,13 +104,13 @@ class SlowWorkerControl:
         return self.on_advance(now, wall) if is_due else Reaction((), self._check_at)
 
     def _on_node_changed(self, now: Monotonic, node: Node) -> None:
-        if node.is_slow and node.id != self._marked_id:
-            self._marked_id = node.id
+        if node.is_slow and node.id not in self._marked_ids:
+            self._marked_ids.add(node.id)
             self._fast_since = None
             self._out_since = now
             self._check_at = now
-        elif not node.is_slow and node.id == self._marked_id:
-            self._marked_id = ""
+        elif not node.is_slow and node.id in self._marked_ids:
+            self._marked_ids.remove(node.id)
             self._slow_since.pop(node.id, None)  # It gets some time to catch up before it is judged again.
 
     def on_advance(self, now: Monotonic, wall: WallMs) -> Reaction:
@@ -119,20 +121,24 @@ class SlowWorkerControl:
         self._slow_since = {each.node_id: self._slow_since.get(each.node_id, now) for each in findings}
         self._lasting = [each for each in findings if now >= self._slow_since[each.node_id] + SUSTAINED_S]
 
-        marked = self._state.nodes.get(self._marked_id)
-        if marked is None:
-            actions = self._mark_one(now)
+        marked = [self._state.nodes[name] for name in sorted(self._marked_ids) if name in self._state.nodes]
+        if not marked:
+            actions = self._mark_one(now, self._lasting)
         else:
-            is_fast = _is_measured(probes.get(marked)) and marked.id not in self._slow_since
+            is_fast = all(_is_measured(probes.get(node)) and node.id not in self._slow_since for node in marked)
             self._fast_since = (self._fast_since or now) if is_fast else None
-            reason = self._reason_to_return(now, marked)
+            reason = self._reason_to_return(now, marked[0])
             if reason:
-                actions = self._set_mark(now, marked, is_slow=False, reason=reason)
+                actions = self._set_mark(now, marked[0], is_slow=False, reason=reason)
             else:
-                actions = self._drop_replicas(now, marked, responsive)
+                # A worker of that machine has no mark if it has restarted since.
+                unmarked = {node.id for node in probes if node.machine == marked[0].machine and not node.is_slow}
+                actions = self._mark_one(now, [each for each in self._lasting if each.node_id in unmarked])
+                for node in marked:
+                    actions += self._drop_replicas(now, node, responsive)
 
         self._check_at = None
-        if marked is not None or any(self.needs_check(metrics) for metrics in probes.values()):
+        if marked or any(self.needs_check(metrics) for metrics in probes.values()):
             self._check_at = Monotonic(now + CHECK_S)
         return Reaction(tuple(actions), self._check_at)
 
@@ -157,11 +163,12 @@ class SlowWorkerControl:
         """Return whether the shards cannot spare a worker (rule 4)."""
         state = self._state
         wanted = min(self._copies_kept(), state.settings.replicas)
-        others = sum(node.may_receive and not is_draining(node) for node in state.nodes.values() if node.id != node_id)
+        machines = {node.machine for node in state.nodes.values() if node.may_receive and not is_draining(node)}
+        others = len(machines - machines_of(state.nodes, [node_id]))
         return others < wanted or any(len(shard.in_sync) < wanted for shard in summarize_shards(state).impaired)
 
-    def _mark_one(self, now: Monotonic) -> list[Action]:
-        for finding in self._lasting:
+    def _mark_one(self, now: Monotonic, findings: list[Finding]) -> list[Action]:
+        for finding in findings:
             if not self._is_needed(finding.node_id):
                 return self._set_mark(now, self._state.nodes[finding.node_id], is_slow=True, reason=finding.reason)
         return []
@@ -185,9 +192,9 @@ class SlowWorkerControl:
         for shard in shards_naming(self._state, node.id):
             if node.id not in shard.in_sync or not shard.may_change:
                 continue
-            others = [name for name in shard.in_sync if name != node.id and name in responsive]
+            others = [name for name in shard.in_sync if name not in self._marked_ids and name in responsive]
             staying = [name for name in others if self._has_good_copy(name, shard)]
-            if len(staying) >= copies_kept:
+            if count_copies(self._state.nodes, staying) >= copies_kept:
                 drop = command_pb2.DropReplica(
                     shard_id=shard.id,
                     expected_epoch=shard.epoch,

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from coordinator.api.v1.session_pb2 import NodeMetrics
 from coordinator.common.model import Node
 from coordinator.common.model.formatting import format_names
-from coordinator.common.model.outliers import is_outlier, slow_outliers
+from coordinator.common.model.outliers import is_outlier
 
 LATE_STEPS_PER_PROBE = 3
 """A probe passes through the event loop up to this many times, and may be as late as a timer each time."""
@@ -53,8 +53,9 @@ def _slow_disks(reports: Mapping[Node, NodeMetrics], floor_ms: float) -> list[Fi
     syncs_ms = {node.id: metrics.sync_ms for node, metrics in reports.items() if metrics.sync_ms > 0}
     allowances_ms = {node.id: _allowance_ms(node, metrics) for node, metrics in reports.items()}
     found = []
-    for name in slow_outliers(syncs_ms, floor_ms):
-        others_ms = [sync_ms for other, sync_ms in syncs_ms.items() if other != name]
+    machines = {node.id: node.machine for node in reports}
+    for name in sorted(name for name, sync_ms in syncs_ms.items() if sync_ms > floor_ms):
+        others_ms = [sync_ms for other, sync_ms in syncs_ms.items() if machines[other] != machines[name]]
         if is_outlier(syncs_ms[name] - allowances_ms[name], others_ms, floor_ms):
             usual_ms = statistics.median_high(others_ms)
             reason = f"its disk takes {syncs_ms[name]:.0f} ms to sync, and the others' {usual_ms:.0f} ms"
@@ -64,13 +65,14 @@ def _slow_disks(reports: Mapping[Node, NodeMetrics], floor_ms: float) -> list[Fi
 
 def _slow_links(reports: Mapping[Node, NodeMetrics], floor_ms: float) -> list[Finding]:
     ids = {node.grpc_address: node.id for node in reports}
+    machines = {node.id: node.machine for node in reports}
     out = {node.id for node in reports if node.is_slow}
     trips_ms: dict[Pair, float] = {}
     unexplained_ms: dict[Pair, list[float]] = {}
     for node, metrics in reports.items():
         for address, trip_ms in metrics.round_trips_ms.items():
             peer_id = ids.get(address)
-            if peer_id and peer_id != node.id and peer_id not in out:
+            if peer_id and machines[peer_id] != node.machine and peer_id not in out:
                 pair = frozenset((node.id, peer_id))
                 trips_ms[pair] = min(trip_ms, trips_ms.get(pair, trip_ms))
                 unexplained_ms.setdefault(pair, []).append(trip_ms - _allowance_ms(node, metrics))
@@ -81,7 +83,8 @@ def _slow_links(reports: Mapping[Node, NodeMetrics], floor_ms: float) -> list[Fi
     }
     found = []
     for name in sorted({name for pair in suspects_ms for name in pair}):
-        others_ms = [trip_ms for pair, trip_ms in trips_ms.items() if name not in pair]
+        here = {other for other, machine in machines.items() if machine == machines[name]}
+        others_ms = [trip_ms for pair, trip_ms in trips_ms.items() if here.isdisjoint(pair)]
         slow = [
             pair for pair, own_ms in suspects_ms.items() if name in pair and is_outlier(own_ms, others_ms, floor_ms)
         ]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from dataclasses import dataclass
 
 from coordinator.api.v1.catalog_pb2 import AppInstance, Catalog
@@ -55,10 +56,15 @@ def select_backends(catalog: Catalog) -> tuple[Backend, ...]:
     """
     uses_tls = bool(_tls_gateways(catalog))
     serving = [instance for instance in _serving(catalog) if instance.gateway_tls == uses_tls]
-    scale = min([UNIT_WEIGHT, *(WEIGHT_MAX / instance.weight for instance in serving if instance.weight)])
+    # The workers of one machine share a port, so they are one backend with the weight of all.
+    ids: dict[str, str] = {}
+    weights: defaultdict[str, float] = defaultdict(float)
+    for instance in serving:
+        ids.setdefault(instance.gateway_address, instance.id)
+        weights[instance.gateway_address] += instance.weight
+    scale = min([UNIT_WEIGHT, *(WEIGHT_MAX / weight for weight in weights.values() if weight)])
     return tuple(
-        Backend(instance.id, instance.gateway_address, max(1, round(instance.weight * scale)), uses_tls)
-        for instance in serving
+        Backend(ids[address], address, max(1, round(weight * scale)), uses_tls) for address, weight in weights.items()
     )
 
 

@@ -74,3 +74,11 @@ def test_arr_lists_each_host_once() -> None:
 def test_haproxy_does_not_hold_back_streamed_events() -> None:
     """Without this option, each event of a plain HTTP stream takes 200 ms."""
     assert "option http-no-delay" in render_haproxy(Edge())
+
+
+def test_the_workers_of_one_port_are_one_backend() -> None:
+    """A proxy would otherwise retry a request at the machine that has just failed it."""
+    assert select(a={}, a2={"gateway_address": "a:8080"}, b={}) == (
+        Backend("a", "a:8080", 10),
+        Backend("b", "b:8080", 5),
+    )
