@@ -33,6 +33,7 @@ import psutil
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.env_file import EnvironmentFile
+from coordinator.common.config.machine_share import MachineShare
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.discovery import make_discovery
 from coordinator.common.discovery.interface import Discovery, Registration
@@ -43,6 +44,7 @@ from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.workers import InProcessWorker
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.build import build_version
+from coordinator.common.runtime.cgroups import usable_cores
 from coordinator.common.runtime.endpoints import local_address, worker_endpoints
 from coordinator.common.runtime.files import read_if_exists
 from coordinator.common.runtime.http.server import HttpServer
@@ -77,8 +79,9 @@ from worker_agent.link.client import Links
 from worker_agent.link.relay import Relays
 from worker_agent.load.meter import UtilizationMeter
 from worker_agent.load.utilization import AppLoad
-from worker_agent.process.cgroup_limits import read_limits, usable_cores
+from worker_agent.process.cgroup_limits import read_limits
 from worker_agent.process.confinement.plan import app_directory, plan_confinement, releases_directory
+from worker_agent.process.stop_barrier import StopBarrier
 from worker_agent.protocol.settings import SdkSettings
 from worker_agent.quotas.service import QuotaService
 from worker_agent.releases.mirror import ReleaseMirror
@@ -143,7 +146,11 @@ class WorkerAgent:
         config_source: Path | None = None,
         env_file: EnvironmentFile | None = None,
         load_config: Callable[[Mapping[str, str]], ClusterConfig] | None = None,
+        share: MachineShare | None = None,
     ) -> None:
+        self._share = share
+        self._tasks_ended: StopBarrier | None = None
+        self._requests_ended: StopBarrier | None = None
         self._config = config
         self._settings = settings
         self._config_source = config_source
@@ -326,6 +333,11 @@ class WorkerAgent:
             expiring_tokens=self._tokens.expiring,
         )
         stack.push_async_callback(_start_tasks(sampling))
+        if self._share:
+            self._tasks_ended = await in_thread(StopBarrier, self._directory.parent, "tasks")
+            stack.callback(self._tasks_ended.close)
+            self._requests_ended = await in_thread(StopBarrier, self._directory.parent, "requests")
+            stack.callback(self._requests_ended.close)
         await self._launcher.start()
         stack.push_async_callback(self._launcher.stop)
         self._driver.start()
@@ -353,7 +365,7 @@ class WorkerAgent:
             sign_in=self._config.sign_in,
             unserved=self._unserved,
         )
-        address = await self._gateway.start(endpoint.bind)
+        address = await self._gateway.start(endpoint.bind, self._share.gateway_descriptors if self._share else ())
         _log.info("HTTP gateway listening on %s", address)
         return endpoint.advertised(address)
 
@@ -379,6 +391,8 @@ class WorkerAgent:
             min_in_sync=self._config.state.min_in_sync,
             is_stateless=self._settings.stateless,
         )
+        if self._share and self._share.first_worker_id != node.id:
+            node.first_worker = self._share.first_worker_id
         # --accept-cluster transfers the data to the new cluster, so the old one is rejected from now on.
         cluster_id = self._accepted_cluster_id or ("" if stored is None else stored.cluster_id)
         self._session = WorkerSession(
@@ -659,7 +673,11 @@ class WorkerAgent:
         """Finish the steps in flight. The gateway stays open meanwhile, because it may be streaming their output."""
         leaving = [self._gateway.leave()] if self._gateway else []
         await asyncio.gather(*leaving, *([self._executor.drain(self._step_grace_s)] if self._executor else []))
+        if self._tasks_ended:
+            await self._tasks_ended.arrive(self._step_grace_s)
         await self._close_gateway()
+        if self._requests_ended:
+            await self._requests_ended.arrive(self._settings.stop_grace_s)
 
     def _on_launch_report(self, report: session_pb2.LaunchReport) -> None:
         self._launch_stats.count(report)

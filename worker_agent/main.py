@@ -21,6 +21,7 @@ import click
 
 from coordinator.common.config.env_file import EnvironmentFile, load_env_file, read_env_file
 from coordinator.common.config.loader import find_daemon_config, load, worker_settings
+from coordinator.common.config.machine_share import MachineShare
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.model.errors import ConfigError, CoordinatorError
 from coordinator.common.model.extras import check_extra
@@ -81,6 +82,7 @@ def _load_env_file(_context: click.Context, _parameter: click.Parameter, path: P
     help="With --join: where to keep the key and data (default: ~/.local/state/coordinator/workers/ID).",
 )
 @_option("--local", "local_record", type=click.Path(path_type=Path), hidden=True)  # Set by the local provisioner.
+@click.option("--share", type=MachineShare.decode, hidden=True)  # Set by `clusterctl serve`.
 @_option("--app", default="", metavar="MODULE:APP", help="Run this application's tasks. Overrides worker.app.")
 @_option("--pool", "pools", multiple=True, metavar="NAME", help="Serve only this pool of the app. Repeatable.")
 @_option("--stateless", is_flag=True, help="Only run tasks, and take no shards or cron jobs.")
@@ -103,6 +105,7 @@ def main(
     token: str,
     directory: Path | None,
     local_record: Path | None,
+    share: MachineShare | None,
     app: str,
     pools: tuple[str, ...],
     stateless: bool,
@@ -127,6 +130,8 @@ def main(
     config_path = find_daemon_config(config_path)
     try:
         check_extra("worker", "a worker")
+        if share:
+            _take_share(share)
         if join and local_record:
             load_config, env_file = _join_locally(
                 local_record, worker_id, partial(_join, join, token, worker_id, directory)
@@ -140,7 +145,7 @@ def main(
             # A deployment may replace the working directory, so a relative path would lead into the old one.
             named_path = Path(named_working_directory(), config_path) if config_path else None
             load_config = partial(load, named_path)
-        settings = worker_settings(config, worker_id)
+        settings = worker_settings(config, share.first_worker_id if share else worker_id)
         settings = replace(
             settings, app=app or settings.app, pools=pools or settings.pools, stateless=stateless or settings.stateless
         )
@@ -149,10 +154,12 @@ def main(
         if env_file and any(is_secret(name) for name in read_env_file(env_file.path)):
             settings = replace(settings, hidden_paths=(*settings.hidden_paths, str(env_file.path)))
         settings = _with_certified_constraints(config, settings)
+        if share:
+            settings = share.settings(worker_id, first=settings)
         raise_open_file_limit()
         build_version()  # Reads files, so not on the event loop.
         source = Path(config.data_directory).with_name("join.json") if join else config_path
-        end = _run(config, settings, accept_cluster, load_config, source, env_file)
+        end = _run(config, settings, accept_cluster, load_config, source, env_file, share=share)
     except (CoordinatorError, OSError) as error:
         fail("worker-agent", str(error))
     except Exception as error:
@@ -161,6 +168,14 @@ def main(
     if end.exit_status != 0:
         fail("worker-agent", end.reason)
     _log.info("worker %s ended: %s", worker_id, end.reason)
+
+
+def _take_share(share: MachineShare) -> None:
+    from worker_agent.process.cgroup_limits import divide_limits
+
+    divide_limits(share.worker_count)
+    for descriptor in share.gateway_descriptors:
+        os.set_inheritable(descriptor, False)  # Or a handler could accept the callers' connections.
 
 
 def _join(
@@ -211,9 +226,11 @@ def _run(
     load_config: _LoadConfig,
     source: Path | None,
     env_file: EnvironmentFile | None,
+    *,
+    share: MachineShare | None,
 ) -> End:
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
-        return runner.run(_run_agent(config, settings, accept_cluster, load_config, source, env_file))
+        return runner.run(_run_agent(config, settings, accept_cluster, load_config, source, env_file, share=share))
 
 
 async def _run_agent(
@@ -223,6 +240,8 @@ async def _run_agent(
     load_config: _LoadConfig,
     source: Path | None,
     env_file: EnvironmentFile | None,
+    *,
+    share: MachineShare | None,
 ) -> End:
     reloader = Reloader(partial(load_config, os.environ))
     # Imported late so that `--version`, `--help` and configuration errors do not wait for gRPC to load.
@@ -239,6 +258,7 @@ async def _run_agent(
         config_source=source,
         env_file=env_file,
         load_config=load_config,
+        share=share,
     )
     on_stop_signal(lambda name: agent.request_stop(f"received {name}", is_hurried=name == "SIGINT"))
     background = [asyncio.create_task(reloader.run(agent.reload))]

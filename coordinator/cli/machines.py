@@ -1,4 +1,4 @@
-"""clusterctl machines: remove the master and the worker of one host together.
+"""clusterctl machines: remove the master and the workers of one host together.
 
 Every step can be repeated, so the command continues a removal that was interrupted or refused halfway.
 """
@@ -52,14 +52,17 @@ def remove_daemons(client: ClusterClient, daemons: Daemons, timeout_s: float) ->
                 raise CoordinatorError(f"not done after {duration(timeout_s)}: {pending()}; repeat this command")
 
         running = [worker_id for worker_id in daemons.workers if get_node(client, worker_id).connected]
-        for worker_id in daemons.workers:
-            if worker_id in running:
-                client.nodes.drain(worker_id)
-                wait(DrainMonitor(client, worker_id).left)
-            else:
-                # Before the master: this is refused for the last copy of a shard, and the machine must then return.
-                wait(partial(_describe_unless_stopped, client, worker_id))
-                client.nodes.remove(worker_id)
+        stopped = [worker_id for worker_id in daemons.workers if worker_id not in running]
+        for worker_id in stopped:
+            wait(partial(_describe_unless_stopped, client, worker_id))
+        # The holder of a shard's last copy is refused, and the machine must then return. So it comes before all else.
+        for worker_id in sorted(stopped, key=lambda each: get_node(client, each).replicas, reverse=True):
+            client.nodes.remove(worker_id)
+        # All drain at once, or each would copy its shards to the next.
+        for worker_id in running:
+            client.nodes.drain(worker_id)
+        for worker_id in running:
+            wait(DrainMonitor(client, worker_id).left)
         for master_id in daemons.masters:
             client.masters.remove(master_id)
         # `clusterctl serve` stops a drained worker once its master has been removed.
@@ -94,7 +97,7 @@ def _daemons_by_host(client: ClusterClient) -> dict[str, Daemons]:
 
 @click.group(cls=Group)
 def machines() -> None:
-    """Remove a machine with its master and its worker."""
+    """Remove a machine with its master and its workers."""
 
 
 @machines.command("remove")
@@ -105,7 +108,7 @@ def remove(session: Session, host: str, wait_timeout: float) -> None:
     """Remove the machine at HOST, running or not.
 
     A running machine first hands over its shards and finishes its tasks. `clusterctl serve` then stops on it, and
-    disables its service. The certificates of its master and its worker are revoked. The command refuses to lose the
+    disables its service. The certificates of its master and its workers are revoked. The command refuses to lose the
     quorum or the last copy of a shard. If it is interrupted, repeat it.
 
     \b

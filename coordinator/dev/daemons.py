@@ -9,7 +9,7 @@ import signal
 import subprocess
 import sys
 import sysconfig
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, Protocol
@@ -62,6 +62,8 @@ class Daemon:
         """Extra arguments for the next start."""
         self.environment: Mapping[str, str] | None = None
         """The variables for the next start, or None for those of this process."""
+        self.descriptors: Sequence[int] = ()
+        """The open files that the next process inherits."""
         self.has_own_session = program_name == "coordinator"
         self._program_name = program_name
         self._process: Process | None = None
@@ -99,6 +101,7 @@ class Daemon:
                 self.command,
                 stdin=subprocess.DEVNULL,
                 env=self.environment,
+                pass_fds=self.descriptors,
                 stdout=log,
                 stderr=subprocess.STDOUT,
                 start_new_session=self.has_own_session,

@@ -123,6 +123,11 @@ class LocalCluster:
         return self.directory / "cluster.toml"
 
     @property
+    def data_directory(self) -> Path:
+        """The parent of the daemons' own directories."""
+        return self.directory / self.config.data_directory
+
+    @property
     def master_ids(self) -> list[str]:
         """Ids of the masters."""
         return [master.id for master in self.config.masters]
@@ -166,7 +171,7 @@ class LocalCluster:
         return self._stop_daemons(list(daemon_ids), is_hurried=False)
 
     def _stop_everything(self, *, is_hurried: bool) -> list[str]:
-        data_directory = self.directory / self.config.data_directory
+        data_directory = self.data_directory
         with announce_stop(data_directory):
             # The instances go first, because their tasks need the workers' shards to finish.
             stop_instances(data_directory, self._stop_timeout_s(is_hurried=is_hurried))
@@ -189,7 +194,7 @@ class LocalCluster:
         return STOP_TIMEOUT_S if is_hurried else STOP_TIMEOUT_S + self.config.worker.step_grace_s
 
     def _kill_instances(self) -> None:
-        stop_instances(self.directory / self.config.data_directory, 0)
+        stop_instances(self.data_directory, 0)
 
     def kill(self, daemon_id: str) -> None:
         """Kill a daemon with SIGKILL."""
@@ -208,8 +213,12 @@ class LocalCluster:
 
     def add_worker(self, worker_id: str) -> None:
         """Start an additional worker with the default worker settings."""
+        self.prepare_worker(worker_id).start()
+
+    def prepare_worker(self, worker_id: str) -> Daemon:
+        """Issue a worker's certificate unless it has one, and return its daemon without starting it."""
         self._issue_certificates(worker_id)
-        self._daemons.setdefault(worker_id, self._daemon("worker-agent", worker_id)).start()
+        return self._daemons.setdefault(worker_id, self._daemon("worker-agent", worker_id))
 
     # Queries
 

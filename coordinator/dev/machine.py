@@ -1,4 +1,4 @@
-"""The master and the worker that `clusterctl serve` runs on one machine.
+"""The master and the first worker that `clusterctl serve` runs on one machine.
 
 The directory holds `serve.json`, `cluster.toml`, `certificates/` and `data/`. The first names the two daemons and is
 written first, so that a directory with other files is never reused. `cluster.toml` is written last, so an interrupted
@@ -38,7 +38,13 @@ class AttachedDaemon(Daemon):
     """A daemon that logs to this process's output. Unlike a file, a terminal or the journal cannot fill the disk."""
 
     def _spawn(self) -> Process:
-        return subprocess.Popen(self.command, stdin=subprocess.DEVNULL, env=self.environment, start_new_session=True)
+        return subprocess.Popen(
+            self.command,
+            stdin=subprocess.DEVNULL,
+            env=self.environment,
+            pass_fds=self.descriptors,
+            start_new_session=True,
+        )
 
 
 class MachineCluster(LocalCluster):
@@ -77,6 +83,8 @@ class Machine:
         """Whether the address is that of the default route, and not one that the operator chose."""
         self.joined_llm: str = ids.get("joined_llm", "")
         """The [llm] table that it got when it joined, as `Release.llm`."""
+        self.worker_count: int = ids.get("worker_count", 0)
+        """The operator's --workers; 0 to follow the machine's size."""
 
     @property
     def has_joined(self) -> bool:
@@ -84,13 +92,14 @@ class Machine:
         return self.master_id != "m1"
 
     def create(self) -> None:
-        """Create the directory and record the daemons' ids, `detects_host` and `joined_llm`."""
+        """Create the directory and record the daemons' ids and the other attributes."""
         make_private_directory(self.directory)
         ids = {
             "master": self.master_id,
             "worker": self.worker_id,
             "detects_host": self.detects_host,
             "joined_llm": self.joined_llm,
+            "worker_count": self.worker_count,
         }
         write_durably(self.directory / MARKER_NAME, json.dumps(ids).encode())
 

@@ -126,10 +126,11 @@ def check_not_in_use(directory: Path, config: ClusterConfig, daemon_ids: Sequenc
     daemons: list[MasterSettings | WorkerSettings] = [*config.masters, *config.workers]
     for daemon in daemons:
         if daemon.id in daemon_ids:
-            _check_ports(daemon)
+            check_ports(daemon)
 
 
-def _check_ports(daemon: MasterSettings | WorkerSettings) -> None:
+def check_ports(daemon: MasterSettings | WorkerSettings) -> None:
+    """Raise LocalError if a port of the daemon is taken."""
     for kind in ("gRPC", "peer", "HTTP", "gateway"):
         option = kind.lower()
         if not (address := getattr(daemon, f"{option}_bind", "") or getattr(daemon, f"{option}_address", "")):

@@ -31,7 +31,9 @@ def loopback_hosts(count: int) -> list[str]:
 class Served:
     """One machine. `prefix` is the command that enters its namespace."""
 
-    def __init__(self, directory: Path, host: str, prefix: Sequence[str] = ()) -> None:
+    def __init__(self, directory: Path, host: str, prefix: Sequence[str] = (), *, workers: int = 1) -> None:
+        self.workers = workers
+        """For the first start, so that no test depends on the cores of its machine; 0 omits the option."""
         self.directory, self.host, self._prefix = directory, host, prefix
         self.config = directory / "cluster.toml"
         self.log = directory.with_name(f"{directory.name}.log")
@@ -39,6 +41,8 @@ class Served:
 
     def start(self, *arguments: str, cwd: Path | None = None) -> None:
         """Start the command without waiting, by default beside its directory."""
+        if self.workers and not self.config.exists():
+            arguments = ("--workers", str(self.workers), *arguments)
         command = [*self._prefix, str(program("clusterctl")), "serve", "--dir", str(self.directory), *arguments]
         with open(self.log, "ab") as log:
             self._offset = log.tell()

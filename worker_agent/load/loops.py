@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import psutil
 
-from worker_agent.process.cgroup_limits import read_text
+from coordinator.common.runtime.cgroups import read_text
 
 SMOOTHING_S = 1.5
 """The time constant of the moving average."""

@@ -14,7 +14,8 @@ from pathlib import Path
 
 import psutil
 
-from worker_agent.process.cgroup_limits import read_limits, read_text, usable_cores
+from coordinator.common.runtime.cgroups import read_text, usable_cores
+from worker_agent.process.cgroup_limits import read_limits
 
 UNAVAILABLE = (OSError, RuntimeError, AttributeError, ValueError, LookupError, psutil.Error)
 PACKETS_MIN = 100

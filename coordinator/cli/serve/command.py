@@ -1,4 +1,4 @@
-"""clusterctl serve: run a durable master and worker on this machine."""
+"""clusterctl serve: run a durable master and workers on this machine."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ from coordinator.api import records
 from coordinator.cli.dev import stop_cluster, stop_signals
 from coordinator.cli.machines import first_token_prefix
 from coordinator.cli.serve.release import settle_release
+from coordinator.cli.serve.roster import WORKERS_MAX
 from coordinator.cli.serve.setup import detected_move, prepare, was_removed
+from coordinator.cli.serve.workers import CAN_SHARE_SOCKETS, FurtherWorkers, awaits_upgrade, staying_worker_ids
 from coordinator.cli.status import survival_text
 from coordinator.client import ClusterClient
 from coordinator.common.config.addresses import LOOPBACK, join_address, split_address
@@ -56,6 +58,13 @@ TOKEN_DAYS = 365
     help="Directory for configuration, keys and data (default: ~/.local/state/coordinator/serve).",
 )
 @click.option("--host", help="This machine's name or IP address. Remembered. By default, that of its default route.")
+@click.option(
+    "--workers",
+    "worker_count",
+    type=click.IntRange(0, WORKERS_MAX),
+    metavar="N",
+    help="Workers on this machine, behind one gateway port. Remembered. The default, 0, follows the usable cores.",
+)
 @click.option("--join", metavar="HOST:PORT,...", help="Add this machine to the cluster at this HTTP address.")
 @click.option(
     "--token",
@@ -78,12 +87,13 @@ def serve(
     app: str | None,
     directory: Path | None,
     host: str | None,
+    worker_count: int | None,
     join: str | None,
     token: str,
     variable_names: tuple[str, ...],
     install: bool,
 ) -> None:
-    """Run a durable cluster on this machine: one master and one worker.
+    """Run a durable cluster on this machine: one master, and a worker for about every four cores.
 
     Every write is on disk before it is acknowledged, but one machine has only one copy. All connections use TLS, and
     HTTP callers need the token in DIR/token. A daemon that crashes is restarted. The variables in DIR/worker.env
@@ -106,6 +116,8 @@ def serve(
         raise click.UsageError("under sudo, the default directory would be root's; omit sudo, or name one with --dir")
     if token and not join:
         raise click.UsageError("--token requires --join")
+    if worker_count and worker_count > 1 and not CAN_SHARE_SOCKETS:
+        raise click.UsageError(f"--workers {worker_count} needs Linux or macOS; omit it to run one worker")
     if install and not has_systemd():
         raise LocalError("--install needs systemd; have your service manager run this command without --install")
     shell = dict(os.environ)
@@ -118,6 +130,9 @@ def serve(
             os.environ.update(read_env_file(directory / ENV_NAME) | variables)
         machine = prepare(directory, app=app, host=host, join=join, token=token, install=install)
         machine.save_variables(variables)
+        if worker_count is not None and worker_count != machine.worker_count:
+            machine.worker_count = worker_count
+            machine.create()
         if install:
             with _open(machine, shell) as (cluster, client):
                 _install(machine, cluster, client)
@@ -163,7 +178,7 @@ def _install(machine: Machine, cluster: MachineCluster, client: ClusterClient) -
     service.install(machine, sandbox.prefix)
     deadline_s = time.monotonic() + READY_TIMEOUT_S
     while not (summary := _summary(machine, cluster, client)):
-        app_error = _app_error(machine, client)
+        app_error = _app_error(staying_worker_ids(machine, cluster), client)
         if app_error:
             raise LocalError(
                 f"the service is installed, but its worker reports: {app_error}; the service has none of this shell's "
@@ -206,12 +221,13 @@ def _unreachable_advice(machine: Machine, client: ClusterClient) -> str:
     return ""
 
 
-def _app_error(machine: Machine, client: ClusterClient) -> str:
-    """Return why this machine's worker cannot start the app, or "" if it can or that is not known yet."""
+def _app_error(worker_ids: Sequence[str], client: ClusterClient) -> str:
+    """Return why one of these workers cannot start the app, or "" if all can or that is not known yet."""
     try:
-        return client.status().app_errors.get(machine.worker_id, "")
+        errors = client.status().app_errors
     except CoordinatorError:
         return ""
+    return next((errors[each] for each in worker_ids if each in errors), "")
 
 
 def _run(machine: Machine, cluster: MachineCluster, client: ClusterClient) -> bool:
@@ -220,11 +236,14 @@ def _run(machine: Machine, cluster: MachineCluster, client: ClusterClient) -> bo
     summary = ""
     advice = ""
     started_s = time.monotonic()
+    further = FurtherWorkers(machine, cluster, client)
     try:
+        further.prepare()
         for daemon in daemons:
             daemon.start()
-        while any(daemon.exit_status != 0 for daemon in daemons):
-            for daemon in daemons:
+        while any(daemon.exit_status != 0 for daemon in [*daemons, *further.daemons]):
+            further.start()
+            for daemon in [*daemons, *further.daemons]:
                 if daemon.exit_status:
                     echo(f"{daemon.id} exited with status {daemon.exit_status}; restarting it", err=True)
                     time.sleep(RESTART_DELAY_S)
@@ -237,6 +256,8 @@ def _run(machine: Machine, cluster: MachineCluster, client: ClusterClient) -> bo
                     advice = _unreachable_advice(machine, client)
                     if advice:
                         echo(f"error: not serving: {advice}", err=True)
+            if summary:  # The workers that stay can now take the shards of the others.
+                further.retire()
             has_leader = _follow_masters(machine, client)
             if not has_leader and was_removed(machine, cluster.credentials()):
                 echo(_describe_removal(machine))
@@ -249,6 +270,7 @@ def _run(machine: Machine, cluster: MachineCluster, client: ClusterClient) -> bo
     except KeyboardInterrupt:
         echo("stopping")
     finally:
+        further.release_gateway()
         stop_cluster(cluster)
     return False
 
@@ -320,7 +342,8 @@ def _summary(machine: Machine, cluster: MachineCluster, client: ClusterClient) -
         instance, status = client.tasks.catalog().instances.get(worker.id), client.status()
         if any(each.id == machine.master_id and each.role == "unreachable" for each in status.masters):
             return ""
-        if worker.id not in connected or not (instance and instance.is_alive) or status.shards_unavailable:
+        worker_ids = [worker.id] if awaits_upgrade(status) else staying_worker_ids(machine, cluster)
+        if not connected.issuperset(worker_ids) or not (instance and instance.is_alive) or status.shards_unavailable:
             return ""
         user_limits = client.quotas.usage().accounts[0].limits
         release = settle_release(machine, cluster, worker.app)
@@ -334,6 +357,7 @@ def _summary(machine: Machine, cluster: MachineCluster, client: ClusterClient) -
     return join_lines(
         f"Serving {worker.app} from {machine.directory}.",
         f"  release  {release}",
+        *([f"  workers  {len(worker_ids)}, behind one gateway port"] if len(worker_ids) > 1 else []),
         f"  survives {survival_text(status)}",
         f"  gateway  {scheme}://{address}/v1/tasks (CA: {cluster.certificates / 'authority.crt'})",
         f"  token    in {token}, valid for {TOKEN_DAYS} days from the first start",

@@ -10,6 +10,7 @@ from coordinator.cli.deploy.calls import DeployCalls
 from coordinator.cli.deploy.plan import describe_lost_variables, plan_copy, plan_directory
 from coordinator.cli.deploy.proof import known_pools
 from coordinator.cli.deploy.rehearsing import outline_of
+from coordinator.cli.serve.roster import load_roster
 from coordinator.common.console.session import Session
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.retry import may_retry
@@ -32,12 +33,13 @@ def settle_release(machine: Machine, cluster: MachineCluster, app: str) -> str:
         calls = session.client(DeployCalls)
         current = calls.current(app)
         instances = calls.releases_of(app).instances
-        if any(each.id == machine.worker_id and each.state == ROLLOUT_STATE_LOADING for each in instances):
+        own_ids = {machine.worker_id, *(each.id for each in load_roster(cluster.data_directory))}
+        if any(each.id in own_ids and each.state == ROLLOUT_STATE_LOADING for each in instances):
             return ""
         if is_deployed(current.release):
             return _compare_with_directory(session, current)
         # With several machines, nothing says that this one has the code that all should run.
-        if current.release.number or sum(not each.is_stateless for each in instances) > 1:
+        if current.release.number or any(not each.is_stateless and each.id not in own_ids for each in instances):
             return f"{_FROM_DISK}; `clusterctl deploy` gives all the same code"
         try:
             _deploy(session, current, machine.worker_id)

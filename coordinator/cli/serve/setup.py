@@ -9,6 +9,7 @@ from pathlib import Path
 
 import click
 
+from coordinator.api import records
 from coordinator.cli.machines import Daemons, remove_daemons
 from coordinator.cli.serve.release import import_current_release
 from coordinator.client import ClusterClient
@@ -203,7 +204,7 @@ def _add_master(machine: Machine, config: ClusterConfig) -> None:
     with MachineCluster(machine, config) as cluster, ClusterClient(others, credentials=cluster.credentials()) as client:
         masters = [each for each in client.status().masters if each.grpc_address == own.grpc_address]
         masters = [each for each in masters if each.id != own.id]
-        workers = [view for view in client.nodes.list().nodes if view.node.grpc_address == worker_address]
+        workers = [view for view in client.nodes.list().nodes if _ran_here(view.node, worker_address)]
         # A name can lead here on this machine, and elsewhere on the others, as with a clone's /etc/hosts.
         running = [each.id for each in masters if each.role != "unreachable"]
         running += [view.node.id for view in workers if view.connected]
@@ -219,8 +220,15 @@ def _add_master(machine: Machine, config: ClusterConfig) -> None:
         client.masters.add(own.id, own.grpc_address, own.peer_address, own.http_address)
 
 
+def _ran_here(node: records.Node, first_address: str) -> bool:
+    """Return whether a worker had the address of this machine's first, or was a further one at its host."""
+    if node.first_worker:
+        return split_address(node.grpc_address)[0] == split_address(first_address)[0]
+    return node.grpc_address == first_address
+
+
 def was_removed(machine: Machine, credentials: Credentials | None) -> bool:
-    """Return whether the other machines confirm that this one's master is removed, and its worker drained or removed.
+    """Return whether the other machines confirm that this one's master is removed, and its workers drained or gone.
 
     They are asked because a master that was down at its removal never learns of it.
     """
@@ -232,7 +240,8 @@ def was_removed(machine: Machine, credentials: Credentials | None) -> bool:
         with ClusterClient(others, credentials=credentials, timeout_s=QUERY_TIMEOUT_S) as client:
             if any(master.id == machine.master_id for master in client.status().masters):
                 return False
-            workers = [view for view in client.nodes.list().nodes if view.node.id == machine.worker_id]
+            views = client.nodes.list().nodes
     except (CoordinatorError, OSError):
         return False
+    workers = [view for view in views if machine.worker_id in (view.node.id, view.node.first_worker)]
     return all(view.node.drain_requested and not view.replicas for view in workers)

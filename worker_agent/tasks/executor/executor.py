@@ -27,12 +27,13 @@ from coordinator.common.config.env_file import EnvironmentFile
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import ConfigError
+from coordinator.common.runtime.cgroups import usable_cores
 from coordinator.common.runtime.sources import TERMINAL_VARIABLE
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.runtime.ticks import next_tick
 from coordinator.features.deployments.history import is_deployed
 from worker_agent.load.utilization import AppLoad
-from worker_agent.process.cgroup_limits import read_limits, usable_cores
+from worker_agent.process.cgroup_limits import read_limits
 from worker_agent.process.confinement.plan import NO_CONFINEMENT, Confinement, app_directory
 from worker_agent.protocol.commands import CodeSnapshot
 from worker_agent.protocol.settings import CacheTuning, SdkSettings

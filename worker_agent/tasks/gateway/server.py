@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from aiohttp import web
 
@@ -102,10 +102,10 @@ class Gateway:
         stop_timeout_s = settings.stop_grace_s + STOP_TIMEOUT_S
         self._listener = HttpListener(application, PUBLIC_PORT, audit.refused, stop_timeout_s, self._tls)
 
-    async def start(self, address: str) -> str:
+    async def start(self, address: str, inherited: Sequence[int] = ()) -> str:
         """Start listening and return the bound address. Raises CoordinatorError if it cannot be bound."""
         try:
-            bound = await self._listener.start(address)
+            bound = await self._listener.start(address, inherited)
         except OSError as error:
             raise CoordinatorError(
                 f"gateway address {address} cannot be used ({error.strerror or error}); "
@@ -129,8 +129,15 @@ class Gateway:
 
     @property
     def _is_leaving(self) -> bool:
-        instance = self._catalog.current.instances.get(self._settings.id)  # The executor keeps the catalog current.
-        return self._is_stopping or (instance is not None and instance.is_draining)
+        if self._is_stopping:
+            return True
+        instances = self._catalog.current.instances  # The executor keeps the catalog current.
+        own = instances.get(self._settings.id)
+        if own is None or not own.is_draining:
+            return False
+        # The workers of a machine share the port, and a proxy takes the answer of any for that of all.
+        at_port = [each for each in instances.values() if each.is_alive and each.gateway_address == own.gateway_address]
+        return all(each.is_draining for each in at_port)
 
     async def _handle_health(self, request: web.Request) -> web.Response:
         # This port may be public, so the reasons are only on the worker's own HTTP port.

@@ -10,7 +10,7 @@ import asyncio
 import logging
 import socket
 import ssl
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -114,12 +114,17 @@ class HttpListener:
         self._requests_max = 0
         """Of one caller. It is updated with each new connection."""
 
-    async def start(self, address: str) -> str:
-        """Listen at "host:port" and return the bound address. Raises OSError, after which it may be called again."""
+    async def start(self, address: str, inherited: Sequence[int] = ()) -> str:
+        """Listen at "host:port" and return the bound address. Raises OSError, after which it may be called again.
+
+        Args:
+            inherited: The descriptors of sockets that a parent process has bound to that address.
+        """
         host, port = split_address(address)
-        self._sockets = await listen(host, port)
+        self._sockets = [socket.socket(fileno=each) for each in inherited] or await listen(host, port)
         try:
             for each in self._sockets:
+                each.setblocking(False)
                 each.listen(BACKLOG)
         except OSError:
             await self.close()

@@ -50,7 +50,7 @@ def test_waiting_tasks_threads_and_state_outlast_an_upgrade(tmp_path: Path, monk
     previous = extract_sources(BASELINE, tmp_path / "previous")
     (tmp_path / "shop.py").write_text(APP)
     (host,) = loopback_hosts(1)
-    old = Served(tmp_path / "one", host, prefix=["env", f"PYTHONPATH={previous}"])
+    old = Served(tmp_path / "one", host, prefix=["env", f"PYTHONPATH={previous}"], workers=0)
     new = Served(tmp_path / "one", host)
     with scripted_model() as model:
         for name, value in model.environment.items():

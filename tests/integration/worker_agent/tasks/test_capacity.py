@@ -11,11 +11,12 @@ import pytest
 
 from coordinator.client import ClusterClient
 from coordinator.common.model.errors import TaskError
+from coordinator.common.runtime.cgroups import usable_cores
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
 from tests.support.gateway import gateway_address
 from tests.support.waiting import WAIT_S, wait_until
-from worker_agent.process.cgroup_limits import read_limits, usable_cores
+from worker_agent.process.cgroup_limits import read_limits
 from worker_agent.tasks.executor.capacity import PLAIN_HANDLERS_MAX
 
 APP = "tests.support.apps.crowd:app"
