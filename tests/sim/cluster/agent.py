@@ -73,6 +73,7 @@ class Agent:
             incarnation=rng.randbytes(8).hex(),
             grpc_address=name,
             http_address=name,
+            first_worker=dict(plan.first_workers).get(name, ""),
             min_in_sync=plan.workers.min_in_sync,
         )
         session = WorkerSession(

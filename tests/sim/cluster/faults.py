@@ -89,6 +89,8 @@ class Plan:
     scrub_interval_s: float = 0.0
     is_crowded: bool = False
     """Stores save memory, as on a worker with hundreds of shards."""
+    first_workers: tuple[tuple[str, str], ...] = ()
+    """Each further worker of a machine, with that machine's first."""
 
     @staticmethod
     def of_seed(seed: int) -> Plan:
