@@ -8,6 +8,13 @@ from typing import NamedTuple
 from coordinator.api.v1.session_pb2 import Utilization
 from worker_agent.load.loops import LoopUse
 
+STATUS_S = 2.5
+"""How often an instance updates the status that the balancers see."""
+STATUS_SMOOTHING = 0.15
+"""The weight of each update, which makes an average over about 15 s."""
+STATUS_STEP_PERCENT = 5
+"""Every change of a status is sent to every dispatcher, so small ones are rounded away."""
+
 
 class HandlerGroup(NamedTuple):
     """Handler processes among which the same tasks are divided."""
@@ -23,6 +30,22 @@ class AppLoad(NamedTuple):
     slots_share: float = 0.0
     """That of the fullest pool."""
     groups: Sequence[HandlerGroup] = ()
+
+
+class ReportedUtilization:
+    """The utilization that the balancers see.
+
+    They learn it late, and all react at once. Without an average, they would swing the load between the instances.
+    """
+
+    def __init__(self) -> None:
+        self.percent = 0
+        self._mean_percent = 0.0
+
+    def observe(self, percent: float) -> None:
+        """Take a measurement. Call it every `STATUS_S`."""
+        self._mean_percent += STATUS_SMOOTHING * (percent - self._mean_percent)
+        self.percent = round(self._mean_percent / STATUS_STEP_PERCENT) * STATUS_STEP_PERCENT
 
 
 def compute_utilization(worker_loop: LoopUse, app: AppLoad, *, cores: float, memory_share: float) -> Utilization:

@@ -217,8 +217,6 @@ class InstanceStatus(_message.Message):
     HEALTH_FIELD_NUMBER: _builtins.int
     HEALTH_REASON_FIELD_NUMBER: _builtins.int
     WEIGHT_FIELD_NUMBER: _builtins.int
-    CPU_PERCENT_FIELD_NUMBER: _builtins.int
-    MEMORY_PERCENT_FIELD_NUMBER: _builtins.int
     THINKING_MS_FIELD_NUMBER: _builtins.int
     IS_DEDICATED_FIELD_NUMBER: _builtins.int
     IS_STATELESS_FIELD_NUMBER: _builtins.int
@@ -242,10 +240,6 @@ class InstanceStatus(_message.Message):
     """Why it is not healthy."""
     weight: _builtins.float
     """Relative capacity; 0 means 1."""
-    cpu_percent: _builtins.float
-    """0 to 100."""
-    memory_percent: _builtins.float
-    """0 to 100."""
     thinking_ms: _builtins.float
     """Mean model thinking time."""
     is_dedicated: _builtins.bool
@@ -269,7 +263,7 @@ class InstanceStatus(_message.Message):
     next_release: _builtins.int
     """The same, or the next one while it changes over along with the other instances."""
     utilization_percent: _builtins.float
-    """See `Utilization`."""
+    """See `Utilization`. Averaged over about 15 s, and rounded."""
     is_elastic: _builtins.bool
     """The app has not sized this pool, so the instance is overloaded when it has no free slot."""
     def __init__(
@@ -280,8 +274,6 @@ class InstanceStatus(_message.Message):
         health: _builtins.str = ...,
         health_reason: _builtins.str = ...,
         weight: _builtins.float = ...,
-        cpu_percent: _builtins.float = ...,
-        memory_percent: _builtins.float = ...,
         thinking_ms: _builtins.float = ...,
         is_dedicated: _builtins.bool = ...,
         is_stateless: _builtins.bool = ...,
@@ -298,7 +290,7 @@ class InstanceStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "app_version", b"app_version", "cpu_percent", b"cpu_percent", "health", b"health", "health_reason", b"health_reason", "is_dedicated", b"is_dedicated", "is_draining", b"is_draining", "is_elastic", b"is_elastic", "is_stateless", b"is_stateless", "memory_percent", b"memory_percent", "next_release", b"next_release", "release", b"release", "reloads", b"reloads", "resident_free_mb", b"resident_free_mb", "resident_room_mb", b"resident_room_mb", "resident_total_mb", b"resident_total_mb", "slots", b"slots", "thinking_ms", b"thinking_ms", "utilization_percent", b"utilization_percent", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "app_version", b"app_version", "health", b"health", "health_reason", b"health_reason", "is_dedicated", b"is_dedicated", "is_draining", b"is_draining", "is_elastic", b"is_elastic", "is_stateless", b"is_stateless", "next_release", b"next_release", "release", b"release", "reloads", b"reloads", "resident_free_mb", b"resident_free_mb", "resident_room_mb", b"resident_room_mb", "resident_total_mb", b"resident_total_mb", "slots", b"slots", "thinking_ms", b"thinking_ms", "utilization_percent", b"utilization_percent", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

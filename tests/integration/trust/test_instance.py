@@ -505,7 +505,7 @@ def test_an_instance_cannot_grow_a_journal_without_limit(cluster: LocalCluster, 
 def test_an_instances_status_breaks_no_balancer_or_listing(cluster: LocalCluster, thief: Joined) -> None:
     """A thinking time of -5 s would divide by zero, and the slots would overflow their sum."""
     client, name = cluster.client(), thief.id
-    status: Any = {"thinking_ms": -5000, "cpu_percent": float("nan"), "slots": 2**32 - 1}
+    status: Any = {"thinking_ms": -5000, "utilization_percent": float("nan"), "slots": 2**32 - 1}
     accomplice = Joined(cluster, unique_name("accomplice")).join(pools=[name])
     with (
         attached(thief, "eve", name, name, **status) as first,

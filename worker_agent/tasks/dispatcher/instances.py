@@ -163,6 +163,8 @@ class Claim:
         self.instance = instance
         self.heard_at_s = now_s
         """When the instance last showed that it still holds the attempt."""
+        self.first_output_ms: int | None = None
+        """How long this attempt took to its first output, without the waits that it asked for."""
         self.report = NO_REPORT
         self.is_additional = False
         """Whether its user held another slot when it was claimed."""

@@ -94,7 +94,10 @@ class LoadMeter:
         self.observe("sla_percent", entry, 100 if is_in_sla else 0)
 
     def on_first_output(self, claim: Claim, now_ms: int) -> None:
-        """Note a task's first output."""
+        """Note an attempt's first output, which may be its task's first too."""
+        claim.first_output_ms = now_ms - claim.task.attempts[-1].started_unix_ms - claim.idle_ms(now_ms)
+        if claim.task.has_output:
+            return
         claim.task.has_output = True
         latency_ms = _latency_ms(claim, now_ms)
         self.observe("first_output_time", claim.entry, latency_ms)

@@ -158,6 +158,7 @@ class Pool:
         now_ms = self._clock.wall_ms()
         started_ms = claim.task.attempts[-1].started_unix_ms
         duration_ms = max(0, now_ms - started_ms)
+        busy_ms = duration_ms - claim.idle_ms(now_ms)
         has_succeeded = result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED
         has_failed = result.outcome in RETRIED_OUTCOMES
         was_stopped_at_deadline = (
@@ -176,13 +177,15 @@ class Pool:
         # instead, it is excluded for as long as that lasts.
         is_excused = was_stopped_at_deadline or result.is_child_late or result.outcome == task_pb2.ATTEMPT_OUTCOME_LOST
         if has_succeeded or (has_failed and not is_excused):
+            # The length of a streamed reply depends on the question, and not on the instance.
+            response_ms = busy_ms if claim.first_output_ms is None else claim.first_output_ms
             self.routing.balancer.record(
-                claim.instance.id, duration_ms, succeeded=has_succeeded, now_s=now_s, user=entry.user
+                claim.instance.id, response_ms, succeeded=has_succeeded, now_s=now_s, user=entry.user
             )
         self.forecast.on_attempt_end(
             entry,
             result.outcome,
-            busy_ms=duration_ms - claim.idle_ms(now_ms),
+            busy_ms=busy_ms,
             was_stopped=was_stopped_at_deadline,
             now_s=now_s,
             now_ms=now_ms,

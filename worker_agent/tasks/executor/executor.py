@@ -32,7 +32,7 @@ from coordinator.common.runtime.sources import TERMINAL_VARIABLE
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.runtime.ticks import next_tick
 from coordinator.features.deployments.history import is_deployed
-from worker_agent.load.utilization import AppLoad
+from worker_agent.load.utilization import STATUS_S, AppLoad, ReportedUtilization
 from worker_agent.process.cgroup_limits import read_limits
 from worker_agent.process.confinement.plan import NO_CONFINEMENT, Confinement, app_directory
 from worker_agent.protocol.commands import CodeSnapshot
@@ -68,9 +68,6 @@ ACK_TIMEOUT_S = 1.0
 """How long shutdown waits for the owners to take back interrupted tasks."""
 APP_ERROR_CHARS_MAX = 2_000
 """Every heartbeat carries the error."""
-STATUS_S = 2.5
-STATUS_STEP_PERCENT = 5
-"""Resource use is reported in these steps, so that an idle instance sends nothing."""
 
 
 _log = logging.getLogger(__name__)
@@ -219,6 +216,7 @@ class Executor:
         self._entry = catalog_pb2.AppInstance()
         """This instance's entry in the catalog."""
         self._weight = settings.weight
+        self._utilization = ReportedUtilization()
         self._health = "healthy"
         self._health_reason = ""
         self._is_stopping = False
@@ -545,9 +543,8 @@ class Executor:
 
     def _send_status(self) -> None:
         """Update the offers, and send away the attempts that cannot stay. Call it after any change of either."""
-        metrics = self._metrics()
         for pool, names in self._offered.items():
-            status = self._status_of(pool, metrics)
+            status = self._status_of(pool)
             offer = dispatch_pb2.PoolOffer(pool=pool, task_names=names, status=status)
             self._holder.offer(offer, slots=0 if self.is_draining else status.slots, spare=self._quotas.spare_slots)
         if self._entry.is_draining:
@@ -562,7 +559,7 @@ class Executor:
                     attempt.leave()
         self._streams.on_change()
 
-    def _status_of(self, pool: str, metrics: session_pb2.NodeMetrics) -> dispatch_pb2.InstanceStatus:
+    def _status_of(self, pool: str) -> dispatch_pb2.InstanceStatus:
         request = self._registration.request
         is_only_urgent = self._supervisor.is_ready_only_for_urgent(pool)
         has_process = is_only_urgent or self._supervisor.is_ready(pool)
@@ -573,9 +570,7 @@ class Executor:
             health=self._health,
             health_reason=self._health_reason,
             weight=self._weight,
-            cpu_percent=metrics.cpu_percent // STATUS_STEP_PERCENT * STATUS_STEP_PERCENT,
-            memory_percent=metrics.memory_percent // STATUS_STEP_PERCENT * STATUS_STEP_PERCENT,
-            utilization_percent=metrics.utilization.percent // STATUS_STEP_PERCENT * STATUS_STEP_PERCENT,
+            utilization_percent=self._utilization.percent,
             is_elastic=pool in self._capacity.elastic_pools,
             thinking_ms=self.recorded.thinking_ms,
             is_dedicated=self._settings.dedicated,
@@ -597,6 +592,7 @@ class Executor:
     async def _follow_metrics(self) -> None:
         while True:
             await next_tick(STATUS_S)
+            self._utilization.observe(self._metrics().utilization.percent)
             if not self._has_attempts.is_set():
                 self._measure_memory()
             self._send_status()

@@ -89,8 +89,6 @@ def _clamp(status: InstanceStatus) -> None:
     """Limit a status's numbers, which the balancers compute with, and its texts, which operators see."""
     status.slots = min(status.slots, SLOTS_MAX)
     # With the constant first, `max` turns NaN into 0.
-    status.cpu_percent = min(max(0, status.cpu_percent), 100)
-    status.memory_percent = min(max(0, status.memory_percent), 100)
     status.utilization_percent = min(max(0, status.utilization_percent), 100)
     status.thinking_ms = min(max(0, status.thinking_ms), 1e9)
     status.health = status.health[:NAME_CHARS_MAX]

@@ -16,6 +16,12 @@ URGENT_PRIORITY_MAX = 3
 """P0 to P3: the critical and high queues."""
 INDIFFERENCE = 0.8
 """Dynamic weights within this ratio count as equal. Two more tasks on an idle instance lower its weight to 0.83."""
+HEADROOM_MIN = 0.1
+"""Added to every headroom, so that the other factors still tell saturated instances apart."""
+NEGLIGIBLE_MS = 25.0
+"""Added to every response time. Smaller differences come from the network and the scheduler."""
+SLOWNESS_MAX = 20.0
+"""An instance counts as at most this much slower than the fastest, so it gets enough tasks to show a recovery."""
 
 
 class RouteRequest(NamedTuple):
@@ -31,7 +37,7 @@ class RouteRequest(NamedTuple):
     """The worker that serves the user's shard. There, each step and state read saves a round trip."""
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class Candidate:
     """What the algorithms know about an instance."""
 
@@ -39,7 +45,7 @@ class Candidate:
     status: dispatch_pb2.InstanceStatus
     running: int = 0
     response_ms: float = 0.0
-    """Expected duration of an attempt."""
+    """Expected time to an attempt's first output, or to its end if it has none."""
     needs_sample: bool = False
     """The response time is unknown or out of date."""
     last_pick: int = 0
@@ -54,14 +60,20 @@ class Candidate:
 
     @property
     def headroom(self) -> float:
-        """The idle share of the CPU times the free share of memory."""
-        return (1 - self.status.cpu_percent / 100) * (1 - self.status.memory_percent / 100)
+        """The share of the instance that is not utilized. Always positive."""
+        return HEADROOM_MIN + 1 - self.status.utilization_percent / 100
 
-    @property
-    def dynamic_weight(self) -> float:
-        """Capacity, discounted for resource use, response time, running tasks and model thinking time."""
-        cost = (1 + self.response_ms / 1_000) * (1 + self.running / 10) * (1 + self.status.thinking_ms / 5_000)
-        return max(self.capacity * self.headroom / cost, 0.1)
+
+def dynamic_weights(candidates: Sequence[Candidate]) -> list[float]:
+    """Return each capacity, discounted for utilization, response time, running tasks and model thinking time."""
+    fastest_ms = min([each.response_ms for each in candidates])
+    weights = []
+    for each in candidates:
+        slowness = min(SLOWNESS_MAX, (each.response_ms + NEGLIGIBLE_MS) / (fastest_ms + NEGLIGIBLE_MS))
+        cost = slowness * (1 + each.running / 10) * (1 + each.status.thinking_ms / 5_000)
+        # Running tasks pull towards equal counts. With the square, the counts settle in proportion to the headroom.
+        weights.append(each.capacity * each.headroom**2 / cost)
+    return weights
 
 
 def unit_hash(text: str) -> float:
@@ -120,21 +132,22 @@ def least_response_time(candidates: Sequence[Candidate], request: RouteRequest, 
 
 
 def resource_based(candidates: Sequence[Candidate], request: RouteRequest, rng: Random) -> Candidate:
-    """Maximize free CPU and memory per task. Counting tasks spreads a burst that arrives between two samples."""
+    """Maximize the headroom per task. Counting tasks spreads a burst that arrives between two samples."""
     return min(candidates, key=lambda each: (-each.headroom / (each.running + 1), each.last_pick))
 
 
 def dynamic_weighted(candidates: Sequence[Candidate], request: RouteRequest, rng: Random) -> Candidate:
     """Choose at random, in proportion to the dynamic weights. Among equal shard workers, prefer the user's primary."""
-    chosen = rng.choices(candidates, [each.dynamic_weight for each in candidates])[0]
+    weights = dict(zip(candidates, dynamic_weights(candidates), strict=True))
+    chosen = rng.choices(candidates, list(weights.values()))[0]
     primary = next((each for each in candidates if each.id == request.primary), chosen)
     # Never override the choice of a stateless instance, or the shard workers would run everything.
     is_equal = not chosen.status.is_stateless and primary.capacity == chosen.capacity
-    return primary if is_equal and primary.dynamic_weight >= INDIFFERENCE * chosen.dynamic_weight else chosen
+    return primary if is_equal and weights[primary] >= INDIFFERENCE * weights[chosen] else chosen
 
 
 def power_of_two(candidates: Sequence[Candidate], request: RouteRequest, rng: Random) -> Candidate:
-    """Choose the less utilized of two random instances."""
+    """Choose the one of two random instances that runs fewer tasks for its capacity."""
     return min(rng.sample(candidates, min(2, len(candidates))), key=lambda each: each.running / each.capacity)
 
 

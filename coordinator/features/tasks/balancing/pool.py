@@ -53,7 +53,7 @@ PANIC_PERCENT = 50
 """If a smaller share of instances is routable, ejected and degraded instances receive tasks again."""
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _Instance(Candidate):
     last_result: int = 0
     """Sequence number of its latest result; 0 for none."""
@@ -97,19 +97,22 @@ class PoolBalancer:
         self._instances.pop(instance_id, None)
         self._refresh_at_s = -math.inf
 
-    def record(self, instance_id: str, duration_ms: float, succeeded: bool, now_s: float, user: str = "") -> None:
+    def record(self, instance_id: str, response_ms: float, succeeded: bool, now_s: float, user: str = "") -> None:
         """Record a finished attempt. A failure never lowers the instance's response time."""
         instance = self._instances.get(instance_id)
         if instance is None or (user and not succeeded and self._fails_elsewhere(user, instance_id, now_s)):
             return
+        weight = 1 if self._is_stale(instance) else SMOOTHING
         if succeeded:
             instance.failures = instance.ejections = 0
-            self._mean_ms += (SMOOTHING if self._mean_ms else 1) * (duration_ms - self._mean_ms)
+            # The averages are geometric. One task that is 100 times as long raises them 2.5-fold, and not 20-fold.
+            response_ms = max(1.0, response_ms)
+            self._mean_ms = (self._mean_ms or response_ms) ** (1 - SMOOTHING) * response_ms**SMOOTHING
+            instance.response_ms = instance.response_ms ** (1 - weight) * response_ms**weight
         else:
-            penalty_ms = 2 * max(duration_ms, instance.response_ms, self._mean_ms, FAILURE_MS_MIN)
-            duration_ms = max(instance.response_ms, min(penalty_ms, FAILURE_MS_MAX))
+            penalty_ms = min(2 * max(response_ms, instance.response_ms, self._mean_ms, FAILURE_MS_MIN), FAILURE_MS_MAX)
+            instance.response_ms += weight * max(0.0, penalty_ms - instance.response_ms)
             self._record_failure(instance, now_s)
-        instance.response_ms += (1 if self._is_stale(instance) else SMOOTHING) * (duration_ms - instance.response_ms)
         instance.last_result = self._results = self._results + 1
 
     def failures(self, now_s: float) -> dict[str, int]:

@@ -163,7 +163,7 @@ class Writes:
     def _add_outputs(self, attempt: OwnerAttempt, write: AttemptWrite) -> bool:
         """Show a write's output to the task's readers. Return whether it has a retraction."""
         task = attempt.task
-        if not task.has_output:
+        if attempt.first_output_ms is None:
             attempt.pool.meter.on_first_output(attempt, self._clock.wall_ms())
         if task.thread:
             add_to_draft(attempt, write.outputs)

@@ -388,7 +388,7 @@ def test_a_reload_resumes_a_paused_task_even_on_the_same_version(fleet: Fleet) -
     fleet.attach(app_version="same")
     task = fleet.submit()
     fleet.finish("PAUSED")
-    fleet.attach(app_version="same", cpu_percent=50)
+    fleet.attach(app_version="same", utilization_percent=50)
     assert not fleet.assigned
     fleet.attach(app_version="same", reloads=1)
     assert fleet.finish("PAUSED") == task

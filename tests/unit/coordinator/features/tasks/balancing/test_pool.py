@@ -9,7 +9,7 @@ from typing import Any, get_args, get_type_hints
 import pytest
 
 from coordinator.api.v1.dispatch_pb2 import InstanceStatus
-from coordinator.features.tasks.balancing.algorithms import ALGORITHMS, Candidate
+from coordinator.features.tasks.balancing.algorithms import ALGORITHMS, Candidate, dynamic_weights
 from coordinator.features.tasks.balancing.pool import PoolBalancer, RouteRequest
 from coordinator.features.tasks.settings import PoolSettings
 
@@ -102,19 +102,17 @@ def test_priority_queue_sends_urgent_tasks_to_the_fastest_instance() -> None:
     assert set(pool.picks("priority_queue", priority=4)) == {"b"}
 
 
-def test_resource_based_considers_cpu_and_memory() -> None:
+def test_resource_based_chooses_the_least_utilized() -> None:
     pool = Pool("abc")
-    pool.update("a", cpu_percent=90)
-    pool.update("b", memory_percent=90)
+    pool.update("ab", utilization_percent=90)
     assert set(pool.picks("resource_based")) == {"c"}
 
 
-def test_dynamic_weight_multiplies_all_factors_and_has_a_floor() -> None:
-    status = InstanceStatus(slots=10, weight=6, cpu_percent=50, memory_percent=20, thinking_ms=15_000)
-    assert Candidate("a", status, running=10, response_ms=2_000).dynamic_weight == pytest.approx(
-        60 * 0.5 * 0.8 / 3 / 2 / 4
-    )
-    assert Candidate("a", InstanceStatus(cpu_percent=100)).dynamic_weight == 0.1
+def test_dynamic_weight_multiplies_all_factors() -> None:
+    status = InstanceStatus(slots=10, weight=6, utilization_percent=60, thinking_ms=15_000)
+    loaded = Candidate("a", status, running=10, response_ms=275)
+    saturated = Candidate("b", InstanceStatus(utilization_percent=100), response_ms=75)
+    assert dynamic_weights([loaded, saturated]) == pytest.approx([60 * 0.5**2 / 3 / 2 / 4, 0.1**2])
 
 
 def test_least_response_time_notices_that_a_slow_instance_has_recovered() -> None:

@@ -1,4 +1,4 @@
-"""Resource-aware balancers in the real dispatcher. Workers on one test machine would all report the same load."""
+"""Resource-aware balancers in the real dispatcher."""
 
 from __future__ import annotations
 
@@ -15,9 +15,8 @@ from tests.support.drivers.owner import Fleet
 @pytest.mark.parametrize(
     ("balancer", "load"),
     [
-        ("resource_based", {"cpu_percent": 99}),
-        ("resource_based", {"memory_percent": 99}),
-        ("dynamic_weighted", {"cpu_percent": 99}),
+        ("resource_based", {"utilization_percent": 99}),
+        ("dynamic_weighted", {"utilization_percent": 99}),
         ("dynamic_weighted", {"thinking_ms": 500_000}),
     ],
 )
@@ -32,7 +31,7 @@ def test_reported_load_diverts_tasks(balancer: str, load: dict[str, Any]) -> Non
     ("primary", "other", "picks_min", "picks_max"),
     [
         ({}, {}, 200, 200),
-        ({"cpu_percent": 50}, {}, 40, 100),
+        ({"utilization_percent": 50}, {}, 25, 70),
         ({}, {"is_stateless": True}, 70, 130),
         ({"weight": 3}, {}, 120, 180),
     ],
@@ -44,3 +43,18 @@ def test_the_primary_is_preferred_only_among_equals(
     rng = Random(0)
     picks = [dynamic_weighted(candidates, RouteRequest("ann", primary="primary"), rng).id for _ in range(200)]
     assert picks_min <= picks.count("primary") <= picks_max
+
+
+def test_a_streamed_reply_is_judged_by_its_first_output() -> None:
+    """One instance begins a long reply at once, and the other begins a short one late."""
+    fleet = Fleet(balancer="least_response_time")
+    fleet.attach("a", 10)
+    fleet.attach("b", 10)
+    holders = []
+    for before_s, after_s in [(0.1, 8), (2, 0)]:
+        holders.append(fleet.holder(fleet.submit()))
+        fleet.wait(before_s)
+        fleet.assigned[0].write(outputs=[{"kind": "output"}], is_lazy=True)
+        fleet.wait(after_s)
+        fleet.finish()
+    assert fleet.holder(fleet.submit()) == holders[0] != holders[1]
