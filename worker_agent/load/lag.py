@@ -3,8 +3,8 @@
 Utilization says how near a loop is to its capacity, and lag says how far beyond. A turn passes through its loops dozens
 of times before its first token, so a lag of 50 ms already costs it a second.
 
-Invariant: the limit follows only from the present lag and the attempts that are running. It has no memory in which it
-could get stuck, and it does not depend on how long tasks or models take.
+Invariant: the limit ends with the lag, whether or not any task finishes, so it cannot get stuck. It does not depend on
+how long tasks or models take.
 """
 
 from __future__ import annotations
@@ -21,6 +21,11 @@ CALM_PRESSURE = 0.25
 STEP_SHARE = 0.03
 STEP_ATTEMPTS = 2
 """At a pressure of 0.5, each sample allows this share of the running attempts more, and this many on top."""
+SHRINK_SHARE = 0.02
+"""At a pressure of 2, each sample takes half of this share away, which is 15 % a second. That is slower than replies
+end, so the turns that were accepted into the queue keep starting."""
+UNUSED_STEPS_MAX = 2
+"""A freed slot takes a few samples to fill again. Any more unused room would later let a burst in."""
 ATTEMPTS_TO_BLAME = 100
 
 
@@ -46,16 +51,25 @@ def blame_attempts(worker_pressure: float, *, running: int) -> float:
     return worker_pressure * min(1.0, running / ATTEMPTS_TO_BLAME)
 
 
-def running_limit(pressure: float, *, running: int, running_min: int) -> int | None:
-    """Return how many attempts may run until the next sample, or None for any number. Pure.
+class RunningLimit:
+    """How many attempts of one pool may run. It grows below a pressure of 1, and shrinks above. Pure."""
 
-    At a pressure of 1, those that end are replaced. Below that their number may grow, and above it must shrink.
-    """
-    if pressure < CALM_PRESSURE:
-        return None
-    step = STEP_ATTEMPTS + STEP_SHARE * running
-    change = round(step * (1 / pressure - 1))
-    return max(running_min, running + change)
+    def __init__(self) -> None:
+        self._limit: float | None = None
+
+    def update(self, pressure: float, *, running: int, running_min: int) -> int | None:
+        """Return the limit until the next sample, or None for any number."""
+        if pressure < CALM_PRESSURE:
+            self._limit = None
+            return None
+        step = STEP_ATTEMPTS + STEP_SHARE * running
+        limit = running if self._limit is None else min(self._limit, running + UNUSED_STEPS_MAX * step)
+        if pressure < 1:
+            limit += step * (1 / pressure - 1)
+        else:
+            limit -= SHRINK_SHARE * limit * (1 - 1 / pressure)
+        self._limit = max(running_min, limit)
+        return round(self._limit)
 
 
 async def sample_own_lag_s() -> float:

@@ -17,7 +17,7 @@ from coordinator.api.v1.dispatch_pb2 import AttemptResult, PoolOffer
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.features.tasks.model import DEFAULT_SLOTS, RETRIED_OUTCOMES, Priority
 from coordinator.features.tasks.settings import PoolSettings
-from worker_agent.load.lag import blame_attempts, running_limit
+from worker_agent.load.lag import RunningLimit, blame_attempts
 from worker_agent.tasks.dispatcher import demand, usage
 from worker_agent.tasks.dispatcher.admission import Admission
 from worker_agent.tasks.dispatcher.context import PoolContext
@@ -81,6 +81,7 @@ class Pool:
             context, routing=self.routing, limits=self.limits, forecast=self.forecast, meter=self.meter
         )
         self._gates = FlowGates()
+        self._running_limit = RunningLimit()
         self._clock = context.clock
         self._has_demand = False
         """Whether some instance has been told of a demand, which must then be renewed or withdrawn."""
@@ -239,8 +240,8 @@ class Pool:
         limits.running_peak = limits.running
         is_elastic = any(offer.status.is_elastic for offer in self.routing.offers.values())
         is_crowded = is_elastic and running >= DEFAULT_SLOTS
-        pressure = blame_attempts(pressure, running=running)
-        limit = running_limit(pressure, running=running, running_min=DEFAULT_SLOTS) if is_crowded else None
+        pressure = blame_attempts(pressure, running=running) if is_crowded else 0
+        limit = self._running_limit.update(pressure, running=running, running_min=DEFAULT_SLOTS)
         if limit != limits.running_limit:
             limits.running_limit = limit
             self.needs_fill = True

@@ -8,9 +8,10 @@ from __future__ import annotations
 import asyncio
 import math
 import time
+from collections import defaultdict
 
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0
-from worker_agent.load.lag import Lag, blame_attempts, running_limit, sample_own_lag_s
+from worker_agent.load.lag import Lag, RunningLimit, blame_attempts, sample_own_lag_s
 from worker_agent.tasks.executor.capacity import Capacity
 from worker_agent.tasks.executor.holder import Holder
 from worker_agent.tasks.executor.supervisor import Supervisor
@@ -28,6 +29,7 @@ class InstanceThrottle:
     def __init__(self, holder: Holder, capacity: Capacity, supervisor: Supervisor) -> None:
         self._has_started = asyncio.Event()
         self._serves_p0_until_s = -math.inf
+        self._limits = defaultdict[str, RunningLimit](RunningLimit)
         self._holder = holder
         self._capacity = capacity
         self._supervisor = supervisor
@@ -63,10 +65,11 @@ class InstanceThrottle:
     def _limit_of(self, pool: str, worker_lag: Lag) -> int | None:
         running = self._holder.pools[pool].busy_peak
         if not running or pool not in self._capacity.elastic_pools:
+            self._limits.pop(pool, None)
             return None
         # One process that answers is enough, because it can take the new attempts.
         handler_pressure = min((loop.sample_pressure() for loop in self._supervisor.loops(pool)), default=0.0)
-        return running_limit(
+        return self._limits[pool].update(
             max(blame_attempts(worker_lag.pressure, running=running), handler_pressure),
             running=running,
             running_min=self._capacity.slots_min(pool),
