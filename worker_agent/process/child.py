@@ -18,12 +18,13 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import IO, Any, Protocol
 
 import psutil
 
 from worker_agent.process.finder import RunFinder, signal_all, wait_for_exit
+from worker_agent.process.restrictions import kernel
 from worker_agent.process.watchdog_main import RUN_ID_VARIABLE
 
 if sys.platform == "win32":
@@ -119,7 +120,7 @@ class _PidfdHandle:
         self._is_reading = False
         self._is_reaped = False
         """True if other code, such as psutil's `wait`, reaped the process. Its pid may then have been reused."""
-        self._pidfd = os.pidfd_open(process.process_id)
+        self._pidfd = kernel.open_pidfd(process.process_id)
         os.set_blocking(self._pipe.fileno(), False)
         self._loop.add_reader(self._pidfd, self._on_exit)
         self.resume_reading()
@@ -385,11 +386,10 @@ def _has_group(process_id: int) -> bool:
 @functools.cache
 def has_pidfds() -> bool:
     """Return whether this system supports pidfds."""
-    pidfd_open: Callable[[int], int] | None = getattr(os, "pidfd_open", None)
-    if pidfd_open is None:
+    if not psutil.LINUX:
         return False
     try:
-        os.close(pidfd_open(os.getpid()))
+        os.close(kernel.open_pidfd(os.getpid()))
     except OSError:  # An old kernel, or a sandbox that blocks the call.
         return False
     return True

@@ -14,6 +14,7 @@ MS_BIND, MS_REC, MS_SLAVE = 0x1000, 0x4000, 0x80000
 TRUNCATE_ABI, SIGNALS_ABI = 3, 6
 """The versions of Landlock that can deny truncation (Linux 6.2) and signals (6.12)."""
 
+_PIDFD_OPEN = 434
 _MOUNT_SETATTR, _LANDLOCK_CREATE_RULESET, _LANDLOCK_ADD_RULE, _LANDLOCK_RESTRICT_SELF = 442, 444, 445, 446
 """System call numbers, which are the same on all architectures but Alpha and MIPS."""
 _AT_FDCWD, _AT_RECURSIVE, _MOUNT_ATTR_RDONLY = -100, 0x8000, 1
@@ -85,9 +86,14 @@ def unshare(flags: int) -> None:
     _call("unshare", flags)
 
 
+def open_pidfd(process_id: int) -> int:
+    """Return a process's descriptor. Portable builds of Python, such as conda-forge's, lack `os.pidfd_open`."""
+    return _call("syscall", _PIDFD_OPEN, process_id, 0, what="pidfd_open")
+
+
 def join_namespaces(process_id: int, flags: int) -> None:
     """Move this process into the namespaces of another."""
-    descriptor = os.pidfd_open(process_id)
+    descriptor = open_pidfd(process_id)
     try:
         _call("setns", descriptor, flags)
     finally:

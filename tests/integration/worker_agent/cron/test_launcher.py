@@ -28,6 +28,7 @@ from worker_agent.cron.run_python import is_well_formed
 from worker_agent.process import finder
 from worker_agent.process.child import RunProcess, has_pidfds
 from worker_agent.process.finder import SWEEP_S, find_runs
+from worker_agent.process.restrictions import kernel
 
 SUCCEEDED = types_pb2.LAUNCH_STATE_SUCCEEDED
 FAILED = types_pb2.LAUNCH_STATE_FAILED
@@ -204,7 +205,7 @@ async def test_a_worker_that_can_start_no_process_declines(
         declined = await desk.final(first)
     assert has_declined(declined, session_pb2.LAUNCH_DECLINE_BUSY)
     assert declined.reason == f"cannot create a process: {os.strerror(number)}"
-    monkeypatch.setattr(os, "pidfd_open", fail)
+    monkeypatch.setattr(kernel, "open_pidfd", fail)
     await desk.launcher.launch(second)
     assert (await desk.final(second)).state == FAILED
 
