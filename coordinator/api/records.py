@@ -554,9 +554,6 @@ class Catalog(Record, proto="catalog.Catalog"):
     """The cron jobs that fan out and are not paused, by task."""
     is_on_hold: bool = False
     """`Settings.is_on_hold`: start no task, fire no timer and consume no source."""
-    is_autoscaled: Mapping[str, bool] = field(default_factory=dict)
-    """Whether a pool is autoscaled, if `clusterctl config apply` has decided that. Otherwise the worker's file
-    does."""
     releases: Mapping[str, int] = field(default_factory=dict)
     """The number of each deployed app's current release."""
 
@@ -1810,6 +1807,10 @@ class Utilization(Record, proto="session.Utilization"):
     as many processes as it may start."""
     worker_loop_percent: float = 0.0
     """The same for the worker's own loop alone, which serves its shards and its gateway."""
+    app_percent: float | None = None
+    """What more instances would relieve: the loops, except a shard worker's own, and the slots, threads and
+    sandboxes of elastic pools. Absent without an app, and while a new version loads, which is not the cost of
+    any task."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

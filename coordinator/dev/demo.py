@@ -31,6 +31,9 @@ def configure(config: ClusterConfig) -> ClusterConfig:
     if config.scaling.pool(POOL):
         return config
     config = replace(config, monitoring=replace(config.monitoring, interval_s=REPORT_INTERVAL_S))
+    # The example's tasks cost almost nothing, so only small instances fill up.
+    workers = tuple(replace(worker, slots=10) for worker in config.workers)
+    config = replace(config, worker=replace(config.worker, slots=10), workers=workers)
     return replace(config, scaling=replace(config.scaling, pools=(*config.scaling.pools, SETTINGS)))
 
 

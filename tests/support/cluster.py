@@ -31,7 +31,7 @@ def with_relaxed_elections(config: ClusterConfig) -> ClusterConfig:
 
 
 def with_ten_slots(config: ClusterConfig) -> ClusterConfig:
-    """Give every worker the slots of an autoscaled instance."""
+    """Give every worker so few slots that a test can fill them."""
     workers = tuple(replace(worker, slots=DEFAULT_SLOTS) for worker in config.workers)
     return replace(config, worker=replace(config.worker, slots=DEFAULT_SLOTS), workers=workers)
 

@@ -30,6 +30,11 @@ class AppLoad(NamedTuple):
     slots_share: float = 0.0
     """That of the fullest pool."""
     groups: Sequence[HandlerGroup] = ()
+    elastic_share: float = 0.0
+    """The fullest of the bounds on its elastic pools, such as the threads."""
+    is_stateless: bool = False
+    is_settled: bool = False
+    """Whether it is serving one version, and loading no other."""
 
 
 class ReportedUtilization:
@@ -50,21 +55,24 @@ class ReportedUtilization:
 
 def compute_utilization(worker_loop: LoopUse, app: AppLoad, *, cores: float, memory_share: float) -> Utilization:
     """Return the utilization of a worker that may use `cores`."""
-    loop_shares = [worker_loop.busy_share]
-    cores_used = worker_loop.cores
+    handlers_share = 0.0
+    handler_cores = 0.0
     for group in app.groups:
         busy = sum(loop.busy_share for loop in group.loops)
-        loop_shares.append(busy / max(1, group.processes_max, len(group.loops)))
-        cores_used += sum(loop.cores for loop in group.loops)
+        handlers_share = max(handlers_share, busy / max(1, group.processes_max, len(group.loops)))
+        handler_cores += sum(loop.cores for loop in group.loops)
     # Under a CPU quota the loops look idle until they have used it up, and then they all stop.
-    loop_shares.append(cores_used / cores)
-    loops_share = max(loop_shares)
+    quota_share = (worker_loop.cores + handler_cores) / cores
+    loops_share = max(worker_loop.busy_share, handlers_share, quota_share)
+    # A shard worker's own loop serves its users wherever their tasks run.
+    movable_share = loops_share if app.is_stateless else max(handlers_share, handler_cores / cores)
     return Utilization(
         percent=_percent(max(app.slots_share, memory_share, loops_share)),
         slots_percent=_percent(app.slots_share),
         memory_percent=_percent(memory_share),
         loops_percent=_percent(loops_share),
         worker_loop_percent=_percent(worker_loop.busy_share),
+        app_percent=_percent(max(movable_share, app.elastic_share)) if app.is_settled else None,
     )
 
 

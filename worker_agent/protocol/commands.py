@@ -41,7 +41,7 @@ class PoolNeeds:
     """What an app asks of each instance for one pool."""
 
     slots: int
-    """The app's number if it `is_sized`. Otherwise that of an autoscaled instance."""
+    """The app's number if it `is_sized`. Otherwise the fewest that an elastic pool keeps."""
     processes: int
     """0 if the pool shares its processes with others."""
     is_sized: bool

@@ -410,7 +410,7 @@ class App:
         Args:
             name: The pool's name, as in `@app.task(pool=...)`.
             slots: Concurrent tasks, of which a fifth are kept for users who have nothing running. Default: the
-                worker's `slots`, which is 500, or 10 if it is autoscaled. With `processes`, the default is 10, or
+                worker's `slots`, which is normally 500. With `processes`, the default is 10, or
                 enough for two batches per process.
             processes: Handler processes for this pool alone. By default, all pools share one process, and a worker
                 with hundreds of slots starts more while they are busy, up to one per core.

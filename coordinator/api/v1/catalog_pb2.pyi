@@ -577,26 +577,6 @@ class Catalog(_message.Message):
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     @_typing.final
-    class IsAutoscaledEntry(_message.Message):
-        DESCRIPTOR: _descriptor.Descriptor
-
-        KEY_FIELD_NUMBER: _builtins.int
-        VALUE_FIELD_NUMBER: _builtins.int
-        key: _builtins.str
-        value: _builtins.bool
-        def __init__(
-            self,
-            *,
-            key: _builtins.str = ...,
-            value: _builtins.bool = ...,
-        ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-    @_typing.final
     class ReleasesEntry(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
@@ -622,7 +602,6 @@ class Catalog(_message.Message):
     POOLS_FIELD_NUMBER: _builtins.int
     LOOPS_FIELD_NUMBER: _builtins.int
     IS_ON_HOLD_FIELD_NUMBER: _builtins.int
-    IS_AUTOSCALED_FIELD_NUMBER: _builtins.int
     RELEASES_FIELD_NUMBER: _builtins.int
     is_on_hold: _builtins.bool
     """`Settings.is_on_hold`: start no task, fire no timer and consume no source."""
@@ -647,10 +626,6 @@ class Catalog(_message.Message):
         """The cron jobs that fan out and are not paused, by task."""
 
     @_builtins.property
-    def is_autoscaled(self) -> _containers.ScalarMap[_builtins.str, _builtins.bool]:
-        """Whether a pool is autoscaled, if `clusterctl config apply` has decided that. Otherwise the worker's file does."""
-
-    @_builtins.property
     def releases(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The number of each deployed app's current release."""
 
@@ -663,12 +638,11 @@ class Catalog(_message.Message):
         pools: _abc.Iterable[_builtins.str] | None = ...,
         loops: _abc.Mapping[_builtins.str, Global___Loop] | None = ...,
         is_on_hold: _builtins.bool = ...,
-        is_autoscaled: _abc.Mapping[_builtins.str, _builtins.bool] | None = ...,
         releases: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["instances", b"instances", "is_autoscaled", b"is_autoscaled", "is_on_hold", b"is_on_hold", "loops", b"loops", "pipelines", b"pipelines", "pools", b"pools", "releases", b"releases", "tasks", b"tasks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["instances", b"instances", "is_on_hold", b"is_on_hold", "loops", b"loops", "pipelines", b"pipelines", "pools", b"pools", "releases", b"releases", "tasks", b"tasks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -495,6 +495,7 @@ class Utilization(_message.Message):
     MEMORY_PERCENT_FIELD_NUMBER: _builtins.int
     LOOPS_PERCENT_FIELD_NUMBER: _builtins.int
     WORKER_LOOP_PERCENT_FIELD_NUMBER: _builtins.int
+    APP_PERCENT_FIELD_NUMBER: _builtins.int
     percent: _builtins.float
     """The highest of the next three."""
     slots_percent: _builtins.float
@@ -507,6 +508,10 @@ class Utilization(_message.Message):
     """
     worker_loop_percent: _builtins.float
     """The same for the worker's own loop alone, which serves its shards and its gateway."""
+    app_percent: _builtins.float
+    """What more instances would relieve: the loops, except a shard worker's own, and the slots, threads and sandboxes of
+    elastic pools. Absent without an app, and while a new version loads, which is not the cost of any task.
+    """
     def __init__(
         self,
         *,
@@ -515,12 +520,15 @@ class Utilization(_message.Message):
         memory_percent: _builtins.float = ...,
         loops_percent: _builtins.float = ...,
         worker_loop_percent: _builtins.float = ...,
+        app_percent: _builtins.float | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_app_percent", b"_app_percent", "app_percent", b"app_percent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["loops_percent", b"loops_percent", "memory_percent", b"memory_percent", "percent", b"percent", "slots_percent", b"slots_percent", "worker_loop_percent", b"worker_loop_percent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_app_percent", b"_app_percent", "app_percent", b"app_percent", "loops_percent", b"loops_percent", "memory_percent", b"memory_percent", "percent", b"percent", "slots_percent", b"slots_percent", "worker_loop_percent", b"worker_loop_percent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__app_percent: _TypeAlias = _typing.Literal["app_percent"]  # noqa: Y015
+    _WhichOneofArgType__app_percent: _TypeAlias = _typing.Literal["_app_percent", b"_app_percent"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__app_percent) -> _WhichOneofReturnType__app_percent | None: ...
 
 Global___Utilization: _TypeAlias = Utilization  # noqa: Y015
 

@@ -303,7 +303,7 @@ class WorkerSettings:
     """Serve only these pools of the app; empty for all."""
     slots: Annotated[int, Range(0, 100_000)] = 0
     """Tasks that run at once in each pool for which the app sets no size. 0 is 500, or fewer with less than 2 GiB of
-    memory; it is 10 on a stateless worker and in an autoscaled pool."""
+    memory; it is 10 on an instance that the scaling policy "rules" starts."""
     dedicated: bool = False
     """Run only P0 tasks."""
     handler_memory_bytes_max: Annotated[int, Range(64 << 20, 1 << 44)] = 4_294_967_296

@@ -114,6 +114,7 @@ class Aggregator:
             worker.sampled_at_s, worker.own = now_s, samples.get(_THIS_NODE, Sample())
             worker.by_pool = {subject.name: each for subject, each in samples.items() if subject.scope == "pool"}
         if metrics.HasField("utilization"):  # Unlike the samples, it comes with every heartbeat.
+            worker.own.values.pop("app_utilization", None)
             worker.own.values.update(_utilization_values(metrics.utilization))
         if heartbeat.HasField("dispatcher"):
             # The original handlers would keep the heartbeat in memory.
@@ -328,6 +329,8 @@ def _utilization_values(utilization: Utilization) -> dict[str, float]:
         "loop_utilization": utilization.loops_percent,
         "worker_loop_utilization": utilization.worker_loop_percent,
     }
+    if utilization.HasField("app_percent"):
+        values["app_utilization"] = utilization.app_percent
     return {name: value for name, value in values.items() if 0 <= value <= 100}
 
 

@@ -66,6 +66,7 @@ METRICS: dict[str, Metric] = {
         ("memory_utilization", "%", "mean", "memory_bytes relative to what a worker could still get in all."),
         ("loop_utilization", "%", "mean", "Time for which a worker's event loops are busy or waiting for a core."),
         ("worker_loop_utilization", "%", "mean", "The same for the loop that serves its shards and its gateway."),
+        ("app_utilization", "%", "mean", "The part of utilization that more instances relieve, apart from memory."),
         ("cpu_percent", "%", "mean", "CPU time of a worker and its child processes, relative to cpu_cores."),
         ("cpu_cores", "", "mean", "Cores that a worker may use, given its cgroup quota and CPU affinity."),
         ("cpu_cores_used", "", "sum", "Cores used by workers and their child processes."),
@@ -150,6 +151,7 @@ METRICS: dict[str, Metric] = {
         "dispatcher",
         ("pool",),
         ("slots", "", "sum", "Slots on instances that can receive tasks."),
+        ("elastic_instances", "", "max", "Instances whose slots the app has not named, and which have more than ten."),
         ("throttled_slots", "", "sum", "Running tasks that are trying a provider again after an outage or a 429."),
         ("tasks_throttled", "", "sum", "Tasks that wait for a provider after an outage or a 429."),
         ("throttled_time", "ms", "max", "How long no task of a handler has got past a provider."),
@@ -180,6 +182,7 @@ METRICS: dict[str, Metric] = {
         ("pending_instances", "", "sum", "Instances that a scale-out is still starting; 0 while starts fail."),
         ("dispatchers_silent", "", "max", "Shard workers that do not report on the tasks of all their shards."),
         ("demand_forecast", "", "sum", "Demand expected in 15 minutes."),
+        ("scale_out_blocked", "", "max", "1 while another instance would share busy cores or a busy shard worker."),
         ("start_failures", "", "max", "Consecutive failed starts of instances."),
     ),
     **_define(

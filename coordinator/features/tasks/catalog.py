@@ -39,7 +39,6 @@ from coordinator.core.machine.draft import Draft
 from coordinator.core.machine.feature import MachinePart
 from coordinator.core.machine.state import RowChanged, State
 from coordinator.core.machine.table import Index, Table
-from coordinator.features.policy.machine import stored_policy
 from coordinator.features.tasks.model import CLASSES
 from coordinator.features.tasks.ownership import abandoned_names, check_ownership, check_pool_sizes, mark_orphans
 
@@ -98,7 +97,6 @@ def build_catalog(state: State) -> Catalog:
         pools=sorted(POOLS.of(state)),
         loops={} if state.settings.is_cron_stopped else {loop.task: loop for loop in LOOPS.of(state).values()},
         is_on_hold=state.settings.is_on_hold,
-        is_autoscaled={pool: table is not None for pool, table in stored_policy(state).policy.pools.items()},
         releases=dict(RELEASE_NUMBERS.of(state)),
     )
     for name in abandoned_names(catalog.tasks, catalog.pipelines, present_instances(state), _deployed(state)):

@@ -7,6 +7,7 @@ from typing import Any
 from coordinator.features.scaling.autoscaling.autoscaler import Autoscaler, ScalingInputs
 from coordinator.features.scaling.autoscaling.limits import Fleet
 from coordinator.features.scaling.autoscaling.model import Decision, PoolScale
+from coordinator.features.scaling.autoscaling.obstacles import Surroundings
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 
 START_MS = 1_700_000_000_000
@@ -20,6 +21,7 @@ class ScaledPool:
         self.scale = PoolScale("gpt", size)
         self.fleet: Fleet | None = None
         self.forecast: float | None = None
+        self.around = Surroundings()
         self.changes: list[tuple[int, int, str]] = []
         """The time in seconds, the new size and the rule of each change."""
         self._step_s = step_s
@@ -39,7 +41,9 @@ class ScaledPool:
                 busy = min(load, fleet.ready * 10)
                 metrics = {"busy_slots": busy, "queue_depth": load - busy, "healthy_instances": fleet.ready}
                 metrics |= {"slot_utilization": 10 * busy / (fleet.ready or 1), **extra}
-            seen = ScalingInputs(self._now_s, START_MS + self._now_s * 1_000, metrics, fleet, self.forecast)
+            seen = ScalingInputs(
+                self._now_s, START_MS + self._now_s * 1_000, metrics, fleet, self.forecast, around=self.around
+            )
             decision = self._autoscaler.decide(self.scale, seen)
             if self._autoscaler.should_record(self.scale, decision, self._now_s):
                 self.scale = self.scale.apply(decision)

@@ -22,7 +22,7 @@ def _configure(config: ClusterConfig) -> ClusterConfig:
     return replace(
         config,
         placement=replace(config.placement, shards=4, replicas=1),
-        workers=tuple(replace(worker, app=EXAMPLE_APP) for worker in config.workers),
+        workers=tuple(replace(worker, app=EXAMPLE_APP, slots=TASKS // 2) for worker in config.workers),
         scaling=ScalingSettings((POOL,)),
     )
 

@@ -14,7 +14,7 @@ stopGraceSeconds: 30
 # Choose a random number up to 4294967295 for a new cluster, and never change it. See tasks.hash_seed.
 hashSeed: 0
 
-# More of cluster.toml, such as [scaling.pools.gpt] or cron jobs. Put secrets into envFrom instead.
+# More of cluster.toml, such as [scaling.pools.default] or cron jobs. Put secrets into envFrom instead.
 config: ""
 
 # Never run two masters, or two workers, on one node. Turn it off to try the chart on fewer than three nodes.

@@ -151,6 +151,7 @@ def pool_samples(pool: Pool, now_s: float, now_ms: int) -> PoolSamples:
     whole = samples.whole
     attempts = [claim for claim in pool.claims if not claim.entry.is_resident]
     whole.values["slots"] = pool.routing.usable_slots()
+    whole.values["elastic_instances"] = sum(offer.status.is_elastic for offer in pool.routing.offers.values())
     _add_counts(samples, pool, attempts)
     runnable = _add_lanes(samples, pool, now_s=now_s, now_ms=now_ms)
 

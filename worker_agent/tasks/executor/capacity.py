@@ -13,9 +13,8 @@ a pool is *elastic*. Its slots protect nothing, so what is scarce has a bound of
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
 
-from coordinator.common.config.settings import ClusterConfig, WorkerSettings
+from coordinator.common.config.settings import WorkerSettings
 from coordinator.features.tasks.model import DEFAULT_SLOTS
 from worker_agent.protocol.commands import PoolNeeds
 from worker_agent.tasks.executor.permits import Permits
@@ -47,7 +46,7 @@ _log = logging.getLogger(__name__)
 class Capacity:
     """The bounds of one instance, on a machine or in a container with `memory_bytes`."""
 
-    def __init__(self, config: ClusterConfig, settings: WorkerSettings, memory_bytes: float) -> None:
+    def __init__(self, settings: WorkerSettings, memory_bytes: float) -> None:
         self.memory = Permits(DEFAULT_SLOTS)
         self.threads = Permits(PLAIN_HANDLERS_MAX)
         self.sandboxes = Permits(max(DEFAULT_SLOTS, int(memory_bytes // SANDBOX_BYTES)))
@@ -59,7 +58,6 @@ class Capacity:
         """How much more memory the instance can use."""
         self._memory_bytes = memory_bytes
         self._pools: dict[str, PoolNeeds] = {}
-        self._is_autoscaled = {pool.name: True for pool in config.scaling.pools}
         self._settings = settings
         self._elastic_slots = min(ELASTIC_SLOTS, int(memory_bytes // SLOT_BYTES))
         self._is_memory_short = False
@@ -72,9 +70,6 @@ class Capacity:
             return needs.slots
         if self._settings.slots:
             return max(self._settings.slots, needs.batch_slots)
-        # An autoscaled pool gets more instances when its slots are busy, so they must fill before the instance does.
-        if self._settings.stateless or self._is_autoscaled.get(pool):
-            return needs.slots
         return max(self._elastic_slots, needs.slots)
 
     def adopt(self, pools: dict[str, PoolNeeds]) -> None:
@@ -83,11 +78,11 @@ class Capacity:
         self.elastic_pools = {name for name, needs in pools.items() if self.slots(name, needs) > needs.slots}
         self.plain_tasks = {task for name in self.elastic_pools for task in pools[name].plain_tasks}
 
-    def follow_policy(self, is_autoscaled: Mapping[str, bool]) -> dict[str, int]:
-        """Let the applied scaling tables override this worker's file, and return the slots of each pool."""
-        self._is_autoscaled.update(is_autoscaled)
-        self.adopt(self._pools)
-        return {name: self.slots(name, needs) for name, needs in self._pools.items()}
+    def permits_share(self) -> float:
+        """Return the share in use of the scarcest permits."""
+        if self.memory.has_queue:  # Their limit follows the running tasks, so only a queue shows a shortage.
+            return 1.0
+        return max(each.count_running() / each.limit for each in (self.threads, self.sandboxes))
 
     def note_memory(self, *, own_bytes: float, host_available_bytes: float, process_bytes: float = 0) -> None:
         """Take what the worker's processes use, what the machine has left, and the size of the largest shared process.

@@ -107,7 +107,7 @@ class Executor:
 
         limits = read_limits(Path("/"))
         memory_bytes = min(limits.memory_bytes, virtual_memory().total)
-        self._capacity = Capacity(config, settings, memory_bytes)
+        self._capacity = Capacity(settings, memory_bytes)
         self._growth = Growth(usable_cores(limits))
 
         # The app and its processes.
@@ -621,7 +621,14 @@ class Executor:
         """Return what the app is using of its slots and its event loops."""
         slots_shares = [pool.busy / pool.slots for pool in self._holder.pools.values() if pool.slots]
         groups = self._supervisor.group_loads(shared_max=self._growth.processes_max if self._may_grow else 1)
-        return AppLoad(slots_share=max(slots_shares, default=0.0), groups=groups)
+        elastic = [slots for name, slots in self._holder.pools.items() if name in self._capacity.elastic_pools]
+        return AppLoad(
+            slots_share=max(slots_shares, default=0.0),
+            groups=groups,
+            elastic_share=max([self._capacity.permits_share(), *(slots.used_share() for slots in elastic)]),
+            is_stateless=self._settings.stateless,
+            is_settled=not self._reloader.is_loading,
+        )
 
     @property
     def _may_grow(self) -> bool:

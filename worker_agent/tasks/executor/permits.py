@@ -41,6 +41,11 @@ class Permits:
         self._queue: dict[Claimant, asyncio.Future[None]] = {}
         """In the order of arrival."""
 
+    @property
+    def has_queue(self) -> bool:
+        """Whether an attempt is waiting for a permit."""
+        return bool(self._queue)
+
     def count_running(self) -> int:
         """Return the number of holders whose handlers have started and are not waiting."""
         return sum(each.has_started() and not each.is_waiting() for each in self._holders)

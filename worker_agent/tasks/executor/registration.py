@@ -106,7 +106,6 @@ class Registration:
         if checks and changed_pools(self.request, self._constraints, catalog):
             is_trusted = await checks.have_passed()  # Without the lock, because it may take a reload to get there.
         async with self._sending:
-            self._update_slots()
             self._sent = own_part(self.request, self._constraints, catalog.tasks)
             if not is_trusted:
                 self._sent.unless_healthy_pools[:] = changed_pools(self.request, self._constraints, catalog)
@@ -143,9 +142,8 @@ class Registration:
             async with self._sending:  # Wait for the outcome of a reload that is registering.
                 catalog = self._catalog.current
             entry = catalog.instances.get(self._settings.id)
-            has_new_slots = self._update_slots()
             # It has no entry if the masters removed this worker while it was away.
-            if entry is None or has_new_slots or self._may_have_candidate or self._has_new_pipeline():
+            if entry is None or self._may_have_candidate or self._has_new_pipeline():
                 await self.register()
             else:
                 self._on_entry(entry)
@@ -153,13 +151,6 @@ class Registration:
             with suppress(TimeoutError):
                 async with asyncio.timeout(None if is_restored else RESTORE_RETRY_S):
                     await self._catalog.wait_for_change(catalog)
-
-    def _update_slots(self) -> bool:
-        """Resize the pools in `request` whose autoscaling was turned on or off. Return whether there were any."""
-        slots = self._capacity.follow_policy(self._catalog.current.is_autoscaled)
-        has_changed = slots != dict(self.request.instance.slots)
-        self.request.instance.slots.update(slots)
-        return has_changed
 
     def _has_new_pipeline(self) -> bool:
         """Return whether a pipeline can be registered now, because another pool has defined its missing stages."""

@@ -121,6 +121,12 @@ class Slots(Generic[Dispatcher]):
         """Whether any dispatcher waits for a slot."""
         return bool(self._requests)
 
+    def used_share(self) -> float:
+        """Return the share of the slots in use, or 1 while lag keeps the others from being used."""
+        if self.limit is not None and self._busy_below_p0 >= self.limit:
+            return 1.0
+        return self.busy / self.slots if self.slots else 0.0
+
     def free_for(self, dispatcher: Dispatcher | None) -> FreeSlots:
         """Return the slots that are free or allotted to a dispatcher. For None, return those allotted to nobody."""
         free = self.slots - self.busy

@@ -8,6 +8,8 @@ Each round, the first step that applies decides:
 4. Of the rules that ask for more instances, the largest wins. A rule whose last instances did not help is held.
 5. Of those that ask for fewer, the largest step wins. Demand, residents, CPU and the forecast can veto it.
 
+In an elastic pool, an instance counts for as many slots as capacity.py has measured, and obstacles.py can veto step 4.
+
 Cooldowns are in the replicated `PoolScale`. Averages and rule timers are local and restart after a failover or a gap in
 the data, so a decrease always rests on a full period of observation.
 """
@@ -19,11 +21,18 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from coordinator.features.monitoring.expression import Window, parse
+from coordinator.features.scaling.autoscaling.capacity import CapacityMeter
 from coordinator.features.scaling.autoscaling.demand import Demand, DemandTracker
 from coordinator.features.scaling.autoscaling.limits import Bound, Fleet, limit_scale_in, limit_scale_out, minimum_size
 from coordinator.features.scaling.autoscaling.model import Cause, Decision, Limit, PoolScale
+from coordinator.features.scaling.autoscaling.obstacles import Obstacle, ObstacleFinder, Surroundings
 from coordinator.features.scaling.autoscaling.scale_out_gain import WORK_METRICS
-from coordinator.features.scaling.autoscaling.settings import INDIRECT_RULES, PoolScalingSettings, ScalingRule
+from coordinator.features.scaling.autoscaling.settings import (
+    CPU_RULES,
+    INDIRECT_RULES,
+    PoolScalingSettings,
+    ScalingRule,
+)
 from coordinator.features.scaling.autoscaling.trials import Trials
 
 TOLERANCE = 1.125
@@ -49,9 +58,11 @@ RECORDED_METRICS = (
     "queue_depth",
     "slots",
     "sla_time",
+    "utilization",
     "cpu_percent",
     "unhealthy_instances",
 )
+_USELESS_LIMITS = (Limit.NO_GAIN, Limit.MACHINE, Limit.SHARD_WORKER)
 _ROUTINE_LIMITS = ("", Limit.MINIMUM, Limit.SCALE_OUT_COOLDOWN, Limit.SCALE_IN_COOLDOWN, Limit.SETTLING)
 
 
@@ -69,6 +80,7 @@ class ScalingInputs(NamedTuple):
     """Busy slots expected after FORECAST_HORIZON_S; None if there is no model or it is in shadow mode."""
     window: Window | None = None
     """The recent history of the metrics. Without it, conditions see only `metrics`."""
+    around: Surroundings = Surroundings()
 
 
 class _Proposal(NamedTuple):
@@ -82,18 +94,25 @@ class Autoscaler:
     """The decision logic for one pool. Call `decide` every few seconds, and commit what `should_record` accepts."""
 
     def __init__(self, settings: PoolScalingSettings) -> None:
+        self.obstacle: Obstacle | None = None
+        """What would make another instance useless now."""
         self._settings = settings
         self._is_tracking = settings.policy == "tracking"
         self._observation_s = settings.observation_s
         self._rules = settings.active_rules()
         self._conditions = {rule.name: parse(rule.when, "pool") for rule in self._rules}
         self._indirect = {rule.name for rule in self._rules if self._is_tracking and rule in INDIRECT_RULES}
+        self._backstops = {rule.name for rule in self._rules if rule in (*CPU_RULES, *INDIRECT_RULES)}
+        """The rules that stand in for utilization while that is not measured."""
+        self._capacity = CapacityMeter(settings)
+        self._obstacles = ObstacleFinder(settings)
         self._true_since_s: dict[str, float] = {}
         self._tracker = DemandTracker(settings, 0.0)
         self._trials = Trials(settings, self._conditions)
         self._adding = {rule.name for rule in self._rules if rule.change > 0}
         self._sampled_s = -math.inf
         self._slots = DEFAULT_SLOTS
+        """The tasks that fill one instance."""
         self._outcome = ("", "")
         """The rule and limit of the latest decision."""
         self._outcome_since_s = 0.0
@@ -135,17 +154,31 @@ class Autoscaler:
             self._tracker = DemandTracker(self._settings, now_s)
             self._true_since_s.clear()
         self._sampled_s = now_s
-        self._slots = seen.fleet.slots_each or self._slots
+        self._measure_instances(seen)
         demand = self._tracker.add(now_s, metrics, seen.fleet.startup_s)
         is_short = self._instances_for(demand.stable) > seen.fleet.ready and not self._trials.is_tracking_in_doubt
         for name, condition in self._conditions.items():
             applies = is_short or name not in self._indirect
+            if self._capacity.has_enough_tasks and name in self._backstops:
+                applies = False
             if applies and condition.evaluate(metrics, seen.window):
                 self._true_since_s.setdefault(name, now_s)
             else:
                 self._true_since_s.pop(name, None)
         self._trials.observe(now_s, seen.fleet.ready, metrics, seen.window, self._adding & self._true_since_s.keys())
         return demand
+
+    def _measure_instances(self, seen: ScalingInputs) -> None:
+        """Update how many tasks fill an instance, and whether another would be of use."""
+        self.obstacle = None
+        if seen.metrics.get("elastic_instances"):
+            self.obstacle = self._obstacles.add(seen.now_s, seen.metrics, seen.around)
+            if self._is_tracking:
+                self._capacity.add(seen.now_s, seen.metrics, seen.fleet.ready)
+        elif seen.metrics.get("slots"):  # The app names its slots, perhaps since its latest release.
+            self._capacity = CapacityMeter(self._settings)
+        if seen.fleet.slots_each:
+            self._slots = min(seen.fleet.slots_each, self._capacity.tasks_each)
 
     def _choose(self, scale: PoolScale | None, seen: ScalingInputs, demand: Demand | None) -> tuple[_Proposal, Bound]:
         settings, fleet = self._settings, seen.fleet
@@ -168,7 +201,7 @@ class Autoscaler:
         if size and 0 < seen.metrics["busy_slots"] <= seen.metrics.get("tasks_stuck", 0):
             return _Proposal(size, Cause.STEADY, "all running tasks hang"), Bound(size, Limit.HANGING)
         increases = [self._limit_increase(scale, seen, demand, each) for each in self._increases(scale, seen, demand)]
-        useless = [pair for pair in increases if pair[1].limit == Limit.NO_GAIN]
+        useless = [pair for pair in increases if pair[1].limit in _USELESS_LIMITS]
         if len(useless) < len(increases):
             for each, bound in increases:
                 if bound.size > size and each.rule != Cause.RESIDENTS:
@@ -182,6 +215,9 @@ class Autoscaler:
                 return decrease, bound
         if useless:
             return useless[0]
+        if self.obstacle and seen.metrics.get("refusal_rate"):
+            reason = f"turns are refused, but {self.obstacle.advice}"
+            return _Proposal(size, Cause.STEADY, reason), Bound(size, self.obstacle.limit)
         reason, remaining_s = self._describe("mean", demand.stable, size), self._observation_s - demand.observed_s
         if self._is_tracking and remaining_s > 0 and max(low, self._instances_for(demand.stable)) < size:
             reason += f"; a decrease needs {math.ceil(remaining_s)} s more of metrics"
@@ -193,6 +229,9 @@ class Autoscaler:
         ceiling, evidence = self._trials.limit(proposal.rule, scale.desired, max(demand.stable, demand.burst))
         if proposal.rule in (Cause.ACTIVATION, Cause.RESIDENTS):
             ceiling = None
+        elif self.obstacle:
+            reason = f"{proposal.reason}, but {self.obstacle.advice}"
+            return proposal._replace(reason=reason), Bound(scale.desired, self.obstacle.limit)
         elif ceiling and evidence:
             return proposal._replace(reason=f"{proposal.reason}, but {evidence}"), ceiling
         ceilings = [*proposal.ceilings, ceiling] if ceiling else proposal.ceilings
@@ -249,7 +288,11 @@ class Autoscaler:
         needed = self._instances_for(max(demand.occupied, demand.peak))
         yield Bound(needed, Limit.DEMAND)
         yield Bound(round(demand.resident_size_peak), Limit.RESIDENTS)
-        if needed and "scale_out" in self._conditions and "scale_out" not in useless:
+        if needed:
+            target_share = self._settings.target_percent / 100
+            yield Bound(math.ceil(self._capacity.instances_used_peak / target_share), Limit.UTILIZATION)
+        follows_cpu = "scale_out" in self._conditions and not self._capacity.has_enough_tasks
+        if needed and follows_cpu and "scale_out" not in useless:
             yield Bound(math.ceil(seen.fleet.ready * seen.metrics.get("cpu_percent", 0) / CPU_PERCENT_MAX), Limit.CPU)
         for rule in self._rules:
             if rule.change > 0 and rule.name in self._true_since_s and rule.name not in useless:
@@ -281,7 +324,8 @@ class Autoscaler:
 
     def _describe(self, kind: str, slots: float, size: int) -> str:
         target = f", target {self._settings.target_percent:g}%" if self._is_tracking else ""
-        return f"{kind} demand {abs(slots):.1f} of {size * self._slots:.0f} slots{target}"
+        unit = "tasks that fit" if self._slots == self._capacity.tasks_each else "slots"
+        return f"{kind} demand {abs(slots):.1f} of {size * self._slots:.0f} {unit}{target}"
 
     def _inputs(self, seen: ScalingInputs, demand: Demand | None, rule: str) -> tuple[tuple[str, float], ...]:
         names = RECORDED_METRICS + (self._conditions[rule].metrics if rule in self._conditions else ())
@@ -289,6 +333,8 @@ class Autoscaler:
         inputs["ready_instances"] = seen.fleet.ready
         if demand:
             inputs["demand_stddev"] = demand.headroom.stddev
+        if self._slots == self._capacity.tasks_each:
+            inputs["tasks_per_instance"] = self._slots
         if seen.fleet.startup_s:
             inputs["startup_s"] = seen.fleet.startup_s
         if seen.forecast is not None:

@@ -71,12 +71,15 @@ class DemandTracker:
         throttled = min(busy, metrics.get("throttled_slots", 0.0) + hanging)
         if "sla_time" in metrics:
             self._sla_s = -self._urgency.add(now_s, -metrics["sla_time"] / 1_000)
-        served = busy
+        refused = 0.0
+        if metrics.get("elastic_instances"):
+            refused = metrics.get("refusal_rate", 0) * metrics.get("service_time", 0) / 1_000  # Little's law.
+        served = busy + refused
         if self._sla_s < BACKLOG_DRAIN_S:
             # A full pool hides how much is offered, and these tasks cannot wait until the backlog shows it.
-            served = max(busy, metrics.get("request_rate", 0) * metrics.get("service_time", 0) / 1_000)
+            served = max(served, metrics.get("request_rate", 0) * metrics.get("service_time", 0) / 1_000)
         # The same share of the backlog would be throttled if it ran.
-        current = min(served + backlog, busy + waiting) * (1 - throttled / busy if throttled else 1)
+        current = min(served + backlog, busy + waiting + refused) * (1 - throttled / busy if throttled else 1)
         if waiting or metrics.get("request_rate"):
             current = max(current, ACTIVE_SLOTS_MIN)
         occupied = current + throttled

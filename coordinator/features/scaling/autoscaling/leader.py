@@ -8,11 +8,14 @@ import operator
 from contextlib import suppress
 from functools import partial
 
+import psutil
+
 from coordinator.api.v1.cluster_pb2 import CONSISTENCY_STALE
 from coordinator.api.v1.command_pb2 import Command
 from coordinator.api.v1.scaling_pb2 import DemandForecast
 from coordinator.api.v1.scaling_types_pb2 import DeletePoolScale
 from coordinator.common.model.errors import CoordinatorError, Refused
+from coordinator.core.machine.shard_summary import summarize_shards
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Master, wait_out_hold
 from coordinator.features.monitoring.monitor import Monitor
@@ -23,6 +26,7 @@ from coordinator.features.scaling.autoscaling.autoscaler import Autoscaler, Scal
 from coordinator.features.scaling.autoscaling.limits import Fleet
 from coordinator.features.scaling.autoscaling.machine import CLUSTER_VERSION, POOL_SCALES, require_scale
 from coordinator.features.scaling.autoscaling.model import Decision
+from coordinator.features.scaling.autoscaling.obstacles import Surroundings
 from coordinator.features.scaling.autoscaling.requests import commit_decision, describe_fleet
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 from coordinator.features.scaling.provisioning.driver import Reconciler, replace_instance
@@ -36,6 +40,7 @@ UNSCALED_PAUSE_S = 4.0
 """Without an autoscaled pool, the leader only looks for a newly applied table, so that an idle master sleeps."""
 STARTUP_GRACE_S = 15.0
 """How long a new leader waits for a pool's workers to report before it starts instances in their place."""
+LOCAL_PROVISIONERS = ("local", "windows-service")
 
 _log = logging.getLogger(__name__)
 
@@ -57,6 +62,24 @@ class _FleetCache:
         return self._pools[pool]
 
 
+class _HostCpu:
+    """The use of this machine's cores. `psutil.cpu_percent` would share its interval with the health endpoint."""
+
+    def __init__(self) -> None:
+        self.percent = 0.0
+        self._busy_s = 0.0
+        self._total_s = 0.0
+
+    def sample(self) -> None:
+        times = psutil.cpu_times()
+        total_s = sum(times)
+        busy_s = total_s - times.idle - getattr(times, "iowait", 0)
+        if total_s > self._total_s:
+            self.percent = 100 * (busy_s - self._busy_s) / (total_s - self._total_s)
+        self._busy_s = busy_s
+        self._total_s = total_s
+
+
 class ScalingLeader:
     """One per master. Get it with `master.shared(ScalingLeader)`."""
 
@@ -64,6 +87,7 @@ class ScalingLeader:
         self._master = master
         self._monitor = master.shared(Monitor)
         self._fleets = _FleetCache()
+        self._host_cpu = _HostCpu()
         self.decisions: dict[str, Decision] = {}
         """The latest evaluation of each pool in this term."""
         self.forecasts: dict[str, DemandForecast] = {}
@@ -100,6 +124,7 @@ class ScalingLeader:
                 continue
             if state.cluster_version < CLUSTER_VERSION:
                 continue
+            self._host_cpu.sample()
             is_settled = self._master.clock.monotonic() >= grace_ends_s
             for pool in sorted({*autoscalers, *POOL_SCALES.of(state)}):
                 try:
@@ -125,7 +150,11 @@ class ScalingLeader:
             self.decisions.pop(pool, None)
             self._drop_forecast(pool)
             self._monitor.publish(
-                Subject("pool", pool), desired_instances=None, pending_instances=None, start_failures=None
+                Subject("pool", pool),
+                desired_instances=None,
+                pending_instances=None,
+                start_failures=None,
+                scale_out_blocked=None,
             )
         for pool, settings in self._settings.items():
             before = previous.get(pool)
@@ -163,8 +192,10 @@ class ScalingLeader:
             fleet,
             prediction.trusted_slots(self.forecasts.get(pool)),
             partial(self._monitor.window, subject),
+            around=self._surroundings(state, status),
         )
         decision = autoscaler.decide(scale, seen)
+        self._monitor.publish(subject, scale_out_blocked=1 if autoscaler.obstacle else 0)
         if autoscaler.should_record(scale, decision, seen.now_s):
             await commit_decision(self._master, pool, scale.revision if scale else 0, decision)
         self.decisions[pool] = decision
@@ -173,6 +204,25 @@ class ScalingLeader:
             for instance_id in status.ready:
                 with suppress(Refused):  # The instance is already gone.
                     await replace_instance(self._master, instance_id, decision.reason)
+
+    def _surroundings(self, state: State, status: PoolStatus) -> Surroundings:
+        shard_loops = {
+            name: self._monitor.values(Subject("node", name)).get("worker_loop_utilization", 0)
+            for name in summarize_shards(state).primaries
+        }
+        busiest = max(shard_loops, key=lambda name: shard_loops[name], default="")
+        is_local = self._provisioner(status.pool).kind in LOCAL_PROVISIONERS
+        return Surroundings(
+            local_cpu_percent=self._local_cpu_percent(status) if is_local else 0,
+            shard_worker=busiest,
+            shard_loop_percent=shard_loops.get(busiest, 0),
+        )
+
+    def _local_cpu_percent(self, status: PoolStatus) -> float:
+        """Return how busy this machine's cores are. In a container, its workers may fill a quota on an idle host."""
+        workers = (self._master.machine.worker_id, *status.ready)
+        quota_percent = sum(self._monitor.values(Subject("node", name)).get("cpu_percent", 0) for name in workers)
+        return max(self._host_cpu.percent, min(100, quota_percent))
 
     async def _publish(self, pool: str) -> int:
         """Publish a pool's committed size as a metric, and return how many instances the provisioner must run."""

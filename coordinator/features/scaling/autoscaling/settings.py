@@ -37,11 +37,14 @@ INDIRECT_RULES = (
     ScalingRule("rate_limit", "gpt_rate_limit_percent > 80"),
 )
 """More instances may never clear these conditions, so target tracking obeys them only while it is above its target."""
+CPU_RULES = (
+    # While the slots are at least as full as the CPU, tracking bounds both, and this rule would only fight it.
+    ScalingRule("scale_out", "cpu_percent > 70 and cpu_percent > slot_utilization", 120, 1),
+    _FAST_RULE,
+)
 BUILT_IN_RULES = {
     "tracking": (
-        # While the slots are at least as full as the CPU, tracking bounds both, and this rule would only fight it.
-        ScalingRule("scale_out", "cpu_percent > 70 and cpu_percent > slot_utilization", 120, 1),
-        _FAST_RULE,
+        *CPU_RULES,
         ScalingRule("memory", "memory_percent > 85"),
         *INDIRECT_RULES,
     ),
@@ -67,7 +70,7 @@ class PoolScalingSettings:
     instances_max: Annotated[int, Range(1, 100_000)] = 100
     """Largest size. Both limits include workers that were started by hand, which are never stopped."""
     target_percent: Annotated[float, Range(10, 95)] = 70.0
-    """Share of the slots to keep busy. A bursty load gets more headroom."""
+    """The utilization to keep, or the share of busy slots if the app names them. A bursty load gets more headroom."""
     window_s: Annotated[float, Range(1, 3600)] = 60.0
     """Demand is averaged over this time. Bursts are detected over a tenth of it."""
     scale_out_cooldown_s: Annotated[float, Range(0, DAY_S)] = 60.0

@@ -1,8 +1,9 @@
-"""Sliding windows over regularly spaced samples, in constant amortized time."""
+"""Sliding windows over regularly spaced samples."""
 
 from __future__ import annotations
 
 from collections import deque
+from statistics import median_low
 
 
 class MeanWindow:
@@ -21,6 +22,22 @@ class MeanWindow:
         samples.append((now_s, value))
         self._total += value
         return self._total / len(samples)
+
+
+class MedianWindow:
+    """The median of the last `length_s` seconds."""
+
+    def __init__(self, length_s: float) -> None:
+        self._length_s = length_s
+        self._samples: deque[tuple[float, float]] = deque()
+
+    def add(self, now_s: float, value: float) -> float:
+        """Add a sample and return the median."""
+        samples = self._samples
+        while samples and samples[0][0] <= now_s - self._length_s:
+            samples.popleft()
+        samples.append((now_s, value))
+        return median_low(each for _, each in samples)
 
 
 class PeakWindow:

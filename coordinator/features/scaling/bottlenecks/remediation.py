@@ -117,6 +117,8 @@ class _Planner:
             return "the pool's metrics are unavailable"
         if values.get("tasks_stuck"):
             return "the pool's tasks hang"
+        if values.get("scale_out_blocked"):
+            return "another instance would share the same busy cores or shard worker"
         if cause.signature == GPT.name:
             # A few tasks may wait for one user's key or one tool, while the others do need instances.
             in_outage = values.get("throttled_slots", 0) + values.get("tasks_throttled", 0)

@@ -22,6 +22,7 @@ from coordinator.core.machine.state import State
 from coordinator.core.serving import Master
 from coordinator.features.auth.enrolment.signing import read_ca_hash
 from coordinator.features.auth.enrolment.token import JoinToken
+from coordinator.features.policy.machine import effective_config
 from coordinator.features.scaling.provisioning.calls import Calls
 from coordinator.features.scaling.provisioning.machine import MANAGED_INSTANCES, MANAGED_POOLS
 from coordinator.features.scaling.provisioning.model import Phase
@@ -34,6 +35,7 @@ from coordinator.features.scaling.provisioning.provisioners.interface import (
 )
 from coordinator.features.scaling.provisioning.stopping import is_stopping
 from coordinator.features.tasks.catalog import INSTANCES
+from coordinator.features.tasks.model import DEFAULT_SLOTS
 
 ROUND_S, SETTLED_ROUND_S = 0.5, 2.0
 LIST_S, SETTLED_LIST_S = 1.0, 10.0
@@ -141,9 +143,9 @@ class _PoolDriver:
                 )
             command = Command(update_instances=plan.update, cause=f"provisioning/{self._scope.pool}/{state.index}")
             await self._master.submit(command, "", None)
-            needs_tls = _has_tls_gateway(state)
+            defaults = self._default_variables(state)
             for name, token in tokens.items():
-                self._starts.add(name, partial(self._start, name, plan.update.pool.app, token, needs_tls=needs_tls))
+                self._starts.add(name, partial(self._start, name, plan.update.pool.app, token, defaults=defaults))
         self._stopped = {name: self._stopped[name] for name in plan.stop if name in self._stopped}
         for name in plan.stop:
             if name not in self._stopped or now_s - self._stopped[name][0] >= RETRY_S:
@@ -169,9 +171,22 @@ class _PoolDriver:
         error = self._list_error or next(stop_errors, "")
         return PlannerInputs(self._master.heartbeat, self._listed, self._starts.pending, self._start_results, error)
 
-    def _start(self, instance_id: str, app: str, token: JoinToken, *, needs_tls: bool) -> None:
+    def _default_variables(self, state: State) -> dict[str, str]:
+        """Return the settings of a new instance that `provisioner.environment` may override."""
+        variables = {}
+        if _has_tls_gateway(state):
+            variables["CLUSTER__WORKER__GATEWAY_TLS"] = "true"
+        config = effective_config(self._scope.config, state)
+        scaling = config.scaling.pool(self._scope.pool)
+        if scaling and scaling.policy == "rules" and not config.worker.slots:
+            # The thresholds of that policy, such as a queue of 100, are meant for instances of this size.
+            variables["CLUSTER__WORKER__SLOTS"] = str(DEFAULT_SLOTS)
+        return variables
+
+    def _start(self, instance_id: str, app: str, token: JoinToken, *, defaults: Mapping[str, str]) -> None:
         config = self._scope.config
         environment = {
+            **defaults,
             **dict(self._scope.settings.environment),
             "WORKER_AGENT_ID": instance_id,
             "WORKER_AGENT_JOIN": ",".join(each.http_address for each in self._master.config.masters),
@@ -180,8 +195,6 @@ class _PoolDriver:
             "WORKER_AGENT_POOL": self._scope.pool,
             "WORKER_AGENT_STATELESS": "true",
         }
-        if needs_tls:
-            environment.setdefault("CLUSTER__WORKER__GATEWAY_TLS", "true")
         self._provisioner.start(instance_id, environment)
 
 

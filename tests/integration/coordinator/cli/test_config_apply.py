@@ -48,7 +48,7 @@ def maximums(client: ClusterClient) -> dict[str, int]:
 
 
 def test_a_pool_is_added_changed_and_removed(tmp_path: Path) -> None:
-    """The autoscaler and the worker's slots follow each change, and a refused file changes nothing."""
+    """The autoscaler follows each change, the worker keeps its slots, and a refused file changes nothing."""
     with Cluster(tmp_path, masters=1, workers=1, change=with_app) as cluster:
         cluster.start()
         cluster.wait_leader()
@@ -67,8 +67,8 @@ def test_a_pool_is_added_changed_and_removed(tmp_path: Path) -> None:
         assert not maximums(client)
 
         apply(config, table)
-        wait_until(lambda: slots(client) == DEFAULT_SLOTS, "the worker offers the slots of an autoscaled pool")
         wait_until(lambda: client.scaling.status("gpt").pools[0].desired == 1, "the autoscaler runs")
+        assert slots(client) > DEFAULT_SLOTS
         assert not json.loads(apply(config, table, "-o", "json"))["applied"]
         assert "--prune removes it" in clusterctl(config, "config", "apply")
 
@@ -80,7 +80,6 @@ def test_a_pool_is_added_changed_and_removed(tmp_path: Path) -> None:
 
         assert "[scaling.pools.gpt] removed" in apply(config, "", "--prune")
         assert not maximums(client)
-        wait_until(lambda: slots(client) > DEFAULT_SLOTS, "the pool is elastic again")
 
 
 @pytest.mark.full

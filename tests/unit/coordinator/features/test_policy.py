@@ -12,7 +12,6 @@ from coordinator.features.policy.difference import OptionChange, TableChange, co
 from coordinator.features.policy.machine import effective_config, stored_policy
 from coordinator.features.policy.model import Policy, parse_policy
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingSettings
-from coordinator.features.tasks.catalog import build_catalog
 from tests.support.drivers.machine import MachineDriver
 
 DESTINATION = '[backup]\nurl = "s3://key:secret@backups"\nrecipients = ["ssh-ed25519 AAAA"]\n'
@@ -42,7 +41,6 @@ def test_a_file_governs_only_the_tables_that_were_never_applied(driver: MachineD
     config = effective_config(in_file, state)
     assert config.scaling.pools == (applied.pools["gpt"], in_file.scaling.pool("kept"))
     assert config.backup == BackupSettings(url="/backups", keep=2)
-    assert dict(build_catalog(state).is_autoscaled) == {"gpt": True, "removed": False}
 
 
 def test_the_second_of_two_concurrent_changes_is_refused(driver: MachineDriver) -> None:

@@ -2,6 +2,7 @@
 
 import pytest
 
+from coordinator.api.v1.session_pb2 import Utilization
 from worker_agent.load.lag import SAMPLE_S, Lag, RunningLimit, blame_attempts
 from worker_agent.load.loops import LoopTimes, LoopUse
 from worker_agent.load.utilization import AppLoad, HandlerGroup, compute_utilization
@@ -75,3 +76,16 @@ def test_lag_from_elsewhere_leaves_some_users_served() -> None:
     limit = RunningLimit().update(blame_attempts(lag.pressure, running=15), running=15, running_min=10)
     assert limit is not None
     assert limit > 15
+
+
+def test_more_instances_relieve_neither_shards_nor_a_deployment() -> None:
+    """The autoscaler gets only the load that it can spread."""
+    app = AppLoad(groups=[HandlerGroup([loop(cpu=0.2)], 1)], is_settled=True)
+
+    def measure(load: AppLoad) -> Utilization:
+        return compute_utilization(loop(cpu=0.9), load, cores=4, memory_share=0.95)
+
+    assert measure(app).app_percent == 20
+    assert measure(app._replace(is_stateless=True)).app_percent == 90
+    assert measure(app._replace(elastic_share=1)).app_percent == 100
+    assert not measure(app._replace(is_settled=False)).HasField("app_percent")

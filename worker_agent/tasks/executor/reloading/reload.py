@@ -62,6 +62,12 @@ class AppReloader:
         self._registration = registration
         self._check_timeout_s = check_timeout_s
         self._reloading = asyncio.Lock()
+        self._trials = 0
+
+    @property
+    def is_loading(self) -> bool:
+        """Whether another version is starting, for a reload or a trial."""
+        return self._reloading.locked() or self._trials > 0
 
     async def reload(
         self, deployment: Deployment, *, grace_s: float, checks_health: bool = True
@@ -90,6 +96,13 @@ class AppReloader:
 
     async def try_release(self, deployment: Deployment) -> app_pb2.TrialResult:
         """Start a release in one process, check it, and stop it. Raises CoordinatorError."""
+        self._trials += 1
+        try:
+            return await self._run_trial(deployment)
+        finally:
+            self._trials -= 1
+
+    async def _run_trial(self, deployment: Deployment) -> app_pb2.TrialResult:
         async with self._source.open(deployment) as environment:
             with self._supervisor.candidate(replace(environment, is_trial=True)) as candidate:
                 app = await candidate.load()

@@ -5,8 +5,7 @@ from dataclasses import replace
 import pytest
 
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0, TASK_PRIORITY_P3, TASK_PRIORITY_P5
-from coordinator.common.config.settings import ClusterConfig, WorkerSettings
-from coordinator.dev import demo
+from coordinator.common.config.settings import WorkerSettings
 from worker_agent.protocol.commands import PoolNeeds
 from worker_agent.tasks.executor.capacity import Capacity
 from worker_agent.tasks.executor.growth import BUSY_S, CALM_S, Growth, ProcessLoad
@@ -22,28 +21,14 @@ SIZED = replace(NEEDS, slots=200, is_sized=True)
     [
         (WorkerSettings(), NEEDS, 8 * GIB, 500),
         (WorkerSettings(), NEEDS, GIB, 256),
-        (WorkerSettings(stateless=True), NEEDS, 8 * GIB, 10),
+        (WorkerSettings(stateless=True), NEEDS, 8 * GIB, 500),
         (WorkerSettings(stateless=True, slots=100), NEEDS, 8 * GIB, 100),
         (WorkerSettings(slots=4), replace(NEEDS, slots=64, batch_slots=64), 8 * GIB, 64),
         (WorkerSettings(slots=100), SIZED, 8 * GIB, 200),
     ],
 )
 def test_slots(settings: WorkerSettings, needs: PoolNeeds, memory_bytes: int, slots: int) -> None:
-    assert Capacity(ClusterConfig(), settings, memory_bytes).slots("default", needs) == slots
-
-
-def test_an_autoscaled_pool_keeps_ten_slots_on_a_shard_worker() -> None:
-    config = demo.configure(ClusterConfig())
-    capacity = Capacity(config, WorkerSettings(), 8 * GIB)
-    assert [capacity.slots(pool, NEEDS) for pool in (demo.POOL, "default")] == [10, 500]
-
-
-def test_applied_tables_override_the_file() -> None:
-    """A pool that is no longer autoscaled becomes elastic, and the reverse."""
-    capacity = Capacity(demo.configure(ClusterConfig()), WorkerSettings(), 8 * GIB)
-    capacity.adopt({demo.POOL: NEEDS, "default": NEEDS})
-    assert capacity.follow_policy({demo.POOL: False, "default": True}) == {demo.POOL: 500, "default": 10}
-    assert capacity.elastic_pools == {demo.POOL}
+    assert Capacity(settings, memory_bytes).slots("default", needs) == slots
 
 
 def use_memory(capacity: Capacity, percent: float) -> None:
@@ -52,7 +37,7 @@ def use_memory(capacity: Capacity, percent: float) -> None:
 
 
 def test_only_elastic_pools_are_bounded_by_memory_and_threads() -> None:
-    capacity = Capacity(ClusterConfig(), WorkerSettings(), 8 * GIB)
+    capacity = Capacity(WorkerSettings(), 8 * GIB)
     capacity.adopt({"default": NEEDS, "own": replace(SIZED, plain_tasks=["encode"])})
     assert capacity.plain_tasks == {"resize"}
     use_memory(capacity, 95)
@@ -62,7 +47,7 @@ def test_only_elastic_pools_are_bounded_by_memory_and_threads() -> None:
 
 
 def test_slots_return_only_once_memory_is_well_below_the_limit() -> None:
-    capacity = Capacity(ClusterConfig(), WorkerSettings(), 8 * GIB)
+    capacity = Capacity(WorkerSettings(), 8 * GIB)
     capacity.adopt({"default": NEEDS})
     offered = []
     for used_percent in (89, 91, 89, 84, 89):
@@ -72,7 +57,7 @@ def test_slots_return_only_once_memory_is_well_below_the_limit() -> None:
 
 
 def test_a_batch_can_fill_while_memory_is_short() -> None:
-    capacity = Capacity(ClusterConfig(), WorkerSettings(), 8 * GIB)
+    capacity = Capacity(WorkerSettings(), 8 * GIB)
     capacity.adopt({"default": replace(NEEDS, slots=64, batch_slots=64)})
     use_memory(capacity, 95)
     assert capacity.offered_slots("default", 500) == capacity.memory.limit == 64
@@ -81,7 +66,7 @@ def test_a_batch_can_fill_while_memory_is_short() -> None:
 @pytest.mark.parametrize(("own_gib", "host_available_gib", "slots"), [(1, 3, 500), (1.9, 30, 10), (1, 0.1, 10)])
 def test_a_container_is_short_of_memory_by_its_own_size(own_gib: float, host_available_gib: float, slots: int) -> None:
     """A host of 64 GiB that has 3 GiB left is 95% full, but has room for all of a container of 2 GiB."""
-    capacity = Capacity(ClusterConfig(), WorkerSettings(), 2 * GIB)
+    capacity = Capacity(WorkerSettings(), 2 * GIB)
     capacity.adopt({"default": NEEDS})
     capacity.note_memory(own_bytes=own_gib * GIB, host_available_bytes=host_available_gib * GIB)
     assert capacity.offered_slots("default", 500) == slots
@@ -105,25 +90,25 @@ def run_burst(capacity: Capacity, *, task_bytes: int, measurements: int, users: 
 
 @pytest.mark.parametrize("task_mib", [10, 30, 64])
 async def test_a_burst_of_large_tasks_fills_the_memory_but_does_not_exhaust_it(task_mib: int) -> None:
-    capacity = Capacity(ClusterConfig(), WorkerSettings(), 4 * GIB)
+    capacity = Capacity(WorkerSettings(), 4 * GIB)
     running = run_burst(capacity, task_bytes=task_mib << 20, measurements=100)
     assert running * (task_mib << 20) > 1.5 * GIB
 
 
 @pytest.mark.parametrize("users", [1, 500])
 async def test_a_burst_of_small_tasks_all_start(users: int) -> None:
-    capacity = Capacity(ClusterConfig(), WorkerSettings(), 4 * GIB)
+    capacity = Capacity(WorkerSettings(), 4 * GIB)
     assert run_burst(capacity, task_bytes=100_000, measurements=30, users=users) == 500
 
 
 async def test_a_burst_stays_below_the_limit_of_a_process() -> None:
-    capacity = Capacity(ClusterConfig(), WorkerSettings(handler_memory_bytes_max=GIB), 4 * GIB)
+    capacity = Capacity(WorkerSettings(handler_memory_bytes_max=GIB), 4 * GIB)
     assert run_burst(capacity, task_bytes=30 << 20, measurements=100) * (30 << 20) <= GIB
 
 
 async def test_tasks_that_wait_for_a_process_are_not_taken_to_need_no_memory() -> None:
     """While a process is replaced, the permits would otherwise grow until the whole burst started in the new one."""
-    capacity = Capacity(ClusterConfig(), WorkerSettings(handler_memory_bytes_max=GIB), 4 * GIB)
+    capacity = Capacity(WorkerSettings(handler_memory_bytes_max=GIB), 4 * GIB)
     for number in range(500):
         capacity.memory.request(replace(claimant(f"user{number}"), has_started=lambda: False))
     for _ in range(20):
@@ -132,7 +117,7 @@ async def test_tasks_that_wait_for_a_process_are_not_taken_to_need_no_memory() -
 
 
 async def test_ten_tasks_run_however_short_memory_is() -> None:
-    capacity = Capacity(ClusterConfig(), WorkerSettings(), 8 * GIB)
+    capacity = Capacity(WorkerSettings(), 8 * GIB)
     use_memory(capacity, 99)
     assert sum(capacity.memory.request(claimant(f"user{number}")) is None for number in range(20)) == 10
 

@@ -4,7 +4,7 @@ import asyncio
 from unittest.mock import AsyncMock, MagicMock, patch
 
 from coordinator.api.v1.dispatch_pb2 import TaskAssignment
-from coordinator.common.config.settings import ClusterConfig, WorkerSettings
+from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model.clock import ManualClock
 from coordinator.features.tasks.model import DEFAULT_PRIORITY
 from coordinator.features.tasks.settings import TaskSettings
@@ -39,7 +39,7 @@ async def start_attempt(capacity: Capacity, name: str) -> ExecutorAttempt:
 
 async def test_an_outage_leaves_half_of_the_threads_to_other_tasks() -> None:
     """An async handler has no thread, so it may still wait."""
-    capacity = Capacity(ClusterConfig(), WorkerSettings(), 8 << 30)
+    capacity = Capacity(WorkerSettings(), 8 << 30)
     capacity.adopt({"default": PoolNeeds(slots=10, processes=0, is_sized=False, batch_slots=0, plain_tasks=["plain"])})
     capacity.threads = Permits(2)
     first = await start_attempt(capacity, "plain")

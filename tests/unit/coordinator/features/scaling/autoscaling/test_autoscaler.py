@@ -28,7 +28,7 @@ def test_scale_out_rules(policy: str, metric: str, threshold: int, change: tuple
     """Each rule acts after its duration, only above its threshold, and records its metric."""
     for value, expected in ((threshold, []), (threshold + 1, [change])):
         pool = ScaledPool(10, policy=policy)
-        decision = pool.run(change[0] + 1, 72, service_time=10, utilization=70, **{metric: value})
+        decision = pool.run(change[0] + 1, 72, service_time=10, slot_utilization=70, **{metric: value})
         assert pool.changes == expected
     assert (metric, threshold + 1) in decision.inputs
 

@@ -1,0 +1,148 @@
+"""An elastic pool is sized by its utilization."""
+
+import random
+
+import pytest
+
+from coordinator.features.scaling.autoscaling.limits import Fleet
+from coordinator.features.scaling.autoscaling.model import Decision, Limit
+from coordinator.features.scaling.autoscaling.obstacles import Surroundings
+from tests.support.drivers.scaled_pool import ScaledPool
+
+TURN_S = 15
+
+
+class ChatPool(ScaledPool):
+    """Instances with 500 slots, which `fitting` turns fill. They refuse the rest."""
+
+    def __init__(self, size: int, *, fitting: int = 100, idle_percent: float = 3) -> None:
+        super().__init__(size, step_s=1)
+        self.percent = 0.0
+        self._fitting = fitting
+        self._idle_percent = idle_percent
+
+    def chat(self, seconds: int, turns: float, **extra: float) -> Decision:
+        """Offer so many turns at once, and return the last decision."""
+        for _ in range(seconds):
+            size = self.scale.desired
+            self.fleet = Fleet(size, slots_each=500)
+            busy = min(turns, size * self._fitting)
+            self.percent = self._idle_percent + (100 - self._idle_percent) * busy / (size * self._fitting)
+            metrics = {
+                "elastic_instances": size,
+                "slots": 500 * size,
+                "busy_slots": busy,
+                "slot_utilization": busy / size / 5,
+                "app_utilization": self.percent,
+                "cpu_percent": self.percent,
+                "request_rate": turns / TURN_S,
+                "refusal_rate": (turns - busy) / TURN_S,
+                "tasks_completed": 60 * busy / TURN_S,
+                "service_time": 1000 * TURN_S,
+                "sla_time": 2000,
+                "active_users": 10 * turns,
+            }
+            decision = self.run(1, 0, **metrics | extra)
+        return decision
+
+
+def test_light_chat_needs_one_instance() -> None:
+    """Two turns a second, of 15 s each, are no reason to grow, however many users send them."""
+    pool = ChatPool(1)
+    pool.chat(900, 30)
+    assert not pool.changes
+
+
+def test_a_tenfold_rise_is_met_in_one_step_and_undone() -> None:
+    """Refused turns show how much is missing, which a utilization of 100 % does not."""
+    pool = ChatPool(1)
+    pool.chat(120, 30)
+    pool.chat(20, 300)
+    assert 60 <= pool.percent <= 80
+    pool.chat(900, 300)
+    assert len(pool.changes) == 1
+    pool.chat(1300, 30)  # For 15 minutes, the pool keeps headroom for another such peak.
+    assert pool.scale.desired == 1
+
+
+def test_noise_does_not_resize_the_pool() -> None:
+    """Neither the turns nor their measured cost are ever steady."""
+    rng = random.Random(1)
+    pool = ChatPool(5)
+    for _ in range(1800):
+        pool.chat(1, rng.gauss(330, 18), app_utilization=rng.gauss(67, 10))
+    assert not pool.changes
+
+
+def test_a_spike_of_cpu_time_adds_nothing() -> None:
+    """A first turn imports its libraries."""
+    pool = ChatPool(1)
+    pool.chat(120, 30)
+    pool.chat(12, 30, app_utilization=100)
+    pool.chat(120, 30)
+    assert not pool.changes
+
+
+@pytest.mark.parametrize("size", [1, 8])
+def test_what_an_idle_instance_uses_is_not_load(size: int) -> None:
+    """A large app with a background thread neither grows its pool nor keeps it large."""
+    pool = ChatPool(size, idle_percent=20)
+    pool.chat(1500, 20, memory_utilization=80)
+    assert pool.scale.desired == 1
+    assert all(after < size for _, after, _ in pool.changes)
+
+
+def test_memory_grows_the_pool_and_does_not_keep_it() -> None:
+    """Processes do not give back the memory of a peak."""
+    pool = ChatPool(1, fitting=500)
+    pool.chat(120, 0, memory_utilization=10)
+    pool.chat(300, 100, memory_utilization=84)
+    assert pool.scale.desired == 2
+    pool.chat(700, 20, memory_utilization=84)
+    assert pool.scale.desired == 1
+
+
+def test_a_new_leader_does_not_shrink_a_quiet_pool_too_far() -> None:
+    """It has never seen an instance full, and all turns would fit into the slots of one."""
+    pool = ChatPool(10)
+    pool.chat(1200, 250)
+    assert [after for _, after, _ in pool.changes] == [4]
+
+
+def test_a_forecast_uses_the_capacity_of_the_last_peak() -> None:
+    """At night, an instance's own load makes each turn look expensive."""
+    pool = ChatPool(1, idle_percent=10)
+    pool.chat(120, 60)
+    pool.chat(1800, 1)
+    pool.forecast = 250
+    pool.chat(120, 1)
+    assert pool.scale.desired == 4
+
+
+def test_named_slots_alone_decide() -> None:
+    """An app that sizes its pool is not second-guessed, even on a busy machine."""
+    pool = ScaledPool(1)
+    pool.around = Surroundings(local_cpu_percent=100)
+    pool.run(120, 14, slots=10, app_utilization=100)
+    assert pool.scale.desired == 2
+
+
+@pytest.mark.parametrize(
+    ("around", "app_percent", "limit", "advice"),
+    [
+        (Surroundings(local_cpu_percent=95), 100, Limit.MACHINE, "add a machine"),
+        (Surroundings(shard_worker="w2", shard_loop_percent=95), 50, Limit.SHARD_WORKER, "w2 is 95% busy; add a"),
+        (Surroundings(shard_worker="w2", shard_loop_percent=95), 10, Limit.SHARD_WORKER, "turns are refused"),
+    ],
+)
+def test_no_useless_instance_is_added(around: Surroundings, app_percent: int, limit: Limit, advice: str) -> None:
+    """The decision says what would help, and the pool grows once the obstacle is gone."""
+    pool = ChatPool(1)
+    pool.around = around
+    decision = pool.chat(300, 300, app_utilization=app_percent)
+    assert not pool.changes
+    assert decision.limit == limit
+    assert advice in decision.reason
+    pool.around = Surroundings()
+    pool.chat(30, 300)
+    assert pool.scale.desired > 1
