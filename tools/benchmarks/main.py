@@ -39,8 +39,8 @@ def main(arguments: list[str]) -> int:
     length.add_argument("--full", action="store_true", help="the full size, which can take more than five minutes")
     parser.add_argument("--record", action="store_true", help="put the results into the README's chart")
     parser.add_argument("--trace", type=Path, metavar="PATH", help="a CSV trace of the load (tasks, quota, scaling)")
-    parser.add_argument("--systems", metavar="A,B", help="measure only these systems (stream, turn, waits)")
-    parser.add_argument("--scenarios", metavar="A,B", help="measure only these scenarios (stream)")
+    parser.add_argument("--systems", metavar="A,B", help="measure only these systems (scaling, stream, turn, waits)")
+    parser.add_argument("--scenarios", metavar="A,B", help="measure only these scenarios (scaling, stream)")
     options = parser.parse_args(arguments)
     if options.name is None:
         print("\n".join(modules))

@@ -3,16 +3,44 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.scaling.autoscaling.simulation.trace import read_trace
 from tools.benchmarks.result import OURS, Emit
-from tools.benchmarks.scaling import forecast, policies, reaction
+from tools.benchmarks.scaling import chat, forecast, limited_pool, policies, reaction
 from tools.benchmarks.scaling.leader_cost import measure_leader_cost
 
+SYSTEMS = tuple(chat.POOLS)
+SCENARIOS = ("step", "chat")
 
-def run(emit: Emit) -> None:
+
+def run(emit: Emit, systems: Sequence[str] = SYSTEMS, scenarios: Sequence[str] = SCENARIOS) -> None:
+    """Keep the peak for long enough for every alert, and wait until the pool has given up its headroom."""
+    _run_scenarios(emit, systems, scenarios, phases=chat.make_phases(steady_s=360, after_s=1_500))
+
+
+def run_default(emit: Emit, systems: Sequence[str] = SYSTEMS, scenarios: Sequence[str] = SCENARIOS) -> None:
+    """Take about four minutes for each pool, which is too short for one to shrink."""
+    _run_scenarios(emit, systems, scenarios, phases=chat.make_phases(steady_s=30, after_s=15))
+
+
+def _run_scenarios(
+    emit: Emit, systems: Sequence[str], scenarios: Sequence[str], *, phases: Sequence[chat.Phase]
+) -> None:
+    if "step" in scenarios:
+        _measure_step(emit)
+    if "chat" not in scenarios:
+        return
+    if not limited_pool.can_limit_cpu():
+        print("tools/bench: skipping the chat scenario, which needs root and cgroups", file=sys.stderr)
+        return
+    for name in systems:
+        chat.measure(emit, name, phases)
+
+
+def _measure_step(emit: Emit) -> None:
     """Measure the reaction to a load step, and the leader's cost of watching a large fleet."""
     emit(OURS, "reaction_s", reaction.measure_reaction_s(), "s", {"provisioner": "local"})
     fleet = {"instances": 1_000, "rules": 50}
@@ -22,7 +50,7 @@ def run(emit: Emit) -> None:
 
 
 def run_trace(emit: Emit, path: Path) -> None:
-    """Compare policies and forecasts on a trace, then run the other measurements."""
+    """Compare policies and forecasts on a trace, then measure a load step."""
     try:
         trace = read_trace(path)
     except InvalidRequest as error:
@@ -30,4 +58,4 @@ def run_trace(emit: Emit, path: Path) -> None:
     policies.compare(emit, trace, path.stem)
     for result in forecast.measure(trace.values, trace.step_s, path.stem):
         emit(result.system, result.metric, result.value, result.unit, result.params)
-    run(emit)
+    _measure_step(emit)
