@@ -1067,6 +1067,8 @@ class ScalingStatus(Record, proto="scaling.ScalingStatus"):
     """The latest retained decision that changed the size."""
     forecast: DemandForecast = field(default_factory=DemandForecast._absent)
     """The latest forecast."""
+    table_error: str = ""
+    """Set if the app has no such pool. No instance is started then."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -1075,6 +1077,8 @@ class GetScalingStatusResponse(Record, proto="scaling.GetScalingStatusResponse")
 
     pools: Sequence[ScalingStatus] = field(default_factory=list)
     """Sorted by name."""
+    planned_pool_errors: Sequence[str] = field(default_factory=list)
+    """An error for each of the planned pools that the app does not have."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

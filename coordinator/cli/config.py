@@ -16,10 +16,14 @@ from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.console.structure import Plain
 from coordinator.common.console.table import paragraph
 from coordinator.common.model.errors import ConfigError
+from coordinator.dev.app import inspect_app
+from coordinator.dev.errors import LocalError
 from coordinator.features.backups.client import BackupsClient
 from coordinator.features.policy.client import ClusterPolicy, PolicyClient
 from coordinator.features.policy.difference import TableChange, compare, tables_of
 from coordinator.features.policy.model import BackupSchedule, Policy, parse_policy
+from coordinator.features.scaling.autoscaling.client import ScalingClient
+from coordinator.features.scaling.autoscaling.settings import describe_unknown_pool
 
 
 def summary(path: str, config: ClusterConfig) -> str:
@@ -45,6 +49,7 @@ def check(session: Session, file: Path | None) -> int:
 
     Applies CLUSTER__SECTION__KEY environment overrides and reports every error with its line or variable. Does not
     contact the cluster. Without FILE, checks what a daemon started here would use, which may be variables alone.
+    If a pool is autoscaled, imports the app to see that it has that pool.
 
     \b
     Example:
@@ -58,14 +63,31 @@ def check(session: Session, file: Path | None) -> int:
         found, problems = None, [problem.removesuffix("; name one with --config") for problem in error.problems]
     except OSError as error:
         found, problems = None, [f"{file}: {error.strerror or error}"]
+    if found is not None:
+        problems = [f"{source}: {error}" for error in _check_pools(session, found)]
 
     def text() -> str:
-        if found is not None:
+        if found is not None and not problems:
             return paragraph(summary(source, found))
         return join_lines(*(f"error: {problem}" for problem in problems))
 
-    session.show({"file": source, "valid": found is not None, "problems": list(problems)}, text)
-    return 0 if found is not None else 1
+    session.show({"file": source, "valid": not problems, "problems": list(problems)}, text)
+    return 1 if problems else 0
+
+
+def _check_pools(session: Session, found: ClusterConfig) -> list[str]:
+    """Return an error for each scaling table whose pool the app lacks, as far as the app can be imported here."""
+    app = found.provisioner.app or found.worker.app
+    # With a provisioner of its own, a pool may run other code. So may a worker that has another app.
+    pools = {each.name for each in found.scaling.pools} - {each.pool for each in found.provisioners}
+    if not app or not pools or any(worker.app not in ("", app) for worker in found.workers):
+        return []
+    try:
+        known = inspect_app(app).pools
+    except LocalError as error:
+        session.say(f"the names of the autoscaled pools were not checked: {error}")
+        return []
+    return [describe_unknown_pool(pool, app, known) for pool in sorted(pools) if pool not in known]
 
 
 @config.command("show")
@@ -116,6 +138,10 @@ def apply(session: Session, file: Path | None, dry_run: bool, prune: bool) -> No
         raise click.UsageError("there is no cluster.toml to apply; name a FILE")
     text = read_text(file)
     wanted = parse_policy(text, str(file), environment=os.environ)
+
+    pool_errors = session.client(ScalingClient).check_pools(list(wanted.pools))
+    if pool_errors:
+        raise ConfigError([f"{file}: {error}" for error in pool_errors])
 
     client = session.client(PolicyClient)
     current = client.get()

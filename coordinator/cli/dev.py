@@ -189,7 +189,7 @@ def _run_cluster(
     if is_full and not saved and not app:
         config = quickstart.with_example_jobs(config)
     app = app or config.worker.app or EXAMPLE_APP
-    tasks, cross_user_pools = inspect_app(app)
+    tasks, _, cross_user_pools = inspect_app(app)
     config = quickstart.with_cross_user_instances(config, cross_user_pools)
     config = demo.configure(config) if is_demo else config
     quickstart.check_not_in_use(directory, config, [*(master.id for master in config.masters), *worker_ids])

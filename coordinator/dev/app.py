@@ -25,6 +25,7 @@ class AppSummary(NamedTuple):
     """What an app defines."""
 
     tasks: Schemas
+    pools: list[str]
     cross_user_pools: list[str]
     """The pools that may run or submit a task with `cross_user=True`: all of them, if the app has one."""
 

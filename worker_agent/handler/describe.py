@@ -28,6 +28,7 @@ def describe(target: str) -> dict[str, object]:
     tasks = [each.definition for each in handlers.values() if not is_internal(each.definition)]
     return {
         "tasks": {each.name: json.loads(each.arguments_schema) for each in tasks},
+        "pools": pools,
         "cross_user_pools": pools if crosses_users else [],
     }
 

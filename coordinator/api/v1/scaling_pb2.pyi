@@ -26,16 +26,22 @@ class GetScalingStatusRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     POOL_FIELD_NUMBER: _builtins.int
+    PLANNED_POOLS_FIELD_NUMBER: _builtins.int
     pool: _builtins.str
     """One pool; empty for all."""
+    @_builtins.property
+    def planned_pools(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The pools for which the caller means to apply a table."""
+
     def __init__(
         self,
         *,
         pool: _builtins.str = ...,
+        planned_pools: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["pool", b"pool"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["planned_pools", b"planned_pools", "pool", b"pool"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -48,18 +54,24 @@ class GetScalingStatusResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     POOLS_FIELD_NUMBER: _builtins.int
+    PLANNED_POOL_ERRORS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def pools(self) -> _containers.RepeatedCompositeFieldContainer[Global___ScalingStatus]:
         """Sorted by name."""
+
+    @_builtins.property
+    def planned_pool_errors(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """An error for each of the planned pools that the app does not have."""
 
     def __init__(
         self,
         *,
         pools: _abc.Iterable[Global___ScalingStatus] | None = ...,
+        planned_pool_errors: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["pools", b"pools"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["planned_pool_errors", b"planned_pool_errors", "pools", b"pools"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -88,6 +100,7 @@ class ScalingStatus(_message.Message):
     DECISION_FIELD_NUMBER: _builtins.int
     LAST_CHANGE_FIELD_NUMBER: _builtins.int
     FORECAST_FIELD_NUMBER: _builtins.int
+    TABLE_ERROR_FIELD_NUMBER: _builtins.int
     pool: _builtins.str
     """The pool's name."""
     policy: _builtins.str
@@ -116,6 +129,8 @@ class ScalingStatus(_message.Message):
     """When the scale-out cooldown ends or ended; 0 if there was none."""
     scale_in_at_unix_ms: _builtins.int
     """When the scale-in cooldown ends or ended; 0 if there was none."""
+    table_error: _builtins.str
+    """Set if the app has no such pool. No instance is started then."""
     @_builtins.property
     def decision(self) -> _scaling_types_pb2.ScalingDecision:
         """The latest evaluation, recorded or not. Unset until this leader has made one."""
@@ -148,10 +163,11 @@ class ScalingStatus(_message.Message):
         decision: _scaling_types_pb2.ScalingDecision | None = ...,
         last_change: _scaling_types_pb2.ScalingDecision | None = ...,
         forecast: Global___DemandForecast | None = ...,
+        table_error: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["decision", b"decision", "forecast", b"forecast", "last_change", b"last_change"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["decision", b"decision", "desired", b"desired", "draining", b"draining", "forecast", b"forecast", "instances_max", b"instances_max", "instances_min", b"instances_min", "last_change", b"last_change", "paused", b"paused", "policy", b"policy", "pool", b"pool", "ready", b"ready", "scale_in_at_unix_ms", b"scale_in_at_unix_ms", "scale_out_at_unix_ms", b"scale_out_at_unix_ms", "start_error", b"start_error", "start_failures", b"start_failures", "starting", b"starting", "unmanaged", b"unmanaged"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["decision", b"decision", "desired", b"desired", "draining", b"draining", "forecast", b"forecast", "instances_max", b"instances_max", "instances_min", b"instances_min", "last_change", b"last_change", "paused", b"paused", "policy", b"policy", "pool", b"pool", "ready", b"ready", "scale_in_at_unix_ms", b"scale_in_at_unix_ms", "scale_out_at_unix_ms", b"scale_out_at_unix_ms", "start_error", b"start_error", "start_failures", b"start_failures", "starting", b"starting", "table_error", b"table_error", "unmanaged", b"unmanaged"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

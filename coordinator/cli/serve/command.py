@@ -346,6 +346,7 @@ def _summary(machine: Machine, cluster: MachineCluster, client: ClusterClient) -
         if not connected.issuperset(worker_ids) or not (instance and instance.is_alive) or status.shards_unavailable:
             return ""
         user_limits = client.quotas.usage().accounts[0].limits
+        table_errors = [each.table_error for each in client.scaling.status().pools if each.table_error]
         release = settle_release(machine, cluster, worker.app)
     except CoordinatorError:
         return ""
@@ -363,4 +364,5 @@ def _summary(machine: Machine, cluster: MachineCluster, client: ClusterClient) -
         f"  token    in {token}, valid for {TOKEN_DAYS} days from the first start",
         f"  budget   {describe_user_budget(user_limits)}",
         f"  manage   export CLUSTER_CONFIG={shlex.quote(str(machine.config_path))}; clusterctl status",
+        *(f"error: {error}" for error in table_errors),
     )

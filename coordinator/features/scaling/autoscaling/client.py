@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from coordinator.api import records
 from coordinator.api.conversion import from_proto
 from coordinator.api.v1 import scaling_pb2
@@ -23,6 +25,12 @@ class AsyncScalingClient(Namespace):
         request = scaling_pb2.GetScalingStatusRequest(pool=pool)
         response = await self._masters.call(lambda link: link.stub(ScalingServiceStub).GetScalingStatus, request)
         return from_proto(records.GetScalingStatusResponse, response)
+
+    async def check_pools(self, pools: Sequence[str]) -> list[str]:
+        """Return an error for each pool that cannot be scaled, because the app does not have it."""
+        request = scaling_pb2.GetScalingStatusRequest(planned_pools=pools)
+        found = await self._masters.call(lambda link: link.stub(ScalingServiceStub).GetScalingStatus, request)
+        return list(found.planned_pool_errors)
 
     async def history(self, pool: str = "") -> records.GetScalingHistoryResponse:
         """Return the recorded decisions of one pool, or of all, oldest first.
@@ -71,6 +79,7 @@ class ScalingClient(BlockingNamespace[AsyncScalingClient]):
     _ASYNC = AsyncScalingClient
 
     status = blocking(AsyncScalingClient.status)
+    check_pools = blocking(AsyncScalingClient.check_pools)
     history = blocking(AsyncScalingClient.history)
     set_size = blocking(AsyncScalingClient.set_size)
     set_paused = blocking(AsyncScalingClient.set_paused)

@@ -27,6 +27,7 @@ from coordinator.features.scaling.autoscaling.limits import Fleet
 from coordinator.features.scaling.autoscaling.machine import CLUSTER_VERSION, POOL_SCALES, require_scale
 from coordinator.features.scaling.autoscaling.model import Decision
 from coordinator.features.scaling.autoscaling.obstacles import Surroundings
+from coordinator.features.scaling.autoscaling.pool_names import find_unknown_pools
 from coordinator.features.scaling.autoscaling.requests import commit_decision, describe_fleet
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 from coordinator.features.scaling.provisioning.driver import Reconciler, replace_instance
@@ -126,9 +127,16 @@ class ScalingLeader:
                 continue
             self._host_cpu.sample()
             is_settled = self._master.clock.monotonic() >= grace_ends_s
+            unknown = find_unknown_pools(self._master.config, state, autoscalers)
             for pool in sorted({*autoscalers, *POOL_SCALES.of(state)}):
                 try:
-                    if pool in autoscalers:
+                    if pool in unknown:
+                        self._withdraw(pool)
+                        # Instances may have been started before any worker had registered the app.
+                        if pool in managed or pool in MANAGED_POOLS.of(state):
+                            managed[pool] = 0
+                            reconciler.set_desired(managed)
+                    elif pool in autoscalers:
                         if is_settled or pool in managed or not self._is_awaiting_workers(state, pool):
                             await self._evaluate(pool, autoscalers[pool])
                             managed[pool] = await self._publish(pool)
@@ -147,15 +155,8 @@ class ScalingLeader:
         self._settings = {each.name: each for each in effective_config(self._master.config, state).scaling.pools}
         for pool in previous.keys() - self._settings.keys():
             del self._autoscalers[pool]
-            self.decisions.pop(pool, None)
             self._drop_forecast(pool)
-            self._monitor.publish(
-                Subject("pool", pool),
-                desired_instances=None,
-                pending_instances=None,
-                start_failures=None,
-                scale_out_blocked=None,
-            )
+            self._withdraw(pool)
         for pool, settings in self._settings.items():
             before = previous.get(pool)
             if settings != before:
@@ -165,6 +166,17 @@ class ScalingLeader:
             if settings.forecast != "off" and pool not in self._predictors:
                 self._predictors[pool] = prediction.Predictor(settings)
                 self._has_new_predictor.set()
+
+    def _withdraw(self, pool: str) -> None:
+        """Remove the decision and the metrics of a pool that is not being scaled."""
+        self.decisions.pop(pool, None)
+        self._monitor.publish(
+            Subject("pool", pool),
+            desired_instances=None,
+            pending_instances=None,
+            start_failures=None,
+            scale_out_blocked=None,
+        )
 
     def _drop_forecast(self, pool: str) -> None:
         self._predictors.pop(pool, None)

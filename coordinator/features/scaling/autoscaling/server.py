@@ -8,12 +8,13 @@ from coordinator.api.v1.command_pb2 import Command
 from coordinator.api.v1.scaling_pb2_grpc import ScalingServiceServicer, add_ScalingServiceServicer_to_server
 from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
 from coordinator.core.machine.state import State
-from coordinator.core.serving import Call, Master, ServerPart, Service, require_leader
+from coordinator.core.serving import Call, Master, Problem, ServerPart, Service, require_leader
 from coordinator.features.policy.machine import effective_config
 from coordinator.features.scaling.autoscaling.leader import ScalingLeader
 from coordinator.features.scaling.autoscaling.limits import minimum_size, scale_in_at_ms, scale_out_at_ms
 from coordinator.features.scaling.autoscaling.machine import POOL_SCALES
 from coordinator.features.scaling.autoscaling.model import Cause, Decision, PoolScale
+from coordinator.features.scaling.autoscaling.pool_names import find_unknown_pools
 from coordinator.features.scaling.autoscaling.requests import describe_fleet, require_settings
 from coordinator.features.scaling.provisioning.status import pool_status
 
@@ -31,7 +32,8 @@ class ScalingService(ScalingServiceServicer):
         require_leader(master)
         state = await master.read(CONSISTENCY_LINEARIZABLE, context)
         return scaling_pb2.GetScalingStatusResponse(
-            pools=[self._status(state, scale) for scale in self._select(state, request.pool)]
+            pools=[self._status(state, scale) for scale in self._select(state, request.pool)],
+            planned_pool_errors=find_unknown_pools(master.config, state, request.planned_pools).values(),
         )
 
     async def GetScalingHistory(
@@ -84,6 +86,7 @@ class ScalingService(ScalingServiceServicer):
         decision = leader.decisions.get(scale.pool)
         change = next((each for each in reversed(scale.decisions) if each.after != each.before), None)
         absent = scaling_pb2.DemandForecast(absent_reason="disabled" if settings.forecast == "off" else "training")
+        unknown = find_unknown_pools(self._master.config, state, [scale.pool])
         return scaling_pb2.ScalingStatus(
             pool=scale.pool,
             policy=settings.policy,
@@ -102,10 +105,17 @@ class ScalingService(ScalingServiceServicer):
             decision=decision.to_proto() if decision else None,
             last_change=change.to_proto() if change else None,
             forecast=leader.forecasts.get(scale.pool, absent),
+            table_error=unknown.get(scale.pool, ""),
         )
+
+
+def _diagnose(master: Master, state: State) -> list[Problem]:
+    pools = [each.name for each in effective_config(master.config, state).scaling.pools]
+    return [Problem(error, is_critical=False) for error in find_unknown_pools(master.config, state, pools).values()]
 
 
 PART = ServerPart(
     services=[Service("coordinator.api.v1.ScalingService", ScalingService, add_ScalingServiceServicer_to_server)],
     leader_tasks=[lambda master: master.shared(ScalingLeader).run()],
+    diagnose=_diagnose,
 )

@@ -1,5 +1,6 @@
 """The [scaling] section of cluster.toml, and the built-in threshold rules."""
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Annotated, Literal
 
@@ -112,3 +113,11 @@ class ScalingSettings:
     def pool(self, name: str) -> PoolScalingSettings | None:
         """Return a pool's settings, or None if it is not autoscaled."""
         return next((pool for pool in self.pools if pool.name == name), None)
+
+
+def describe_unknown_pool(pool: str, app: str, known: Iterable[str]) -> str:
+    """Return the error for a table that names none of the pools of `app`."""
+    return (
+        f"[scaling.pools.{pool}] scales nothing, because app {app} has no pool {pool!r}; "
+        f"rename the table to one of its pools ({', '.join(sorted(known))}), or first deploy a task with that pool"
+    )

@@ -64,6 +64,10 @@ def test_a_pool_is_added_changed_and_removed(tmp_path: Path) -> None:
         apply(config, "[backup]\nkeep = 90\n")
         invalid.write_text("[backup]\ninterval_s = 3600\n")
         assert "deletes backups" in run_clusterctl("--config", config, "config", "apply", invalid).stderr
+        invalid.write_text("[scaling.pools.gtp]")
+        assert "has no pool 'gtp'" in " ".join(
+            run_clusterctl("--config", config, "config", "apply", invalid).stderr.split()
+        )
         assert not maximums(client)
 
         apply(config, table)
@@ -148,3 +152,26 @@ def test_the_policy_survives_a_failover_a_restart_and_a_restore(tmp_path: Path) 
         assert after == before | {"backup_masters": ["m1"]}
     finally:
         served.kill()
+
+
+@pytest.mark.full
+def test_a_table_for_an_unknown_pool_starts_nothing(tmp_path: Path) -> None:
+    """Every command that can know gives the same error, and the pool with the right name is scaled."""
+
+    def change(config: ClusterConfig) -> ClusterConfig:
+        pools = (PoolScalingSettings("gtp"), PoolScalingSettings("gpt", policy="rules", instances_min=2))
+        return replace(
+            with_app(config), worker=replace(config.worker, app=APP, slots=0), scaling=ScalingSettings(pools)
+        )
+
+    with Cluster(tmp_path, masters=1, workers=1, change=change) as cluster:
+        cluster.start()
+        cluster.wait_leader()
+        client = cluster.client()
+        wait_until(lambda: client.scaling.status("gpt").pools[0].ready == 2, "the other pool has grown")
+        for command in ("config check", "config apply --dry-run", "status", "scale status"):
+            result = run_clusterctl("--config", cluster.config_path, *command.split())
+            assert " ".join((result.stdout + result.stderr).split()).count("has no pool 'gtp'") == 1, command
+        wait_until(lambda: len(client.instances.list().instances) == 1, "only that pool has an instance")
+        [instance] = client.instances.list().instances
+        assert client.tasks.catalog().instances[instance.id].slots == {"gpt": DEFAULT_SLOTS}  # Because of "rules".

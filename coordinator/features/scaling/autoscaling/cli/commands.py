@@ -113,6 +113,8 @@ def resume(session: Session, pool: str) -> None:
 
 
 def _format_status(pool: ScalingStatus) -> str:
+    if pool.table_error:
+        return facts([("pool", pool.pool), ("error", pool.table_error)])
     now_ms = now_unix_ms()
     ready = f"{pool.ready} ready" + (f" ({pool.unmanaged} started by hand)" if pool.unmanaged else "")
     scale_out, scale_in = ahead(pool.scale_out_at_unix_ms, now_ms), ahead(pool.scale_in_at_unix_ms, now_ms)
