@@ -227,7 +227,12 @@ def _app_error(worker_ids: Sequence[str], client: ClusterClient) -> str:
         errors = client.status().app_errors
     except CoordinatorError:
         return ""
-    return next((errors[each] for each in worker_ids if each in errors), "")
+    failed = [each for each in worker_ids if each in errors]
+    if not failed:
+        return ""
+    if len(failed) < len(worker_ids):
+        return f"{errors[failed[0]]} (if the app can run only once on a machine, use --workers 1)"
+    return errors[failed[0]]
 
 
 def _run(machine: Machine, cluster: MachineCluster, client: ClusterClient) -> bool:
@@ -253,10 +258,12 @@ def _run(machine: Machine, cluster: MachineCluster, client: ClusterClient) -> bo
                 if summary:
                     echo(summary)
                 elif not advice and time.monotonic() > started_s + UNREACHABLE_AFTER_S:
-                    advice = _unreachable_advice(machine, client)
+                    worker_ids = staying_worker_ids(machine, cluster)
+                    advice = _unreachable_advice(machine, client) or _app_error(worker_ids, client)
                     if advice:
                         echo(f"error: not serving: {advice}", err=True)
-            if summary:  # The workers that stay can now take the shards of the others.
+            # The workers that stay can now take the shards. Their app may need a port that a retiring one holds.
+            if summary or advice:
                 further.retire()
             has_leader = _follow_masters(machine, client)
             if not has_leader and was_removed(machine, cluster.credentials()):
