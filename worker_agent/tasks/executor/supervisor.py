@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
 from coordinator.common.config.settings import WorkerSettings
@@ -222,8 +222,12 @@ class Supervisor:
 
     @property
     def blocked_reason(self) -> str:
-        """What is blocking all processes of some group; empty if nothing is."""
-        for group in self._groups:
+        """What is blocking all processes of some pool; empty if nothing is."""
+        # Tasks can run without the other two groups, so those must not keep them from this instance.
+        return self._reason_for_block(self._groups.keys() - {URGENT, WEBHOOKS})
+
+    def _reason_for_block(self, groups: Iterable[str]) -> str:
+        for group in sorted(groups):
             reasons = [process.blocked_reason for process in self._usable(group)]
             if reasons and all(reasons):
                 return reasons[0]
@@ -233,7 +237,7 @@ class Supervisor:
     def block_note(self) -> str:
         """What is blocking a group, or else has lately had a process replaced; empty if nothing has."""
         is_recent = time.monotonic() < self._block_note_until_s
-        return self.blocked_reason or (self._block_note if is_recent else "")
+        return self._reason_for_block(self._groups) or (self._block_note if is_recent else "")
 
     def _note_block(self, reason: str) -> None:
         self._block_note = f"a handler process was replaced in the last {BLOCK_NOTE_S / 60:g} minutes: {reason}"
@@ -386,14 +390,17 @@ class Supervisor:
             process = None
 
     async def _keep_urgent(self) -> None:
-        """Keep a process for P0, unless the app can run only one, as when a startup hook binds a port."""
-        while not self.is_ready(SHARED):  # That one must be the process which serves all classes.
-            await self._changed.wait()
-        try:
-            process = await self._start_process(loads_models=True)
-        except ConfigError as error:
-            _log.warning("cannot start a handler process for P0, so it shares one with the other classes: %s", error)
-            return
+        """Keep a process for P0. Some apps can run only one process, as when a startup hook binds a port."""
+        backoff = Backoff(5.0, 600.0)
+        while True:
+            while not self.is_ready(SHARED):  # That one must be the process which serves all classes.
+                await self._changed.wait()
+            try:
+                process = await self._start_process(loads_models=True)
+                break
+            except ConfigError as error:
+                _log.warning("cannot start a handler process for P0, so it shares one for now: %s", error)
+                await asyncio.sleep(backoff.next_s())
         self._groups[URGENT].append(process)
         self._notify()
         await self._keep_running(URGENT, process)

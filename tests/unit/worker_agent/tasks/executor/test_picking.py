@@ -70,12 +70,14 @@ async def test_p0_does_not_wait_for_a_replacement(supervisor: Supervisor) -> Non
 
 
 async def test_an_app_that_cannot_start_again_still_serves_p0(supervisor: Supervisor, hooks: AsyncMock) -> None:
-    """A startup hook that fails only in the process for P0 leaves the instance healthy."""
-    hooks.side_effect = [None, None, ConfigError(["a startup hook failed: OSError"])]
+    """A startup hook that fails only in the process for P0 leaves the instance healthy, and is tried again."""
+    hooks.side_effect = [None, None, ConfigError(["a startup hook failed: OSError"]), None]
     shared, urgent = await start(supervisor)
     assert urgent is shared
     assert not supervisor.problem
     assert shared in await supervisor.serving()
+    await asyncio.sleep(10)
+    assert await supervisor.pick("default", is_urgent=True) is not shared
 
 
 async def test_a_blocked_process_gets_no_attempt(supervisor: Supervisor) -> None:
