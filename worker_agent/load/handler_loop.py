@@ -8,11 +8,9 @@ from collections.abc import Callable
 
 import psutil
 
-from worker_agent.load.lag import Lag
+from worker_agent.load.lag import HANDLER_LAG_S, Lag
 from worker_agent.load.loops import LoopUse, read_loop_times
 
-HANDLER_LAG_S = 0.1
-"""The tolerated round trip. Paced text comes in bursts, so a loop that keeps up can already take half of this."""
 STALL_S = 1.0
 """A ping counts as one sample if it is answered within this time. After that, it counts again at every sample."""
 

@@ -11,6 +11,15 @@ from __future__ import annotations
 
 import asyncio
 
+# The lag that is tolerated.
+WORKER_LAG_WITH_P0_S = 0.015
+"""P0 has its own handler process, but shares the worker's loop."""
+WORKER_LAG_S = 0.04
+OWNER_LAG_S = 0.06
+"""Of the same loop, for the tasks that it owns. It is higher, so that tasks first go to other instances."""
+HANDLER_LAG_S = 0.1
+"""A round trip. Paced text comes in bursts, so a loop that keeps up can already take half of this."""
+
 SAMPLE_S = 0.06
 """It does not divide the tick on which text is paced, so the samples meet every phase of that."""
 SAMPLE_WEIGHT = 0.2
@@ -27,6 +36,7 @@ end, so the turns that were accepted into the queue keep starting."""
 UNUSED_STEPS_MAX = 2
 """A freed slot takes a few samples to fill again. Any more unused room would later let a burst in."""
 ATTEMPTS_TO_BLAME = 100
+"""Fewer attempts answer for only a part of a worker's lag. However long that is, a quarter of these may run."""
 
 
 class Lag:

@@ -30,9 +30,9 @@ class RetryPauses:
         self._ends: dict[_Caller, asyncio.Event] = {}
 
     def begin(self, refused: TaskSubmission, pause_s: float) -> None:
-        """Start a pause, unless the caller is in one."""
+        """Start a pause, unless the caller is in one. Callers without a user cannot be told apart."""
         caller = _Caller.of(refused)
-        if caller not in self._ends:
+        if caller.user and caller not in self._ends:
             self._ends[caller] = asyncio.Event()
             asyncio.get_running_loop().call_later(pause_s, lambda: self._ends.pop(caller).set())
 

@@ -121,30 +121,32 @@ class TaskRouter:
     # Submitting
 
     async def submit(self, submission: TaskSubmission) -> SubmitOutcome:
-        """Submit one task and wait until it is durable.
-
-        After TooBusy, a client tries again until its timeout. A gateway leaves that to its own caller.
+        """Submit one task and wait until it is durable. A retry after TooBusy first waits until it is due.
 
         Raises:
             DefiniteError: It was refused, for example with UnknownTask, InvalidArguments or QueueFull.
             IndefiniteError: It may have been accepted. Submitting again is safe with an idempotency key.
         """
-        loop = asyncio.get_running_loop()
-        is_gateway = bool(self.catalog.instance_id)
-        retry_until_s = loop.time() + (0 if is_gateway else self._timeout_s)
-        while True:
-            if submission.is_interactive:
-                await self._pauses.wait(submission)
-            table = await self.calls.map.table(self._timeout_s)
-            outcome = await self._enqueue(submission, table, _current_trace_context())
-            if not isinstance(outcome, errors.TooBusy):
-                break
+        if submission.is_interactive:
+            await self._pauses.wait(submission)
+        outcome = await self._enqueue(submission, await self.calls.map.table(self._timeout_s), _current_trace_context())
+        if isinstance(outcome, errors.TooBusy):
             self._pauses.begin(submission, outcome.retry_after_s)
-            if loop.time() + outcome.retry_after_s > retry_until_s:
-                break
         if isinstance(outcome, CoordinatorError):
             raise outcome
         return outcome
+
+    async def submit_with_retries(self, submission: TaskSubmission) -> SubmitOutcome:
+        """Like `submit`, but try again after TooBusy, for as long as the timeout allows."""
+        loop = asyncio.get_running_loop()
+        until_s = loop.time() + self._timeout_s
+        while True:
+            try:
+                return await self.submit(submission)
+            except errors.TooBusy as refusal:
+                if loop.time() + refusal.retry_after_s > until_s:
+                    raise
+                await asyncio.sleep(refusal.retry_after_s)
 
     async def submit_many(self, submissions: Sequence[TaskSubmission]) -> list[Submitted]:
         """Submit tasks in order, and return the outcome or error of each."""

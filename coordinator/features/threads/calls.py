@@ -42,8 +42,9 @@ class File(NamedTuple):
 class ThreadCalls:
     """Has the router's permissions. Methods raise Refused for an unknown thread, and the router's errors."""
 
-    def __init__(self, router: TaskRouter, user: str) -> None:
+    def __init__(self, router: TaskRouter, user: str, *, retries_when_busy: bool = False) -> None:
         check_key(user, "user")
+        self._retries_when_busy = retries_when_busy
         self.router = router
         self.user = user
 
@@ -161,6 +162,8 @@ class ThreadCalls:
         submission.arguments = await transfer.store_value(blobs, submission.arguments, PAYLOAD_INLINE_BYTES_MAX)
         submission.MergeFrom(options or task_pb2.TaskSubmission())
         submission.is_interactive = True
+        if self._retries_when_busy:
+            return await self.router.submit_with_retries(submission)
         return await self.router.submit(submission)
 
     def follow(self, thread: str, after: int) -> AsyncGenerator[task_pb2.TaskUpdate, None]:

@@ -27,7 +27,7 @@ class AsyncThreadsClient(Namespace):
     """`cluster.threads`: the conversations of a user. A thread is created by its first message."""
 
     def _calls(self, user: str) -> ThreadCalls:
-        return ThreadCalls(self._connection.shared(open_router), user)
+        return ThreadCalls(self._connection.shared(open_router), user, retries_when_busy=True)
 
     async def post(
         self,

@@ -17,6 +17,7 @@ from random import Random
 from coordinator.api.v1.dispatch_pb2 import InstanceFrame
 from coordinator.common.model import Clock
 from coordinator.features.tasks.settings import TaskSettings
+from worker_agent.load.lag import blame_attempts
 from worker_agent.tasks.dispatcher.context import Hold, Observer, PoolContext
 from worker_agent.tasks.dispatcher.counts import RestingKey
 from worker_agent.tasks.dispatcher.instances import AttachedInstance
@@ -89,6 +90,8 @@ class Dispatcher:
 
     def follow_lag(self, pressure: float) -> bool:
         """Call `Pool.follow_lag` on every pool, and return whether any needs further samples."""
+        running = sum(pool.limits.running_peak for pool in self.pools.values())
+        pressure = blame_attempts(pressure, running=running)
         are_crowded = [pool.follow_lag(pressure) for pool in self.pools.values()]
         return any(are_crowded)
 

@@ -17,7 +17,7 @@ from coordinator.api.v1.dispatch_pb2 import AttemptResult, PoolOffer
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.features.tasks.model import DEFAULT_SLOTS, RETRIED_OUTCOMES, Priority
 from coordinator.features.tasks.settings import PoolSettings
-from worker_agent.load.lag import RunningLimit, blame_attempts
+from worker_agent.load.lag import RunningLimit
 from worker_agent.tasks.dispatcher import demand, usage
 from worker_agent.tasks.dispatcher.admission import Admission
 from worker_agent.tasks.dispatcher.context import PoolContext
@@ -240,8 +240,7 @@ class Pool:
         limits.running_peak = limits.running
         is_elastic = any(offer.status.is_elastic for offer in self.routing.offers.values())
         is_crowded = is_elastic and running >= DEFAULT_SLOTS
-        pressure = blame_attempts(pressure, running=running) if is_crowded else 0
-        limit = self._running_limit.update(pressure, running=running, running_min=DEFAULT_SLOTS)
+        limit = self._running_limit.update(pressure if is_crowded else 0, running=running, running_min=DEFAULT_SLOTS)
         if limit != limits.running_limit:
             limits.running_limit = limit
             self.needs_fill = True
@@ -289,7 +288,9 @@ class Pool:
             if self._set_aside(entry, now_ms):
                 continue
             if self.limits.hold_reason(entry):
-                blocked.add(lane)
+                may_be_passed = self.limits.has_room_for_first_tasks and self.limits.is_additional(entry)
+                if not (may_be_passed and self._skip_to_first_task(lane)):
+                    blocked.add(lane)
                 continue
             if self._expire_if_late(entry, lane, now_ms):
                 continue

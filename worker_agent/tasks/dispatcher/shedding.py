@@ -62,7 +62,7 @@ class Shedding:
             return
         is_additional = self._limits.is_additional(entry)
         has_slot = any(offer.free_slots(is_urgent=False, is_additional=is_additional) > 0 for offer in offers)
-        if has_slot and not self._limits.is_at_running_limit:
+        if has_slot and not self._limits.is_at_running_limit(entry):
             return
 
         rivals = frozenset.intersection(*{offer.names for offer in offers})

@@ -11,16 +11,21 @@ import time
 from collections import defaultdict
 
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0
-from worker_agent.load.lag import Lag, RunningLimit, blame_attempts, sample_own_lag_s
+from worker_agent.load.lag import (
+    SAMPLE_PRESSURE_MAX,
+    WORKER_LAG_S,
+    WORKER_LAG_WITH_P0_S,
+    Lag,
+    RunningLimit,
+    blame_attempts,
+    sample_own_lag_s,
+)
 from worker_agent.tasks.executor.capacity import Capacity
 from worker_agent.tasks.executor.holder import Holder
 from worker_agent.tasks.executor.supervisor import Supervisor
 
-WORKER_LAG_S = 0.04
-WORKER_LAG_WITH_P0_S = 0.015
-"""P0 has its own handler process, but shares the worker's loop, and passes through it about twenty times."""
 CALL_S = 300.0
-"""For how long after a P0 attempt the lower lag applies. It costs throughput, so an app without calls is spared."""
+"""For how long after a P0 attempt WORKER_LAG_WITH_P0_S applies. It costs throughput, so other apps are spared."""
 
 
 class InstanceThrottle:
@@ -51,8 +56,10 @@ class InstanceThrottle:
                     break
                 serves_p0 = time.monotonic() < self._serves_p0_until_s
                 worker_lag.observe(lag_s, tolerated_s=WORKER_LAG_WITH_P0_S if serves_p0 else WORKER_LAG_S)
+                running = sum(slots.busy_peak for slots in self._holder.pools.values())
+                worker_pressure = blame_attempts(worker_lag.pressure, running=running)
                 for pool in pools:
-                    self._holder.limit(pool, self._limit_of(pool, worker_lag))
+                    self._holder.limit(pool, self._limit_of(pool, worker_pressure))
             self._has_started.clear()
 
     def _is_crowded(self, pool: str) -> bool:
@@ -62,15 +69,16 @@ class InstanceThrottle:
             return True
         return pool in self._capacity.elastic_pools and slots.busy_peak >= self._capacity.slots_min(pool)
 
-    def _limit_of(self, pool: str, worker_lag: Lag) -> int | None:
+    def _limit_of(self, pool: str, worker_pressure: float) -> int | None:
         running = self._holder.pools[pool].busy_peak
         if not running or pool not in self._capacity.elastic_pools:
             self._limits.pop(pool, None)
             return None
-        # One process that answers is enough, because it can take the new attempts.
-        handler_pressure = min((loop.sample_pressure() for loop in self._supervisor.loops(pool)), default=0.0)
+        # One process that answers is enough, because it can take the new attempts. Without any, they would pile up.
+        pressures = [loop.sample_pressure() for loop in self._supervisor.loops(pool)]
+        handler_pressure = min(pressures, default=SAMPLE_PRESSURE_MAX)
         return self._limits[pool].update(
-            max(blame_attempts(worker_lag.pressure, running=running), handler_pressure),
+            max(worker_pressure, handler_pressure),
             running=running,
             running_min=self._capacity.slots_min(pool),
         )

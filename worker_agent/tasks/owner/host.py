@@ -31,7 +31,7 @@ from worker_agent.data.state.interface import HostedShard, ShardHost
 from worker_agent.data.state.routing import Reroute
 from worker_agent.data.state.writes import PendingWrite
 from worker_agent.data.storage.interface import Reader
-from worker_agent.load.lag import Lag, sample_own_lag_s
+from worker_agent.load.lag import OWNER_LAG_S, Lag, sample_own_lag_s
 from worker_agent.session.cluster_clock import ClusterClock
 from worker_agent.tasks.dispatcher.machine import Dispatcher
 from worker_agent.tasks.dispatcher.metrics import TaskMetrics
@@ -53,8 +53,6 @@ SWEEP_S_MAX = 60.0
 SWEEP_S_MIN = 1.0
 """Even a shard that stays over its budget is not swept more often."""
 READY_POLL_S = 0.05
-OWNER_LAG_S = 0.06
-"""The tolerated lag of this worker's loop. Its own instance tolerates less, so that tasks first go to other ones."""
 _log = logging.getLogger(__name__)
 
 

@@ -57,7 +57,7 @@ class _Item:
     needs_charge: bool = False
     gateway: str = ""
     """The instance whose submission quota it also counts against, if any."""
-    quota_refusal: CoordinatorError | None = None
+    refusal_if_new: CoordinatorError | None = None
     """It becomes the outcome unless the owner finds that the task exists already."""
 
 
@@ -213,9 +213,9 @@ class Intake:
             try:  # Otherwise a user would use up the quota by trying again.
                 self._driver.apply(owner.acceptance.check_load, item.task)
             except CoordinatorError as error:
-                item.quota_refusal = error
+                item.refusal_if_new = error
                 return
-        item.quota_refusal = await self._charge(item.task, item.gateway)
+        item.refusal_if_new = await self._charge(item.task, item.gateway)
 
     async def _charge(self, task: TaskSubmission, gateway: str) -> CoordinatorError | None:
         """Count a submission, or return why it is refused."""
@@ -310,8 +310,8 @@ def _accept(owner: Owner, items: Iterable[_Item]) -> set[Home]:
             homes.add(home)
             home.cut()
             # A refusal would tell the caller that no task exists, which is untrue for a repeat of an accepted one.
-            if item.quota_refusal and not owner.table.row(home, task.id):
-                raise item.quota_refusal
+            if item.refusal_if_new and not owner.table.row(home, task.id):
+                raise item.refusal_if_new
             is_in_order = not task.after_nonce or task.after_nonce in new_nonces
             is_new = owner.accept(task, is_in_order=is_in_order, now_ms=now_ms)
             if is_new:

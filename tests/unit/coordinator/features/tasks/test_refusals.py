@@ -29,15 +29,14 @@ def turn(user: str) -> TaskSubmission:
 
 async def test_a_client_tries_again_until_its_timeout() -> None:
     """Two pauses fit into the timeout, and a third does not."""
-    assert await router_that_gets(REFUSED, REFUSED, ACCEPTED).submit(turn("ann")) == ACCEPTED
+    assert await router_that_gets(REFUSED, REFUSED, ACCEPTED).submit_with_retries(turn("ann")) == ACCEPTED
     with pytest.raises(TooBusy):
-        await router_that_gets(REFUSED, REFUSED, REFUSED).submit(turn("ann"))
+        await router_that_gets(REFUSED, REFUSED, REFUSED).submit_with_retries(turn("ann"))
 
 
 async def test_a_gateway_holds_back_a_retry_that_comes_at_once() -> None:
     """The refusal itself is prompt, and other users do not wait."""
     router = router_that_gets(REFUSED, ACCEPTED, ACCEPTED)
-    router.catalog.instance_id = "w1"
     loop = asyncio.get_running_loop()
     pause_end_s = loop.time() + PAUSE_S
     with pytest.raises(TooBusy):

@@ -127,3 +127,14 @@ def test_a_lagging_shard_worker_refuses_although_its_instances_are_idle() -> Non
     dispatcher.follow_lag(0)
     fleet.settle()
     assert len(fleet.assigned) == LIMIT + 1 + len(queued)
+
+
+def test_a_flood_does_not_shut_others_out_of_a_lagging_shard_worker() -> None:
+    """One user holds its whole limit and has a queue. Another user's turn starts at once."""
+    fleet = Fleet()
+    fleet.attach(slots=500, is_elastic=True)
+    crowd(fleet, ["eve"] * LIMIT)
+    fleet.worker.node.dispatcher.follow_lag(20)
+    assert len(crowd(fleet, ["eve"] * 100)) < 2 * LIMIT
+    other = turn(fleet, "ann")
+    assert [each.task_id for each in fleet.assigned[LIMIT:]] == [other]
