@@ -17,13 +17,13 @@ SCENARIOS = ("step", "chat")
 
 
 def run(emit: Emit, systems: Sequence[str] = SYSTEMS, scenarios: Sequence[str] = SCENARIOS) -> None:
-    """Keep the peak for long enough for every alert, and wait until the pool has given up its headroom."""
-    _run_scenarios(emit, systems, scenarios, phases=chat.make_phases(steady_s=360, after_s=1_500))
+    """Keep the peak for long enough for every alert, and wait until the pool has shrunk."""
+    _run_scenarios(emit, systems, scenarios, phases=chat.make_phases(steady_s=360, after_s=720))
 
 
 def run_default(emit: Emit, systems: Sequence[str] = SYSTEMS, scenarios: Sequence[str] = SCENARIOS) -> None:
-    """Take about four minutes for each pool, which is too short for one to shrink."""
-    _run_scenarios(emit, systems, scenarios, phases=chat.make_phases(steady_s=30, after_s=15))
+    """Take about three minutes for each pool, which is too short for one to shrink."""
+    _run_scenarios(emit, systems, scenarios, phases=chat.make_phases(steady_s=30, after_s=10))
 
 
 def _run_scenarios(

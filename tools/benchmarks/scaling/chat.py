@@ -31,7 +31,8 @@ POOLS = {
     "smallest": PoolScalingSettings(POOL, instances_max=1),
     "largest": PoolScalingSettings(POOL, instances_min=4, instances_max=4),
 }
-PEAK_USERS = 200
+PEAK_USERS = 160
+"""With more, two cores cannot give every instance its quota beside the shard worker, the provider and the readers."""
 QUIET_USERS = PEAK_USERS // 10
 PERIOD_S = 20.0
 """From one of a user's turns to the next."""
@@ -61,10 +62,10 @@ class Sample(NamedTuple):
 def make_phases(*, steady_s: float, after_s: float) -> list[Phase]:
     """Return the course of the load."""
     return [
-        Phase("before", QUIET_USERS, 20),
+        Phase("before", QUIET_USERS, 15),
         Phase("rise", PEAK_USERS, 60),
         Phase("steady", PEAK_USERS, steady_s),
-        Phase("deployment", PEAK_USERS, 50),
+        Phase("deployment", PEAK_USERS, 35),
         Phase("after", QUIET_USERS, after_s),
     ]
 
@@ -143,7 +144,8 @@ class _Run:
         served_s = next((each.at_s for each in self._samples if each.serving > 1), float("inf"))
         self._emit(OURS, "new_capacity_s", served_s - self._starts_s["rise"], "s", {})
         plan = self._client.metrics.plan(PEAK_USERS, peak_factor=1)
-        self._emit(OURS, "instances_for_peak", plan.measured.instances, "instances", {"by": "capacity plan"})
+        print(f"{plan.answer} {plan.basis}", file=sys.stderr)
+        self._emit(OURS, "instances_for_peak", plan.workers, "instances", {"by": "capacity plan"})
 
 
 def _plan(users: Sequence[Conversation], *, begun_s: float, duration_s: float) -> list[Turn]:

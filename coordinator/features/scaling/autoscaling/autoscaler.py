@@ -39,6 +39,8 @@ TOLERANCE = 1.125
 """Mean demand may differ from the target by this factor: 62% to 79% for a target of 70%."""
 HEADROOM_TOLERANCE = 1.3
 """The same for the headroom. It is larger, because a variance is a noisier estimate than a mean."""
+MEASURED_HEADROOM_FACTOR_MAX = 2.0
+"""Unlike slots, a measured capacity stretches in a burst. So such a pool keeps at most this multiple of its demand."""
 BURST_TOLERANCE = 1.25
 PRESCALE_FACTOR = 1.3
 """A forecast acts when it needs more than this multiple of the current size."""
@@ -249,14 +251,19 @@ class Autoscaler:
                 wanted = self._instances_for(demand.current) if self._is_tracking else 1
                 yield _Proposal(wanted, Cause.ACTIVATION, "tasks are waiting and the pool is empty")
         elif self._is_tracking:
-            is_above, staffed = self._instances_for(demand.current) > size, demand.headroom.slots_for(demand.stable)
-            has_burst, has_mean = demand.observed_s >= window_s / 10, demand.observed_s >= window_s
+            is_above = self._instances_for(demand.current) > size
+            has_burst = demand.observed_s >= window_s / 10
+            has_mean = demand.observed_s >= window_s
+            staffed = self._with_headroom(demand, demand.stable)
+            lacks_headroom = staffed / HEADROOM_TOLERANCE > size * self._slots
+            if self._is_measured and not is_above:
+                lacks_headroom = False  # The end of a peak raises the variance, and must not add instances.
             # An average lags behind a step, and the cooldown allows no second try. So size for the latest sample.
             if is_above and has_burst and self._instances_for(demand.burst / BURST_TOLERANCE) > size:
                 yield self._track(Cause.BURST, "current", demand.current, staffed, size)
             elif is_above and has_mean and self._instances_for(demand.stable / TOLERANCE) > size:
                 yield self._track(Cause.TRACKING, "mean", max(demand.stable, demand.burst), staffed, size)
-            elif has_mean and staffed / HEADROOM_TOLERANCE > size * self._slots and demand.occupied == demand.current:
+            elif has_mean and lacks_headroom and demand.occupied == demand.current:
                 yield self._track(Cause.TRACKING, "mean", demand.stable, staffed, size)
         for rule in self._firing(seen.now_s):
             if rule.change > 0:
@@ -272,7 +279,7 @@ class Autoscaler:
 
     def _decreases(self, size: int, seen: ScalingInputs, demand: Demand) -> Iterator[_Proposal]:
         if demand.observed_s >= self._observation_s:
-            staffed = demand.headroom.slots_for(demand.long_peak)
+            staffed = self._with_headroom(demand, demand.long_peak)
             if self._is_tracking:
                 has_surplus = staffed * HEADROOM_TOLERANCE <= size * self._slots
                 if has_surplus and self._instances_for(demand.peak * TOLERANCE) <= size:
@@ -307,6 +314,16 @@ class Autoscaler:
         since_s = self._true_since_s
         return [rule for rule in self._rules if rule.name in since_s and now_s - since_s[rule.name] >= rule.for_s]
 
+    @property
+    def _is_measured(self) -> bool:
+        """Whether something other than its slots fills an instance."""
+        return self._slots == self._capacity.tasks_each
+
+    def _with_headroom(self, demand: Demand, mean: float) -> float:
+        """Return the slots for a mean demand and its bursts."""
+        slots = demand.headroom.slots_for(mean)
+        return min(slots, MEASURED_HEADROOM_FACTOR_MAX * mean) if self._is_measured else slots
+
     def _instances_for(self, slots: float) -> int:
         # The margin absorbs rounding errors in the running sums.
         return math.ceil(slots / (self._slots * self._settings.target_percent / 100) - 1e-9)
@@ -324,7 +341,7 @@ class Autoscaler:
 
     def _describe(self, kind: str, slots: float, size: int) -> str:
         target = f", target {self._settings.target_percent:g}%" if self._is_tracking else ""
-        unit = "tasks that fit" if self._slots == self._capacity.tasks_each else "slots"
+        unit = "tasks that fit" if self._is_measured else "slots"
         return f"{kind} demand {abs(slots):.1f} of {size * self._slots:.0f} {unit}{target}"
 
     def _inputs(self, seen: ScalingInputs, demand: Demand | None, rule: str) -> tuple[tuple[str, float], ...]:
@@ -333,7 +350,7 @@ class Autoscaler:
         inputs["ready_instances"] = seen.fleet.ready
         if demand:
             inputs["demand_stddev"] = demand.headroom.stddev
-        if self._slots == self._capacity.tasks_each:
+        if self._is_measured:
             inputs["tasks_per_instance"] = self._slots
         if seen.fleet.startup_s:
             inputs["startup_s"] = seen.fleet.startup_s

@@ -18,6 +18,10 @@ from coordinator.features.scaling.autoscaling.windows import MeanWindow, MedianW
 
 TASKS_MIN = 5
 """With fewer tasks on each instance, their cost cannot be told from the instance's own."""
+SATURATED_SHARE = 0.95
+SATURATED_COUNTS_AS = 1.5
+"""A full instance goes on taking tasks, and slows them all. In `tools/bench scaling`, one held 43 streams at 100 %, and
+only 21 at 90 %. Taken at its word, it makes the pool grow by one instance a minute."""
 
 
 class CapacityMeter:
@@ -44,7 +48,8 @@ class CapacityMeter:
         if not ready or "app_utilization" not in metrics:  # As during a deployment.
             return
         tasks_now = metrics["busy_slots"]
-        used_now = ready * metrics["app_utilization"] / 100
+        share = metrics["app_utilization"] / 100
+        used_now = ready * (SATURATED_COUNTS_AS if share >= SATURATED_SHARE else share)
         tasks = self._tasks.add(now_s, tasks_now)
         used = self._used.add(now_s, used_now)
         self.has_enough_tasks = tasks >= TASKS_MIN * ready

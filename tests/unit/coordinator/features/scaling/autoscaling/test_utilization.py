@@ -58,11 +58,24 @@ def test_a_tenfold_rise_is_met_in_one_step_and_undone() -> None:
     pool = ChatPool(1)
     pool.chat(120, 30)
     pool.chat(20, 300)
-    assert 60 <= pool.percent <= 80
+    assert pool.percent <= 70
     pool.chat(900, 300)
-    assert len(pool.changes) == 1
-    pool.chat(1300, 30)  # For 15 minutes, the pool keeps headroom for another such peak.
-    assert pool.scale.desired == 1
+    assert 60 <= pool.percent <= 80
+    pool.chat(700, 30)
+    sizes = [after for _, after, _ in pool.changes]
+    assert sizes == sorted(sizes, reverse=True)
+    assert sizes[-1] == 1
+
+
+def test_the_end_of_a_peak_adds_nothing() -> None:
+    """A rise and a fall together look like a burst, for which the pool would keep headroom."""
+    pool = ChatPool(4)
+    pool.chat(60, 30)
+    pool.chat(1, 900, refusal_rate=10, request_rate=30)
+    pool.chat(150, 270)
+    pool.chat(400, 30)
+    assert all(after < 4 for _, after, _ in pool.changes)
+    assert pool.changes
 
 
 def test_noise_does_not_resize_the_pool() -> None:
