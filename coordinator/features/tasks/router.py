@@ -131,7 +131,7 @@ class TaskRouter:
             await self._pauses.wait(submission)
         outcome = await self._enqueue(submission, await self.calls.map.table(self._timeout_s), _current_trace_context())
         if isinstance(outcome, errors.TooBusy):
-            self._pauses.begin(submission, outcome.retry_after_s)
+            self._pauses.begin(submission, outcome)
         if isinstance(outcome, CoordinatorError):
             raise outcome
         return outcome

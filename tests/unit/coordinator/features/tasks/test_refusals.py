@@ -8,6 +8,7 @@ import pytest
 from coordinator.api.v1.task_pb2 import SubmitOutcome, SubmitTasksResponse, TaskSubmission
 from coordinator.common.model.errors import TooBusy
 from coordinator.common.runtime.grpc.errors import encode_error
+from coordinator.features.tasks.refusals import RETRIES_MAX
 from coordinator.features.tasks.router import TaskRouter
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -45,3 +46,16 @@ async def test_a_gateway_holds_back_a_retry_that_comes_at_once() -> None:
     assert loop.time() < pause_end_s
     await router.submit(turn("ann"))
     assert loop.time() >= pause_end_s
+
+
+async def test_a_flood_during_a_pause_does_not_reach_the_owner() -> None:
+    """Only the first few of a hundred turns are sent."""
+    calls = AsyncMock()
+    answers = [[REFUSED], [ACCEPTED] * RETRIES_MAX]
+    calls.call_primary.side_effect = [SubmitTasksResponse(outcomes=each) for each in answers]
+    router = TaskRouter(Mock(timeout_s=5), calls)
+    with pytest.raises(TooBusy):
+        await router.submit(turn("eve"))
+    outcomes = await asyncio.gather(*(router.submit(turn("eve")) for _ in range(100)), return_exceptions=True)
+    assert outcomes[:RETRIES_MAX] == [ACCEPTED] * RETRIES_MAX
+    assert all(isinstance(each, TooBusy) for each in outcomes[RETRIES_MAX:])
