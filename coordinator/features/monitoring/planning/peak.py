@@ -58,10 +58,12 @@ def read_peak(history: History, now_ms: int) -> Peak | None:
     # A minute in which the load rose or fell mixes two states, so look closer.
     around = (busiest_ms - AROUND_MS, busiest_ms + AROUND_MS, STEP_MS)
     cluster = read("cluster", *around)[""]
-    load_min = PEAK_SHARE * _load(minutes[busiest_ms])
-    times_ms = [at_ms for at_ms, values in cluster.items() if _load(values) > load_min]
-    if len(times_ms) < PEAK_SAMPLES_MIN:
+    loads = sorted(filter(None, map(_load, cluster.values())))
+    if len(loads) < PEAK_SAMPLES_MIN:
         return None
+    # The newest minute may consist of one high sample.
+    lasting_load = min(_load(minutes[busiest_ms]), loads[-PEAK_SAMPLES_MIN])
+    times_ms = [at_ms for at_ms, values in cluster.items() if _load(values) > PEAK_SHARE * lasting_load]
 
     def usage(close: Mapping[int, Values], by_minute: Mapping[int, Values]) -> Usage:
         peak = [close[at_ms] for at_ms in times_ms if at_ms in close]

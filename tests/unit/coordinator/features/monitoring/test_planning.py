@@ -51,6 +51,7 @@ DAYS = {
     "a short peak": IDLE + PEAK,
     "users who count as active after they left": IDLE + PEAK + minutes(5, users=10, active_users=270),
     "a long quiet time": minutes(30, users=6) + PEAK + minutes(30, users=6),
+    "a burst as a minute begins": IDLE + PEAK + PEAK[:2] + minutes(1, users=400, instances=5)[:1],
     "a light load": IDLE + minutes(2, users=12),
     "a slow start": minutes(1, users=0, loop_utilization=100) + IDLE + minutes(2, users=20),
     "a deployment": IDLE + PEAK + minutes(1, users=270, instances=5, loop_utilization=100),
