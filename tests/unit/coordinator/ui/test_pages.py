@@ -8,6 +8,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from coordinator.api import records
+from coordinator.api.conversion import from_proto
 from coordinator.api.records import (
     CapacityIndicator,
     DemandForecast,
@@ -19,6 +20,7 @@ from coordinator.api.records import (
     ListShardsResponse,
     Move,
     MoveProgress,
+    PlanCapacityResponse,
     ScalingDecision,
     ScalingStatus,
     Shard,
@@ -27,6 +29,7 @@ from coordinator.client import AsyncClusterClient
 from coordinator.common.model import SystemClock
 from coordinator.common.model.scope import Scope
 from coordinator.features.auth.tokens.model import Token
+from coordinator.features.monitoring.planning.answer import plan_capacity
 from coordinator.ui.cache import ReadCache
 from coordinator.ui.charts import scaling_figure
 from coordinator.ui.rendering import create_environment, split_problem
@@ -85,8 +88,9 @@ def test_every_problem_has_a_next_step() -> None:
 async def test_a_copy_in_progress_and_a_forecast() -> None:
     """These states are too short, or take too long to reach, for the browser tests."""
     cluster, cache = AsyncMock(), ReadCache(SystemClock())
-    for read in (cluster.status, cluster.nodes.list, cluster.metrics.plan, cluster.scaling.history):
+    for read in (cluster.status, cluster.nodes.list, cluster.scaling.history):
         read.return_value = None
+    cluster.metrics.plan.return_value = from_proto(PlanCapacityResponse, plan_capacity(100, None, None))
     cluster.metrics.current.return_value = cluster.metrics.query.return_value = {}
     cluster.shards.list.return_value = ListShardsResponse()
     cluster.moves.list.return_value = ListMovesResponse(
@@ -99,6 +103,7 @@ async def test_a_copy_in_progress_and_a_forecast() -> None:
     scaling = await render(pages["/scaling"], cluster, cache)
     assert "12 busy slots in 15 minutes" in scaling
     assert "The provisioner is failing: no engine" in scaling
+    assert scaling.index("For 100 users at the peak") < scaling.index("Heavy agents")
 
 
 def quiet_cluster(log: list[Event]) -> AsyncMock:
