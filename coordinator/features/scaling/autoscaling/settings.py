@@ -33,7 +33,7 @@ _FAST_RULE = ScalingRule("scale_out_fast", "cpu_percent > 85", 60, 3)
 _QUEUE_RULE = ScalingRule("scale_out_max", "queue_depth > 100", 120, 5)
 INDIRECT_RULES = (
     _QUEUE_RULE,
-    ScalingRule("model_latency", "gpt_response_time > 2s"),
+    ScalingRule("model_latency", "gpt_latency > 2s"),
     ScalingRule("sessions", "active_users > 40 * healthy_instances"),
     ScalingRule("rate_limit", "gpt_rate_limit_percent > 80"),
 )

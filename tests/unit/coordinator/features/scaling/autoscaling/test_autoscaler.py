@@ -19,7 +19,7 @@ both_policies = pytest.mark.parametrize("policy", ["tracking", "rules"])
         *((policy, "cpu_percent", 85, (60, 13, "scale_out_fast")) for policy in ("rules", "tracking")),
         *((policy, "queue_depth", 100, (120, 15, "scale_out_max")) for policy in ("rules", "tracking")),
         ("tracking", "memory_percent", 85, (120, 11, "memory")),
-        ("tracking", "gpt_response_time", 2_000, (120, 11, "model_latency")),
+        ("tracking", "gpt_latency", 2_000, (120, 11, "model_latency")),
         ("tracking", "active_users", 400, (120, 11, "sessions")),
         ("tracking", "gpt_rate_limit_percent", 80, (120, 11, "rate_limit")),
     ],
@@ -109,7 +109,7 @@ def test_a_backlog_of_short_tasks_needs_few_instances() -> None:
 def test_a_slow_or_throttling_provider_does_not_grow_the_pool() -> None:
     """More instances would not help, and the throttled tasks keep the ones they have."""
     pool = ScaledPool(4)
-    pool.run(1_000, 27, gpt_response_time=9_000, gpt_rate_limit_percent=99)
+    pool.run(1_000, 27, gpt_latency=9_000, gpt_rate_limit_percent=99)
     pool.run(1_000, 500, throttled_slots=40, gpt_rate_limit_percent=100)
     assert pool.changes == []
 
