@@ -83,7 +83,7 @@ class Machine:
         """Whether the address is that of the default route, and not one that the operator chose."""
         self.joined_llm: str = ids.get("joined_llm", "")
         """The [llm] table that it got when it joined, as `Release.llm`."""
-        self.worker_count: int = ids.get("worker_count", 0)
+        self.worker_count = int(ids.get("worker_count", 0))
         """The operator's --workers; 0 to follow the machine's size."""
 
     @property

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from typing import Any
+from typing import Any, cast
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -56,7 +56,7 @@ async def test_p0_can_use_more_than_one_core(supervisor: Supervisor) -> None:
     shared, urgent = await start(supervisor)
     urgent.attempts = {1: Mock()}
     assert await supervisor.pick("default", is_urgent=True) is urgent
-    urgent.usage.busy_share = 1
+    urgent.usage = Mock(busy_share=1)
     assert await supervisor.pick("default", is_urgent=True) is shared
 
 
@@ -85,7 +85,7 @@ async def test_a_blocked_process_gets_no_attempt(supervisor: Supervisor) -> None
     shared, urgent = await start(supervisor)
     urgent.is_responsive = False
     assert await supervisor.pick("default", is_urgent=True) is shared
-    shared.is_responsive = False
+    cast(Any, shared).is_responsive = False
     picking = asyncio.create_task(supervisor.pick("default"))
     await asyncio.sleep(5)
     shared.retire()
