@@ -31,8 +31,7 @@ COLUMNS = (
     Column("JOINING", right=True),
     Column("JOBS", right=True),
     Column("KEYS", right=True),
-    Column("CPU", right=True),
-    Column("MEMORY", right=True),
+    Column("UTILIZATION", right=True),
     Column("SEEN", right=True),
 )
 
@@ -69,8 +68,7 @@ def nodes_table(views: Iterable[records.NodeView]) -> str:
             str(view.joining),
             str(view.jobs),
             "stateless" if view.node.is_stateless and not view.replicas else percent(view.key_share),
-            f"{view.metrics.cpu_percent:.0f}%" if view.connected else NOTHING,
-            f"{view.metrics.memory_percent:.0f}%" if view.connected else NOTHING,
+            f"{view.metrics.utilization.percent:.0f}%" if view.connected else NOTHING,
             heartbeat_age_text(view),
         ]
         for view in views
@@ -100,7 +98,13 @@ def node_text(view: records.NodeView) -> str:
     ]
     if view.connected:
         received, sent = size(metrics.network_received_bytes_per_s), size(metrics.network_sent_bytes_per_s)
+        used = metrics.utilization
         pairs += [
+            (
+                "utilization",
+                f"{used.percent:.0f}%: slots {used.slots_percent:.0f}%, memory {used.memory_percent:.0f}%, "
+                f"event loops {used.loops_percent:.0f}%",
+            ),
             (
                 "machine",
                 f"CPU {metrics.cpu_percent:.0f}%, memory {metrics.memory_percent:.0f}%, "
@@ -137,7 +141,8 @@ def list_nodes(session: Session) -> None:
     """List the workers with their state and load.
 
     KEYS is the share of the key space for which the worker is primary. SEEN is the age of its last heartbeat. For a
-    draining worker, STATE includes the number of unfinished tasks and cron runs.
+    draining worker, STATE includes the number of unfinished tasks and cron runs. UTILIZATION is the highest of the
+    worker's own shares of its slots, its memory and its event loops; `nodes show` also has its machine's load.
 
     \b
     Examples:

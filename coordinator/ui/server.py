@@ -26,6 +26,7 @@ from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.ui.cache import ReadCache, is_outage
 from coordinator.ui.pages import (
     alerts,
+    balancing,
     cron,
     events,
     latency,
@@ -47,7 +48,7 @@ from coordinator.ui.routing import Action, Done, PageRoute, View
 from coordinator.ui.security import HEADERS, LOOPBACK_HOSTS, SESSION_HEADER, STATUS, Sessions, check_source
 
 SECTIONS = [overview, workers, worker, releases, tasks, task, residents, users, threads]
-SECTIONS += [latency, cron, scaling, quotas, usage, alerts, events]
+SECTIONS += [latency, cron, balancing, scaling, quotas, usage, alerts, events]
 PAGES: list[PageRoute] = [page for section in SECTIONS for page in section.PAGES]
 ACTIONS: list[Action] = [action for section in SECTIONS for action in getattr(section, "ACTIONS", ())]
 

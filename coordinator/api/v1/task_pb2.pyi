@@ -3278,6 +3278,9 @@ class InstanceStats(_message.Message):
     EXCLUDED_REASON_FIELD_NUMBER: _builtins.int
     IS_DEDICATED_FIELD_NUMBER: _builtins.int
     APP_VERSION_FIELD_NUMBER: _builtins.int
+    UTILIZATION_PERCENT_FIELD_NUMBER: _builtins.int
+    WEIGHT_SHARE_FIELD_NUMBER: _builtins.int
+    RECENT_ATTEMPTS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The worker id."""
     slots: _builtins.int
@@ -3290,6 +3293,12 @@ class InstanceStats(_message.Message):
     """Whether it takes only P0 tasks."""
     app_version: _builtins.str
     """The version of the app's code: a hash of its source files."""
+    utilization_percent: _builtins.float
+    """As in its `InstanceStatus`."""
+    weight_share: _builtins.float
+    """Its share of the balancer's weights, from 0 to 1. Unset if the balancer has none."""
+    recent_attempts: _builtins.float
+    """The attempts that this dispatcher has lately sent to it. Each counts less as it ages."""
     def __init__(
         self,
         *,
@@ -3299,12 +3308,17 @@ class InstanceStats(_message.Message):
         excluded_reason: _builtins.str = ...,
         is_dedicated: _builtins.bool = ...,
         app_version: _builtins.str = ...,
+        utilization_percent: _builtins.float = ...,
+        weight_share: _builtins.float | None = ...,
+        recent_attempts: _builtins.float = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_weight_share", b"_weight_share", "weight_share", b"weight_share"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_version", b"app_version", "excluded_reason", b"excluded_reason", "id", b"id", "is_dedicated", b"is_dedicated", "running", b"running", "slots", b"slots"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_weight_share", b"_weight_share", "app_version", b"app_version", "excluded_reason", b"excluded_reason", "id", b"id", "is_dedicated", b"is_dedicated", "recent_attempts", b"recent_attempts", "running", b"running", "slots", b"slots", "utilization_percent", b"utilization_percent", "weight_share", b"weight_share"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__weight_share: _TypeAlias = _typing.Literal["weight_share"]  # noqa: Y015
+    _WhichOneofArgType__weight_share: _TypeAlias = _typing.Literal["_weight_share", b"_weight_share"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__weight_share) -> _WhichOneofReturnType__weight_share | None: ...
 
 Global___InstanceStats: _TypeAlias = InstanceStats  # noqa: Y015
 

@@ -6,14 +6,18 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict, dataclass, field
 from itertools import groupby
+from statistics import fmean
 from typing import Any, TypeVar
 
 from coordinator.api.v1.task_pb2 import GetPoolStatsResponse, PoolStats
 from coordinator.common.model.formatting import format_names
-from coordinator.features.tasks.model import CLASSES, NO_INSTANCE_ADVICE, QUEUES
+from coordinator.features.tasks.model import CLASSES, DEFAULT_PRIORITY, NO_INSTANCE_ADVICE, QUEUES
 from coordinator.features.tasks.router import describe_silent
 
 T = TypeVar("T")
+
+IDLE_ATTEMPTS = 0.1
+"""Recent attempts fade without ever reaching zero. Fewer than this count as no traffic."""
 
 
 class AtLeast(int):
@@ -58,6 +62,12 @@ class InstanceSummary:
     is_dedicated: bool = False
     app_version: str = ""
     """The version of the app's code: a hash of its source files."""
+    utilization_percent: float = 0.0
+    """As the balancers see it: averaged over about 15 s, and in steps of five."""
+    weight_share: float | None = None
+    """Its share of the balancer's weights, from 0 to 1; None if the balancer has no weights."""
+    traffic_share: float | None = None
+    """Its share of the pool's attempts in about the last 10 s; None if the pool is idle."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +88,13 @@ class PoolSummary:
     problems: list[str]
     silent_shards: list[int] = field(default_factory=list)
     """The shards that did not answer."""
+    class_balancers: dict[str, str] = field(default_factory=dict)
+    """Without `balancer`, the algorithm of each class that has had tasks, or else of the default class."""
+
+
+def describe_balancers(pool: PoolSummary) -> str:
+    """Name the algorithms that a pool uses, such as "least_response_time (P1), dynamic_weighted (P2)"."""
+    return pool.balancer or ", ".join(f"{balancer} ({name})" for name, balancer in pool.class_balancers.items())
 
 
 def describe_incomplete(silent_shards: Sequence[int]) -> str:
@@ -126,6 +143,13 @@ def _pool(dispatchers: Sequence[PoolStats], silent_shards: Sequence[int]) -> Poo
     queues = [_queue(dispatchers, name, silent_shards) for name in QUEUES]
     offers = [instance for each in dispatchers for instance in each.instances]
     zero = AtLeast() if silent_shards else 0
+    balancer = _first(each.balancer for each in dispatchers)
+    class_balancers = {} if balancer else _class_balancers(dispatchers)
+    # The dispatchers report the weights of the default class, which mean nothing to a pool without such tasks.
+    has_weights = bool(balancer) or CLASSES[DEFAULT_PRIORITY].name in class_balancers
+    weight_shares = _weight_shares(dispatchers) if has_weights else {}
+    attempts = sum(offer.recent_attempts for offer in offers)
+    is_idle = attempts < IDLE_ATTEMPTS
     instances = [
         InstanceSummary(
             id=group[0].id,
@@ -134,6 +158,9 @@ def _pool(dispatchers: Sequence[PoolStats], silent_shards: Sequence[int]) -> Poo
             excluded_reason=_first(offer.excluded_reason for offer in group),
             is_dedicated=any(offer.is_dedicated for offer in group),
             app_version=_first(offer.app_version for offer in group),
+            utilization_percent=max(offer.utilization_percent for offer in group),
+            weight_share=weight_shares.get(group[0].id),
+            traffic_share=None if is_idle else sum(offer.recent_attempts for offer in group) / attempts,
         )
         for group in _group(offers, lambda offer: offer.id)
     ]
@@ -152,7 +179,8 @@ def _pool(dispatchers: Sequence[PoolStats], silent_shards: Sequence[int]) -> Poo
         )
     return PoolSummary(
         name=dispatchers[0].pool,
-        balancer=_first(each.balancer for each in dispatchers),
+        balancer=balancer,
+        class_balancers=class_balancers,
         dispatchers=answered,
         instances=instances,
         slots=slots,
@@ -162,6 +190,22 @@ def _pool(dispatchers: Sequence[PoolStats], silent_shards: Sequence[int]) -> Poo
         problems=problems,
         silent_shards=list(silent_shards),
     )
+
+
+def _class_balancers(dispatchers: Sequence[PoolStats]) -> dict[str, str]:
+    used = {stats.priority for each in dispatchers for stats in each.classes if stats.started_total}
+    return {CLASSES[priority].name: CLASSES[priority].balancer for priority in sorted(used) or [DEFAULT_PRIORITY]}
+
+
+def _weight_shares(dispatchers: Sequence[PoolStats]) -> dict[str, float]:
+    """Average the dispatchers' weights by their traffic, because an idle one does not know who is slow."""
+    traffic = []
+    views = []
+    for dispatcher in dispatchers:
+        traffic.append(IDLE_ATTEMPTS + sum(each.recent_attempts for each in dispatcher.instances))
+        views.append({each.id: each.weight_share for each in dispatcher.instances if each.HasField("weight_share")})
+    instance_ids = {instance_id for view in views for instance_id in view}
+    return {each: fmean([view.get(each, 0.0) for view in views], traffic) for each in instance_ids}
 
 
 def _group(items: Iterable[T], key: Callable[[T], str]) -> list[list[T]]:

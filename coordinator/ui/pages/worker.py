@@ -16,7 +16,7 @@ from coordinator.ui.routing import Context, PageRoute, View, gather
 
 TASKS_READ = 1_000
 CHARTS = {
-    "CPU": ("%", {"Host": "host_cpu_percent", "This worker": "cpu_percent"}),
+    "Load": ("%", {"Utilization": "utilization", "Own CPU": "cpu_percent", "Host CPU": "host_cpu_percent"}),
     "Memory and disk": (
         "%",
         {"Host memory": "host_memory_percent", "This worker": "memory_percent", "Disk": "disk_percent"},

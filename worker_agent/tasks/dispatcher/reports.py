@@ -108,13 +108,19 @@ def _add_to_row(row: ClassStats, group: _Group) -> None:
 
 def _add_instances(stats: PoolStats, pool: Pool) -> None:
     running = Counter(claim.instance.id for claim in pool.claims if not claim.entry.is_resident)
+    now_s = pool.context.clock.monotonic()
+    weight_shares = pool.routing.weight_shares(now_s)
     for instance_id in sorted({*pool.routing.offers, *running}):
-        row = stats.instances.add(id=instance_id, running=running[instance_id])
+        row = stats.instances.add(
+            id=instance_id, running=running[instance_id], weight_share=weight_shares.get(instance_id)
+        )
         offer = pool.routing.offers.get(instance_id)
         if offer is None:
             row.excluded_reason = "disconnected"
         else:
             row.excluded_reason = pool.routing.excluded_reason(offer)
+            row.utilization_percent = offer.status.utilization_percent
+            row.recent_attempts = pool.routing.balancer.recent_picks(instance_id, now_s)
             row.slots = offer.status.slots
             row.is_dedicated = offer.status.is_dedicated
             row.app_version = offer.status.app_version[:VERSION_CHARS_MAX]

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0 as P0
 from coordinator.api.v1.dispatch_pb2 import InstanceStatus, PoolOffer
 from coordinator.features.tasks.balancing.pool import PoolBalancer, RouteRequest
-from coordinator.features.tasks.model import CLASSES
+from coordinator.features.tasks.model import CLASSES, DEFAULT_PRIORITY
 from coordinator.features.tasks.settings import PoolSettings
 from worker_agent.tasks.dispatcher.context import PoolContext
 from worker_agent.tasks.dispatcher.entries import QueueEntry
@@ -135,6 +135,13 @@ class Routing:
         algorithm = self._settings.balancer or CLASSES[entry.priority].balancer
         chosen = self.balancer.pick(algorithm, running, request=request, now_s=now_s)
         return self.offers[chosen] if chosen else None
+
+    def weight_shares(self, now_s: float) -> dict[str, float]:
+        """Return each instance's share of the weights for a task of the default class, if its balancer has weights."""
+        offers = [offer for offer in self.offers.values() if offer.status.slots and not offer.status.is_dedicated]
+        running = {offer.instance.id: offer.load.busy + offer.on_their_way for offer in offers}
+        algorithm = self._settings.balancer or CLASSES[DEFAULT_PRIORITY].balancer
+        return self.balancer.weight_shares(algorithm, running, now_s)
 
 
 def is_fit(offer: Offer, entry: QueueEntry) -> bool:

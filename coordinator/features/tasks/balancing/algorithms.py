@@ -163,3 +163,14 @@ PROPORTIONAL: tuple[Algorithm, ...] = (
     power_of_two,
 )
 ALGORITHMS = {algorithm.__name__: algorithm for algorithm in GREEDY + PROPORTIONAL}
+
+
+def weights_of(algorithm: Algorithm, candidates: Sequence[Candidate]) -> list[float] | None:
+    """Return the weights by which an algorithm divides the tasks, or None if it has none."""
+    if algorithm is dynamic_weighted:
+        return dynamic_weights(candidates)
+    if algorithm is weighted_round_robin:
+        return [each.capacity for each in candidates]
+    if algorithm is consistent_hash:
+        return [each.status.weight or 1 for each in candidates]
+    return None

@@ -27,6 +27,7 @@ from coordinator.features.tasks.balancing.algorithms import (
     RouteRequest,
     consistent_hash,
     unit_hash,
+    weights_of,
 )
 from coordinator.features.tasks.settings import PoolSettings
 
@@ -48,6 +49,8 @@ REPORT_S = 10.0
 """How long an ejection's failures are still reported. Any longer, and a dispatcher that ejected an instance late would
 make the others eject it a second time for the same failures."""
 FAILING_USERS_MAX = 1_000
+RECENT_S = 10.0
+"""The time constant with which a pick fades from an instance's share of the traffic."""
 WARMTH_MIN = 0.1
 PANIC_PERCENT = 50
 """If a smaller share of instances is routable, ejected and degraded instances receive tasks again."""
@@ -66,6 +69,9 @@ class _Instance(Candidate):
     ejected_until_s: float | None = None
     warming_since_s: float = -math.inf
     excluded_reason: str = ""
+    recent_picks: float = 0.0
+    """As of `picked_at_s`."""
+    picked_at_s: float = -math.inf
 
 
 class PoolBalancer:
@@ -132,16 +138,7 @@ class PoolBalancer:
 
         `free` maps the instances that have a slot for the task to their number of running tasks.
         """
-        self._refresh(now_s)
-        candidates = []
-        for instance_id, running in free.items():
-            instance = self._instances.get(instance_id)
-            if instance is not None and not instance.excluded_reason:
-                instance.running = running
-                instance.needs_sample = self._is_stale(instance)
-                if not instance.last_result:
-                    instance.response_ms = self._mean_ms
-                candidates.append(instance)
+        candidates = self._routable(free, now_s)
         if not candidates:
             return None
         choose = ALGORITHMS[algorithm]
@@ -151,13 +148,45 @@ class PoolBalancer:
             candidates = self._apply_slow_start(candidates, choose, request, now_s)
         chosen = choose(candidates, request, self._rng) if len(candidates) > 1 else candidates[0]
         chosen.last_pick = self._picks = self._picks + 1
+        instance = self._instances[chosen.id]
+        instance.recent_picks = self.recent_picks(chosen.id, now_s) + 1
+        instance.picked_at_s = now_s
         return chosen.id
+
+    def recent_picks(self, instance_id: str, now_s: float) -> float:
+        """Return about how often a known instance was chosen in the last `RECENT_S`."""
+        instance = self._instances[instance_id]
+        return instance.recent_picks * math.exp((instance.picked_at_s - now_s) / RECENT_S)
+
+    def weight_shares(self, algorithm: str, running: Mapping[str, int], now_s: float) -> dict[str, float]:
+        """Return the share of the weights of each instance in `running`, or nothing if the algorithm has none."""
+        candidates = self._routable(running, now_s)
+        weights = weights_of(ALGORITHMS[algorithm], candidates) if candidates else None
+        if weights is None:
+            return {}
+        total = sum(weights)
+        shares = {each.id: weight / total for each, weight in zip(candidates, weights, strict=True)}
+        return dict.fromkeys(running, 0.0) | shares
 
     def excluded_reason(self, instance_id: str, now_s: float) -> str:
         """Return why an instance receives no tasks, or "" if it is routable."""
         self._refresh(now_s)
         instance = self._instances.get(instance_id)
         return "not connected" if instance is None else instance.excluded_reason
+
+    def _routable(self, running_by_id: Mapping[str, int], now_s: float) -> list[_Instance]:
+        """Return those of some instances that may receive tasks, brought up to date for an algorithm."""
+        self._refresh(now_s)
+        candidates = []
+        for instance_id, running in running_by_id.items():
+            instance = self._instances.get(instance_id)
+            if instance is not None and not instance.excluded_reason:
+                instance.running = running
+                instance.needs_sample = self._is_stale(instance)
+                if not instance.last_result:
+                    instance.response_ms = self._mean_ms
+                candidates.append(instance)
+        return candidates
 
     def _is_stale(self, instance: _Instance) -> bool:
         return not instance.last_result or self._results - instance.last_result > STALE_ROUNDS * len(self._instances)

@@ -15,7 +15,13 @@ from coordinator.common.console.table import Column, facts, paragraph, table
 from coordinator.features.tasks.history import LogLine, Overview, Retraction, Step, decode_value, shorten
 from coordinator.features.tasks.model import CLASSES, DEFAULT_PRIORITY, NEVER_MS
 from coordinator.features.tasks.model_calls import ModelCall
-from coordinator.features.tasks.summary import AtLeast, PoolSummary, QueueSummary, describe_incomplete
+from coordinator.features.tasks.summary import (
+    AtLeast,
+    PoolSummary,
+    QueueSummary,
+    describe_balancers,
+    describe_incomplete,
+)
 
 NO_APPLICATION = "no application is registered; start a worker with --app MODULE:APP"
 PAYLOAD_CHARS_MAX = 500
@@ -303,12 +309,12 @@ def pools_table(pools: Sequence[PoolSummary]) -> str:
             if isinstance(pool.slots, AtLeast)
             else f"{sum(not instance.excluded_reason for instance in pool.instances)}/{len(pool.instances)}",
             *map(str, (pool.slots, pool.running, pool.waiting, pool.dead)),
-            pool.balancer or "by_class",
+            describe_balancers(pool),
         ]
         for pool in pools
     ]
     counts = _numbers("INSTANCES", "SLOTS", "RUNNING", "WAITING", "DEAD")
-    columns = [Column("POOL"), *counts, Column("BALANCER")]
+    columns = [Column("POOL"), *counts, Column("BALANCER", wrap=True)]
     return _with_warnings(pool_problems(pools), table(columns, rows) if rows else NO_APPLICATION)
 
 
@@ -320,11 +326,15 @@ def pool_text(pool: PoolSummary) -> str:
             each.app_version or NOTHING,
             str(each.slots),
             str(each.running),
+            f"{each.utilization_percent:.0f}%",
+            NOTHING if each.weight_share is None else f"{each.weight_share:.0%}",
+            NOTHING if each.traffic_share is None else f"{each.traffic_share:.0%}",
             each.excluded_reason or ("P0 only" if each.is_dedicated else "ready"),
         ]
         for each in pool.instances
     ]
-    columns = [Column("INSTANCE"), Column("VERSION"), *_numbers("SLOTS", "RUNNING"), Column("STATUS", wrap=True)]
+    numbers = _numbers("SLOTS", "RUNNING", "UTILIZATION", "WEIGHT", "TRAFFIC")
+    columns = [Column("INSTANCE"), Column("VERSION"), *numbers, Column("STATUS", wrap=True)]
     empty = "the instances are unknown" if isinstance(pool.slots, AtLeast) else "no instance is connected"
     return join_sections(pools_table([pool]), table(columns, rows) if rows else empty)
 

@@ -36,6 +36,9 @@ def list_pools(session: Session) -> None:
 def show(session: Session, pool: str) -> None:
     """Show a pool's instances, their code versions, and why any of them gets no tasks.
 
+    WEIGHT is an instance's share of the balancer's weights, if that has any. TRAFFIC is its share of the tasks of
+    about the last ten seconds.
+
     \b
     Example:
       clusterctl pools show gpt

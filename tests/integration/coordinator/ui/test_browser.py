@@ -39,6 +39,7 @@ SECTIONS = (
     "Users",
     "Latency",
     "Cron",
+    "Balancing",
     "Scaling",
     "Quotas",
     "Usage",

@@ -128,6 +128,7 @@ def test_empty_pages_and_bad_input_are_explained(url: str, secret: str) -> None:
     assert {visitor.get(path).status_code for path in PATHS} == {200}
     assert {visitor.post(f"/actions/{action.name}").status_code for action in ACTIONS} <= {400, 404, 409}
     for path, expected in {
+        "/balancing": "Algorithm: ",
         "/cron": "clusterctl cron apply",
         "/scaling": "clusterctl dev --demo",
         "/scaling?users=1e99": "invalid users",

@@ -8,7 +8,10 @@ from typing import Any
 import pytest
 
 from coordinator.api.v1.dispatch_pb2 import InstanceStatus
+from coordinator.api.v1.task_pb2 import GetPoolStatsResponse
 from coordinator.features.tasks.balancing.algorithms import Candidate, RouteRequest, dynamic_weighted
+from coordinator.features.tasks.cli.formatting import pool_text
+from coordinator.features.tasks.summary import summarize_pools
 from tests.support.drivers.owner import Fleet
 
 
@@ -58,3 +61,36 @@ def test_a_streamed_reply_is_judged_by_its_first_output() -> None:
         fleet.wait(after_s)
         fleet.finish()
     assert fleet.holder(fleet.submit()) == holders[0] != holders[1]
+
+
+def show(fleet: Fleet) -> str:
+    (pool,) = summarize_pools(GetPoolStatsResponse(pools=[fleet.stats()]))
+    return " ".join(pool_text(pool).split())
+
+
+def test_a_pool_shows_utilization_weights_and_recent_traffic() -> None:
+    """The traffic fades once the pool is idle."""
+    fleet = Fleet(balancer="weighted_round_robin")
+    fleet.attach("a", 30, utilization_percent=40)
+    fleet.attach("b", 10)
+    fleet.attach("c", 10, is_draining=True)
+    for _ in range(8):
+        fleet.submit()
+        fleet.finish()
+    assert "40% 75% 75% ready" in show(fleet)
+    assert "0% 0% 0% draining" in show(fleet)
+    fleet.wait(60)
+    assert "40% 75% - ready" in show(fleet)
+
+
+@pytest.mark.parametrize(
+    ("priority", "algorithm", "weight"), [("P2", "dynamic_weighted", "100%"), ("P3", "round_robin", "-")]
+)
+def test_a_pool_names_the_algorithm_that_its_tasks_use(priority: str, algorithm: str, weight: str) -> None:
+    """One that has no weights shows none."""
+    fleet = Fleet()
+    fleet.attach()
+    fleet.submit(priority=priority)
+    fleet.assigned[0].report(started_unix_ms=fleet.clock.wall_ms())
+    assert f"{algorithm} ({priority})" in show(fleet)
+    assert f"0% {weight} 100% ready" in show(fleet)
