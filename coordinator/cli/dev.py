@@ -16,7 +16,6 @@ from pathlib import Path
 
 import click
 
-from coordinator.client import ClusterClient
 from coordinator.common.config.environment import CONFIG_VARIABLE
 from coordinator.common.config.loader import CONFIG_NAME, load
 from coordinator.common.console.output import echo, join_lines
@@ -24,20 +23,22 @@ from coordinator.common.console.session import Session, pass_session
 from coordinator.common.console.table import paragraph
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.extras import check_extra
-from coordinator.common.rpc.locator import quickstart_config, state_directory
+from coordinator.common.rpc.locator import quickstart_config
 from coordinator.common.runtime.sources import DATA_FILES_VARIABLE, TERMINAL_VARIABLE
-from coordinator.dev import check, demo, quickstart
+from coordinator.dev import check, quickstart
 from coordinator.dev.app import EXAMPLE_APP, Schemas, example_commands, inspect_app
 from coordinator.dev.auto_reload import reloading_on_change
 from coordinator.dev.consul_agent import DEFAULT_PORTS, ConsulAgent
 from coordinator.dev.daemons import program
-from coordinator.dev.dashboard import background_dashboard
+from coordinator.dev.dashboard import background_dashboard, running_dashboard
 from coordinator.dev.data_files import DataFiles
+from coordinator.dev.demo import tour
 from coordinator.dev.errors import LocalError, optional
 from coordinator.dev.local_cluster import LocalCluster, WaitTimeout
 from coordinator.dev.machine import load_config
 from coordinator.dev.stand_in import running_stand_in
 from coordinator.dev.terminal import Terminal
+from coordinator.features.auth.tokens.sign_in import sign_in_link
 from coordinator.features.quotas.policy import describe_user_budget
 
 DASHBOARD_PORT = 7100
@@ -70,7 +71,7 @@ KEYS_MIN = 1_000
     "--demo",
     "is_demo",
     is_flag=True,
-    help="Show autoscaling under a rising and falling load. Uses its own default directory.",
+    help="Narrate a five-minute tour of a temporary cluster: loops, scaling, balancing, moves and failover.",
 )
 @click.option("--check", "is_check", is_flag=True, help="Test a temporary cluster on free ports, then exit 0 or 1.")
 @click.option(
@@ -116,8 +117,8 @@ def dev(
         raise click.UsageError("dev creates its own cluster; use --dir instead of --config or --address")
     if is_check and (app or consul or uses_stand_in or workers):
         raise click.UsageError("--check cannot be combined with --app, --consul, --stand-in or --workers")
-    if is_demo and (app or is_check):
-        raise click.UsageError("--demo cannot be combined with --app or --check")
+    if is_demo and (app or is_check or uses_stand_in or workers):
+        raise click.UsageError("--demo cannot be combined with --app, --check, --stand-in or --workers")
     if keys and not is_check:
         raise click.UsageError("--keys requires --check")
     directory = directory.expanduser().absolute() if directory else None
@@ -127,7 +128,8 @@ def dev(
         if is_check:
             return 0 if _run_check(directory, _read_keys(keys)) else 1
         if is_demo:
-            directory, app, workers = directory or state_directory() / "demo", EXAMPLE_APP, workers or demo.WORKERS
+            _run_demo(directory, use_consul=consul)
+            return 0
         # It starts first, because an app may create its clients when it is imported.
         with running_stand_in() if uses_stand_in else contextlib.nullcontext("") as stand_in_url:
             _run_cluster(
@@ -135,7 +137,6 @@ def dev(
                 app=app,
                 workers=workers,
                 use_consul=consul,
-                is_demo=is_demo,
                 is_full=full,
                 stand_in_url=stand_in_url,
             )
@@ -168,7 +169,6 @@ def _run_cluster(
     app: str | None,
     workers: int | None,
     use_consul: bool,
-    is_demo: bool,
     is_full: bool,
     stand_in_url: str,
 ) -> None:
@@ -180,10 +180,7 @@ def _run_cluster(
         )
     count = workers or (len(saved.workers) if saved else 3 if is_full else 1)
     worker_ids = [f"w{number}" for number in range(1, count + 1)]
-    consul = ConsulAgent(directory / "consul", ports=DEFAULT_PORTS) if use_consul else None
-    if consul:  # The daemons must use this agent, not the one that the shell is set up for.
-        for name in [name for name in os.environ if name.startswith("CONSUL_")]:
-            del os.environ[name]
+    consul = _own_consul(directory, DEFAULT_PORTS) if use_consul else None
     config = quickstart.with_workers(saved or quickstart.default_config(is_full=is_full), count)
     config = quickstart.with_discovery(config, consul.address if consul else None)
     if is_full and not saved and not app:
@@ -191,7 +188,6 @@ def _run_cluster(
     app = app or config.worker.app or EXAMPLE_APP
     tasks, _, cross_user_pools = inspect_app(app)
     config = quickstart.with_cross_user_instances(config, cross_user_pools)
-    config = demo.configure(config) if is_demo else config
     quickstart.check_not_in_use(directory, config, [*(master.id for master in config.masters), *worker_ids])
     if config != saved:
         quickstart.save_directory(directory, config)
@@ -206,21 +202,17 @@ def _run_cluster(
         for worker_id in worker_ids:  # Not saved, because the next start may be from another directory.
             cluster.process(worker_id).arguments = ("--app", app)
         os.environ["CLUSTER__WORKER__APP"] = app  # The masters need it for a pool that none of these workers serves.
-        if not is_demo:
-            os.environ[TERMINAL_VARIABLE] = terminal.endpoint
-            os.environ[DATA_FILES_VARIABLE] = data_files.endpoint
+        os.environ[TERMINAL_VARIABLE] = terminal.endpoint
+        os.environ[DATA_FILES_VARIABLE] = data_files.endpoint
         try:
             cluster.start([*cluster.master_ids, *worker_ids])
-            client = cluster.client(timeout_s=2.0)  # Short, so that the demo reports an outage instead of freezing.
+            client = cluster.client(timeout_s=2.0)  # Short, so that a daemon's exit is noticed soon.
             quickstart.wait_serving(cluster, client, worker_ids)
             with optional("users keep the default daily budget until you start this command again"):
                 quickstart.use_dev_quotas(cluster.client())
             with optional("see `clusterctl status`"):
                 echo(_summary(cluster, worker_ids, consul=consul, app=app, tasks=tasks, stand_in_url=stand_in_url))
-            if is_demo:
-                _show_demo(cluster, client)
-            else:
-                _develop(cluster, worker_ids, data_files=data_files, terminal=terminal)
+            _develop(cluster, worker_ids, data_files=data_files, terminal=terminal)
         except KeyboardInterrupt:
             echo(join_lines("", "stopping"))
         finally:
@@ -228,10 +220,48 @@ def _run_cluster(
     echo(f"stopped; the data remains in {directory}")
 
 
-def _show_demo(cluster: LocalCluster, client: ClusterClient) -> None:
-    with background_dashboard(cluster, DASHBOARD_PORT, say=echo):
-        for line in demo.run(client):
-            echo(line)
+def _own_consul(directory: Path, ports: Sequence[int] = ()) -> ConsulAgent:
+    # The daemons must use this agent, not the one that the shell is set up for.
+    for name in [name for name in os.environ if name.startswith("CONSUL_")]:
+        del os.environ[name]
+    return ConsulAgent(directory / "consul", ports=ports)
+
+
+def _run_demo(directory: Path | None, *, use_consul: bool) -> None:
+    """Run the tour on free ports. Its cluster must be new, because the tour changes it."""
+    if directory and directory.exists() and any(directory.iterdir()):
+        raise LocalError(f"{directory} is not empty; --demo needs a new directory")
+    advice = f"see {directory / 'logs'}" if directory else "run with --dir DIR to keep the logs"
+    with contextlib.ExitStack() as stack:
+        directory = directory or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="coordinator-demo-")))
+        echo(f"starting three masters and three workers in {directory}")
+        consul = stack.enter_context(_own_consul(directory)) if use_consul else None
+        address = consul.address if consul else None
+        cluster = LocalCluster(directory, change=lambda new: quickstart.with_discovery(tour.configure(new), address))
+        stack.enter_context(cluster)
+        try:
+            _show_demo(cluster, consul)
+        except KeyboardInterrupt:
+            echo(join_lines("", "stopping"))
+        except (LocalError, WaitTimeout, CoordinatorError) as error:
+            raise LocalError(f"the demo failed: {error}; {advice}") from None
+        finally:
+            stop_cluster(cluster)
+
+
+def _show_demo(cluster: LocalCluster, consul: ConsulAgent | None) -> None:
+    cluster.start()
+    client = cluster.client()
+    quickstart.wait_serving(cluster, client, cluster.worker_ids)
+    with running_dashboard(cluster, DASHBOARD_PORT) as address:
+        echo(f"Dashboard: {sign_in_link(client.tokens, address)} (signs you in once, within 15 minutes)")
+        if consul:
+            echo(f"Consul:    {consul.ui_url} (the masters and workers, with their health checks)")
+        echo(f"Commands:  {_clusterctl(cluster)} status")
+        tour.Tour(cluster, f"http://{address}", say=echo).run()
+        echo(join_lines("", "The tour is over, and the cluster is yours to explore. Ctrl-C stops everything."))
+        while True:
+            time.sleep(60)
 
 
 def _develop(cluster: LocalCluster, worker_ids: Sequence[str], *, data_files: DataFiles, terminal: Terminal) -> None:
@@ -268,7 +298,7 @@ def _summary(
         "Try, in another terminal:",
         *(f"  {command} {example}" for example in examples),
         "",
-        f"{'Saving a file reloads the app. ' * (TERMINAL_VARIABLE in os.environ)}Ctrl-C stops everything.",
+        "Saving a file reloads the app. Ctrl-C stops everything.",
     )
 
 

@@ -45,7 +45,7 @@ class Questions:
             task.signal("approval", is_approved := number % 2 == 0)
             if (result := task.result(timeout_s=READY_TIMEOUT_S)) != is_approved:
                 raise LocalError(f"task {task.id} returned {result!r} after the signal {is_approved!r}")
-            verify_history(user, _read_log(self._client, user, "confirmations"), [f"May I, {user}?", is_approved])
+            verify_history(user, read_log(self._client, user, "confirmations"), [f"May I, {user}?", is_approved])
         return waited_s
 
     def _wait_until_waiting(self) -> None:
@@ -82,7 +82,7 @@ def converse_during(client: ClusterClient, fault: Callable[[], None]) -> int:
             done.set()
     for conversation, (user, transcript) in zip(conversations, transcripts.items(), strict=True):
         conversation.result()
-        verify_history(user, _read_log(client, user, "history"), transcript)
+        verify_history(user, read_log(client, user, "history"), transcript)
     return sum(map(len, transcripts.values())) // 2
 
 
@@ -93,7 +93,7 @@ def verify_history(user: str, history: Sequence[object], transcript: Sequence[ob
             raise LocalError(f"entry {index} in the history of {user} is {stored!r}; expected {expected!r}")
 
 
-def _read_log(client: ClusterClient, user: str, key: str) -> list[object]:
+def read_log(client: ClusterClient, user: str, key: str) -> list[object]:
     return [json.loads(value) for page in client.state.pages(user, key) for value in page.values]
 
 

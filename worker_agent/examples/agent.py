@@ -35,5 +35,5 @@ async def confirm(ctx: Context, question: str) -> bool:
 
 @app.task(pool="gpt")
 async def think(seconds: float) -> None:
-    """Occupy a slot like a slow model call. `clusterctl dev --demo` uses this as its load."""
+    """Occupy a slot like a slow model call."""
     await asyncio.sleep(seconds)

@@ -9,7 +9,6 @@ from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
-import psutil
 import pytest
 
 from coordinator.api.records import ScalingDecision, ScalingStatus
@@ -234,21 +233,6 @@ def test_a_pool_without_a_healthy_instance_is_replaced(tmp_path: Path) -> None:
         freeze(frozen)
         wait_until(lambda: "emergency" in [each.rule for each in pool.history()], "the emergency is recorded")
         assert pool.client.tasks.submit("hold", {"until": "."}).result(WAIT_S) != frozen
-
-
-@pytest.mark.full
-def test_the_demo_grows_its_pool_and_leaves_no_process(tmp_path: Path) -> None:
-    """The rising load adds an instance, which Ctrl-C also stops."""
-    save_directory(tmp_path / "demo", make_config(1, 1))
-    demo = Running(tmp_path / "demo", tmp_path / "log", "--demo", "--workers", "1")
-    try:
-        demo.wait_for("1 -> ")
-        demo.wait_for("      2  #")
-        processes = psutil.Process(demo.process.pid).children(recursive=True)
-    finally:
-        assert demo.end(signal.SIGTERM) == 0
-    _, alive = psutil.wait_procs(processes, timeout=WAIT_S)
-    assert [each for each in alive if each.status() != psutil.STATUS_ZOMBIE] == []
 
 
 @pytest.mark.full

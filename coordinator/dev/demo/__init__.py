@@ -1,0 +1,1 @@
+"""`clusterctl dev --demo`: a narrated tour of a real cluster under load."""
