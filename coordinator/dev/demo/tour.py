@@ -104,7 +104,13 @@ class Tour:
         self._begin("3. A slow worker loses traffic", page="balancing")
         self._users.slow_worker_pid = self._cluster.process(SLOW_WORKER).process_id
         self._tell(f"{SLOW_WORKER} now takes ten times as long to begin a reply. It still passes its health checks.")
-        took_s = self._watch("the slow worker is avoided", lambda: self._traffic().get(SLOW_WORKER, 0) < 0.1)
+
+        def is_avoided() -> bool:
+            # The traffic can dip by chance. The weight shows that the dispatchers have noticed.
+            slow = [each for each in self._pool().instances if each.id == SLOW_WORKER]
+            return any((each.weight_share or 0) < 0.15 and (each.traffic_share or 0) < 0.1 for each in slow)
+
+        took_s = self._watch("the slow worker is avoided", is_avoided)
         self._tell(f"After {took_s:.0f} s, {SLOW_WORKER} gets less than a tenth of the turns:")
         self._show_pool()
         self._users.slow_worker_pid = None
@@ -199,7 +205,11 @@ class Tour:
             return
         self._report_at_s = time.monotonic() + REPORT_S
         pool = self._pool()
-        shares = ", ".join(f"{each.id} {each.traffic_share or 0:.0%}" for each in pool.instances)
+        traffic: dict[str, float] = {}
+        for each in pool.instances:
+            name = each.id if each.id in self._cluster.worker_ids else "autoscaled"
+            traffic[name] = traffic.get(name, 0) + (each.traffic_share or 0)
+        shares = _list(f"{name} {share:.0%}" for name, share in traffic.items())
         self._tell(f"| {pool.running} of {pool.slots} slots busy, {pool.waiting} waiting; traffic: {shares}")
 
     def _show_pool(self) -> None:

@@ -9,6 +9,7 @@ import pytest
 import requests
 
 from tests.integration.coordinator.dev.test_quickstart import Running
+from tests.support.samples import block
 from tests.support.waiting import WAIT_S
 
 pytestmark = pytest.mark.campaign
@@ -20,7 +21,8 @@ TOUR_TIMEOUT_S = 600
 def test_the_demo_plays_every_scene(tmp_path: Path, consul_binary: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """No request fails, its links work, and it leaves no process."""
     monkeypatch.setenv("PATH", str(consul_binary.parent), prepend=os.pathsep)
-    demo = Running(tmp_path / "demo", tmp_path / "log", "--demo", "--consul")
+    assert block("README.md", "Watch it work").startswith("tools/quickstart --demo ")
+    demo = Running(tmp_path / "demo", tmp_path / "log", "--full", "--demo", "--consul")
     try:
         demo.wait_for("The pool has grown", TOUR_TIMEOUT_S)
         processes = psutil.Process(demo.process.pid).children(recursive=True)
