@@ -56,7 +56,10 @@ class CapacityMeter:
         self.instances_used_peak = self._used_peak.add(now_s, min(used, tasks / TASKS_MIN))
 
         if self.has_enough_tasks and used >= self._measurable_share * ready:
-            self._usual_capacity = tasks / used
+            # On the way to saturation, the medians would ask for too small a step, and its cooldown delay the rest.
+            is_filling = share >= SATURATED_SHARE and used < SATURATED_SHARE * ready
+            if not is_filling:
+                self._usual_capacity = tasks / used
         elif used:
             # Much of a quiet instance's load is its own, so this shows only that at least so many tasks fit.
             self._usual_capacity = max(self._usual_capacity, tasks / used)

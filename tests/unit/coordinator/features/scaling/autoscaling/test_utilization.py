@@ -67,6 +67,16 @@ def test_a_tenfold_rise_is_met_in_one_step_and_undone() -> None:
     assert sizes[-1] == 1
 
 
+def test_a_gradual_rise_is_met_in_one_step() -> None:
+    """These are the readings of a real instance, whose utilization followed its turns by a few seconds."""
+    pool = ChatPool(1, fitting=33)
+    pool.chat(60, 3, app_utilization=25)
+    for turns, percent in ((12, 25), (24, 51), (33, 81), (40, 94)):
+        pool.chat(2, turns, app_utilization=percent)
+    pool.chat(20, 45)
+    assert [after for _, after, _ in pool.changes] == [3]
+
+
 def test_the_end_of_a_peak_adds_nothing() -> None:
     """A rise and a fall together look like a burst, for which the pool would keep headroom."""
     pool = ChatPool(4)
