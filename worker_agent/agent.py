@@ -78,6 +78,7 @@ from worker_agent.data.users.service import UserService
 from worker_agent.link.client import Links
 from worker_agent.link.relay import Relays
 from worker_agent.load.meter import UtilizationMeter
+from worker_agent.load.shard_rates import ShardRates
 from worker_agent.load.utilization import AppLoad
 from worker_agent.process.cgroup_limits import read_limits
 from worker_agent.process.confinement.plan import app_directory, plan_confinement, releases_directory
@@ -600,10 +601,13 @@ class WorkerAgent:
 
     async def _report_shard_stats(self) -> None:
         """Report shard statistics to the leader periodically."""
+        loop = asyncio.get_running_loop()
+        rates = ShardRates(self._state.core.operations, lambda place: self._shards.locate(place).shard_id, loop.time())
         while True:
             await self._activity.next_tick(self._slowdown * STATS_INTERVAL_S)
             report = self._upkeep.add_to(await self._shards.stats())
             self._jobless_loops.add_to(report)
+            rates.add_to(report, loop.time())
             self._driver.report_stats(report)
             if report.copies or any(stats.copy_rows for stats in report.shards):
                 self._activity.note()

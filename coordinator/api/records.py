@@ -1201,6 +1201,8 @@ class GetStatusResponse(Record, proto="cluster.GetStatusResponse"):
     app_errors: Mapping[str, str] = field(default_factory=dict)
     """By worker id, why its app cannot start. The errors may quote secrets, so they are empty except for
     operators."""
+    problems_naming_users: Sequence[str] = field(default_factory=list)
+    """Those of the problems that may name a user. A stateless instance gets them in neither list."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -2104,6 +2106,10 @@ class ShardStats(Record, proto="session.ShardStats"):
     """The user who has more than half of the bytes of a shard above 128 MiB, if there is one."""
     loops_without_job: Sequence[str] = field(default_factory=list)
     """The tasks of the loops that its users have enabled, and whose cron job is missing or paused."""
+    operations_per_s: float = 0.0
+    """Recent reads, writes and messages of running tasks, such as streamed output, per second."""
+    busiest_users: Mapping[str, float] = field(default_factory=dict)
+    """The part of that rate that each of its five busiest users causes."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -2131,7 +2137,8 @@ class ListShardsResponse(Record, proto="cluster.ListShardsResponse"):
     generation: int = 0
     """Raft index of the state that was read."""
     stats: Sequence[ShardStats] = field(default_factory=list)
-    """Set if `with_stats` was requested. Omits shards whose primary has not reported yet."""
+    """Set if `with_stats` was requested. Omits shards whose primary has not reported yet. A stateless instance
+    gets no user ids."""
     health: Sequence[ShardHealth] = field(default_factory=list)
     """Availability and spare copies of each shard; sent together with the statistics."""
     addresses: Mapping[str, str] = field(default_factory=dict)
@@ -2494,6 +2501,14 @@ class MergeShardsResponse(Record, proto="cluster.MergeShardsResponse"):
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class MoveShardResponse(Record, proto="cluster.MoveShardResponse"):
+    """Response for MoveShard."""
+
+    move_ids: Sequence[int] = field(default_factory=list)
+    """The shard's move, and that of the shard given in return, if any. Empty if the worker already is the primary."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
 class CapacityPlan(Record, proto="metrics.CapacityPlan"):
     """Total resources. Those that cannot be measured are unset."""
 
@@ -2547,6 +2562,8 @@ class LoadChange(Record, proto="cluster.LoadChange"):
     """Primaries now."""
     primaries_after: int = 0
     """Primaries after the whole plan."""
+    operations_per_s: float = 0.0
+    """The sum of ShardStats.operations_per_s over its primaries now."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -2567,6 +2584,8 @@ class PlanRebalanceResponse(Record, proto="cluster.PlanRebalanceResponse"):
     """Share of the key space that the plan copies, 0 to 1."""
     paused: bool = False
     """True while rebalancing is paused. Repairs and drains continue."""
+    traffic_peak_to_average: float = 0.0
+    """The ratio of the highest weighted rate of operations to the average; 0 without traffic."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

@@ -23,7 +23,9 @@ LOAD_COLUMNS = (
     Column("AFTER", right=True),
     Column("PRIMARIES NOW", right=True),
     Column("AFTER", right=True),
+    Column("OPS/S", right=True),
 )
+UNEVEN_PEAK_TO_AVERAGE = 1.25
 
 
 def loads_table(loads: Iterable[records.LoadChange]) -> str:
@@ -36,10 +38,21 @@ def loads_table(loads: Iterable[records.LoadChange]) -> str:
             str(load.replicas_after),
             str(load.primaries_before),
             str(load.primaries_after),
+            f"{load.operations_per_s:.1f}",
         ]
         for load in loads
     ]
     return table(LOAD_COLUMNS, rows)
+
+
+def traffic_text(plan: records.PlanRebalanceResponse) -> str:
+    """Say how evenly the operations are spread, which the counts of replicas do not show."""
+    if not plan.traffic_peak_to_average:
+        return "traffic: none reported"
+    text = f"traffic: peak to average {plan.traffic_peak_to_average:.3f}"
+    if plan.traffic_peak_to_average > UNEVEN_PEAK_TO_AVERAGE:
+        return f"{text}, which is uneven; see `clusterctl shards top`"
+    return text
 
 
 def plan_text(plan: records.PlanRebalanceResponse) -> str:
@@ -51,13 +64,13 @@ def plan_text(plan: records.PlanRebalanceResponse) -> str:
         now = sum(1 for move in plan.moves if move.within_budget)
         lines += [
             f"{len(plan.moves)} moves, {now} at once; they copy {percent(plan.key_share_moved)} of the key space",
-            f"peak to average {plan.peak_to_average_before:.3f} now, {plan.peak_to_average_after:.3f} after",
+            f"replicas: peak to average {plan.peak_to_average_before:.3f} now, {plan.peak_to_average_after:.3f} after",
             "",
             planned_moves_table(plan.moves),
         ]
     else:
-        lines.append(f"nothing to move; peak to average {plan.peak_to_average_before:.3f}")
-    return join_lines(*lines, "", loads_table(plan.loads))
+        lines.append(f"replicas: nothing to move; peak to average {plan.peak_to_average_before:.3f}")
+    return join_lines(*lines, traffic_text(plan), "", loads_table(plan.loads))
 
 
 def activity_text(plan: records.PlanRebalanceResponse, moves: records.ListMovesResponse) -> str:
@@ -66,7 +79,8 @@ def activity_text(plan: records.PlanRebalanceResponse, moves: records.ListMovesR
     lines += [
         f"rebalancing is {'paused: only repairs and drains start' if plan.paused else 'on'}",
         f"{len(moves.moves)} moves in progress, {len(plan.moves)} more planned",
-        f"peak to average {plan.peak_to_average_before:.3f}",
+        f"replicas: peak to average {plan.peak_to_average_before:.3f}",
+        traffic_text(plan),
     ]
     if moves.moves:
         lines += ["", moves_table(moves.moves, moves.progress)]

@@ -8,6 +8,7 @@ import click
 
 from coordinator.api import records
 from coordinator.cli.recovery import describe_copy, discard, recover
+from coordinator.cli.traffic import move, top
 from coordinator.client import ClusterClient
 from coordinator.common.console.completion import NODE, IntegerType
 from coordinator.common.console.formatting import (
@@ -33,6 +34,7 @@ COLUMNS = (
     Column("KEYS", right=True),
     Column("USERS", right=True),
     Column("SIZE", right=True),
+    Column("OPS/S", right=True),
     Column("EPOCH", right=True),
     Column("PRIMARY"),
     Column("IN SYNC", wrap=True),
@@ -74,6 +76,7 @@ def shards_table(shards: Iterable[records.Shard], all_stats: Iterable[records.Sh
             percent(share(shard.lo, shard.hi)),
             str(by_shard[shard.id].users) if shard.id in by_shard else NOTHING,
             size(by_shard[shard.id].bytes) if shard.id in by_shard else NOTHING,
+            f"{by_shard[shard.id].operations_per_s:.1f}" if shard.id in by_shard else NOTHING,
             str(shard.epoch),
             shard.primary or NOTHING,
             names(shard.in_sync),
@@ -95,6 +98,7 @@ def shard_text(shard: records.Shard, stats: records.ShardStats | None, health: r
             ("range", f"{range_text(shard.lo, shard.hi)} ({percent(share(shard.lo, shard.hi))} of the key space)"),
             ("users", str(stats.users) if stats is not None else "unknown"),
             ("size", size(stats.bytes) if stats is not None else "unknown"),
+            ("operations", f"{stats.operations_per_s:.1f}/s" if stats is not None else "unknown"),
             ("epoch", str(shard.epoch)),
             ("generation", str(shard.generation)),
             ("primary", shard.primary or NOTHING),
@@ -132,14 +136,14 @@ def locations_table(locations: Iterable[records.Location]) -> str:
 
 @click.group(cls=Group)
 def shards() -> None:
-    """Inspect, locate, split and merge shards."""
+    """Inspect, locate, move, split and merge shards."""
 
 
 @shards.command("list")
 @click.option("--node", type=NODE, default="", help="Only shards that this worker holds or receives.")
 @pass_session
 def list_shards(session: Session, node: str) -> None:
-    """List the shards with their size and replicas.
+    """List the shards with their size, traffic and replicas.
 
     ABSENT lists replicas that are offline and expected to return.
 
@@ -250,3 +254,5 @@ def release(session: Session, shard: int) -> None:
 
 shards.add_command(recover)
 shards.add_command(discard)
+shards.add_command(top)
+shards.add_command(move)

@@ -505,6 +505,7 @@ class GetStatusResponse(_message.Message):
     WORKER_FAILURES_SURVIVED_FIELD_NUMBER: _builtins.int
     COPIES_MIN_FIELD_NUMBER: _builtins.int
     APP_ERRORS_FIELD_NUMBER: _builtins.int
+    PROBLEMS_NAMING_USERS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """The cluster id."""
     cluster_name: _builtins.str
@@ -571,6 +572,10 @@ class GetStatusResponse(_message.Message):
     def app_errors(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """By worker id, why its app cannot start. The errors may quote secrets, so they are empty except for operators."""
 
+    @_builtins.property
+    def problems_naming_users(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Those of the problems that may name a user. A stateless instance gets them in neither list."""
+
     def __init__(
         self,
         *,
@@ -600,10 +605,11 @@ class GetStatusResponse(_message.Message):
         worker_failures_survived: _builtins.int = ...,
         copies_min: _builtins.int = ...,
         app_errors: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        problems_naming_users: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_errors", b"app_errors", "cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "cluster_version", b"cluster_version", "copies_min", b"copies_min", "critical_problems", b"critical_problems", "index", b"index", "jobs", b"jobs", "jobs_without_owner", b"jobs_without_owner", "launches_in_progress", b"launches_in_progress", "leader_id", b"leader_id", "master_failures_survived", b"master_failures_survived", "masters", b"masters", "moves", b"moves", "nodes_by_state", b"nodes_by_state", "notes", b"notes", "pools", b"pools", "problems", b"problems", "progress", b"progress", "settings", b"settings", "shards", b"shards", "shards_short_of_replicas", b"shards_short_of_replicas", "shards_unavailable", b"shards_unavailable", "term", b"term", "time_unix_ms", b"time_unix_ms", "worker_failures_survived", b"worker_failures_survived"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_errors", b"app_errors", "cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "cluster_version", b"cluster_version", "copies_min", b"copies_min", "critical_problems", b"critical_problems", "index", b"index", "jobs", b"jobs", "jobs_without_owner", b"jobs_without_owner", "launches_in_progress", b"launches_in_progress", "leader_id", b"leader_id", "master_failures_survived", b"master_failures_survived", "masters", b"masters", "moves", b"moves", "nodes_by_state", b"nodes_by_state", "notes", b"notes", "pools", b"pools", "problems", b"problems", "problems_naming_users", b"problems_naming_users", "progress", b"progress", "settings", b"settings", "shards", b"shards", "shards_short_of_replicas", b"shards_short_of_replicas", "shards_unavailable", b"shards_unavailable", "term", b"term", "time_unix_ms", b"time_unix_ms", "worker_failures_survived", b"worker_failures_survived"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1018,7 +1024,9 @@ class ListShardsResponse(_message.Message):
 
     @_builtins.property
     def stats(self) -> _containers.RepeatedCompositeFieldContainer[_session_pb2.ShardStats]:
-        """Set if `with_stats` was requested. Omits shards whose primary has not reported yet."""
+        """Set if `with_stats` was requested. Omits shards whose primary has not reported yet.
+        A stateless instance gets no user ids.
+        """
 
     @_builtins.property
     def health(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShardHealth]:
@@ -1151,6 +1159,60 @@ class LocateKeysResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___LocateKeysResponse: _TypeAlias = LocateKeysResponse  # noqa: Y015
+
+@_typing.final
+class MoveShardRequest(_message.Message):
+    """Request for MoveShard."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SHARD_ID_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    shard_id: _builtins.int
+    """The shard."""
+    node_id: _builtins.str
+    """Its new primary."""
+    request_id: _builtins.str
+    """Idempotency key for safe retries."""
+    def __init__(
+        self,
+        *,
+        shard_id: _builtins.int = ...,
+        node_id: _builtins.str = ...,
+        request_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "request_id", b"request_id", "shard_id", b"shard_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MoveShardRequest: _TypeAlias = MoveShardRequest  # noqa: Y015
+
+@_typing.final
+class MoveShardResponse(_message.Message):
+    """Response for MoveShard."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MOVE_IDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def move_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The shard's move, and that of the shard given in return, if any. Empty if the worker already is the primary."""
+
+    def __init__(
+        self,
+        *,
+        move_ids: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["move_ids", b"move_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MoveShardResponse: _TypeAlias = MoveShardResponse  # noqa: Y015
 
 @_typing.final
 class SplitShardRequest(_message.Message):
@@ -1379,6 +1441,7 @@ class LoadChange(_message.Message):
     REPLICAS_AFTER_FIELD_NUMBER: _builtins.int
     PRIMARIES_BEFORE_FIELD_NUMBER: _builtins.int
     PRIMARIES_AFTER_FIELD_NUMBER: _builtins.int
+    OPERATIONS_PER_S_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The worker."""
     fair_share: _builtins.float
@@ -1391,6 +1454,8 @@ class LoadChange(_message.Message):
     """Primaries now."""
     primaries_after: _builtins.int
     """Primaries after the whole plan."""
+    operations_per_s: _builtins.float
+    """The sum of ShardStats.operations_per_s over its primaries now."""
     def __init__(
         self,
         *,
@@ -1400,10 +1465,11 @@ class LoadChange(_message.Message):
         replicas_after: _builtins.int = ...,
         primaries_before: _builtins.int = ...,
         primaries_after: _builtins.int = ...,
+        operations_per_s: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fair_share", b"fair_share", "node_id", b"node_id", "primaries_after", b"primaries_after", "primaries_before", b"primaries_before", "replicas_after", b"replicas_after", "replicas_before", b"replicas_before"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fair_share", b"fair_share", "node_id", b"node_id", "operations_per_s", b"operations_per_s", "primaries_after", b"primaries_after", "primaries_before", b"primaries_before", "replicas_after", b"replicas_after", "replicas_before", b"replicas_before"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1422,6 +1488,7 @@ class PlanRebalanceResponse(_message.Message):
     PEAK_TO_AVERAGE_AFTER_FIELD_NUMBER: _builtins.int
     KEY_SHARE_MOVED_FIELD_NUMBER: _builtins.int
     PAUSED_FIELD_NUMBER: _builtins.int
+    TRAFFIC_PEAK_TO_AVERAGE_FIELD_NUMBER: _builtins.int
     peak_to_average_before: _builtins.float
     """Ratio of the highest weighted load to the average, before the plan."""
     peak_to_average_after: _builtins.float
@@ -1430,6 +1497,8 @@ class PlanRebalanceResponse(_message.Message):
     """Share of the key space that the plan copies, 0 to 1."""
     paused: _builtins.bool
     """True while rebalancing is paused. Repairs and drains continue."""
+    traffic_peak_to_average: _builtins.float
+    """The ratio of the highest weighted rate of operations to the average; 0 without traffic."""
     @_builtins.property
     def moves(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlannedMove]:
         """The moves in the order in which they would start."""
@@ -1452,10 +1521,11 @@ class PlanRebalanceResponse(_message.Message):
         peak_to_average_after: _builtins.float = ...,
         key_share_moved: _builtins.float = ...,
         paused: _builtins.bool = ...,
+        traffic_peak_to_average: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["key_share_moved", b"key_share_moved", "loads", b"loads", "moves", b"moves", "paused", b"paused", "peak_to_average_after", b"peak_to_average_after", "peak_to_average_before", b"peak_to_average_before", "refusals", b"refusals"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key_share_moved", b"key_share_moved", "loads", b"loads", "moves", b"moves", "paused", b"paused", "peak_to_average_after", b"peak_to_average_after", "peak_to_average_before", b"peak_to_average_before", "refusals", b"refusals", "traffic_peak_to_average", b"traffic_peak_to_average"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -85,6 +85,11 @@ class ClusterServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.LocateKeysRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.LocateKeysResponse.FromString,
                 _registered_method=True)
+        self.MoveShard = channel.unary_unary(
+                '/coordinator.api.v1.ClusterService/MoveShard',
+                request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.MoveShardRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.MoveShardResponse.FromString,
+                _registered_method=True)
         self.SplitShard = channel.unary_unary(
                 '/coordinator.api.v1.ClusterService/SplitShard',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.SplitShardRequest.SerializeToString,
@@ -236,6 +241,13 @@ class ClusterServiceServicer:
 
     def LocateKeys(self, request, context):
         """Returns the shard and replicas of each key.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def MoveShard(self, request, context):
+        """Starts to make a worker the primary of a shard, in exchange for a quiet one.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -405,6 +417,11 @@ def add_ClusterServiceServicer_to_server(servicer, server):
                     servicer.LocateKeys,
                     request_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.LocateKeysRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.LocateKeysResponse.SerializeToString,
+            ),
+            'MoveShard': grpc.unary_unary_rpc_method_handler(
+                    servicer.MoveShard,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.MoveShardRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.MoveShardResponse.SerializeToString,
             ),
             'SplitShard': grpc.unary_unary_rpc_method_handler(
                     servicer.SplitShard,
@@ -758,6 +775,33 @@ class ClusterService:
             '/coordinator.api.v1.ClusterService/LocateKeys',
             coordinator_dot_api_dot_v1_dot_cluster__pb2.LocateKeysRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cluster__pb2.LocateKeysResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def MoveShard(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.ClusterService/MoveShard',
+            coordinator_dot_api_dot_v1_dot_cluster__pb2.MoveShardRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_cluster__pb2.MoveShardResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -57,6 +57,8 @@ class ClusterServiceStub:
     """Lists the shards."""
     LocateKeys: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.LocateKeysRequest, _cluster_pb2.LocateKeysResponse]
     """Returns the shard and replicas of each key."""
+    MoveShard: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.MoveShardRequest, _cluster_pb2.MoveShardResponse]
+    """Starts to make a worker the primary of a shard, in exchange for a quiet one."""
     SplitShard: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.SplitShardRequest, _cluster_pb2.SplitShardResponse]
     """Splits a shard in two and waits for the result."""
     MergeShards: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.MergeShardsRequest, _cluster_pb2.MergeShardsResponse]
@@ -115,6 +117,8 @@ class ClusterServiceAsyncStub(ClusterServiceStub):
     """Lists the shards."""
     LocateKeys: _aio.UnaryUnaryMultiCallable[_cluster_pb2.LocateKeysRequest, _cluster_pb2.LocateKeysResponse]  # type: ignore[assignment]
     """Returns the shard and replicas of each key."""
+    MoveShard: _aio.UnaryUnaryMultiCallable[_cluster_pb2.MoveShardRequest, _cluster_pb2.MoveShardResponse]  # type: ignore[assignment]
+    """Starts to make a worker the primary of a shard, in exchange for a quiet one."""
     SplitShard: _aio.UnaryUnaryMultiCallable[_cluster_pb2.SplitShardRequest, _cluster_pb2.SplitShardResponse]  # type: ignore[assignment]
     """Splits a shard in two and waits for the result."""
     MergeShards: _aio.UnaryUnaryMultiCallable[_cluster_pb2.MergeShardsRequest, _cluster_pb2.MergeShardsResponse]  # type: ignore[assignment]
@@ -230,6 +234,14 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.LocateKeysResponse, _abc.Awaitable[_cluster_pb2.LocateKeysResponse]]:
         """Returns the shard and replicas of each key."""
+
+    @_abc_1.abstractmethod
+    def MoveShard(
+        self,
+        request: _cluster_pb2.MoveShardRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cluster_pb2.MoveShardResponse, _abc.Awaitable[_cluster_pb2.MoveShardResponse]]:
+        """Starts to make a worker the primary of a shard, in exchange for a quiet one."""
 
     @_abc_1.abstractmethod
     def SplitShard(

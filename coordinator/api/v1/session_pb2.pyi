@@ -1116,6 +1116,26 @@ class ShardStats(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class BusiestUsersEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.float
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.float = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     SHARD_ID_FIELD_NUMBER: _builtins.int
     USERS_FIELD_NUMBER: _builtins.int
     BYTES_FIELD_NUMBER: _builtins.int
@@ -1130,6 +1150,8 @@ class ShardStats(_message.Message):
     FULLEST_USER_PERCENT_FIELD_NUMBER: _builtins.int
     DOMINANT_USER_FIELD_NUMBER: _builtins.int
     LOOPS_WITHOUT_JOB_FIELD_NUMBER: _builtins.int
+    OPERATIONS_PER_S_FIELD_NUMBER: _builtins.int
+    BUSIEST_USERS_FIELD_NUMBER: _builtins.int
     shard_id: _builtins.int
     """The shard."""
     users: _builtins.int
@@ -1158,9 +1180,15 @@ class ShardStats(_message.Message):
     """How much of the limit that user has used."""
     dominant_user: _builtins.str
     """The user who has more than half of the bytes of a shard above 128 MiB, if there is one."""
+    operations_per_s: _builtins.float
+    """Recent reads, writes and messages of running tasks, such as streamed output, per second."""
     @_builtins.property
     def loops_without_job(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The tasks of the loops that its users have enabled, and whose cron job is missing or paused."""
+
+    @_builtins.property
+    def busiest_users(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
+        """The part of that rate that each of its five busiest users causes."""
 
     def __init__(
         self,
@@ -1179,10 +1207,12 @@ class ShardStats(_message.Message):
         fullest_user_percent: _builtins.int = ...,
         dominant_user: _builtins.str = ...,
         loops_without_job: _abc.Iterable[_builtins.str] | None = ...,
+        operations_per_s: _builtins.float = ...,
+        busiest_users: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "copied_bytes", b"copied_bytes", "copied_rows", b"copied_rows", "copy_rows", b"copy_rows", "corruption", b"corruption", "dominant_user", b"dominant_user", "fullest_user", b"fullest_user", "fullest_user_percent", b"fullest_user_percent", "last_sequence", b"last_sequence", "loops_without_job", b"loops_without_job", "median_hash", b"median_hash", "shard_id", b"shard_id", "users", b"users", "users_near_limit", b"users_near_limit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["busiest_users", b"busiest_users", "bytes", b"bytes", "copied_bytes", b"copied_bytes", "copied_rows", b"copied_rows", "copy_rows", b"copy_rows", "corruption", b"corruption", "dominant_user", b"dominant_user", "fullest_user", b"fullest_user", "fullest_user_percent", b"fullest_user_percent", "last_sequence", b"last_sequence", "loops_without_job", b"loops_without_job", "median_hash", b"median_hash", "operations_per_s", b"operations_per_s", "shard_id", b"shard_id", "users", b"users", "users_near_limit", b"users_near_limit"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -234,6 +234,23 @@ class AsyncShardsClient(Namespace):
         response = await self._masters.call(lambda link: link.cluster.LocateKeys, request)
         return from_proto(records.LocateKeysResponse, response)
 
+    async def move(self, shard_id: int, node_id: str, *, request_id: str = "") -> records.MoveShardResponse:
+        """Start to make a worker the primary of a shard. It gives its quietest shard in return, if one fits.
+
+        Args:
+            shard_id: The shard's id.
+            node_id: The new primary. The shard is copied to it unless it has a replica.
+            request_id: Makes your own retry apply at most once. Generated if empty.
+
+        Raises:
+            Refused: The shard or the worker does not exist, or the shard cannot move there now.
+        """
+        request = cluster_pb2.MoveShardRequest(
+            shard_id=shard_id, node_id=node_id, request_id=request_id or new_request_id()
+        )
+        response = await self._masters.call(lambda link: link.cluster.MoveShard, request)
+        return from_proto(records.MoveShardResponse, response)
+
     async def split(self, shard_id: int, *, at: int = 0, request_id: str = "") -> records.SplitShardResponse:
         """Start splitting a shard in two.
 
@@ -374,6 +391,7 @@ class ShardsClient(BlockingNamespace[AsyncShardsClient]):
     list = blocking(AsyncShardsClient.list)
     locate = blocking(AsyncShardsClient.locate)
     finish_restore = blocking(AsyncShardsClient.finish_restore)
+    move = blocking(AsyncShardsClient.move)
     split = blocking(AsyncShardsClient.split)
     merge = blocking(AsyncShardsClient.merge)
     release = blocking(AsyncShardsClient.release)

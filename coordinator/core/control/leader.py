@@ -46,6 +46,7 @@ from coordinator.core.control.liveness import NodeLive
 from coordinator.core.control.membership import Membership
 from coordinator.core.control.planning import InlinePlanning, Planning
 from coordinator.core.control.shards.balance import BalanceControl
+from coordinator.core.control.shards.busy import BusyShardControl
 from coordinator.core.control.shards.copies import CopyControl
 from coordinator.core.control.shards.failed_copies import FailedCopies
 from coordinator.core.control.shards.memory_pressure import MemoryPressureControl
@@ -151,6 +152,14 @@ class LeaderControl:
             responsive=self._membership.responsive,
             metrics_of=self._membership.metrics,
         )
+        self._busy_shards = BusyShardControl(
+            state,
+            tokens,
+            stats=self._stats,
+            metrics_of=self._membership.metrics,
+            usable=lambda now: self._membership.responsive(now) - memory_pressure.crowded() - stalls.avoided(now),
+            is_damped=is_damped,
+        )
         context = LeaderContext(state, config, tokens, now, wall, planning)
         self._subscriptions = (
             Subscription(BootstrapControl(state, config, tokens, rng), (Applied, ProposalEnded)),
@@ -160,7 +169,8 @@ class LeaderControl:
             Subscription(QuarantineExpiry(state, tokens, now, wall), (Applied, ProposalEnded)),
             Subscription(moves, _SHARD_EVENTS),
             Subscription(self._balance, (*_SHARD_EVENTS, PlanReady), lambda: self._throttle.problems(self._now)),
-            Subscription(self._split_merge, _SHARD_EVENTS, self._split_merge.problems),
+            Subscription(self._split_merge, _SHARD_EVENTS),
+            Subscription(self._busy_shards, (Applied, ProposalEnded, StatsReported)),
             Subscription(memory_pressure, (Applied, ProposalEnded)),
             *(subscription for part in control_parts() for subscription in part.controllers(context)),
         )
@@ -205,7 +215,15 @@ class LeaderControl:
         """Return the controllers' warnings for `clusterctl status`."""
         found = (problem for subscription in self._subscriptions for problem in subscription.problems())
         network = (*self._membership.damping.problems(self._now), *self._connectivity.problems(self._now))
-        return (*network, *found, *self._stats.problems(self._state))
+        return (*network, *found)
+
+    def problems_naming_users(self) -> tuple[str, ...]:
+        """Return the further warnings that come from the shards' statistics. Not every role may see them."""
+        return (*self._busy_shards.problems(), *self._split_merge.problems(), *self._stats.problems(self._state))
+
+    def shard_rate(self, shard: Shard) -> float:
+        """Return a shard's operations per second, or 0 if they are unknown."""
+        return self._stats.rate_of(shard)
 
     def shard_stats(self, shard: Shard) -> session_pb2.ShardStats | None:
         """Return a shard's statistics, or None if its primary has not reported any."""

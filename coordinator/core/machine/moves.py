@@ -93,6 +93,12 @@ def start_move(draft: Draft, command: command_pb2.StartMove) -> None:
     draft.record("move", move.id, f"shard {shard.id}: {_describe(move)} ({kind.name.lower()}): {move.reason}")
 
 
+def start_moves(draft: Draft, command: command_pb2.StartMoves) -> None:
+    """Start several moves atomically."""
+    for move in command.moves:
+        start_move(draft, move)
+
+
 def _describe(move: Move) -> str:
     if not move.source:
         return f"adding replica on {move.target}"

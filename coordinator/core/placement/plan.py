@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
+from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.common.config.settings import PlacementSettings
 from coordinator.common.model import Move, MoveKind, WallMs
 from coordinator.core.machine.state import State
@@ -48,6 +49,17 @@ class PlannedMove:
     sender: str = ""
     """Worker that sends the data; empty if nothing is copied."""
 
+    def to_command(self) -> command_pb2.StartMove:
+        """Return the command that starts this move."""
+        return command_pb2.StartMove(
+            shard_id=self.shard_id,
+            source=self.source,
+            target=self.target,
+            kind=types_pb2.MoveKind.ValueType(self.kind.value),
+            reason=self.reason,
+            expected_epoch=self.expected_epoch,
+        )
+
 
 @dataclass(frozen=True, slots=True)
 class LoadChange:
@@ -83,6 +95,15 @@ class Plan:
     def startable(self) -> tuple[PlannedMove, ...]:
         """The moves that fit the budgets now."""
         return tuple(move for move in self.moves if move.within_budget)
+
+    def peak_to_average_of(self, rates: Mapping[str, float]) -> float:
+        """Return the highest of the workers' rates over the average, by their fair shares; 0 without traffic."""
+        shares = {load.node_id: load.fair_share for load in self.loads if load.fair_share}
+        total_rate = sum(rates.get(name, 0.0) for name in shares)
+        if not total_rate:
+            return 0.0
+        peak = max(rates.get(name, 0.0) / share for name, share in shares.items())
+        return peak * sum(shares.values()) / total_rate
 
 
 class DrainCheck(NamedTuple):

@@ -35,7 +35,7 @@ from coordinator.core.machine.state import State
 from coordinator.core.placement.balance import balance
 from coordinator.core.placement.initial import assign_new_shards
 from coordinator.core.placement.maintenance import drain, drop_duplicates, drop_surplus, repair, spread_zones
-from coordinator.core.placement.plan import DrainCheck, Exclusions, LoadChange, Plan, within_budgets
+from coordinator.core.placement.plan import DrainCheck, Exclusions, LoadChange, Plan, PlannedMove, within_budgets
 from coordinator.core.placement.primaries import transfer
 from coordinator.core.placement.projection import Projection
 from coordinator.core.placement.ring import Ring, RingMember
@@ -104,6 +104,17 @@ class Planner:
             (shard id, workers with the primary first) in id order. Empty if no worker is eligible.
         """
         return assign_new_shards(state, self._settings, self.get_ring)
+
+    def would_undo(self, state: State, move: PlannedMove, now_ms: WallMs) -> bool:
+        """Return whether a move leaves counts of primaries that balancing cannot even out with other shards."""
+        projection = Projection(state, replace(self._settings, move_cooldown_s=0), now_ms, self.get_ring)
+        projection.add(state.shards[move.shard_id], move.source, move.target, move.kind, move.reason)
+        balance(projection)
+        transfer(projection)
+        bands = projection.primary_bands
+        has_too_many = move.target in bands and projection.primaries[move.target] > bands[move.target].high
+        has_too_few = move.source in bands and projection.primaries[move.source] < bands[move.source].low
+        return has_too_many or has_too_few
 
     def drain_check(self, state: State, node_id: str, now_ms: WallMs) -> DrainCheck:
         """Simulate draining a worker, and report anything that makes its removal unsafe."""

@@ -7,6 +7,7 @@ the caller requests a stale read. All other calls read the local state.
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import AsyncIterator
 from dataclasses import replace
 
@@ -23,6 +24,7 @@ from coordinator.common.model.codec import (
 )
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest
 from coordinator.common.runtime.build import build_version
+from coordinator.common.tls.authorization import READERS
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.interceptor import caller_of
 from coordinator.core.control.shards.stats import CorruptCopy
@@ -71,6 +73,10 @@ class ClusterReads:
         caller = caller_of(context)
         if caller is not None and caller.role not in (Role.OPERATOR, Role.MASTER):
             response.app_errors.update(dict.fromkeys(response.app_errors, ""))
+        if not _may_see_user_ids(context):
+            for problem in response.problems_naming_users:
+                response.problems.remove(problem)
+            response.ClearField("problems_naming_users")
         return response
 
     async def _status(self, state: State) -> cluster_pb2.GetStatusResponse:
@@ -115,6 +121,9 @@ class ClusterReads:
         )
         await self._master.budget.wait()
         fill_status(response, state, inputs)
+        if control is not None:
+            response.problems_naming_users.extend(control.problems_naming_users())
+            response.problems.extend(response.problems_naming_users)
         response.notes.extend(note for part in server_parts() for note in part.notes(self._master, state))
         return response
 
@@ -241,8 +250,15 @@ class ClusterReads:
             return await self._shards(await self._master.read(request.consistency, context), request)
 
         if request.consistency == STALE or not request.with_stats:
-            return await handle_locally()
-        return await self._parts.forwarder.answer(context, handle_locally, "ListShards", request)
+            response = await handle_locally()
+        else:
+            response = await self._parts.forwarder.answer(context, handle_locally, "ListShards", request)
+        if response.stats and not _may_see_user_ids(context):
+            for stats in response.stats:
+                stats.busiest_users.clear()
+                stats.fullest_user = ""
+                stats.dominant_user = ""
+        return response
 
     async def _shards(self, state: State, request: cluster_pb2.ListShardsRequest) -> cluster_pb2.ListShardsResponse:
         shards = shards_naming(state, request.node_id) if request.node_id else state.shards.values()
@@ -320,6 +336,8 @@ class ClusterReads:
         )
         async for moves in self._master.budget.slices(plan.moves):
             response.moves.extend(map(planned_move_to_proto, moves))
+        rates = await self._rates_by_primary(state)
+        response.traffic_peak_to_average = plan.peak_to_average_of(rates)
         for load in plan.loads:
             response.loads.add(
                 node_id=load.node_id,
@@ -328,8 +346,19 @@ class ClusterReads:
                 replicas_after=load.replicas_after,
                 primaries_before=load.primaries_before,
                 primaries_after=load.primaries_after,
+                operations_per_s=rates.get(load.node_id, 0.0),
             )
         return response
+
+    async def _rates_by_primary(self, state: State) -> dict[str, float]:
+        """Return each worker's operations per second. Only the leader knows them."""
+        rates: defaultdict[str, float] = defaultdict(float)
+        control = self._parts.driver.control
+        if control is not None:
+            async for shards in self._master.budget.slices(list(state.shards.values())):
+                for shard in shards:
+                    rates[shard.primary] += control.shard_rate(shard)
+        return rates
 
     async def ListMoves(self, request: cluster_pb2.ListMovesRequest, context: Call) -> cluster_pb2.ListMovesResponse:
         async def handle_locally() -> cluster_pb2.ListMovesResponse:
@@ -372,3 +401,9 @@ class ClusterReads:
         )
         async for records in batches:
             yield cluster_pb2.StreamEventsResponse(events=[event_to_proto(record) for record in records])
+
+
+def _may_see_user_ids(context: Call) -> bool:
+    """Return False for a stateless instance, which may know only the users whose tasks it runs."""
+    caller = caller_of(context)
+    return caller is None or caller.role in READERS

@@ -11,10 +11,15 @@ import asyncio
 import uuid
 
 from coordinator.api.v1 import cluster_pb2, command_pb2
-from coordinator.common.model import MovePhase
+from coordinator.common.model import MovePhase, Node, Shard
 from coordinator.common.model.codec import settings_to_proto
-from coordinator.common.model.errors import RefusalReason, Refused, TimedOut
+from coordinator.common.model.errors import NoLeader, RefusalReason, Refused, TimedOut
+from coordinator.core.machine.moves import precondition
+from coordinator.core.machine.state import State
 from coordinator.core.placement import Planner
+from coordinator.core.placement.exchange import choose_return, exchange_command, keeps_spread, move_primary
+from coordinator.core.placement.maintenance import describe
+from coordinator.core.placement.projection import is_draining
 from coordinator.core.serving import Call, server_parts
 from coordinator.server.rpc.base import ClusterParts, not_found, planned_move_to_proto
 from coordinator.server.rpc.context import time_left_s
@@ -84,6 +89,61 @@ class ClusterWrites:
         return cluster_pb2.SetNodeWeightResponse()
 
     # Shards and moves
+
+    async def MoveShard(self, request: cluster_pb2.MoveShardRequest, context: Call) -> cluster_pb2.MoveShardResponse:
+        async def handle_locally() -> cluster_pb2.MoveShardResponse:
+            return await self._move(request, context)
+
+        _ensure_request_id(request)
+        return await self._parts.forwarder.answer(context, handle_locally, "MoveShard", request)
+
+    async def _move(self, request: cluster_pb2.MoveShardRequest, context: Call) -> cluster_pb2.MoveShardResponse:
+        state = await self._master.read(LINEARIZABLE, context)
+        earlier = state.results.get(request.request_id)
+        if earlier is not None and earlier.result.HasField("applied"):
+            return cluster_pb2.MoveShardResponse(move_ids=earlier.result.applied.created_ids)
+        shard = state.shards.get(request.shard_id)
+        if shard is None:
+            raise not_found(f"shard {request.shard_id}", "see `clusterctl shards list`")
+        target = state.nodes.get(request.node_id)
+        if target is None:
+            raise not_found(f"worker {request.node_id!r}", "see `clusterctl nodes list`")
+        if shard.id in state.move_of_shard:
+            raise precondition(f"shard {shard.id} is already moving; see `clusterctl moves list`")
+        if shard.primary == target.id:
+            return cluster_pb2.MoveShardResponse()
+        command = await self._plan_move(state, shard, target)
+        applied = await self._master.submit(command, request.request_id, context)
+        return cluster_pb2.MoveShardResponse(move_ids=applied.created_ids)
+
+    async def _plan_move(self, state: State, shard: Shard, target: Node) -> command_pb2.Command:
+        """Return the command for an operator's move. Raises Refused if the move could not last."""
+        control = self._parts.driver.control
+        if control is None:
+            raise NoLeader("the leader is changing; try again")
+        source = state.nodes.get(shard.primary)
+        if source is None or not source.is_serving:
+            raise precondition(f"shard {shard.id} has no serving primary; see `clusterctl shards show {shard.id}`")
+        if is_draining(target) or not target.may_receive:
+            raise precondition(f"worker {target.id} is {describe(target)}; choose an active shard worker")
+        if not keeps_spread(state, shard, target.id):
+            raise precondition(
+                f"shard {shard.id} has another copy in the zone or on the machine of {target.id}; choose another worker"
+            )
+        reason = "requested by an operator"
+        now_ms = self._master.clock.wall_ms()
+        if source.may_receive and not is_draining(source):
+            other = choose_return(state, shard, target.id, rate_of=control.shard_rate, now_ms=now_ms)
+            if other is not None:
+                return exchange_command(shard, other, reason)
+        move = move_primary(shard, target.id, reason)
+        is_balancing = not state.settings.rebalance_paused
+        if is_balancing and await self._parts.driver.planning.dry_run(Planner.would_undo, state, move, now_ms):
+            raise precondition(
+                f"balancing would move shard {shard.id} back, because {target.id} has no shard to give in return; "
+                "choose another worker, or first run `clusterctl rebalance --pause`"
+            )
+        return command_pb2.Command(start_move=move.to_command())
 
     async def SplitShard(self, request: cluster_pb2.SplitShardRequest, context: Call) -> cluster_pb2.SplitShardResponse:
         async def handle_locally() -> cluster_pb2.SplitShardResponse:
@@ -217,7 +277,10 @@ class ClusterWrites:
 
 
 def _ensure_request_id(
-    request: cluster_pb2.DrainNodeRequest | cluster_pb2.ChangeSettingsRequest | cluster_pb2.SplitShardRequest,
+    request: cluster_pb2.DrainNodeRequest
+    | cluster_pb2.ChangeSettingsRequest
+    | cluster_pb2.SplitShardRequest
+    | cluster_pb2.MoveShardRequest,
 ) -> None:
     """Generate a request id if there is none, because the request may be forwarded more than once."""
     request.request_id = request.request_id or uuid.uuid4().hex

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from coordinator.cli.moves import copy_text
+from coordinator.cli.traffic import Busiest, find_busiest
 from coordinator.client import AsyncClusterClient
 from coordinator.features.tasks.balancing.cli.health import CHECK_LABELS, LAYERS, health_report
 from coordinator.ui.cache import SLOW_REFRESH_S
@@ -10,10 +11,15 @@ from coordinator.ui.ring import owner_paths
 from coordinator.ui.routing import Action, Context, Done, PageRoute, View, gather
 
 DRAIN = "ClusterService/DrainNode"
+BUSIEST_ROWS = 100
 
 
 async def _ring(cluster: AsyncClusterClient) -> dict[str, str]:
     return owner_paths((await cluster.shards.list()).shards)
+
+
+async def _busiest(cluster: AsyncClusterClient) -> Busiest:
+    return find_busiest(await cluster.shards.list(with_stats=True), BUSIEST_ROWS)
 
 
 async def _workers(view: View) -> Context:
@@ -22,6 +28,8 @@ async def _workers(view: View) -> Context:
         status=view.read(cluster.status),
         nodes=view.read(cluster.nodes.list),
         ring=view.read(_ring, cluster, interval_s=SLOW_REFRESH_S / 2),
+        # It has user ids, as a list of tasks does.
+        busiest=view.read_as("TaskService/ListTasks", _busiest, cluster, interval_s=SLOW_REFRESH_S / 2),
         moves=view.read(cluster.moves.list, include_ended=True, with_progress=True),
     )
     located = await view.read(cluster.shards.locate, (view.text("user"),)) if view.text("user") else None

@@ -131,6 +131,7 @@ nav:
           - scale/provisioning.md
           - scale/balancing.md
           - scale/overload.md
+          - scale/shards.md
           - scale/bottlenecks.md
   - Concepts:
       - concepts/shards.md

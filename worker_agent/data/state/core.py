@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeVar
@@ -87,6 +88,8 @@ class StateCore:
         """The users who may be near a limit or have log rows to sweep. `Upkeep` takes them from here."""
         self.written_users: set[str] = set()
         """The users whose rows have changed. The blob collector takes them from here."""
+        self.operations: defaultdict[str, int] = defaultdict(int)
+        """The number of reads and writes by user. `ShardRates` takes them from here."""
         self.refusals = Refusals()
         self.disk_levels: Mapping[str, int] = {}
         """The workers whose disks are nearly full."""
@@ -253,6 +256,7 @@ class StateCore:
         shard = self._locate(request.user)
         if isinstance(shard, Elsewhere) or not shard.may_read() or shard.reader is None:
             return None
+        self.operations[request.user] += 1
         try:
             with _report_corruption(shard):
                 response = query(shard.reader)
@@ -499,6 +503,7 @@ class StateCore:
             self.admission.end_write(shard_id, size_bytes)
             self.write_times.end(loop.time(), number)
             self.written_users.add(user)
+            self.operations[user] += 1
             for write in writes:
                 self.overlay.drop(write)
                 del self._submitted[write]

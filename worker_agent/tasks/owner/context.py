@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from dataclasses import dataclass, field
 
 from coordinator.api.v1.catalog_pb2 import Catalog
@@ -26,6 +27,8 @@ class OwnerContext:
     overlay: Overlay = field(default_factory=Overlay)
     """The pending writes to users' state, including those of the State API."""
     refusals: Refusals = field(default_factory=Refusals)
+    operations: defaultdict[str, int] = field(default_factory=lambda: defaultdict(int))
+    """The State API's count of operations by user. Each request and each message of an attempt adds one."""
     catalog: Catalog = field(default_factory=Catalog)
     """Change it with `TaskNode.set_catalog`."""
     delivery_tasks: dict[str, str] = field(default_factory=dict)

@@ -165,6 +165,7 @@ class Driver:
         """
         if home.shard not in self._tenure_of:
             raise NotPrimary(_REPLACED)
+        self.node.context.operations[home.name] += 1
         try:
             result = self.apply(event)
         except CoordinatorError:

@@ -105,7 +105,9 @@ class Owners:
             lambda user: quotas.latest().weight(user),
             self.metrics.observe,
         )
-        context = OwnerContext(dispatcher, grants, config.state, overlay=core.overlay, refusals=core.refusals)
+        context = OwnerContext(
+            dispatcher, grants, config.state, overlay=core.overlay, refusals=core.refusals, operations=core.operations
+        )
         self.node = TaskNode(context, config.session.suspect_s)
         self.driver = Driver(self.node)
         self.closed = asyncio.Event()

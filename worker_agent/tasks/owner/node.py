@@ -170,6 +170,7 @@ class TaskNode:
             attempt = attempts.get(message.attempt_id)
             # Ignore unknown attempts, which may have a new owner. If not, the instance lists them in `strays`.
             if attempt and not attempt.offer:
+                self.context.operations[attempt.home.name] += 1
                 self.owner_of[attempt.home.shard].receiver.receive(attempt, message)
         if frame.is_heartbeat:
             held = [attempts[each] for each in set(frame.held) if each in attempts]

@@ -26,7 +26,7 @@ from collections.abc import Callable, Iterator, Sequence, Set
 from concurrent.futures import Future
 from dataclasses import dataclass
 
-from coordinator.api.v1 import command_pb2, types_pb2
+from coordinator.api.v1 import command_pb2
 from coordinator.common.config.settings import PlacementSettings
 from coordinator.common.model import Monotonic, MoveKind, MovePhase, WallMs
 from coordinator.core.control.interface import Action, Applied, Event, ProposalEnded, Reaction, Tokens
@@ -281,7 +281,7 @@ class BalanceControl:
         self._waiting_due = Monotonic(now + RECHECK_S) if admission.has_throttled else None
         for move in moves:
             if move.within_budget:
-                command = command_pb2.Command(start_move=_start_move(move))
+                command = command_pb2.Command(start_move=move.to_command())
                 yield from self._starts.propose(now, self._state.index, str(move.shard_id), command)
 
     def _exclusions(self, now: Monotonic) -> Exclusions:
@@ -312,14 +312,3 @@ def _still_valid(moves: Sequence[PlannedMove], planned: State, current: State) -
         and move.shard_id not in current.move_of_shard
         and changed.isdisjoint((move.target, *shard.replicas))
     ]
-
-
-def _start_move(move: PlannedMove) -> command_pb2.StartMove:
-    return command_pb2.StartMove(
-        shard_id=move.shard_id,
-        source=move.source,
-        target=move.target,
-        kind=types_pb2.MoveKind.ValueType(move.kind.value),
-        reason=move.reason,
-        expected_epoch=move.expected_epoch,
-    )

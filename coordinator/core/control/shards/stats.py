@@ -94,6 +94,11 @@ class StatsTracker:
         node_id, stats = self._stats.get(shard.id, ("", None))
         return stats if node_id == shard.primary else None
 
+    def rate_of(self, shard: Shard) -> float:
+        """Return a shard's operations per second. Until a new primary has reported, that of the previous one."""
+        _, stats = self._stats.get(shard.id, ("", None))
+        return stats.operations_per_s if stats is not None else 0.0
+
     def corrupt_copies(self, state: State) -> tuple[CorruptCopy, ...]:
         """Return the corrupt last replicas that are still serving, sorted by shard id."""
         found = [

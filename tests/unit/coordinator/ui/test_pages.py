@@ -92,14 +92,17 @@ async def test_a_copy_in_progress_and_a_forecast() -> None:
         read.return_value = None
     cluster.metrics.plan.return_value = from_proto(PlanCapacityResponse, plan_capacity(100, None, None))
     cluster.metrics.current.return_value = cluster.metrics.query.return_value = {}
-    cluster.shards.list.return_value = ListShardsResponse()
+    stats = records.ShardStats(shard_id=1, operations_per_s=8.0, busiest_users={"<bob>": 2.5})
+    cluster.shards.list.return_value = ListShardsResponse(shards=[Shard(id=1, primary="w1")], stats=[stats])
     cluster.moves.list.return_value = ListMovesResponse(
         moves=[Move(id=1, phase="copying")], progress=[MoveProgress(move_id=1, copied_rows=1, copy_rows=4)]
     )
     pool = ScalingStatus(pool="gpt", forecast=DemandForecast(slots=12, shadow=True), start_error="no engine")
     cluster.scaling.status.return_value = GetScalingStatusResponse(pools=[pool])
     pages = {page.path: page for page in PAGES}
-    assert "1 of about 4 rows (25.0%)" in await render(pages["/workers"], cluster, cache)
+    workers = await render(pages["/workers"], cluster, cache)
+    assert "1 of about 4 rows (25.0%)" in workers
+    assert "&lt;bob&gt;" in workers
     scaling = await render(pages["/scaling"], cluster, cache)
     assert "12 busy slots in 15 minutes" in scaling
     assert "The provisioner is failing: no engine" in scaling

@@ -233,7 +233,7 @@ def test_role_table_lists_exactly_the_served_methods() -> None:
 
 def test_role_table_matches_the_rules_for_every_method() -> None:
     """For every role and method, the table agrees with the rules spelled out here."""
-    changes = {"DrainNode", "UndrainNode", "RemoveNode", "SetNodeWeight", "SplitShard", "MergeShards"}
+    changes = {"DrainNode", "UndrainNode", "RemoveNode", "SetNodeWeight", "MoveShard", "SplitShard", "MergeShards"}
     changes |= {"CreateJoinToken", "ListJoinTokens", "RevokeJoinToken", "ReplaceInstance"}
     changes |= {"ReleaseShard", "DiscardCopies", "RecoverShard", "ReadOutput", "SetQuota", "GetLatestFrames"}
     changes |= {"RevokeCertificates", "SetTrustBundle", "InstallCaKey", "ListAuditRecords"}
