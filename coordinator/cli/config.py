@@ -80,6 +80,8 @@ def _check_pools(session: Session, found: ClusterConfig) -> list[str]:
     app = found.provisioner.app or found.worker.app
     # With a provisioner of its own, a pool may run other code. So may a worker that has another app.
     pools = {each.name for each in found.scaling.pools} - {each.pool for each in found.provisioners}
+    if pools and not app:
+        session.say("the names of the autoscaled pools were not checked, because worker.app is not set")
     if not app or not pools or any(worker.app not in ("", app) for worker in found.workers):
         return []
     try:

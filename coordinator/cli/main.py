@@ -47,7 +47,7 @@ COMMANDS = (
     CliCommand(
         "serve",
         "coordinator.cli.serve.command:serve",
-        "Run a durable cluster on this machine: one master and one worker.",
+        "Run a durable cluster on this machine: one master, and a worker for about every four cores.",
     ),
     CliCommand("dev", "coordinator.cli.dev:dev", "Run a cluster on this machine until Ctrl-C."),
     CliCommand("completion", "coordinator.cli.completion:completion", "Print a shell completion script."),

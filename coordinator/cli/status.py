@@ -18,6 +18,8 @@ from coordinator.common.model.errors import CoordinatorError, Expired, Indefinit
 from coordinator.common.model.formatting import format_names
 from coordinator.features.tasks.summary import PoolSummary, describe_incomplete
 
+NOTABLE_UTILIZATION_PERCENT = 70
+
 
 def status_text(response: records.GetStatusResponse, pools: Sequence[PoolSummary] = ()) -> str:
     """Format the status, with the problems first."""
@@ -87,10 +89,15 @@ def survival_text(response: records.GetStatusResponse) -> str:
 
 
 def _tasks_text(pools: Sequence[PoolSummary]) -> str:
-    return (
+    counts = (
         f"{sum(pool.running for pool in pools)} running in {sum(pool.slots for pool in pools)} slots, "
         f"{sum(pool.waiting for pool in pools)} waiting, {sum(pool.dead for pool in pools)} dead"
     )
+    # Free slots alone would make a worker look idle whose event loops are full.
+    busiest_percent = max((each.utilization_percent for pool in pools for each in pool.instances), default=0)
+    if busiest_percent < NOTABLE_UTILIZATION_PERCENT:
+        return counts
+    return f"{counts}; the busiest instance is at {busiest_percent:.0f}% utilization"
 
 
 @click.command(cls=Command)

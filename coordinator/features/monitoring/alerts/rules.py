@@ -160,7 +160,7 @@ _SYMPTOMS = (
         "refusal_rate > request_rate * 0.01 and pending_instances == 0",
         "pool",
         2,
-        "Turns are refused because of overload. Add workers, or raise instances_max; "
+        "Turns are refused because of overload. Add machines, or raise instances_max; "
         "`clusterctl capacity plan --users N` says how many you need.",
         pages=True,
         inhibited_by=_POOL_CAUSES,
