@@ -14,7 +14,7 @@ from pathlib import Path
 
 import psutil
 
-from coordinator.common.runtime.cgroups import read_text, usable_cores
+from coordinator.common.runtime.cgroups import read_cgroup_limits, read_text, usable_cores
 from worker_agent.process.cgroup_limits import read_limits
 
 UNAVAILABLE = (OSError, RuntimeError, AttributeError, ValueError, LookupError, psutil.Error)
@@ -57,12 +57,14 @@ class ResourceSampler:
         return (counter - previous) / self._elapsed_s
 
     def _instance(self) -> Readings:
-        limits, memory = read_limits(self._root), psutil.virtual_memory()
-        cores = usable_cores(limits)
+        memory = psutil.virtual_memory()
+        cores = usable_cores(read_limits(self._root))
+        # Alerts and restarts follow the percentages. One of several workers may safely exceed its share of the machine.
+        limits = read_cgroup_limits(self._root)
         cores_used, memory_bytes = self._process_tree()
         yield "cpu_cores", cores
         yield "cpu_cores_used", cores_used
-        yield "cpu_percent", _percent(cores_used, cores)
+        yield "cpu_percent", _percent(cores_used, usable_cores(limits))
         yield "memory_bytes", memory_bytes
         yield "memory_percent", _percent(memory_bytes, min(limits.memory_bytes, memory.total))
         yield "host_memory_percent", memory.percent

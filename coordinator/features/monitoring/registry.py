@@ -67,7 +67,7 @@ METRICS: dict[str, Metric] = {
         ("loop_utilization", "%", "mean", "Time for which a worker's event loops are busy or waiting for a core."),
         ("worker_loop_utilization", "%", "mean", "The same for the loop that serves its shards and its gateway."),
         ("app_utilization", "%", "mean", "The part of utilization that more instances relieve, apart from memory."),
-        ("cpu_percent", "%", "mean", "CPU time of a worker and its child processes, relative to cpu_cores."),
+        ("cpu_percent", "%", "mean", "CPU time of a worker and its child processes, relative to its cgroup or host."),
         ("cpu_cores", "", "mean", "Cores that a worker may use, given its cgroup quota and CPU affinity."),
         ("cpu_cores_used", "", "sum", "Cores used by workers and their child processes."),
         ("memory_percent", "%", "mean", "memory_bytes relative to the cgroup limit, or to the host's memory."),

@@ -225,14 +225,16 @@ class ScalingLeader:
         busiest = max(shard_loops, key=lambda name: shard_loops[name], default="")
         is_local = self._provisioner(status.pool).kind in LOCAL_PROVISIONERS
         return Surroundings(
-            local_cpu_percent=self._local_cpu_percent(status) if is_local else 0,
+            local_cpu_percent=self._local_cpu_percent(state, status) if is_local else 0,
             shard_worker=busiest,
             shard_loop_percent=shard_loops.get(busiest, 0),
         )
 
-    def _local_cpu_percent(self, status: PoolStatus) -> float:
+    def _local_cpu_percent(self, state: State, status: PoolStatus) -> float:
         """Return how busy this machine's cores are. In a container, its workers may fill a quota on an idle host."""
-        workers = (self._master.machine.worker_id, *status.ready)
+        first_worker = self._master.machine.worker_id
+        siblings = [node.id for node in state.nodes.values() if first_worker and node.first_worker == first_worker]
+        workers = {first_worker, *siblings, *status.ready}
         quota_percent = sum(self._monitor.values(Subject("node", name)).get("cpu_percent", 0) for name in workers)
         return max(self._host_cpu.percent, min(100, quota_percent))
 

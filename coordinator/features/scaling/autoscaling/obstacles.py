@@ -44,7 +44,8 @@ class ObstacleFinder:
         """Take a sample, and return the present obstacle, if any."""
         local_percent = self._local_cpu.add(now_s, around.local_cpu_percent)
         shard_percent = self._shard_loop.add(now_s, around.shard_loop_percent)
-        instances_percent = self._instances.add(now_s, metrics.get("app_utilization", 0))
+        fullest_share = max(metrics.get("app_utilization", 0), metrics.get("memory_utilization", 0))
+        instances_percent = self._instances.add(now_s, fullest_share)
         if local_percent >= MACHINE_BUSY_PERCENT:
             return Obstacle(
                 Limit.MACHINE,
@@ -55,6 +56,6 @@ class ObstacleFinder:
             return Obstacle(
                 Limit.SHARD_WORKER,
                 f"the instances have room, and the event loop of {around.shard_worker} is {shard_percent:.0f}% busy; "
-                "add a worker that holds shards",
+                "see `clusterctl shards top`, or add a worker that holds shards",
             )
         return None

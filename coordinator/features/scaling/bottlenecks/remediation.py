@@ -18,6 +18,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.core.machine.state import State
 from coordinator.features.monitoring.registry import Subject
 from coordinator.features.scaling.autoscaling.machine import POOL_SCALES
+from coordinator.features.scaling.autoscaling.obstacles import SHARD_LOOP_BUSY_PERCENT
 from coordinator.features.scaling.autoscaling.requests import plan_scale_out
 from coordinator.features.scaling.bottlenecks.detector import ACTIVE, PENDING, Metrics
 from coordinator.features.scaling.bottlenecks.machine import RESTART, SCALE_OUT, TUNE_CACHE, is_cooling_down
@@ -30,7 +31,6 @@ Outcome = Remediate | str
 """An action, or the reason why it is withheld."""
 
 HOST_FULL_PERCENT = 90
-LOOP_FULL_PERCENT = 80
 _ALL_OFF = CacheSwitches()
 _USAGE = {CPU.name: "cpu_percent", MEMORY.name: "memory_percent"}
 
@@ -105,7 +105,7 @@ class _Planner:
 
     def _is_busy_with_shards(self, node_id: str) -> bool:
         values = self._metrics.values(Subject("node", node_id))
-        is_loop_full = values.get("worker_loop_utilization", 0) > LOOP_FULL_PERCENT
+        is_loop_full = values.get("worker_loop_utilization", 0) > SHARD_LOOP_BUSY_PERCENT
         return is_loop_full and not self._state.nodes[node_id].is_stateless
 
     def _scale_out(self, pool: str, cause: Bottleneck) -> Outcome:
