@@ -41,6 +41,8 @@ class LoopUse:
         """From 0 to 1."""
         self.cores = 0.0
         """The CPU time of the loop's process per second."""
+        self.own_share = 0.0
+        """The share for which it computes or is blocked, without its waits for a core."""
         self._times = times
         self._measured_s = now_s
 
@@ -49,10 +51,13 @@ class LoopUse:
         elapsed_s = now_s - self._measured_s
         if elapsed_s <= 0:
             return
-        busy_s = max(after - before for after, before in zip(times, self._times, strict=True))
         cpu_s = times.cpu_s - self._times.cpu_s
+        runnable_s = max(cpu_s, times.runnable_s - self._times.runnable_s)
+        busy_s = max(runnable_s, times.unanswered_s - self._times.unanswered_s)
+        own_s = busy_s - (runnable_s - cpu_s)
         weight = 1 - math.exp(-elapsed_s / SMOOTHING_S)
         self.busy_share = min(1.0, self.busy_share + weight * (busy_s / elapsed_s - self.busy_share))
+        self.own_share += weight * (own_s / elapsed_s - self.own_share)
         self.cores += weight * (cpu_s / elapsed_s - self.cores)
         self._times = times
         self._measured_s = now_s

@@ -1,7 +1,7 @@
 """Decide when the pools that share handler processes get another one, and when they give one up. Pure.
 
 A Python process uses at most about one core. Another one helps only if there is work to divide, and a core and memory
-to spare.
+to spare. A process that is short of CPU time because the machine is full never looks busy here, so none is added then.
 
 Invariant: only a process without attempts is stopped, so a change of size never disturbs a task or a resident.
 """
@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 BUSY_SHARE = 0.7
 """The processes are busy while their event loops are in use for more than this share of the time, on average."""
-BUSY_S = 1.0
+BUSY_S = 2.0
 CALM_SHARE = 0.4
 """The processes are calm if one fewer would each use less than this."""
 CALM_S = 60.0
@@ -26,6 +26,7 @@ class ProcessLoad(NamedTuple):
     """What one process is doing now."""
 
     busy_share: float
+    """Without its waits for a core."""
     attempts: int
     memory_bytes: int
 

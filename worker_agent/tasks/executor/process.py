@@ -650,7 +650,7 @@ class HandlerProcess:
             while not self._ending.is_set():
                 monitor.check()
                 self.loop.measure()
-                self.usage = ProcessLoad(self.loop.use.busy_share, len(self.attempts), monitor.used_bytes)
+                self.usage = ProcessLoad(self.loop.use.own_share, len(self.attempts), monitor.used_bytes)
                 if self.attempts or monitor.blocked_s:  # Otherwise the ticks slow down, so that an idle worker sleeps.
                     self.activity.note()
                 self._note_blocked_time(monitor.blocked_s)

@@ -89,3 +89,9 @@ def test_more_instances_relieve_neither_shards_nor_a_deployment() -> None:
     assert measure(app._replace(is_stateless=True)).app_percent == 90
     assert measure(app._replace(elastic_share=1)).app_percent == 100
     assert not measure(app._replace(is_settled=False)).HasField("app_percent")
+
+
+def test_waiting_for_a_core_is_no_reason_for_another_process() -> None:
+    """Computing and blocking are."""
+    assert loop(cpu=0.4, runnable=0.9, unanswered=0.5).own_share == pytest.approx(0.4)
+    assert loop(cpu=0.1, runnable=0.1, unanswered=0.9).own_share == pytest.approx(0.9)
