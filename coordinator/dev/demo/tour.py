@@ -104,13 +104,7 @@ class Tour:
         self._begin("3. A slow worker loses traffic", page="balancing")
         self._users.slow_worker_pid = self._cluster.process(SLOW_WORKER).process_id
         self._tell(f"{SLOW_WORKER} now takes ten times as long to begin a reply. It still passes its health checks.")
-
-        def is_avoided() -> bool:
-            # The traffic can dip by chance. The weight shows that the dispatchers have noticed.
-            slow = [each for each in self._pool().instances if each.id == SLOW_WORKER]
-            return any((each.weight_share or 0) < 0.15 and (each.traffic_share or 0) < 0.1 for each in slow)
-
-        took_s = self._watch("the slow worker is avoided", is_avoided)
+        took_s = self._watch("the slow worker is avoided", lambda: self._traffic().get(SLOW_WORKER, 0) < 0.1)
         self._tell(f"After {took_s:.0f} s, {SLOW_WORKER} gets less than a tenth of the turns:")
         self._show_pool()
         self._users.slow_worker_pid = None

@@ -141,7 +141,7 @@ class Routing:
         offers = [offer for offer in self.offers.values() if offer.status.slots and not offer.status.is_dedicated]
         running = {offer.instance.id: offer.load.busy + offer.on_their_way for offer in offers}
         algorithm = self._settings.balancer or CLASSES[DEFAULT_PRIORITY].balancer
-        return self.balancer.weight_shares(algorithm, running, now_s)
+        return self.balancer.weight_shares(algorithm, running, now_s, primary=self._worker_id)
 
 
 def is_fit(offer: Offer, entry: QueueEntry) -> bool:

@@ -141,6 +141,10 @@ def dynamic_weighted(candidates: Sequence[Candidate], request: RouteRequest, rng
     weights = dict(zip(candidates, dynamic_weights(candidates), strict=True))
     chosen = rng.choices(candidates, list(weights.values()))[0]
     primary = next((each for each in candidates if each.id == request.primary), chosen)
+    return _prefer_primary(chosen, primary, weights)
+
+
+def _prefer_primary(chosen: Candidate, primary: Candidate, weights: dict[Candidate, float]) -> Candidate:
     # Never override the choice of a stateless instance, or the shard workers would run everything.
     is_equal = not chosen.status.is_stateless and primary.capacity == chosen.capacity
     return primary if is_equal and weights[primary] >= INDIFFERENCE * weights[chosen] else chosen
@@ -165,10 +169,16 @@ PROPORTIONAL: tuple[Algorithm, ...] = (
 ALGORITHMS = {algorithm.__name__: algorithm for algorithm in GREEDY + PROPORTIONAL}
 
 
-def weights_of(algorithm: Algorithm, candidates: Sequence[Candidate]) -> list[float] | None:
+def weights_of(algorithm: Algorithm, candidates: Sequence[Candidate], primary_id: str) -> list[float] | None:
     """Return the weights by which an algorithm divides the tasks, or None if it has none."""
     if algorithm is dynamic_weighted:
-        return dynamic_weights(candidates)
+        # The primary gets the weight of each worker whose draws it takes over.
+        weights = dict(zip(candidates, dynamic_weights(candidates), strict=True))
+        primary = next((each for each in candidates if each.id == primary_id), None)
+        effective = dict.fromkeys(candidates, 0.0)
+        for each, weight in weights.items():
+            effective[_prefer_primary(each, primary or each, weights)] += weight
+        return list(effective.values())
     if algorithm is weighted_round_robin:
         return [each.capacity for each in candidates]
     if algorithm is consistent_hash:

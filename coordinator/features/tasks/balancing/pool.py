@@ -158,10 +158,12 @@ class PoolBalancer:
         instance = self._instances[instance_id]
         return instance.recent_picks * math.exp((instance.picked_at_s - now_s) / RECENT_S)
 
-    def weight_shares(self, algorithm: str, running: Mapping[str, int], now_s: float) -> dict[str, float]:
+    def weight_shares(
+        self, algorithm: str, running: Mapping[str, int], now_s: float, *, primary: str
+    ) -> dict[str, float]:
         """Return the share of the weights of each instance in `running`, or nothing if the algorithm has none."""
         candidates = self._routable(running, now_s)
-        weights = weights_of(ALGORITHMS[algorithm], candidates) if candidates else None
+        weights = weights_of(ALGORITHMS[algorithm], candidates, primary) if candidates else None
         if weights is None:
             return {}
         total = sum(weights)

@@ -227,3 +227,12 @@ def test_slow_start_can_be_disabled() -> None:
     pool = Pool("a", slow_start_s=0)
     pool.update("b")
     assert pool.picks("round_robin", 4) == "abab"
+
+
+def test_the_shown_weights_include_the_preference_for_the_primary() -> None:
+    """A dispatcher that keeps its tasks never learns that another worker is slow, and must not vouch for it."""
+    pool = Pool("abc")
+    pool.update("c", is_stateless=True)
+    shares = pool.balancer.weight_shares("dynamic_weighted", pool.free, pool.now_s, primary="a")
+    picks = pool.picks("dynamic_weighted", 1_000, primary="a")
+    assert shares == pytest.approx({each: picks.count(each) / 1_000 for each in "abc"}, abs=0.05)
