@@ -120,7 +120,7 @@ class _Run:
         begun_s = self._starts_s["deployment"]
         await asyncio.sleep(begun_s - time.monotonic())
         module.write_text(limited_pool.APP_SOURCE + "VERSION = 2\n")
-        arguments = [program("clusterctl"), "--config", self._cluster.config_path, "deploy"]
+        arguments = [str(program("clusterctl")), "--config", str(self._cluster.config_path), "deploy"]
         command = await asyncio.create_subprocess_exec(*arguments, cwd=module.parent, stdout=sys.stderr)
         outcome = "FAILED" if await command.wait() else "succeeded"
         self._emit(self._name, "deployment_s", time.monotonic() - begun_s, "s", {"outcome": outcome})

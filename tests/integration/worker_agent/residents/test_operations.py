@@ -82,7 +82,7 @@ def test_an_awake_resident_shows_its_usage_and_holds_no_slot(cluster: LocalClust
     assert 0 < first.memory_bytes < first.reserved_bytes
     assert "of 100 MiB" in clusterctl(cluster, f"residents list --user {user}")
     assert "started" in clusterctl(cluster, f"residents logs {user} notes")
-    wait_metrics(client, residents_awake=1, busy_slots=0, utilization=0, demand=0, tasks_delayed=0, tasks_stuck=0)
+    wait_metrics(client, residents_awake=1, busy_slots=0, slot_utilization=0, demand=0, tasks_delayed=0, tasks_stuck=0)
     assert [each.running for each in client.pools.list()] == [0]
 
     clusterctl(cluster, f"residents restart {user} notes")

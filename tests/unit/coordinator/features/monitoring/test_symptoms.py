@@ -176,7 +176,7 @@ def test_a_few_tasks_that_a_provider_keeps_refusing_are_not_ok() -> None:
 
 
 def test_a_full_host_colours_the_capacity() -> None:
-    cpu, memory, *_ = capacity.assess(
+    cpu, _loops, memory, *_ = capacity.assess(
         {"cpu_percent": 0.5, "host_cpu_percent": 100, "host_memory_percent": 91}
     ).indicators
     assert (cpu.value, cpu.level, memory.level) == (100, "emergency", "critical")

@@ -154,7 +154,7 @@ def test_named_slots_alone_decide() -> None:
     ("around", "app_percent", "limit", "advice"),
     [
         (Surroundings(local_cpu_percent=95), 100, Limit.MACHINE, "add a machine"),
-        (Surroundings(shard_worker="w2", shard_loop_percent=95), 50, Limit.SHARD_WORKER, "w2 is 95% busy; add a"),
+        (Surroundings(shard_worker="w2", shard_loop_percent=95), 50, Limit.SHARD_WORKER, "w2 is 95% busy; see"),
         (Surroundings(shard_worker="w2", shard_loop_percent=95), 10, Limit.SHARD_WORKER, "turns are refused"),
     ],
 )
