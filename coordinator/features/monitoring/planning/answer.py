@@ -7,7 +7,7 @@ from coordinator.features.monitoring import capacity
 from coordinator.features.monitoring.planning.peak import Peak
 from coordinator.features.monitoring.planning.sizing import TARGET_PERCENT, Sizing, size_for
 
-STREAMS_PER_WORKER = 100
+STREAMS_PER_WORKER = 70
 """The replies to plan for on a two-core worker; see "How much one worker carries" in tools/docs/concepts/scaling.md."""
 
 
