@@ -27,7 +27,11 @@ class AsyncScalingClient(Namespace):
         return from_proto(records.GetScalingStatusResponse, response)
 
     async def check_pools(self, pools: Sequence[str]) -> list[str]:
-        """Return an error for each pool that cannot be scaled, because the app does not have it."""
+        """Return an error for each pool that cannot be scaled, because the app does not have it.
+
+        Args:
+            pools: The names in the scaling tables that are about to be applied.
+        """
         request = scaling_pb2.GetScalingStatusRequest(planned_pools=pools)
         found = await self._masters.call(lambda link: link.stub(ScalingServiceStub).GetScalingStatus, request)
         return list(found.planned_pool_errors)
