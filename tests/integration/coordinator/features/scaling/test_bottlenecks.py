@@ -36,8 +36,8 @@ WORKERS = (WorkerSettings(id="w1", app=APP),)
 DECLARE_LIMITS = f"""
 import sys
 if "worker_agent.main" in sys.orig_argv:
-    from worker_agent.process import cgroup_limits as cgroups
-    cgroups.read_limits = lambda root=None: cgroups.CgroupLimits({CPU_CORES_LIMIT}, {MEMORY_BYTES_LIMIT})
+    from coordinator.common.runtime import cgroups
+    cgroups.read_cgroup_limits = lambda root=None: cgroups.CgroupLimits({CPU_CORES_LIMIT}, {MEMORY_BYTES_LIMIT})
 """
 """Tells provisioned instances that they have limits, because creating a cgroup needs privileges."""
 
