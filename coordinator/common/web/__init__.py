@@ -1,0 +1,1 @@
+"""What the dashboard and the chat page share: colours, the view of a conversation, and its libraries."""
