@@ -394,6 +394,9 @@ class TaskTraits(Record, proto="catalog.TaskTraits"):
     ignores_thread_header: bool = False
     """A request for it at /v1/chat/completions is never a turn. Chat clients send X-Thread-Id with side requests
     too."""
+    is_listener: bool = False
+    """It waits for outside events, as a long poll does. Its duration is left out of the metrics, and a deployment
+    or a stopping worker moves it at once, without waiting for its step."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

@@ -253,7 +253,7 @@ class App:
 
         Examples:
             ```python
-            app.channel(Telegram(token=os.environ["BOT_TOKEN"], secret=os.environ["BOT_SECRET"]), task=chat)
+            app.channel(Telegram(token=os.environ["BOT_TOKEN"]), task=chat)
             ```
         """
         handler = next((each for name, each in self.handlers.items() if task in (name, each.function)), None)

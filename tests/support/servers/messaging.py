@@ -14,7 +14,9 @@ import itertools
 import json
 import queue
 import re
+import threading
 from collections import defaultdict, deque
+from contextlib import suppress
 from email import message_from_bytes, policy
 from typing import Any, NamedTuple
 from urllib.error import HTTPError
@@ -67,7 +69,9 @@ class Provider(StandInServer):
                 else:
                     fields |= json.loads(body) if "json" in kind else dict(parse_qsl(body.decode()))
                 status, answer = provider._serve(url.path, fields, self.headers.get("Authorization", ""))
-                if status:
+                if not status:
+                    return
+                with suppress(ConnectionError):  # A poller may have gone.
                     self.send_response(status)
                     self.end_headers()
                     self.wfile.write(answer if isinstance(answer, bytes) else json.dumps(answer).encode())
@@ -120,7 +124,17 @@ class BotApi(Provider):
         """By address, the type and the text of each valid formatted range."""
         self.with_buttons: dict[tuple[str, int], str] = {}
         """By address and id, the text of each message that shows buttons."""
+        self.unconfirmed: list[dict[str, Any]] = []
+        """The updates that wait for a poller."""
+        self.refuses_confirmations = False
+        self.poll_count = 0
+        self.answered_presses: list[str] = []
+        self._polling = threading.Condition()
         self._ids = itertools.count(1)
+
+    def __exit__(self, *_: object) -> None:
+        self.get_updates({})  # End an open poll.
+        super().__exit__()
 
     def message(self, sender: int, text: str = "", **fields: Any) -> dict[str, Any]:
         """Return the update for a private message. `fields` are added to the message, or replace its own."""
@@ -146,7 +160,12 @@ class BotApi(Provider):
         return {"file_id": name, "file_unique_id": name, **fields}
 
     def post(self, update: dict[str, Any]) -> int:
-        """Deliver an update to the registered webhook, and return the status."""
+        """Deliver an update to the registered webhook, and return the status. Without one, keep it for a poller."""
+        if not self.webhook_url:
+            with self._polling:
+                self.unconfirmed.append(update)
+                self._polling.notify_all()
+            return 200
         headers = {"X-Telegram-Bot-Api-Secret-Token": self.webhook_secret, "Content-Type": "application/json"}
         return post(self.webhook_url, json.dumps(update).encode(), headers)[0]
 
@@ -161,6 +180,12 @@ class BotApi(Provider):
             result = {"id": 4242, "is_bot": True, "first_name": "Bot", "username": "test_bot"}
         elif method == "setWebhook":
             self.webhook_url, self.webhook_secret = fields["url"], fields["secret_token"]
+        elif method == "deleteWebhook":
+            self.webhook_url = ""
+        elif method == "getUpdates":
+            return self.get_updates(fields)
+        elif method == "answerCallbackQuery":
+            self.answered_presses.append(fields["callback_query_id"])
         elif method == "sendChatAction":
             if str(fields["chat_id"]) in self.down:
                 return _BAD_GATEWAY
@@ -182,6 +207,23 @@ class BotApi(Provider):
         else:
             return self._error(404, "Not Found")
         return 200, {"ok": True, "result": result}
+
+    def get_updates(self, fields: dict[str, Any]) -> Answer:
+        """Answer a long poll. It ends any earlier one with a conflict."""
+        with self._polling:
+            self.poll_count += 1
+            number = self.poll_count
+            self._polling.notify_all()
+            if self.webhook_url:
+                return self._error(409, "Conflict: can't use getUpdates method while webhook is active")
+            offset = fields.get("offset", 0)
+            if offset and self.refuses_confirmations:
+                return _BAD_GATEWAY
+            self.unconfirmed = [each for each in self.unconfirmed if each["update_id"] >= offset]
+            self._polling.wait_for(lambda: self.unconfirmed or self.poll_count != number, fields.get("timeout", 0))
+            if self.poll_count != number:
+                return self._error(409, "Conflict: terminated by other getUpdates request")
+            return 200, {"ok": True, "result": self.unconfirmed[: fields.get("limit", 100)]}
 
     def _send(self, method: str, fields: dict[str, Any]) -> Answer:
         address = str(fields["chat_id"])

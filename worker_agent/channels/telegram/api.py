@@ -27,6 +27,10 @@ class BadRequest(PermanentError):
     """Telegram has refused a request's content. It may accept the same in another form."""
 
 
+class Conflict(Outage):
+    """The bot has a webhook, or another program is polling for its updates."""
+
+
 class _Connections:
     """One process's connections. Keeping them saves a TLS handshake for each message."""
 
@@ -92,6 +96,8 @@ def _result_of(status: int, body: bytes) -> Any:
     problem = f"Telegram has answered {status}: {answer.get('description', 'no description')}"
     if status == 400:
         raise BadRequest(problem)
+    if status == 409:
+        raise Conflict(problem)
     if status in (403, 413):
         raise PermanentError(problem)
     raise Outage(problem, answer.get("parameters", {}).get("retry_after", 0))

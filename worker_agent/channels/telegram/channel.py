@@ -16,7 +16,8 @@ from worker_agent.channels.base import WebhookChannel
 from worker_agent.channels.formatting.parsing import link_note
 from worker_agent.channels.formatting.styled import Span, Styled, split, utf16_length
 from worker_agent.channels.model import Incoming, Media, Outgoing
-from worker_agent.channels.telegram.updates import parse_update
+from worker_agent.channels.telegram.updates import UPDATE_TYPES, parse_update
+from worker_agent.sdk.app import App
 from worker_agent.webhooks import Outcome, Reply, WebhookRequest
 
 _ENTITY_TYPES = {"code_block": "pre", "quote": "blockquote", "link": "text_link"}
@@ -38,14 +39,18 @@ class Telegram(WebhookChannel):
     remember_s = 2 * DAY_S
     """Telegram keeps an update for a day."""
 
-    def __init__(self, *, token: str, secret: str, url: str = "", api_url: str = "https://api.telegram.org") -> None:
-        """Create the channel.
+    def __init__(
+        self, *, token: str, url: str = "", secret: str = "", api_url: str = "https://api.telegram.org"
+    ) -> None:
+        """Create the channel. With only a token, it polls for messages, and needs no public address.
+
+        Asking for a link code starts the polling, or registers the webhook.
 
         Args:
             token: The bot's token, from @BotFather.
-            secret: A random string with which Telegram proves that a request is its own.
-            url: The gateway's public address, such as "https://agent.example.com". Asking for a link code registers
-                the webhook there. Without it, call `setWebhook` yourself.
+            url: The gateway's public address, such as "https://agent.example.com", to get messages by a webhook.
+            secret: A random string with which Telegram proves that a request to the webhook is its own. By default, it
+                is derived from the token. Give it without `url` if you call `setWebhook` yourself.
             api_url: Another Bot API server.
 
         Raises:
@@ -56,14 +61,28 @@ class Telegram(WebhookChannel):
             from worker_agent.channels.telegram.api import BotClient
         if not re.fullmatch(r"[0-9]+:[\w-]+", token, re.ASCII):
             raise ValueError("invalid Telegram token; use the one from @BotFather, which looks like 123456:ABC-def")
-        if not re.fullmatch(r"[\w-]{16,256}", secret, re.ASCII):
+        if secret and not re.fullmatch(r"[\w-]{16,256}", secret, re.ASCII):
             raise ValueError(
                 "invalid Telegram secret; use 16 to 256 letters and digits, as from `openssl rand -hex 16`"
             )
         self._bot = BotClient(token, api_url.rstrip("/"))
         self._bot_id = token.partition(":")[0]
-        self._secret = secret
+        self._secret = secret or hmac.digest(token.encode(), b"webhook secret", "sha256").hex()
         self._url = url.rstrip("/")
+        self._has_webhook = bool(url or secret)
+
+    def install(self, app: App, task: str) -> None:
+        """See `Channel.install`."""
+        from worker_agent.channels.telegram.polling import Poller
+
+        super().install(app, task)
+        self._poller = Poller(
+            self._bot,
+            channel=self.name,
+            bot_id=self._bot_id,
+            switch_to_webhook=self._register_webhook if self._has_webhook else None,
+        )
+        self._poller.install(app)
 
     async def verify(self, request: WebhookRequest) -> str:
         """See `Verifier.verify`."""
@@ -140,16 +159,21 @@ class Telegram(WebhookChannel):
 
     async def invite(self, code: str) -> str:
         """See `Channel.invite`."""
+        bot = await self._bot.call("getMe")
+        if self._has_webhook:
+            await self._register_webhook()
+        else:
+            await self._poller.start()
+        return f"Open https://t.me/{bot['username']}?start={code}"
+
+    async def _register_webhook(self) -> None:
         if self._url:
             await self._bot.call(
                 "setWebhook",
                 url=f"{self._url}/channels/{self.name}",
                 secret_token=self._secret,
-                # If this is left out, Telegram keeps the list of whatever has used the bot before.
-                allowed_updates=["message", "edited_message", "callback_query"],
+                allowed_updates=UPDATE_TYPES,
             )
-        bot = await self._bot.call("getMe")
-        return f"Open https://t.me/{bot['username']}?start={code}"
 
 
 def _entity(text: str, span: Span) -> dict[str, Any]:

@@ -9,6 +9,8 @@ from worker_agent.channels.model import Incoming, Media
 
 Json = dict[str, Any]
 
+UPDATE_TYPES = ["message", "edited_message", "callback_query"]
+"""What to ask for. Without a list, Telegram keeps that of whatever has used the bot before."""
 _MEDIA_TYPES = {
     "photo": "image/jpeg",
     "voice": "audio/ogg",

@@ -23,7 +23,9 @@ windows_policy = env.get("WINDOWS_POLICY_SUMMARY", "")
 
 if env.get("TELEGRAM_TOKEN"):
     api_url = env.get("TELEGRAM_API_URL", "https://api.telegram.org")
-    telegram = Telegram(token=env["TELEGRAM_TOKEN"], secret=env["TELEGRAM_SECRET"], url=public_url(), api_url=api_url)
+    secret = env.get("TELEGRAM_SECRET", "")
+    webhook_url = public_url() if secret else ""  # Without a webhook, it polls.
+    telegram = Telegram(token=env["TELEGRAM_TOKEN"], url=webhook_url, secret=secret, api_url=api_url)
     channels.append(telegram)
 
 if env.get("TWILIO_NUMBER"):

@@ -153,7 +153,7 @@ class Pool:
     def before_end(self, claim: Claim, result: AttemptResult) -> None:
         """Update the metrics, balancer and forecast with an attempt's result. Call it before the task is updated."""
         entry = claim.entry
-        if entry.is_resident:  # How long a resident stays awake says nothing about its instance or its pool.
+        if entry.is_resident or claim.task.is_listener:  # How long these run says nothing about an instance or a pool.
             return
         now_s = self._clock.monotonic()
         now_ms = self._clock.wall_ms()

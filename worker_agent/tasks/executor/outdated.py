@@ -49,6 +49,9 @@ class OutdatedProcesses:
         """Take the processes of the version that has just been replaced."""
         for process in processes:
             process.outdate()
+            for attempt in list(process.attempts.values()):
+                if attempt.is_listener:  # It would keep the old version for the whole grace period.
+                    attempt.leave()
         self._in_grace.append(_OldVersion(processes))
         loop = asyncio.get_running_loop()
         ends_s = loop.time() + grace_s

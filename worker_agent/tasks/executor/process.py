@@ -138,6 +138,8 @@ class RunningAttempt(Occupant, Protocol):
 
     task: asyncio.Task[None]
     """Ends with the attempt."""
+    is_listener: bool
+    """See `TaskTraits.is_listener`."""
 
     @property
     def is_waiting(self) -> bool: ...

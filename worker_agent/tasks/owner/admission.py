@@ -83,6 +83,7 @@ def admit(
         parent_id=submission.parent_id,
         pipeline=position,
         schedule=submission.schedule,
+        is_listener=definition.traits.is_listener,
     )
     return TaskRow(task=task, traits=definition.traits if definition.HasField("traits") else None)
 

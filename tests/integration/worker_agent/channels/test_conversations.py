@@ -13,7 +13,7 @@ from coordinator.common.config.settings import ClusterConfig
 from tests.support.drivers.chat import CHAT, OTHER, PHONE, World, linked_world, said
 from tests.support.samples import block
 from tests.support.servers.llm import Provider
-from tests.support.servers.messaging import BOT_SECRET, BOT_TOKEN, Sent
+from tests.support.servers.messaging import BOT_TOKEN, Sent
 from tests.support.webhooks import SECRET, standard_request
 from worker_agent.channels.inbound import ANSWER_NEEDS_BUTTON, FILE_NOT_RECEIVED, NO_OPEN_QUESTION, QUESTION_CLOSED
 from worker_agent.testing import AppTester
@@ -168,7 +168,7 @@ async def test_the_guide(monkeypatch: pytest.MonkeyPatch) -> None:
 
     (server := web.Application()).router.add_post("/", take)
     async with TestServer(server) as running:
-        settings = {"BOT_TOKEN": BOT_TOKEN, "BOT_SECRET": BOT_SECRET, "PUBLIC_URL": "", "TEAM_SECRET": SECRET}
+        settings = {"BOT_TOKEN": BOT_TOKEN, "TEAM_SECRET": SECRET}
         for name, value in (settings | {"TEAM_URL": str(running.make_url("/"))}).items():
             monkeypatch.setenv(name, value)
         code, module = block("agents/channels.md", "Add a channel"), dict[str, Any]()
@@ -185,8 +185,7 @@ async def test_the_guide(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def test_the_readme(monkeypatch: pytest.MonkeyPatch) -> None:
     """The README's assistant streams a model's reply into a thread, and schedules its greeting."""
-    for name, value in {"BOT_TOKEN": BOT_TOKEN, "BOT_SECRET": BOT_SECRET, "PUBLIC_URL": ""}.items():
-        monkeypatch.setenv(name, value)
+    monkeypatch.setenv("BOT_TOKEN", BOT_TOKEN)
     exec(block("README.md", "Fleet Coordinator"), module := dict[str, Any]())
     async with Provider().serving() as provider:
         async with AppTester(module["app"], ClusterConfig(llm=LlmSettings(base_url=provider.url))) as tester:

@@ -66,7 +66,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def linked_assistant(home: Path, variables: dict[str, str]) -> Iterator[BotApi]:
     """Start the assistant, and link Ann's Telegram account."""
     start = block("agents/assistant.md", "Start it").replace("clusterctl dev", "exec clusterctl dev")
-    start = start.replace("YOUR_TOKEN", BOT_TOKEN).replace("YOUR_ADDRESS", f"http://{(home / 'gateway').read_text()}")
+    start = start.replace("YOUR_TOKEN", BOT_TOKEN)
     with BotApi() as bot, (log := home / "terminal.log").open("w") as terminal:
         variables = os.environ | variables | {"TELEGRAM_API_URL": bot.url, "no_proxy": "*"}
         dev = subprocess.Popen(["bash", "-ec", start], env=variables, stdout=terminal, stderr=terminal)

@@ -71,6 +71,7 @@ class ExecutorAttempt:
         self.name = assignment.name
         self.user = assignment.user
         self.is_isolated = assignment.isolate
+        self.is_listener = assignment.is_listener
         self._assignment = assignment
         self._state = state
         self._services = services
@@ -311,8 +312,8 @@ class ExecutorAttempt:
         self._stop_with(AttemptResult(outcome=outcome, error=reason))
 
     def wind_down(self) -> None:
-        """Go on to the task's end or its next wait, and stay no longer. A resident has no end, so it leaves now."""
-        if self.resident:
+        """Go on to the task's end or its next wait, and stay no longer. A resident or a listener leaves now."""
+        if self.resident or self.is_listener:
             self.leave()
         else:
             self._leave_if_queued()
@@ -320,6 +321,9 @@ class ExecutorAttempt:
 
     def leave(self) -> None:
         """Start no new step, and suspend instead of waiting in memory. The task is released once its steps finish."""
+        if self.is_listener:
+            self.stop(task_pb2.ATTEMPT_OUTCOME_RELEASED, "it goes on listening in another process")
+            return
         self._leave_if_queued()
         self.waiter.leave()
         if not self.resident:

@@ -20,6 +20,7 @@ class Attempt:
 
     def __init__(self, *, is_resident: bool = False) -> None:
         self.is_resident = is_resident
+        self.is_listener = False
         self.is_leaving = False
         self.task: asyncio.Future[None] = asyncio.Future()
 
