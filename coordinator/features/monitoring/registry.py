@@ -114,7 +114,12 @@ METRICS: dict[str, Metric] = {
         ("gpt_errors_per_min", "/min", "sum", "Model requests that failed for another reason."),
         ("gpt_unattributed_per_min", "/min", "sum", "Model requests that were made, but charged to no task."),
         ("gpt_response_time", "ms", "mean", "Duration of a model call."),
-        ("gpt_latency", "ms", "mean", "Time until a model's stream begins to reason or answer, or another call ends."),
+        (
+            "gpt_latency",
+            "ms",
+            "mean",
+            "Time until a model begins to reason or answer. It is estimated without a stream.",
+        ),
         ("gpt_first_token_time", "ms", "mean", "Time to the first token of a streamed model call."),
         ("gpt_thinking_time", "ms", "mean", "Time that the model spent before it began its answer."),
         ("gpt_rate_limit_percent", "%", "mean", "Share of the provider's rate limit in use."),

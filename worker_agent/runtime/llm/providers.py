@@ -21,6 +21,8 @@ from worker_agent.runtime.metrics import record
 _log = logging.getLogger("task")
 
 KEYS_MAX = 4_096
+HEALTHY_TOKENS_PER_S = 30
+"""The slow end of what hosted models write."""
 
 
 @dataclass(frozen=True)
@@ -68,7 +70,7 @@ class Providers:
                     record("gpt_response_time", 1000 * (ended_s - started_s))
                     record("gpt_thinking_time", 1000 * ((reading.answered_at_s or ended_s) - started_s))
                     if not reading.has_reasoned_silently:  # Otherwise nobody knows when the model began.
-                        record("gpt_latency", 1000 * ((reading.began_at_s or ended_s) - started_s))
+                        record("gpt_latency", 1000 * _latency_s(reading, started_s, ended_s))
                 if reading.answered_at_s:
                     record("gpt_first_token_time", 1000 * (reading.answered_at_s - started_s))
             if request.operation == "chat" and request.parameters.get("stream") and not reading.counted:
@@ -77,6 +79,14 @@ class Providers:
                     "`stream_options`, or `stream_usage=True` in LangChain",
                     request.model,
                 )
+
+
+def _latency_s(reading: PartialReply, started_s: float, ended_s: float) -> float:
+    """Return how long the model took to begin. Without a stream, that is the time that its output does not explain."""
+    if reading.began_at_s:
+        return reading.began_at_s - started_s
+    written_tokens = reading.usage().output_tokens if reading.is_counted else 0
+    return max(0, ended_s - started_s - written_tokens / HEALTHY_TOKENS_PER_S)
 
 
 def host_of(request: ModelRequest) -> str:

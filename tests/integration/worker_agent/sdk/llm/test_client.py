@@ -67,6 +67,14 @@ async def test_calls_share_a_connection_and_are_charged_and_measured(tester: App
     assert 0 < recorded["gpt_first_token_time"][0] < recorded["gpt_thinking_time"][0] < recorded["gpt_response_time"][0]
 
 
+async def test_the_writing_of_an_unstreamed_reply_is_not_latency(tester: AppTester) -> None:
+    """Otherwise many long and healthy calls would look like a provider that throttles."""
+    metrics.drain()
+    await ask(tester)
+    totals = {name: total for _, name, total, _ in metrics.drain()}
+    assert totals["gpt_latency"] < totals["gpt_response_time"]
+
+
 async def test_a_retry_replays_the_reply_for_free(tasks: Tasks) -> None:
     async def call() -> str:
         return (await current_context().llm.chat("hi", stream=True)).text
