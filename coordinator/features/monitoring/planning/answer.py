@@ -9,6 +9,7 @@ from coordinator.features.monitoring.planning.sizing import TARGET_PERCENT, Sizi
 
 STREAMS_PER_WORKER = 70
 """The replies to plan for on a two-core worker; see "How much one worker carries" in tools/docs/concepts/scaling.md."""
+SATURATED_PERCENT = 95
 
 
 def plan_capacity(users: int, peak_factor: float | None, peak: Peak | None) -> PlanCapacityResponse:
@@ -59,6 +60,8 @@ def _describe(sizing: Sizing) -> str:
         sentences.append(f"Shards must be held by {_count(sizing.further_shard_workers, 'worker')} more than then.")
     if cost.share_of_target < 0.5:
         sentences.append("That load was light, and turns cost less on a busy worker, so fewer may do.")
+    elif cost.resource == "event loops" and cost.idle_percent + cost.turns_percent >= SATURATED_PERCENT:
+        sentences.append("The workers were full, which hides what the turns need. Add these, and then ask again.")
     return " ".join(sentences)
 
 

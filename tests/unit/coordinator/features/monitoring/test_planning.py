@@ -65,6 +65,7 @@ def test_the_same_cost_gives_the_same_answer(day: str, tmp_path: Path) -> None:
     response = plan(tmp_path, DAYS[day])
     assert response.answer.startswith("For 590 users at the peak, run 10 workers with 2 cores")
     assert "event loops, so a worker holds 30 turns at 70% utilization" in response.basis
+    assert ("The workers were full" in response.basis) == (day == "overload")
 
 
 @pytest.mark.parametrize(("metric", "resource"), [("slot_utilization", "slots"), ("memory_utilization", "memory")])
