@@ -298,7 +298,7 @@ class App:
 
         async def answer(ctx: Context, messages: list[dict[str, Any]]) -> str:
             """Ask the language model, without an agent or tools."""
-            reply = await ctx.llm.chat(await ctx.history(), stream=True, **parameters)
+            reply = await ctx.llm.reply(**parameters)
             return reply.text
 
         self._add(answer, {"name": name, "pool": pool, "chat": True})

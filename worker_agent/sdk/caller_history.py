@@ -37,6 +37,17 @@ class CallerHistory(NamedTuple):
     earlier_count: int
     """How many of `messages` precede that message. It is left out itself if it is empty."""
 
+    def with_text(self, text: str | None) -> list[dict[str, Any]]:
+        """Return `messages`, with another text in the last one. Its files stay."""
+        if text is None or text == self.message:
+            return self.messages
+        earlier = self.messages[: self.earlier_count]
+        latest = self.messages[self.earlier_count :]
+        parts = latest[0]["content"] if latest and isinstance(latest[0]["content"], list) else []
+        files = [part for part in parts if isinstance(part, dict) and part.get("type") != "text"]
+        content = [{"type": "text", "text": text}, *files] if files else text
+        return [*earlier, {"role": "user", "content": content}]
+
 
 def read_caller_history(arguments_json: str) -> CallerHistory:
     """Return the conversation in a task's arguments."""

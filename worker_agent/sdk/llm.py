@@ -75,20 +75,50 @@ class TaskContext(Protocol):
 class Llm:
     """Calls a language model. Each call is a checkpointed step and is charged to the user's quota."""
 
-    def __init__(
-        self, context: TaskContext, *, replay: Replay, meter: Meter, message: object, open_calls: OpenToolCalls
-    ) -> None:
+    def __init__(self, context: TaskContext, *, replay: Replay, meter: Meter, open_calls: OpenToolCalls) -> None:
         self._context = context
         self._replay = replay
         self._meter = meter
-        self._message = message
-        """The user's message, if the task is a turn of a thread."""
         self._open_calls = open_calls
         self._endpoint = meter.resources.get(ModelEndpoint)
         self._unfinished: set[asyncio.Event] = set()
         """For each call in progress, an event that is set when it has ended."""
         self._fittings: dict[str, Fitting] = {}
         """By model."""
+
+    async def reply(self, /, message: str | None = None, *, system: str = "", **options: Any) -> Reply:
+        """Answer the conversation: send its history to the model, and stream the reply to the user.
+
+        The conversation is the task's thread. Without one, it is what the caller has sent; see `ctx.history`.
+
+        Args:
+            message: What the model reads in place of the text of the user's message, such as that text together with
+                search results. Its attachments stay. The transcript and later turns have the original.
+            system: The system prompt.
+            **options: As for `chat`, such as `model` and `max_tokens`.
+
+        Raises:
+            InvalidRequest: There is no message to answer. See also `chat`.
+
+        Examples:
+            ```python
+            reply = await ctx.llm.reply(system="You plan trips.")
+            print(reply.text)
+            ```
+        """
+        if not isinstance(message, str | None) or not isinstance(system, str):
+            raise InvalidRequest("ctx.llm.reply takes strings; to send a list of messages, use ctx.llm.chat")
+        if "stream" in options:
+            raise InvalidRequest("ctx.llm.reply always streams; leave out stream, or pass ctx.history() to ctx.llm.chat")
+        thread = self._context.thread
+        if thread:
+            history = await thread._chat_messages(own_text=message)
+        else:
+            history = self._context._caller_history.with_text(message)
+        if not history:
+            raise InvalidRequest("ctx.llm.reply has nothing to answer; pass a text, or give the task a `message`")
+        instructions = [{"role": "system", "content": system}] if system else []
+        return await self.chat([*instructions, *history], stream=True, **options)
 
     async def chat(
         self,
@@ -102,19 +132,18 @@ class Llm:
         allow_references: bool = False,
         **parameters: Any,
     ) -> Reply:
-        """Return the model's reply to one user message or to a conversation.
+        """Return the model's reply to some messages. It adds no history; `reply` does.
 
         In a thread, a streamed reply goes into the transcript with its reasoning and tool calls. So does the result of
-        each call, when a step returns its message, or else when the next streamed call has it in `messages`. Given just
-        the turn's own `message` and no `response_format`, it continues the thread: the history goes with it, and the
-        reply is streamed. All other calls are private. Without a thread, it continues a chat client's own history in
-        the same way.
+        each call, when a step returns its message, or else when the next streamed call has it in `messages`. All other
+        calls are private.
 
         If the provider refuses a streamed call in a thread, or one with the thread's history, it is sent again with
         less: old turns are left out, long texts are shortened, and PDFs become text. The model is told so.
 
         Args:
-            messages: A string, or messages in the format of OpenAI's Chat Completions, whatever the provider.
+            messages: Messages in the format of OpenAI's Chat Completions, whatever the provider. A task that answers
+                neither a thread nor a chat client may pass a string, as one message of the user.
             stream: Also emit the text to the task's caller as it arrives.
             fallback: The models to try in turn if the first one fails; by default `llm.fallback`.
             cache_ttl_s: Reuse the reply for this many seconds when the same user makes the same request.
@@ -134,20 +163,16 @@ class Llm:
 
         Examples:
             ```python
-            reply = await ctx.llm.chat("Name a fjord.", stream=True)
+            reply = await ctx.llm.chat([{"role": "user", "content": "Name a fjord."}])
             print(reply.text)
             ```
         """
         thread = self._context.thread
-        is_own_message = isinstance(messages, str) and messages == self._message
-        if thread and is_own_message and "response_format" not in parameters:
-            messages = await thread.history()
-            stream = True
-        elif thread is None and isinstance(messages, str) and "response_format" not in parameters:
-            caller = self._context._caller_history
-            if caller.is_from_chat_client and messages == caller.message:
-                messages = caller.messages
-                stream = True
+        if isinstance(messages, str) and (thread or self._context._caller_history.is_from_chat_client):
+            raise InvalidRequest(
+                "ctx.llm.chat got a string in a conversation; use ctx.llm.reply(text) to answer with the history, "
+                'or ctx.llm.chat([{"role": "user", "content": text}]) to send only that text'
+            )
         conversation = check_messages(messages)
 
         reply_class = None
@@ -407,6 +432,7 @@ def _parse(reply_class: type[BaseModel] | None, reply: Reply) -> BaseModel | Non
 class BlockingLlm(BlockingView[Llm]):
     """The blocking form of `Llm`."""
 
+    reply = blocking(Llm.reply)
     chat = blocking(Llm.chat)
     complete = blocking(Llm.complete)
 

@@ -294,7 +294,16 @@ class Thread:
         Args:
             pdf_as_text: Give the text of each PDF in place of the document. `ctx.llm` does that itself where needed.
         """
+        return await self._chat_messages(pdf_as_text=pdf_as_text)
+
+    async def _chat_messages(
+        self, *, own_text: str | None = None, pdf_as_text: bool = False
+    ) -> builtins.list[dict[str, Any]]:
+        """Return the history, with `own_text` as the text of this turn's message."""
         history = await self._history()
+        if own_text is not None:
+            task_id = self._invocation.task_id
+            history.turns = [each.with_text(task_id, own_text) if each.is_own else each for each in history.turns]
         messages = await self._messages.of_history(history, pdf_as_text=pdf_as_text)
         prompts = [each for each in messages if each["role"] == "user"]
         self._last_prompt = prompts[-1] if prompts else None

@@ -6,11 +6,12 @@ too. Each repair depends only on what precedes it, so the beginning of a history
 
 from __future__ import annotations
 
+from copy import copy
 import json
 import math
 import re
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from operator import attrgetter
 from typing import Any, Literal, NamedTuple
@@ -80,6 +81,17 @@ class Turn:
     def text_tokens_max(self, tokens_max: int) -> int:
         """Return the size to which its longest texts must be shortened, so that it fits `tokens_max`."""
         return fair_share([size for event in self.events for size in _sizes(event)], tokens_max)
+
+    def with_text(self, task_id: str, text: str) -> Turn:
+        """Return a copy in which the user's message that has started a task has another text."""
+        events = list(self.events)
+        tokens = self.tokens
+        for index, event in enumerate(self.events):
+            if event.type == "user" and event.turn == task_id:
+                events[index] = copy(event)
+                events[index].text = text
+                tokens += text_tokens(text) - text_tokens(event.text)
+        return replace(self, events=events, tokens=tokens)
 
 
 def turns_of(events: Sequence[ThreadEvent], own_turns: Collection[str], left_out: Collection[str]) -> list[Turn]:

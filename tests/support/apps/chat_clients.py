@@ -8,7 +8,7 @@ app.plain_model()
 
 @app.task(serial="thread", chat=True)
 async def ask(ctx: Context, message: str) -> str:
-    return (await ctx.llm.chat(message)).text
+    return (await ctx.llm.reply()).text
 
 
 @app.task

@@ -14,7 +14,7 @@ async def ask(ctx: Context, message: str, cpu_s: float = 0, leak_bytes: int = 0)
     until_s = time.thread_time() + cpu_s
     while time.thread_time() < until_s:
         pass
-    return (await ctx.llm.chat(message)).text
+    return (await ctx.llm.reply()).text
 
 
 @app.task

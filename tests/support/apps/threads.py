@@ -12,7 +12,7 @@ app = App()
 @app.task(serial="thread", chat=True)
 async def chat(ctx: Context, message: str) -> str:
     """Let the model answer, with the thread's history."""
-    return (await ctx.llm.chat(message)).text
+    return (await ctx.llm.reply()).text
 
 
 @app.task(serial="thread", chat=True)

@@ -42,7 +42,7 @@ async def deliver(ctx: Context) -> str:
 
 @app.task(serial="thread")
 async def chat(ctx: Context, message: str) -> str:
-    reply = await ctx.llm.chat(message)
+    reply = await ctx.llm.reply()  # The oldest data was written when this was ctx.llm.chat(message).
     if message == "book it" and not await ctx.wait_for("booking", senders="user", prompt="Book the trip?"):
         return "not booked"
     return reply.text

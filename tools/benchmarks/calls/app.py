@@ -13,7 +13,7 @@ REPLY_TOKENS = 25
 @app.task(serial="thread")
 async def talk(ctx: Context, message: str) -> str:
     """Read the thread's history, and stream the provider's reply."""
-    return (await ctx.llm.chat(message, max_tokens=REPLY_TOKENS)).text
+    return (await ctx.llm.reply(max_tokens=REPLY_TOKENS)).text
 
 
 phone = Phone(

@@ -31,7 +31,7 @@ app = App()
 
 @app.task(serial="thread", chat=True)
 async def ask(ctx: Context, message: str, max_tokens: int | None = None) -> str:
-    return (await ctx.llm.chat(message, max_tokens=max_tokens)).text
+    return (await ctx.llm.reply(max_tokens=max_tokens)).text
 
 # The shard worker has no quota. It serves only this pool, and the gateway.
 @app.task(pool="gateway")

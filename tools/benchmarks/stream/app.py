@@ -11,13 +11,13 @@ app = App()
 @app.task(serial="thread", chat=True)
 async def ask(ctx: Context, message: str, max_tokens: int | None = None) -> str:
     """Run the README's turn."""
-    return (await ctx.llm.chat(message, max_tokens=max_tokens)).text
+    return (await ctx.llm.reply(max_tokens=max_tokens)).text
 
 
 @app.task(serial="thread", chat=True, priority="P0")
 async def urgent(ctx: Context, message: str, max_tokens: int | None = None) -> str:
     """Run the same turn in the class of a phone call."""
-    return (await ctx.llm.chat(message, max_tokens=max_tokens)).text
+    return (await ctx.llm.reply(max_tokens=max_tokens)).text
 
 
 @app.task(serial="thread", chat=True)

@@ -68,6 +68,7 @@ def test_waiting_tasks_threads_and_state_outlast_an_upgrade(tmp_path: Path, monk
                 receipt_id = next(order.stream(WAIT_S))
 
                 assert old.stop() == 0
+                (tmp_path / "shop.py").write_text(APP.replace("ctx.llm.chat(message)", "ctx.llm.reply()"))
                 new.start()
                 new.wait_serving()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from coordinator.features.threads.model import CALLER_MESSAGES
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
@@ -82,13 +83,59 @@ async def test_the_model_learns_that_a_withdrawn_call_did_not_run(tester: AppTes
     assert result["content"].endswith("not approved and did not run.")
 
 
+@pytest.mark.parametrize("has_thread", [True, False])
+async def test_a_reply_has_the_history_whatever_replaces_the_message(has_thread: bool) -> None:
+    """The message's files stay, and the next turn reads its original text."""
+    app = App()
+
+    @app.task(serial="thread", chat=True)
+    async def work(ctx: Context, message: str) -> str:
+        return (await ctx.llm.reply(f"{message.strip()} (found: 42)", system="Be brief.")).text
+
+    model = StandInModel(default="Fine.")
+    async with AppTester(app, model=model) as tester:
+        if has_thread:
+            await say(tester, "work", "one")
+            await say(tester, "work", "two ", attachments=[File(b"png", "image/png")])
+        else:
+            image = {"type": "image_url", "image_url": {"url": "data:image/png;base64,cG5n"}}
+            sent = [
+                {"role": "user", "content": "one"},
+                {"role": "assistant", "content": "Fine."},
+                {"role": "user", "content": [{"type": "text", "text": "two "}, image]},
+            ]
+            await tester.run("work", {"message": "two ", CALLER_MESSAGES: sent}, user="ann")
+    *texts, file = model.requests[-1].parts
+    assert [each.text for each in texts] == ["Be brief.", "one", "Fine.", "two (found: 42)"]
+    assert file.kind == "file"
+
+
+async def test_a_bare_string_is_refused_in_a_thread_and_costs_no_waiting_turn() -> None:
+    """A turn that has recorded its reply is paused until the code is corrected."""
+    app = App()
+    is_correct = True
+
+    @app.task(serial="thread")
+    async def work(ctx: Context, message: str) -> None:
+        await (ctx.llm.reply() if is_correct else ctx.llm.chat(message))
+        await ctx.sleep(86_400)
+
+    async with AppTester(app, model=StandInModel()) as tester:
+        await say(tester, "work", "hi")
+        is_correct = False
+        with pytest.raises(Exception, match=r"use ctx\.llm\.reply\(text\) .* or ctx\.llm\.chat\(\["):
+            await tester.result(await say(tester, "work", "hi", "b"))
+        await tester.advance(86_400)
+        assert "end failed" not in shown(tester)
+
+
 async def test_reasoning_is_kept_and_other_calls_are_private() -> None:
     app = App()
 
     @app.task(serial="thread")
     async def work(ctx: Context, message: str) -> str:
-        await ctx.llm.chat(f"Is this safe? {message}")
-        return (await ctx.llm.chat(message)).text
+        await ctx.llm.chat([{"role": "user", "content": f"Is this safe? {message}"}])
+        return (await ctx.llm.reply()).text
 
     model = StandInModel(["safe", ModelReply("Yes", reasoning="Hmm.")])
     async with AppTester(app, model=model) as tester:

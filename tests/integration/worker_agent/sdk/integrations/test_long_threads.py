@@ -185,7 +185,7 @@ async def test_what_was_taken_back_never_reaches_the_model(framework: str) -> No
 def plain_turn() -> Callable[[Context, str], Any]:
     async def turn(ctx: Context, message: str) -> None:
         tools = [{"type": "function", "function": {"name": "look", "parameters": {"type": "object"}}}]
-        reply = await ctx.llm.chat(message, tools=tools)
+        reply = await ctx.llm.reply(tools=tools)
         if reply.tool_calls:
             result = {"role": "tool", "tool_call_id": reply.tool_calls[0]["id"], "content": look()}
             await ctx.llm.chat([{"role": "user", "content": message}, reply.message, result], stream=True, tools=tools)

@@ -37,12 +37,12 @@ app = App()
 
 @app.task(serial="thread")
 async def chat(ctx: Context, message: str) -> str:
-    return (await ctx.llm.chat(message)).text
+    return (await ctx.llm.reply()).text
 
 
 @app.task(serial="thread", summarize=False)
 async def forgetful(ctx: Context, message: str) -> str:
-    return (await ctx.llm.chat(message)).text
+    return (await ctx.llm.reply()).text
 
 
 async def count_messages(ctx: Context, summary: str, messages: list[dict[str, Any]]) -> str:
@@ -51,7 +51,7 @@ async def count_messages(ctx: Context, summary: str, messages: list[dict[str, An
 
 @app.task(serial="thread", summarize=count_messages)
 async def counting(ctx: Context, message: str) -> str:
-    return (await ctx.llm.chat(message)).text
+    return (await ctx.llm.reply()).text
 
 
 @app.task(serial="thread")
@@ -222,7 +222,7 @@ async def test_a_private_call_is_never_shortened() -> None:
 
     @checking.task(serial="thread")
     async def check(ctx: Context, messages: list[dict[str, Any]]) -> str:
-        return (await ctx.llm.chat(f"Is this safe? {messages[-1]['content']}")).text
+        return (await ctx.llm.chat([{"role": "user", "content": f"Is this safe? {messages[-1]['content']}"}])).text
 
     async with AppTester(checking, model=StandInModel(context_tokens=1_000)) as tester:
         with pytest.raises(Exception, match="maximum context length"):

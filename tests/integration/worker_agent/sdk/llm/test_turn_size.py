@@ -24,7 +24,7 @@ app = App()
 
 @app.task(serial="thread")
 async def chat(ctx: Context, message: str) -> str:
-    return (await ctx.llm.chat(message)).text
+    return (await ctx.llm.reply()).text
 
 
 @app.task(serial="thread")
