@@ -2901,6 +2901,7 @@ class ThreadEvent(Record, proto="thread.ThreadEvent"):
 
     type: str = ""
     """"user": a message, which starts a turn. "assistant": a finished message, with any reasoning and tool calls.
+    "notice": a text for the user that is not the assistant's words, such as a channel's answer to a command.
     "tool": the result of a tool call. "approval": the turn waits for the user's answer. "answer": that wait has
     ended. "end": the turn has ended. "rewind": the events that it `covers` are superseded, as by an edit of a
     message. "reset": the same for the whole conversation before it. "summary": its text stands for the events
@@ -2968,7 +2969,7 @@ class ThreadEvent(Record, proto="thread.ThreadEvent"):
     takes_code: bool = False
     """On "approval": the answer is a code. A message that is only a code answers it, and starts no turn."""
     is_notice: bool = False
-    """On "assistant": it may quote others, so a model reads it as data, and not as the assistant's own words."""
+    """Set on every notice, including those that an earlier version has stored with the type "assistant"."""
     elapsed_ms: int = 0
     """On "end": the time since the turn was accepted, including its waits."""
     usage: TurnUsage = field(default_factory=TurnUsage._absent)
@@ -2996,7 +2997,7 @@ class ThreadMatch(Record, proto="thread.ThreadMatch"):
     position: int = 0
     """Its position there."""
     type: str = ""
-    """"user" or "assistant"."""
+    """"user", "assistant" or "notice"."""
     unix_ms: int = 0
     """When it was stored."""
     excerpt: str = ""

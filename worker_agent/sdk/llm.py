@@ -109,7 +109,9 @@ class Llm:
         if not isinstance(message, str | None) or not isinstance(system, str):
             raise InvalidRequest("ctx.llm.reply takes strings; to send a list of messages, use ctx.llm.chat")
         if "stream" in options:
-            raise InvalidRequest("ctx.llm.reply always streams; leave out stream, or pass ctx.history() to ctx.llm.chat")
+            raise InvalidRequest(
+                "ctx.llm.reply always streams; leave out stream, or pass ctx.history() to ctx.llm.chat"
+            )
         thread = self._context.thread
         if thread:
             history = await thread._chat_messages(own_text=message)

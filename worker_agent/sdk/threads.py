@@ -380,8 +380,8 @@ class Thread:
         Args:
             text: The message, of up to 1 MiB.
             files: Its attachments, such as `File(audio, "audio/ogg")`, of up to 20 MiB together.
-            is_notice: Pass True if the text quotes others, as a mail's subject does. A model then reads it as data,
-                and not as its own words. A channel sends it as it is, because Markdown could disguise a link.
+            is_notice: Store it as a notice, because it is a fixed text or quotes others. A model reads it as data, and
+                not as its own words. A channel sends it as it is, because Markdown could disguise a link.
 
         Examples:
             ```python

@@ -60,6 +60,7 @@ class ThreadEvent(_message.Message):
     type: _builtins.str
     """"user": a message, which starts a turn.
     "assistant": a finished message, with any reasoning and tool calls.
+    "notice": a text for the user that is not the assistant's words, such as a channel's answer to a command.
     "tool": the result of a tool call.
     "approval": the turn waits for the user's answer.
     "answer": that wait has ended.
@@ -124,7 +125,7 @@ class ThreadEvent(_message.Message):
     takes_code: _builtins.bool
     """On "approval": the answer is a code. A message that is only a code answers it, and starts no turn."""
     is_notice: _builtins.bool
-    """On "assistant": it may quote others, so a model reads it as data, and not as the assistant's own words."""
+    """Set on every notice, including those that an earlier version has stored with the type "assistant"."""
     elapsed_ms: _builtins.int
     """On "end": the time since the turn was accepted, including its waits."""
     @_builtins.property
@@ -649,7 +650,7 @@ class ThreadMatch(_message.Message):
     position: _builtins.int
     """Its position there."""
     type: _builtins.str
-    """"user" or "assistant"."""
+    """"user", "assistant" or "notice"."""
     unix_ms: _builtins.int
     """When it was stored."""
     excerpt: _builtins.str

@@ -46,11 +46,12 @@ class Drafts:
             for key in void:
                 del self._messages[key]
             return [Addition(key, "", "", True) for key, each in void.items() if any(each.shown or each.joined())]
-        if event.type not in ("draft", "assistant"):
+        if event.type not in ("draft", "assistant", "notice"):
             return []
         if (message := self._messages.get(event.id)) is None:
             message = self._messages[event.id] = _Message(event.turn)
-        if (is_final := event.type == "assistant") or event.is_reset:
+        is_final = event.type != "draft"
+        if is_final or event.is_reset:
             message.shown, message.text, message.reasoning = message.shown or message.joined(), [], []
         if is_final:
             del self._messages[event.id]

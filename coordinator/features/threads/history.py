@@ -6,11 +6,11 @@ too. Each repair depends only on what precedes it, so the beginning of a history
 
 from __future__ import annotations
 
-from copy import copy
 import json
 import math
 import re
 from collections.abc import Collection, Iterable, Sequence
+from copy import copy
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from operator import attrgetter
@@ -139,12 +139,14 @@ def quote_notice(text: str) -> str:
     return data_line(NOTICE_LABEL, text)
 
 
+def is_unasked(event: ThreadEvent) -> bool:
+    """Return whether an event comes from `say`. A reply has the id of its draft, TURN.mN."""
+    return event.type in ("assistant", "notice") and event.id.rpartition(".")[2].isdigit()
+
+
 def unasked_messages(events: Sequence[ThreadEvent], position: int) -> list[TextMessage]:
     """Return what tasks have said unasked between the last message that got a reply and the one at `position`."""
-    # A reply has the id of its draft, TURN.mN.
-    said = {
-        each.position: each.text for each in events if each.type == "assistant" and each.id.rpartition(".")[2].isdigit()
-    }
+    said = {each.position: each.text for each in events if is_unasked(each)}
     replied = {each.turn for each in events if each.type == "assistant" and each.position not in said}
     asked = (each.position for each in events if each.type == "user" and each.turn in replied)
     start = max((each for each in asked if each < position), default=0)
@@ -260,7 +262,7 @@ def _with_results(events: list[ThreadEvent]) -> list[ThreadEvent]:
         kind = event.type
         if kind == "user":
             ordered.append(event)
-        elif kind == "assistant" and (event.text.strip() or event.tool_calls or event.attachments):
+        elif kind in ("assistant", "notice") and (event.text.strip() or event.tool_calls or event.attachments):
             ordered.append(event)
             places: dict[str, list[int]] = {}
             for call in event.tool_calls:
@@ -276,7 +278,7 @@ def _as_heard(messages: list[ThreadEvent], heard: str) -> list[ThreadEvent]:
     """Return a turn's messages with `heard` as the assistant's only text. Its tool calls stay, because they ran."""
     kept = []
     for message in messages:
-        if message.type != "assistant":
+        if message.type in ("user", "tool"):
             kept.append(message)
         elif message.tool_calls:
             kept.append(ThreadEvent(type="assistant", id=message.id, turn=message.turn, tool_calls=message.tool_calls))

@@ -147,7 +147,7 @@ class Conversations:
                 break
             events += page
         written = [each.text for each in events if each.type == "user"]
-        received = [each.text for each in events if each.type == "assistant" and each.text]
+        received = [each.text for each in events if each.type in ("assistant", "notice") and each.text]
         assert written == user.messages, (user.id, written, user.messages)
         assert received == user.received, (user.id, received, user.received)
 

@@ -183,7 +183,7 @@ class Receiver:
         return False
 
     async def _say(self, ctx: Context, text: str) -> None:
-        await ctx.threads.get(self._thread_id).say(text)
+        await ctx.threads.get(self._thread_id).say(text, is_notice=True)
 
 
 def _content_digest(incoming: Incoming) -> str:

@@ -98,7 +98,7 @@ class Turns:
         thread = ctx.threads.get(self._thread_id)
         downloads = await ctx.step("download", self._download, batch.media) if batch.media else _Downloads()
         if downloads.missing:
-            await thread.say(FILE_NOT_RECEIVED)
+            await thread.say(FILE_NOT_RECEIVED, is_notice=True)
         if not batch.text() and not downloads.attachments:
             return
 
@@ -117,7 +117,7 @@ class Turns:
         except (InvalidRequest, QueueFull, QuotaExceeded) as error:
             # Do not wait for room. The user's answers to approvals would queue behind this message.
             ctx.log.warning("refused a message: %s", error)
-            await thread.say(NOT_ACCEPTED)
+            await thread.say(NOT_ACCEPTED, is_notice=True)
         else:
             await self._indicator.keep_up(ctx, is_shown=is_typing_shown)
 

@@ -172,7 +172,7 @@ class Receptionist:
         if not line.is_locked:
             return Verdict(Decision.WRONG)
         for thread in await linked_threads(ctx):
-            await thread.say(LOCK_NOTICE)
+            await thread.say(LOCK_NOTICE, is_notice=True)
         return Verdict(Decision.LOCKED)
 
     async def _connect(self, ctx: Context, line: Line, event: CallEvent, greeting: str) -> Verdict:

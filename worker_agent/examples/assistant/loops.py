@@ -122,7 +122,9 @@ async def tidy_workspace(ctx: Context) -> None:
             await agenda.add(ctx, "tidy_workspace", path)
 
 
-async def conversation(ctx: Context, threads: list[str], roles: tuple[str, ...] = ("user", "assistant")) -> str:
+async def conversation(
+    ctx: Context, threads: list[str], roles: tuple[str, ...] = ("user", "assistant", "notice")
+) -> str:
     """Return the last day's messages in some threads, without what the user has only quoted or forwarded."""
     since_ms = 1000 * ((await ctx.now()).timestamp() - agenda.DAY_S)
     lines = []

@@ -121,7 +121,7 @@ class ThreadReader:
             if addition.is_replacement:
                 printer.retract()
             printer.show(addition.text)
-        if event.type == "assistant":
+        if event.type in ("assistant", "notice"):
             printer.end_line()
             if event.tool_calls:
                 printer.note(event_text(replace(event, text="")))

@@ -180,6 +180,8 @@ async def test_the_guide(monkeypatch: pytest.MonkeyPatch) -> None:
                 await tester.advance(2)
             await tester.run("remind", {"text": "Tea!"}, user="ann")
             await tester.advance(1)
+            kinds = [each.type for each in tester.transcript("team", user="ann")]
+            assert kinds == ["notice", "user", "assistant", "end", "assistant"]
     assert sent == ["This address is now linked to ann.", "You said: hi", "Tea!"]
 
 

@@ -110,7 +110,7 @@ class Assistant(AppTester):
         return [each.text for each in self.transcript("main", user="ann") if each.type == kind]
 
     def told(self, start: str) -> list[str]:
-        return [line for text in self.texts("assistant") for line in text.splitlines() if line.startswith(start)]
+        return [line for text in self.texts("notice") for line in text.splitlines() if line.startswith(start)]
 
     def told_at(self, text: str) -> list[datetime]:
         events = [each for each in self.transcript("main", user="ann") if each.text == text]

@@ -63,7 +63,8 @@ class World:
         self.post(user, re.findall(r">(\d{4}-\d{4})<", page.text)[0])
 
     def said(self, user: str) -> list[str]:
-        return [each.text for each in self.client.threads.read("main", user=user).events if each.type == "assistant"]
+        events = self.client.threads.read("main", user=user).events
+        return [each.text for each in events if each.type in ("assistant", "notice")]
 
 
 def last_result(request: ModelRequest) -> str:

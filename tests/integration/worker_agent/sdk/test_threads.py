@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from coordinator.features.threads.model import CALLER_MESSAGES
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
@@ -15,6 +14,7 @@ from coordinator.common.model.errors import Forbidden, InvalidRequest, QueueFull
 from coordinator.common.model.keys import THREAD_PREFIX
 from coordinator.features.threads.drafts import Addition, Drafts
 from coordinator.features.threads.history import NOTICE_LABEL
+from coordinator.features.threads.model import CALLER_MESSAGES
 from coordinator.features.threads.quoting import data_line
 from tests.support.apps import threads
 from tests.support.servers.scripted_model import ScriptedModel, call, script, scripted_model
@@ -327,3 +327,19 @@ def test_a_reader_is_shown_each_character_once_unless_a_retry_differs() -> None:
     assert add("assistant", "uno dos") == [Addition("m", " dos", "")]
     assert add("draft", "void", True, "n") == [Addition("n", "void", "")]
     assert add("end", "") == [Addition("n", "", "", True)]
+
+
+async def test_a_notice_is_not_the_title() -> None:
+    app = App()
+
+    @app.task
+    async def link(ctx: Context) -> None:
+        await ctx.threads.get("a").say("This address is now linked.", is_notice=True)
+
+    @app.task(serial="thread")
+    async def title(ctx: Context, message: str) -> str:
+        return (await ctx.threads.list()).threads[0].title
+
+    async with AppTester(app) as tester:
+        await tester.run("link", user="ann")
+        assert await tester.result(await say(tester, "title", "hi")) == "hi"

@@ -206,7 +206,7 @@ class Dialogue:
         if event.type == "user":
             return self._on_message(now_s, event)
         additions = self._drafts.add(event)
-        if event.type == "assistant" and event.turn_position == event.position:  # Such as a reminder.
+        if event.type in ("assistant", "notice") and event.turn_position == event.position:  # Such as a reminder.
             return self._say(event.text, event.position)
         if event.turn not in self._turns:
             return []
@@ -214,7 +214,7 @@ class Dialogue:
         actions: list[Action] = []
         for addition in additions:
             actions += self._add(now_s, addition, self._turns[event.turn])
-        if event.type in ("assistant", "end"):
+        if event.type in ("assistant", "notice", "end"):
             actions += self._end_utterance()
         if event.type == "approval" and event.takes_code:  # The code is on a web page.
             actions += [*self._say(NEEDS_LINK), Answer(event, is_yes=False)]

@@ -212,7 +212,7 @@ class Renderer:
                 notice_id = f"{_NOTICE_PREFIX}{event.turn}/{self._notice_count}"
                 self._add_text(out, notice_id, event.text)
                 out += self._close(notice_id)
-            elif event.type == "assistant":
+            elif event.type in ("assistant", "notice"):
                 out += self._close(_reasoning_id(event.id), event.id)
                 for call in event.tool_calls:
                     named = {"toolCallId": call.id}
@@ -276,7 +276,7 @@ class Renderer:
                 messages.append({"id": event.id, "role": "user", "content": _content(self._run["threadId"], event)})
             elif event.type == "tool":
                 messages.append({"id": event.id, **_result(event)})
-            elif event.type == "assistant" and (event.text or event.tool_calls):
+            elif event.type in ("assistant", "notice") and (event.text or event.tool_calls):
                 calls = [
                     {"id": each.id, "type": "function", "function": {"name": each.name, "arguments": each.arguments}}
                     for each in event.tool_calls

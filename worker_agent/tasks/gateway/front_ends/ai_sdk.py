@@ -191,11 +191,12 @@ class ReplyRenderer:
         for event in events:
             if event.turn != self.turn or event.taker:
                 continue
-            if self._shown_steps and event.id not in self._continued and event.type in ("draft", "assistant"):
+            has_text = event.type in ("draft", "assistant", "notice")
+            if self._shown_steps and event.id not in self._continued and has_text:
                 self._skip_shown(event)
             for addition in self._drafts.add(event):
                 self._add(addition)
-            if event.type == "assistant":
+            if event.type in ("assistant", "notice"):
                 self._on_message(event)
             elif event.type == "tool":
                 self._on_result(event.tool_call_id, event.text, event.is_error)

@@ -147,7 +147,7 @@ def _has_dropped_reply(copy: Copy, events: Sequence[ThreadEvent], stored: Thread
     turn = [each for each in events if each.turn == stored.turn]
     end = next((each for each in turn if each.type == "end"), None)
     if copy.reply_ids:  # assistant-ui regenerates only the last of a turn's messages.
-        texts = [each for each in turn if each.type == "assistant" and each.text]
+        texts = [each for each in turn if each.type in ("assistant", "notice") and each.text]
         return bool(end and end.position <= copy.seen and texts and texts[-1].id not in copy.reply_ids)
     if end is None:
         return any(each.type == "user" and stored.position < each.position <= copy.seen for each in events)

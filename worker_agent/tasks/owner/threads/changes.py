@@ -149,7 +149,9 @@ class ThreadChanges:
             return
         message.turn = attempt.task.id
         own_turn = next((each for each in edit.head.turns if each.id == message.turn), None)
-        self._transcripts.touch(edit, title=message.text)
+        if message.is_notice:
+            message.type = "notice"
+        self._transcripts.touch(edit, title="" if message.is_notice else message.text)
         edit.head.sequence = edit.head.sequence or edit.head.updated_sequence
         position = self._transcripts.append(edit, message, own_turn)
         if own_turn is None:

@@ -116,7 +116,7 @@ class _Scan:
             for item in items:
                 event = ThreadEvent.FromString(item.value)
                 self.room_bytes -= len(item.value) + _ROW_COST_BYTES
-                if event.type in ("user", "assistant") and self._query.matches(event.text):
+                if event.type in ("user", "assistant", "notice") and self._query.matches(event.text):
                     is_late_event_of_edit = event.superseded_by and event.superseded_by not in resets
                     if not is_late_event_of_edit and not edits.superseded_by(event.position):
                         self._add(thread, event)

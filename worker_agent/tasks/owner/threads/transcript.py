@@ -91,7 +91,7 @@ class Transcripts:
         if problem:
             raise QueueFull(problem, is_user_limit=True)
         first = rows.read_event(home, head.thread.id, heard.position)
-        if first.type not in ("user", "assistant") or first.turn_position != heard.position:
+        if first.type not in ("user", "assistant", "notice") or first.turn_position != heard.position:
             raise InvalidRequest(f"no turn of thread {head.thread.id!r} starts at position {heard.position}")
         if Coverage(rows.read_rewinds(home, head.thread)).superseded_by(heard.position):
             return
@@ -172,7 +172,7 @@ class Transcripts:
 
 def _is_for_user(event: ThreadEvent) -> bool:
     """Return whether a user who does not watch the thread must be sent an event."""
-    if event.type == "assistant":
+    if event.type in ("assistant", "notice"):
         return bool(event.text.strip() or event.attachments)
     if event.type == "end":  # A taken message fails with its taker, and one report is enough.
         return event.state in ("failed", "expired") and not event.taker

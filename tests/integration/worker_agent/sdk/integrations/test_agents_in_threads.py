@@ -195,14 +195,14 @@ async def test_unasked_messages_and_files_reach_the_model(tester: AppTester, mod
 @pytest.mark.full
 @each_framework
 async def test_a_notice_reaches_the_model_as_data(tester: AppTester, model: ScriptedModel, task: str) -> None:
-    """It comes once, also in later turns, and is the assistant's message in the transcript."""
+    """It comes once, also in later turns."""
     await tester.run("threads.heartbeat", {"text": "ping", "is_notice": True}, user="ann")
     for text in "first", "second":
         await reply(tester, task, text)
         (item,) = [each for each in model.requests[-1]["input"] if "ping" in str(each)]
         assert item["role"] == "user"
         assert NOTICE_LABEL in str(item)
-    assert shown(tester)[0] == "assistant ping"
+    assert shown(tester)[0] == "notice ping"
 
 
 @pytest.mark.full
