@@ -53,6 +53,22 @@ No token may act as one. They have no user quotas, and their tasks keep no argum
 """
 _MISLEADING = re.compile(r"\A\s|\s\Z|[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
 """White space at either end, control characters, line separators, and what changes the direction of text."""
+# The next two are compiled when they are first needed, so that no command starts more slowly.
+_INVISIBLE = (
+    r"[\xad\u034f\u061c\u115f\u1160\u17b4\u17b5\u180b-\u180f\u200a-\u200f\u2060-\u206f\u2800\u3164\ufe00-\ufe0f\ufeff"
+    r"\uffa0\ufff0-\ufffb\U0001bca0-\U0001bca3\U0001d173-\U0001d17a\U000e0000-\U000e0fff]"
+)
+"""Unicode's default ignorable code points, and a few other blanks."""
+_SPELLING = r"""(?x)
+      (?<=[\u0590-\u10ff\u1700-\u1cff\ua800-\uabff\U00010a00-\U00011fff\U0001e900-\U0001e95f])
+        [\u034f\u200c\u200d]  # The joiners of Hebrew, Arabic, Indic and similar scripts.
+    | (?<=[\u0e00-\u109f\u1780-\u17ff]) \u200b  # The space between words in Thai, Lao, Tibetan, Burmese and Khmer.
+    | (?<=[\u1820-\u18aa]) [\u180b-\u180f]{1,2}  # The forms of Mongolian letters.
+    | (?<=[\u1000-\u109f\u3400-\u9fff\uf900-\ufaff\U00020000-\U0003ffff])
+        [\ufe00-\ufe02\U000e0100-\U000e01ef]  # The variant of a character, as in Japanese family names.
+    | (?<=[\u2100-\u2bff\U0001f000-\U0001faff]) \ufe0f?\u200d?  # Emoji.
+"""
+"""The invisible characters that are part of a name's spelling, after a letter of a script that needs them."""
 
 
 def check_key(key: str, what: str = "key") -> bytes:
@@ -72,10 +88,11 @@ def check_key(key: str, what: str = "key") -> bytes:
     return encoded
 
 
-def check_user_id(user: str) -> None:
+def check_user_id(user: str, *, allows_invisible: bool = False) -> None:
     """Raise InvalidRequest unless a token, a task or a write may have this user.
 
     People compare ids by eye, in lists and in "This address is now linked to ann", so "ann " must not pass for "ann".
+    Reading, exporting and erasing do not call this, so they reach a user who was stored under an earlier rule.
     """
     if not isinstance(user, str) or not user.isascii() or not 1 <= len(user) <= KEY_BYTES_MAX:
         check_key(user, "user")  # The usual id is valid without this call, which every turn would pay for.
@@ -83,6 +100,11 @@ def check_user_id(user: str) -> None:
         raise InvalidRequest(f"user {user[:40]!r} starts with a reserved prefix; use another name")
     if _MISLEADING.search(user):
         raise InvalidRequest(f"user {user[:100]!r} has white space at an end or a control character; remove it")
+    if allows_invisible or user.isascii():
+        return
+    invisible = re.search(_INVISIBLE, re.sub(_SPELLING, "", user))
+    if invisible:
+        raise InvalidRequest(f"user {user[:100]!r} has the invisible character U+{ord(invisible[0]):04X}; remove it")
 
 
 def reserved_user(user: str) -> InvalidRequest:

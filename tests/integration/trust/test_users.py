@@ -4,6 +4,7 @@ import json
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import grpc
@@ -15,6 +16,7 @@ from coordinator.api.v1 import task_pb2, task_pb2_grpc
 from coordinator.cli.main import cli
 from coordinator.client import ClusterClient, QuotaExceeded, TaskFailed, mint_user_token
 from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.credentials import daemon_credentials, open_channel
 from coordinator.dev.dashboard import running_dashboard
@@ -252,3 +254,23 @@ def test_a_sign_in_link_works_once_and_only_on_the_dashboard(
         with ThreadPoolExecutor(4) as threads:
             assert sorted(threads.map(sign_in, [code] * 4)) == [200, 401, 401, 401]
         assert sign_in(mint_user_token(service, "ann")) == sign_in(client.tokens.create("one", tasks=["read"])) == 403
+
+
+def test_a_stored_user_with_an_invisible_character_is_exported_and_erased(
+    client: ClusterClient, tmp_path: Path
+) -> None:
+    """Only an import can still create one."""
+    original = unique_name("ann")
+    user = f"{original}\u200b"
+    client.state.put(original, "name", b"Ann")
+    client.users.export(original, tmp_path / "original")
+    client.users.import_(user, tmp_path / "original")
+    with pytest.raises(InvalidRequest, match="invisible"):
+        client.state.put(user, "name", b"Eve")
+    assert client.users.show(user).keys == 1
+    client.users.suspend(user)
+    client.users.export(user, tmp_path / "odd")
+    client.users.erase(user)
+    assert client.users.show(user).keys == 0
+    client.users.import_(f"{original}.renamed", tmp_path / "odd")
+    assert client.users.show(f"{original}.renamed").keys == 1

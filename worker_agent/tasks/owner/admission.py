@@ -149,7 +149,8 @@ def _check_options(submission: task_pb2.TaskSubmission, definition: catalog_pb2.
         raise InvalidRequest(f"{submission.name} is not a serial task, so it cannot interrupt; omit on_busy")
 
     if submission.user:
-        check_user_id(submission.user)
+        if not submission.is_committed:  # Its user may have been stored under an earlier rule.
+            check_user_id(submission.user)
         # A schedule, a webhook or a broker may pass on a name that a stranger has chosen, to escape the quotas.
         if SYSTEM_USER.fullmatch(submission.user) and not definition.cross_user:
             raise reserved_user(submission.user)

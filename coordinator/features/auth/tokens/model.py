@@ -69,7 +69,11 @@ def decode_scope(scope: token_types_pb2.TokenScope, role: str) -> Scope:
     """Decode the scope of a token with the given role. Raises InvalidRequest."""
     needs_user = role != "operator" and not scope.allow_no_user
     parsed = Scope.parse(
-        scope.user or None, scope.tasks or None, scope.priority_max, allow_schedules=scope.allow_schedules
+        scope.user or None,
+        scope.tasks or None,
+        scope.priority_max,
+        allow_schedules=scope.allow_schedules,
+        allows_invisible=True,  # Every release must apply a Raft command alike, and earlier ones accepted such ids.
     )
     return replace(parsed, needs_user=needs_user)
 

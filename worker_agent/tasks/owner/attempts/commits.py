@@ -11,7 +11,7 @@ from coordinator.api.v1.dispatch_pb2 import ChildRequest, TurnChanges
 from coordinator.api.v1.schedule_pb2 import ScheduleDefinition
 from coordinator.api.v1.state_pb2 import Mutation, WriteRequest
 from coordinator.common.model.errors import Forbidden, InvalidRequest, PayloadTooLarge, Refused
-from coordinator.common.model.keys import SCHEDULE_PREFIX
+from coordinator.common.model.keys import SCHEDULE_PREFIX, check_user_id
 from coordinator.features.schedules.model import ARGUMENTS_BYTES_MAX, check_name
 from coordinator.features.tasks import model
 from worker_agent.data.state.writes import Accept, Refuse
@@ -86,6 +86,8 @@ class Commits:
         for child in children:
             if attempt.instance.is_stateless:  # An unknown name could be defined with cross_user=True later.
                 model.find_definition(context.catalog, child.submission.name)
+            if child.submission.user:
+                check_user_id(child.submission.user)
             child.submission.is_committed = True
             child.submission.is_check = False
             admission.admit(child.submission, catalog=context.catalog, settings=context.settings, now_ms=now_ms)
