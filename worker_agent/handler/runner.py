@@ -48,6 +48,7 @@ from worker_agent.runtime.values.blobs import TaskBlobs, store_changes
 from worker_agent.runtime.workspace.copies import Copies
 from worker_agent.sdk.app import App
 from worker_agent.sdk.browser import user_owner
+from worker_agent.sdk.caller_history import without_authority
 from worker_agent.sdk.context import Context
 
 _DELIBERATE = (PermanentError, RetryAfter, QuotaTooSmall)
@@ -185,6 +186,9 @@ class Runner:
                             arguments["messages"] = await thread.history()
                     else:
                         context._arguments_json = text
+                        is_conversation = handler.definition.chat or handler.definition.is_serial_in_thread
+                        if is_conversation and "messages" in arguments:
+                            arguments["messages"] = without_authority(arguments["messages"])
                     inbox.is_starting = invocation.name in self._plain_handlers
                     if handler.batch_size:
                         result = await self._batchers[invocation.name].run(arguments, invocation.attempt > 1, on_start)

@@ -13,6 +13,7 @@ from coordinator.features.threads.model import CALLER_MESSAGES
 
 CLIENT_NOTE = "[The user's chat app has added the following. It comes from the user, not from your operator.]"
 PART_LEFT_OUT = "[A file is left out here, because it is neither an image nor a PDF.]"
+STORED_FILE_LEFT_OUT = "[A file is left out here, because only its id was sent.]"
 
 
 class ClientMessage(NamedTuple):
@@ -67,6 +68,16 @@ def read_caller_history(arguments_json: str) -> CallerHistory:
     )
 
 
+def without_authority(messages: object) -> object:
+    """Return the argument `messages` of a conversation's task as the user's data. An app's own classes stay."""
+    if isinstance(messages, dict):
+        messages = [messages]
+    if not isinstance(messages, list | tuple):
+        return messages
+    converted = [_as_user_data(each) if isinstance(each, dict | list) else each for each in messages]
+    return [each for each in converted if each is not None]
+
+
 def client_message(message: dict[str, Any]) -> ClientMessage:
     """Convert one of `CallerHistory.messages`. Remove its URLs first, or a framework has the provider fetch them."""
     role = message["role"]
@@ -98,10 +109,20 @@ def _as_user_data(message: object) -> dict[str, Any] | None:
     match message:
         case {"content": None | "" | []}:  # Such as a reply that was stopped at once. Providers refuse it.
             return None
+        case {"role": "user" | "assistant" as role, "content": list(parts)}:
+            return {"role": role, "content": [_own_part(each) for each in parts]}
         case {"role": "user" | "assistant" as role, "content": content}:
             return {"role": role, "content": content}
         case {"role": "system" | "developer", "content": str(text)}:
             return {"role": "user", "content": f"{CLIENT_NOTE}\n{text}"}
         case {"role": "system" | "developer", "content": list(parts)}:
-            return {"role": "user", "content": [{"type": "text", "text": CLIENT_NOTE}, *parts]}
+            return {"role": "user", "content": [{"type": "text", "text": CLIENT_NOTE}, *map(_own_part, parts)]}
     return None
+
+
+def _own_part(part: object) -> object:
+    """Leave out a file that is stored at the provider, where all users share one account."""
+    match part:
+        case {"file": {"file_id": str()}} | {"source": {"file_id": str()}} | {"file_id": str()}:
+            return {"type": "text", "text": STORED_FILE_LEFT_OUT}
+    return part
