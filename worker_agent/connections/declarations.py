@@ -10,6 +10,7 @@ from coordinator.api.v1.connection_pb2 import OAuthClient
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.connections import model
 from worker_agent.connections import oauth
+from worker_agent.connections.endpoints import Endpoints
 from worker_agent.connections.task import ConnectionTask
 
 if TYPE_CHECKING:
@@ -172,6 +173,7 @@ class McpServer(Connection):
         client_secret: That client's secret, if it has one.
         scopes: What to ask for. Default: what the server suggests.
         title: What users are shown. Default: the name.
+        allowed_hosts: The private hosts that the server may name for signing in, such as "sso.internal:8443".
     """
 
     def __init__(
@@ -183,6 +185,7 @@ class McpServer(Connection):
         client_secret: str = "",
         scopes: Sequence[str] = (),
         title: str = "",
+        allowed_hosts: Sequence[str] = (),
     ) -> None:
         super().__init__(
             name,
@@ -196,6 +199,7 @@ class McpServer(Connection):
         self._check_url(url)
         self.mcp_url = url
         self.client.mcp_url = url
+        self._endpoints = Endpoints(url, allowed_hosts)
 
     def install(self, app: App, url: str) -> None:
         """See `Connection.install`."""
@@ -208,7 +212,7 @@ class McpServer(Connection):
         """See `Connection.new_client`."""
         from worker_agent.connections.discovery import discover_client
 
-        return await discover_client(self.client, redirect_uri)
+        return await discover_client(self.client, redirect_uri, self._endpoints)
 
 
 def _list_scopes(scopes: Sequence[str]) -> list[str]:

@@ -7,11 +7,14 @@ server's own page, where the app never learns of it.
 from __future__ import annotations
 
 import asyncio
+from contextlib import aclosing
+from typing import Any
 from urllib.parse import urlsplit
 
 from coordinator.api.v1.connection_pb2 import OAuthClient
 from coordinator.common.model.extras import requires_extra
 from coordinator.features.connections.model import is_secure_url
+from worker_agent.connections.endpoints import Endpoints
 from worker_agent.errors import Outage, PermanentError
 
 with requires_extra("connections", "a connection to an MCP server"):
@@ -23,18 +26,25 @@ with requires_extra("connections", "a connection to an MCP server"):
 
 TIMEOUT_S = 10.0
 REDIRECTS_MAX = 5
+DOCUMENT_BYTES_MAX = 256 << 10
 _GRANT_TYPES = ["authorization_code", "refresh_token"]
 _AUTH_METHODS = ("client_secret_basic", "client_secret_post", "none")
 
 
-async def discover_client(declared: OAuthClient, redirect_uri: str) -> OAuthClient:
+async def discover_client(declared: OAuthClient, redirect_uri: str, endpoints: Endpoints) -> OAuthClient:
     """Complete the client of a declared MCP server. Raises Outage or PermanentError."""
-    hooks = {"response": [_raise_if_unavailable]}
+
+    async def check(request: httpx2.Request) -> None:
+        await endpoints.check(str(request.url))
+
+    hooks: dict[str, list[Any]] = {"request": [check], "response": [_raise_if_unavailable]}
     # Loading the trusted certificates would block the event loop.
     session = await asyncio.to_thread(httpx2.AsyncClient, timeout=TIMEOUT_S, event_hooks=hooks)
     try:
         async with session:
             client, server = await _discover(session, declared)
+            for url in filter(None, [client.token_url, client.revoke_url]):
+                await endpoints.check(url)
             if not client.id:
                 await _register(session, client, server, redirect_uri)
             return client
@@ -65,8 +75,7 @@ async def _discover(session: httpx2.AsyncClient, declared: OAuthClient) -> tuple
     client.token_url = str(server.token_endpoint)
     client.revoke_url = str(server.revocation_endpoint or "")
     client.resource = str(resource.resource) if resource else resource_url_from_server_url(url)
-    for endpoint in filter(None, [client.authorize_url, client.token_url, client.revoke_url]):
-        _check_url(endpoint)
+    _check_url(client.authorize_url)  # Only the user's browser opens it.
     wanted_scopes = " ".join(declared.scopes) or challenged_scopes
     client.scopes[:] = (utils.get_client_metadata_scopes(wanted_scopes, resource, server, _GRANT_TYPES) or "").split()
     if client.secret and "client_secret_basic" not in _auth_methods(server):
@@ -105,19 +114,33 @@ async def _find_server(session: httpx2.AsyncClient, url: str, issuer: str | None
 async def _fetch_document(session: httpx2.AsyncClient, url: str) -> httpx2.Response:
     """Follow redirects only within the URL's origin, because no other may speak for it."""
     request = utils.create_oauth_metadata_request(_check_url(url))
-    response = await session.send(request)
+    response = await _send(session, request)
     for _ in range(REDIRECTS_MAX):
         moved = response.next_request
         if moved is None or moved.url.scheme != request.url.scheme or moved.url.netloc != request.url.netloc:
             break
-        response = await session.send(moved)
+        response = await _send(session, moved)
     return response
+
+
+async def _send(session: httpx2.AsyncClient, request: httpx2.Request) -> httpx2.Response:
+    """Return the start of a response. Nothing is decompressed, because a small body could fill the memory."""
+    request.headers["Accept-Encoding"] = "identity"
+    body = bytearray()
+    async with aclosing(await session.send(request, stream=True)) as response:
+        response.headers.pop("Content-Encoding", None)
+        async for chunk in response.aiter_bytes():
+            body += chunk
+            if len(body) > DOCUMENT_BYTES_MAX:
+                break
+    start = httpx2.Response(response.status_code, content=bytes(body), request=request)
+    start.next_request = response.next_request
+    return start
 
 
 async def _register(session: httpx2.AsyncClient, client: OAuthClient, server: OAuthMetadata, redirect_uri: str) -> None:
     if not server.registration_endpoint:
         raise OAuthFlowError("it does not let clients register; pass the client_id that its operator gives you")
-    _check_url(str(server.registration_endpoint))
     method = next((each for each in _AUTH_METHODS if each in _auth_methods(server)), "none")
     metadata = OAuthClientMetadata.model_validate(
         {
@@ -129,7 +152,7 @@ async def _register(session: httpx2.AsyncClient, client: OAuthClient, server: OA
             "scope": " ".join(client.scopes) or None,
         }
     )
-    response = await session.send(utils.create_client_registration_request(server, metadata, str(server.issuer)))
+    response = await _send(session, utils.create_client_registration_request(server, metadata, str(server.issuer)))
     registered = await utils.handle_registration_response(response)
     client.id = registered.client_id or ""
     client.secret = registered.client_secret or ""

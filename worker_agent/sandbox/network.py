@@ -85,6 +85,12 @@ class Network:
         )
 
 
+async def is_permitted(policy: EgressPolicy, destination: Destination) -> bool:
+    """Return whether a policy permits all addresses of a host, for a client that connects itself. Raises OSError."""
+    addresses, own = await asyncio.to_thread(_resolve, str(destination.host))
+    return policy.permitted(destination, addresses, own) == addresses
+
+
 def _resolve(name: str) -> tuple[list[Address], list[Address]]:
     """Return a host's addresses and this machine's. Blocks. Raises OSError."""
     # Browsers treat all of .localhost as loopback (RFC 6761), but not every resolver does.

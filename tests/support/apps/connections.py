@@ -29,7 +29,7 @@ class LocalGmail(Gmail):
 
 app = App()
 gmail = LocalGmail(**SETTINGS["client"])
-notes = McpServer("notes", SETTINGS["mcp"])
+notes = McpServer("notes", SETTINGS["mcp"], allowed_hosts=["127.0.0.1"])
 app.connection(gmail, url="https://agents.example.com")
 app.connection(notes, url="https://agents.example.com")
 

@@ -49,4 +49,4 @@ if env.get("GOOGLE_CLIENT_ID"):
 
 for server in env.get("MCP_SERVERS", "").split():  # Such as "notes=https://mcp.example.com/mcp".
     name, _, url = server.partition("=")
-    connections.append(McpServer(name, url))
+    connections.append(McpServer(name, url, allowed_hosts=env.get("MCP_ALLOWED_HOSTS", "").split()))

@@ -92,6 +92,7 @@ def world(tmp_path_factory: pytest.TempPathFactory, chromium_binary: Path) -> It
             "GOOGLE_CLIENT_SECRET": CLIENT_SECRET,
             "GOOGLE_SERVERS": json.dumps({"oauth": google.url, "mail": mail_servers}),
             "MCP_SERVERS": f"notes={mcp_url}",
+            "MCP_ALLOWED_HOSTS": "127.0.0.1",
             "TWILIO_NUMBER": telephone.NUMBER,
             "TWILIO_ACCOUNT_SID": telephone.ACCOUNT_SID,
             "TWILIO_AUTH_TOKEN": telephone.AUTH_TOKEN,

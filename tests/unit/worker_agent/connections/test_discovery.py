@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import re
+from collections.abc import AsyncIterator
 from urllib.parse import parse_qsl, urlsplit
 
 import httpx2
 import pytest
 
 from coordinator.common.model.errors import TaskError
+from coordinator.common.model.hosts import Address, parse_address
 from worker_agent import App, Context
 from worker_agent.connections import McpServer
+from worker_agent.sandbox import network
 from worker_agent.testing import AppTester
 
 MCP_URL = "https://mcp.example.com/mcp"
 RESOURCE_URL = "https://mcp.example.com/.well-known/oauth-protected-resource/mcp"
 ISSUER = "https://auth.example.com"
 METADATA_PATH = "/.well-known/oauth-authorization-server"
+PRIVATE_URLS = ["http://localhost:8500/x", "https://sso.internal/x", "https://[::ffff:a9fe:a9fe]/x"]
 
 Web = dict[str, httpx2.Response]
 
@@ -27,8 +31,14 @@ def web(monkeypatch: pytest.MonkeyPatch) -> Web:
     responses: Web = {}
 
     async def respond(_: httpx2.AsyncHTTPTransport, request: httpx2.Request) -> httpx2.Response:
+        assert str(request.url) not in PRIVATE_URLS
         return responses.get(str(request.url), httpx2.Response(404))
 
+    def resolve(name: str) -> tuple[list[Address], list[Address]]:
+        known = {"localhost": "127.0.0.1", "sso.internal": "10.0.0.7"}
+        return [parse_address("8.8.8.8" if name.endswith(".com") else known.get(name, name))], []
+
+    monkeypatch.setattr(network, "_resolve", resolve)
     monkeypatch.setattr(httpx2.AsyncHTTPTransport, "handle_async_request", respond)
     return responses
 
@@ -46,9 +56,9 @@ def redirect(location: str) -> httpx2.Response:
     return httpx2.Response(302, headers={"Location": location})
 
 
-async def ask_for_link() -> str:
+async def ask_for_link(*, client_id: str = "app", allowed_hosts: tuple[str, ...] = ()) -> str:
     app = App()
-    notes = McpServer("notes", MCP_URL, client_id="app", client_secret="hush")
+    notes = McpServer("notes", MCP_URL, client_id=client_id, client_secret="hush", allowed_hosts=allowed_hosts)
     app.connection(notes, url="https://agents.example.com")
 
     @app.task(serial="thread", summarize=False)
@@ -90,5 +100,38 @@ async def test_a_redirect_to_another_origin_or_in_a_circle_finds_nothing(web: We
     web[RESOURCE_URL] = resource(ISSUER)
     web[location] = metadata(ISSUER)
     web[ISSUER + METADATA_PATH] = redirect(location)
+    with pytest.raises(TaskError, match="names no authorization server"):
+        await ask_for_link()
+
+
+@pytest.mark.parametrize("url", PRIVATE_URLS)
+@pytest.mark.parametrize("place", ["challenge", "issuer", "registration", "token", "revocation"])
+async def test_a_server_cannot_name_a_private_address(web: Web, place: str, url: str) -> None:
+    """No request goes there, now or later."""
+    if place == "challenge":
+        web[MCP_URL] = httpx2.Response(401, headers={"WWW-Authenticate": f'Bearer resource_metadata="{url}"'})
+    web[RESOURCE_URL] = resource(url if place == "issuer" else ISSUER)
+    web[ISSUER + METADATA_PATH] = httpx2.Response(200, json=metadata(ISSUER).json() | {f"{place}_endpoint": url})
+    with pytest.raises(TaskError, match="private or local"):
+        await ask_for_link(client_id="")
+
+
+async def test_the_app_may_allow_a_private_authorization_server(web: Web) -> None:
+    """A company signs in at its own."""
+    issuer = "https://sso.internal"
+    web[RESOURCE_URL] = resource(issuer)
+    web[issuer + METADATA_PATH] = metadata(issuer)
+    assert (await ask_for_link(allowed_hosts=("sso.internal",))).startswith(issuer)
+
+
+async def test_an_endless_document_is_not_read_to_its_end(web: Web) -> None:
+    """Nor is it decompressed."""
+
+    async def spaces() -> AsyncIterator[bytes]:
+        for _ in range(100):
+            yield b" " * 100_000
+        pytest.fail("10 MB were read")
+
+    web[RESOURCE_URL] = httpx2.Response(200, content=spaces(), headers={"Content-Encoding": "gzip"})
     with pytest.raises(TaskError, match="names no authorization server"):
         await ask_for_link()
