@@ -32,6 +32,8 @@ class AdmittedCall:
     """The events of the user's thread after this position are spoken."""
     greeting: str
     """What to say first. May be empty."""
+    ticket_ms: int = 0
+    """When its ticket was issued, in Unix milliseconds."""
 
 
 @dataclass(frozen=True)

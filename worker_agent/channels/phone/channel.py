@@ -150,11 +150,12 @@ class Phone:
             "directory": self._directory.serve,
             "route": Switchboard(self._directory, self._menu.digits).route,
             "answer": receptionist.answer,
+            "admit": receptionist.admit,
             "call_back": receptionist.call_back,
             "enrol": receptionist.enrol,
         }
         for action, function in functions.items():
-            is_caller_waiting = action in ("route", "answer", "enrol")
+            is_caller_waiting = action in ("route", "answer", "admit", "enrol")
             register_task(app, function, channel=self.name, action=action, priority="P0" if is_caller_waiting else "")
         verifier = self._verifier
         app.webhook(menu.PATH, verify=verifier, reply=self._reply, wait_s=verifier.wait_s_max)(self._accept)
@@ -221,5 +222,11 @@ class _Relay(RelayVerifier):
             case {"type": "setup", "callSid": str(call_id), "customParameters": {"ticket": str(sealed)}}:
                 ticket = self._menu.tickets.open(sealed, Ticket, age_s_max=TICKET_AGE_S_MAX)
                 if ticket.call_id == call_id:
-                    return AdmittedCall(user=ticket.user, task=self._task, after=ticket.after, greeting=ticket.greeting)
+                    return AdmittedCall(
+                        user=ticket.user,
+                        task=self._task,
+                        after=ticket.after,
+                        greeting=ticket.greeting,
+                        ticket_ms=ticket.issued_ms,
+                    )
         raise Forbidden("the first message has no ticket for its call")

@@ -127,7 +127,13 @@ class Menu:
         return _twiml(response)
 
     def _connect(self, call_id: str, verdict: Verdict) -> Reply:
-        ticket = Ticket(call_id=call_id, user=verdict.user, after=verdict.after, greeting=verdict.greeting)
+        ticket = Ticket(
+            call_id=call_id,
+            user=verdict.user,
+            after=verdict.after,
+            greeting=verdict.greeting,
+            issued_ms=verdict.issued_ms,
+        )
         response = Element("Response")
         connect = SubElement(response, "Connect", action=self.url_for(Progress(Stage.DISCONNECTED)))
         relay = SubElement(connect, "ConversationRelay", self._attributes)

@@ -111,3 +111,5 @@ class Ticket:
     user: str
     after: int
     greeting: str
+    issued_ms: int = 0
+    """Tells apart the tickets of one call."""

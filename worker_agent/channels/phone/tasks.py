@@ -38,10 +38,13 @@ STABLE_MS = 30_000
 HELLO = "Hello. How can I help?"
 PIN_IS_SET = "Your PIN is set. How can I help?"
 RECONNECTED = "Sorry, the line dropped for a moment."
+UNLINKED = "Your earlier phone link has ended."
 LOCK_NOTICE = (
     "Somebody has called from your number and keyed in too many wrong PINs, so calls are now locked. "
     "To unlock them, link your phone again and choose a new PIN."
 )
+_SOCKET_KEY = "channels/socket/phone"
+"""Which socket has used the latest ticket. It is not in `Line`, which `answer` may be writing meanwhile."""
 
 PlaceCall = Callable[[Context, str, Progress], Awaitable[bool]]
 
@@ -71,6 +74,21 @@ class PhoneLinks(Links):
     def new_code(self) -> str:
         """See `Links.new_code`."""
         return f"{secrets.randbelow(10**CODE_DIGITS):0{CODE_DIGITS}d}"
+
+    async def unlink(self, ctx: Context) -> None:
+        """Unlink the user's number, and end any call. The thread stays."""
+        line = await self.read_line(ctx)
+        await super().unlink(ctx)
+        if line:
+            await self.end_calls(ctx)
+
+    async def end_calls(self, ctx: Context) -> None:
+        """Delete the PIN, and disconnect whoever has called with it."""
+        await ctx.state.delete(self.details_key)
+        await ctx.state.delete(_SOCKET_KEY)
+        await ctx.commit()
+        # A gateway asks `admit` again before it speaks a message that belongs to no turn.
+        await ctx.threads.get(PHONE_THREAD).say(UNLINKED)
 
     async def read_line(self, ctx: Context) -> Line | None:
         """Return what is stored about the calls of a linked user."""
@@ -151,6 +169,8 @@ class Receptionist:
     async def enrol(self, ctx: Context, event: CallEvent) -> Verdict:
         """Link a number with a new PIN, and connect its call."""
         pin_hash = await ctx.step("hash", self._hash, event.sealed_digits)
+        if await self._links.read_line(ctx):
+            await self._links.end_calls(ctx)
         await self._links.replace(ctx, event.number, event.since_ms)
         return await self._connect(ctx, Line(pin_hash), event, PIN_IS_SET)
 
@@ -174,6 +194,17 @@ class Receptionist:
         for thread in await linked_threads(ctx):
             await thread.say(LOCK_NOTICE, is_notice=True)
         return Verdict(Decision.LOCKED)
+
+    async def admit(self, ctx: Context, ticket_ms: int, socket_id: str) -> bool:
+        """Return whether a socket may speak as the user. Only the first that has shown the latest ticket may."""
+        line = await self._links.read_line(ctx)
+        if line is None or line.connected_ms != ticket_ms:
+            return False
+        holder = await ctx.state.get(_SOCKET_KEY)
+        if holder and holder["ticket_ms"] == ticket_ms:
+            return bool(holder["socket_id"] == socket_id)
+        await ctx.state.put(_SOCKET_KEY, {"ticket_ms": ticket_ms, "socket_id": socket_id})
+        return True
 
     async def _connect(self, ctx: Context, line: Line, event: CallEvent, greeting: str) -> Verdict:
         after = await ctx.step("position", _thread_length)

@@ -199,12 +199,26 @@ async def test_suspending_or_erasing_a_user_ends_their_call(world: World, caller
     assert [await caller.hear(), await caller.hear()] == [UNAVAILABLE, HUNG_UP]
 
 
+async def test_unlinking_ends_a_call(world: World, caller: Caller) -> None:
+    """Whoever has the phone and the PIN is cut off, also while they say nothing."""
+    await call(caller)
+    world.is_linked = False
+    await asyncio.to_thread(world.client.tasks.submit("channels.phone.unlink", user=USER).result)
+    assert [await caller.hear(), await caller.hear()] == [UNAVAILABLE, HUNG_UP]
+
+
 async def test_a_socket_needs_the_signature_and_its_own_ticket(world: World, network: Network, caller: Caller) -> None:
     """Neither a stolen ticket nor a captured handshake lets anybody speak as the user."""
     await call(caller)
     with pytest.raises(aiohttp.WSServerHandshakeError, match="403"):
         await network.connect(RELAY_URL, auth_token="guess")
-    for call_id, ticket in ((caller.call_id, {"ticket": "forged"}), (caller.call_id, {}), (uuid4().hex, caller.ticket)):
+    attempts = [
+        (caller.call_id, {"ticket": "forged"}),
+        (caller.call_id, {}),
+        (uuid4().hex, caller.ticket),
+        (caller.call_id, caller.ticket),
+    ]
+    for call_id, ticket in attempts:
         async with await network.connect(RELAY_URL) as websocket:
             await websocket.send_json({"type": "setup", "callSid": call_id, "customParameters": ticket})
             assert (await websocket.receive()).data == aiohttp.WSCloseCode.POLICY_VIOLATION

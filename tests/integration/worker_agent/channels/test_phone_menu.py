@@ -15,7 +15,9 @@ from tools.dev.telephone import HUNG_UP, Caller, Exchange
 from worker_agent import Context, channels
 from worker_agent.channels.phone import menu
 from worker_agent.channels.phone.channel import ANSWER_TIMEOUT_S
-from worker_agent.channels.phone.tasks import CALL_BACK_DELAY_S, LOCK_NOTICE, RECONNECTIONS_MAX, Switchboard
+from worker_agent.channels.phone.model import Ticket
+from worker_agent.channels.phone.seal import Seal
+from worker_agent.channels.phone.tasks import CALL_BACK_DELAY_S, LOCK_NOTICE, RECONNECTIONS_MAX, UNLINKED, Switchboard
 from worker_agent.testing import AppTester, StandInModel
 
 ANN, BOB, PIN, OTHER_PIN = "+15551000001", "+15551000002", "481516", "234210"
@@ -223,3 +225,20 @@ async def test_a_caller_is_held_while_the_pin_check_is_slow(world: World, monkey
     await caller.dial()
     assert await caller.enter(PIN) == "One moment, please."
     assert caller.ticket
+
+
+async def test_a_ticket_admits_one_socket_until_the_pin_changes(world: World) -> None:
+    """A new PIN adds the message that makes the gateway ask again."""
+    caller = world.phone(ANN)
+    await caller.dial()
+    await caller.key(PIN)
+    ticket = Seal(telephone.AUTH_TOKEN, "ticket").open(caller.ticket["ticket"], Ticket)
+
+    async def admit(socket_id: str) -> Any:
+        arguments = {"ticket_ms": ticket.issued_ms, "socket_id": socket_id}
+        return await world.tester.run("channels.phone.admit", arguments, user="ann")
+
+    assert [await admit(each) for each in ("first", "second", "first")] == [True, False, True]
+    await world.link("ann", ANN, OTHER_PIN)
+    assert world.tester.transcript("phone", user="ann")[-1].text == UNLINKED
+    assert not await admit("first")

@@ -20,10 +20,11 @@ from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0
 from coordinator.api.v1.task_pb2 import TaskSubmission
 from coordinator.common.model.errors import CoordinatorError, Forbidden
 from coordinator.common.runtime.http.listener import accept_websocket
-from coordinator.features.tasks.router import TaskRouter
+from coordinator.features.tasks.payloads import to_json
+from coordinator.features.tasks.router import TaskRouter, task_result
 from coordinator.features.tasks.waits import new_answer
 from coordinator.features.threads.calls import ThreadCalls
-from coordinator.features.threads.model import PHONE_THREAD
+from coordinator.features.threads.model import PHONE_THREAD, channel_task
 from worker_agent.protocol.webhooks import AdmittedCall
 from worker_agent.tasks.gateway.calls.dialogue import Action, Answer, Change, Dialogue, Post, ReportHeard, Speak, Stop
 
@@ -89,7 +90,8 @@ class _Connection:
         self._websocket = websocket
         self._threads = threads
         self._call = call
-        self._dialogue = Dialogue(secrets.token_hex(8))
+        self._id = secrets.token_hex(8)
+        self._dialogue = Dialogue(self._id)
         self._now_s = asyncio.get_running_loop().time
         self._speech: asyncio.Queue[Speak] = asyncio.Queue()
         self._changes: asyncio.Queue[Change] = asyncio.Queue()
@@ -97,13 +99,16 @@ class _Connection:
 
     async def run(self, is_stopping: asyncio.Event) -> None:
         """Return once the socket has closed or the gateway stops. Turns go on: "send it, goodbye" must send it."""
+        await self._check_ticket()
         self._do(self._dialogue.on_connect(self._call.greeting))
-        parts = (self._listen(), self._follow(), self._speak(), self._make_changes(), is_stopping.wait())
-        tasks = [asyncio.ensure_future(each) for each in parts]
+        listening = asyncio.create_task(self._listen())
+        parts = (self._follow(), self._speak(), self._make_changes(), is_stopping.wait())
+        tasks = [listening, *(asyncio.ensure_future(each) for each in parts)]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             done.pop().result()
         finally:
+            listening.cancel()  # A caller who has been refused must add nothing more.
             try:
                 with suppress(TimeoutError):
                     await asyncio.wait_for(self._changes.join(), FINISH_TIMEOUT_S)
@@ -113,6 +118,19 @@ class _Connection:
                 if self._timer:
                     self._timer.cancel()
                 await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _check_ticket(self) -> None:
+        """Raise Forbidden if another socket has used the call's ticket, or if it is no longer valid."""
+        submission = TaskSubmission(
+            name=channel_task(PHONE_THREAD, "admit"),
+            arguments=to_json({"ticket_ms": self._call.ticket_ms, "socket_id": self._id}),
+            user=self._call.user,
+            deadline_s=SETUP_TIMEOUT_S,
+        )
+        accepted = await self._threads.router.submit(submission)
+        task = await self._threads.router.wait(accepted.id)
+        if task_result(task) != "true":
+            raise Forbidden("its ticket has been used or replaced, or its number has been unlinked")
 
     def _do(self, actions: list[Action]) -> None:
         for action in actions:
@@ -148,6 +166,9 @@ class _Connection:
     async def _follow(self) -> None:
         async with aclosing(self._threads.follow(PHONE_THREAD, self._call.after)) as updates:
             async for update in updates:
+                # Unlinking adds a message outside of any turn.
+                if any(each.type == "assistant" and each.turn_position == each.position for each in update.events):
+                    await self._check_ticket()
                 self._do(self._dialogue.on_events(self._now_s(), update.events))
 
     async def _speak(self) -> None:
