@@ -21,10 +21,11 @@ from worker_agent.channels.common import raise_outage_if_pool_is_full, register_
 from worker_agent.channels.formatting.parsing import to_html
 from worker_agent.channels.formatting.rendering import to_plain
 from worker_agent.channels.mail_signature import HEAD_BYTES_MAX, Unverified, claimed_sender, verify
-from worker_agent.channels.mail_text import TEXT_CHARS_MAX, divide_text
+from worker_agent.channels.mail_text import TEXT_CHARS_MAX, claimed_link_code, divide_text
 from worker_agent.channels.mailbox import LoginRefused, Mail, Mailbox, MailFile
-from worker_agent.channels.model import Incoming, Media, Outgoing, find_link_code
+from worker_agent.channels.model import Incoming, Media, Outgoing
 from worker_agent.errors import Outage, PermanentError
+from worker_agent.runtime.invoke import invoke
 from worker_agent.runtime.replay.identity import digest
 from worker_agent.sdk.app import App
 from worker_agent.sdk.context import Context, current_context
@@ -127,7 +128,7 @@ class Email(Channel):
         """See `Channel.download`."""
         mail_id, index = media.source.split()
         raw = await _in_thread(self._read, mail_id)
-        mail = await asyncio.to_thread(Mail.parse, raw)
+        mail: Mail = await invoke(Mail.parse, raw)
         if not mail.attachments:
             raise PermanentError(f"mail {mail_id} is no longer in the inbox")
         return mail.attachments[int(index)].content
@@ -162,7 +163,7 @@ class Email(Channel):
                 start = inbox.read(mail_id, HEAD_BYTES_MAX)
                 sender = claimed_sender(start)
                 if sender:
-                    claims.append(_Claim(mail_id, sender, find_link_code(Mail.parse(start).text)))
+                    claims.append(_Claim(mail_id, sender, claimed_link_code(start)))
         return _NewMail(claims, next_cursor)
 
     async def _may_be_from_user(self, ctx: Context, claim: _Claim) -> bool:
@@ -205,10 +206,12 @@ class Email(Channel):
     async def _load(self, mail_id: str) -> _Verdict:
         raw = await _in_thread(self._read, mail_id)
         try:
-            return await asyncio.to_thread(self._verify, mail_id, raw)
+            # It waits for its sender's turn, which must not take one of the few threads of `to_thread`.
+            verdict: _Verdict = await invoke(self._verify, mail_id, raw)
         except (Unverified, Outage) as error:
             current_context().log.warning("mail %s is not accepted: %s", mail_id, error)
             return _Verdict(is_dns_failing=isinstance(error, Outage))
+        return verdict
 
     def _verify(self, mail_id: str, raw: bytes) -> _Verdict:
         signed = verify(raw, self._mailbox.address, self._resolver)

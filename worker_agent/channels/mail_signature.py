@@ -13,10 +13,13 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from worker_agent.errors import Outage
+from worker_agent.runtime.parsing.process import in_turn, run_program
 
 HEAD_BYTES_MAX = 64_000
 SIGNATURES_MAX = 3
 SIGNATURE_BYTES_MAX = 4_000
+KEY_BYTES_MAX = 4_000
+DNS_TIMEOUT_S = 5
 
 _HEAD = re.compile(rb"(?:[!-9;-~]++:[^\r\n]*+\r\n(?:[ \t][^\r\n]*+\r\n)*+)++\r\n")
 """Without bare line breaks and other faults, on which dkimpy and the standard parser would see different headers."""
@@ -67,10 +70,10 @@ def verify(raw: bytes, recipient: str, resolver: Any = None) -> Signed:
     sender = claimed_sender(raw)
     if not sender:
         raise Unverified("its headers are malformed or ambiguous")
-    verifier = dkim.DKIM(raw)
-    body = verifier.body
-    headers = {name.lower(): value for name, value in verifier.headers}
-    signatures = [value for name, value in verifier.headers if name.lower() == b"dkim-signature"]
+    head, _, body = raw.partition(b"\r\n\r\n")
+    fields, _ = dkim.rfc822_parse(head)
+    headers = {name.lower(): value for name, value in fields}
+    signatures = [value for name, value in fields if name.lower() == b"dkim-signature"]
     dns_failure = None
     for index, signature in enumerate(signatures[:SIGNATURES_MAX]):
         if len(signature) > SIGNATURE_BYTES_MAX:
@@ -79,18 +82,23 @@ def verify(raw: bytes, recipient: str, resolver: Any = None) -> Signed:
             tags = dkim.parse_tag_value(signature)
             if not _is_sufficient(tags, headers, sender=sender, recipient=recipient):
                 continue
-            # dkimpy needs quadratic time for a run of spaces in a relaxed body. Shortening runs keeps the hash.
-            is_body_relaxed = tags.get(b"c", b"").endswith(b"/relaxed")
-            verifier.body = re.sub(rb"[ \t]{2,}", b" ", body) if is_body_relaxed else body
-            if verifier.verify(index, partial(_fetch_key, resolver)):
-                return _identify(headers, body)
+            key = _fetch_key(resolver, tags[b"s"] + b"._domainkey." + tags[b"d"] + b".")
+            signed = _identify(headers, body)
         except Outage as error:  # A later signature may still be valid.
             dns_failure = error
-        except Exception:  # Malformed input makes dkimpy raise many types.
             continue
+        except Exception:  # Malformed input makes the libraries raise many types.
+            continue
+        if key and len(key) <= KEY_BYTES_MAX and _is_valid(raw, index, key):
+            return signed
     if dns_failure:
         raise dns_failure
     raise Unverified("no valid DKIM signature of its domain covers its body, date, subject and To or Cc")
+
+
+def _is_valid(raw: bytes, index: int, key: bytes) -> bool:
+    verification = in_turn(partial(run_program, "dkim_program", raw, [str(index), key.hex()]))
+    return verification.result().has_succeeded
 
 
 def _identify(headers: dict[bytes, bytes], body: bytes) -> Signed:
@@ -130,12 +138,12 @@ def _addresses(header: bytes) -> list[str]:
     return [address.lower() for _, address in utils.getaddresses([unfolded])]
 
 
-def _fetch_key(resolver: Any, name: bytes, timeout: float) -> bytes | None:
+def _fetch_key(resolver: Any, name: bytes) -> bytes | None:
     from dns import exception
     from dns import resolver as dns
 
     try:
-        records = (resolver or dns).resolve(name.decode(), "TXT", lifetime=timeout)
+        records = (resolver or dns).resolve(name.decode(), "TXT", lifetime=DNS_TIMEOUT_S)
         return b"".join(records[0].strings)
     except (dns.NXDOMAIN, dns.NoAnswer):
         return None

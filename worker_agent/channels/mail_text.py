@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import binascii
 import re
+from contextlib import suppress
 from typing import NamedTuple
 
-from worker_agent.channels.mailbox import Mail
+from worker_agent.channels.mailbox import REST_LEFT_OUT, Mail
+from worker_agent.channels.model import LINK_CODE_PATTERN
 
 TEXT_CHARS_MAX = 100_000
 
@@ -31,6 +34,8 @@ class MailText(NamedTuple):
 def divide_text(mail: Mail) -> MailText:
     """Return the parts of a mail's first `TEXT_CHARS_MAX` characters."""
     text = mail.text[:TEXT_CHARS_MAX]
+    if len(mail.text) > TEXT_CHARS_MAX:
+        text += f"\n{REST_LEFT_OUT}"
     note_end = _NOTE_END.search(text)
     has_forward_heading = note_end is not None and "forwarded message" in note_end[0].lower()
     if has_forward_heading or _FORWARD_SUBJECT.match(mail.subject):
@@ -44,3 +49,20 @@ def divide_text(mail: Mail) -> MailText:
     if mail.subject and not _REPLY_SUBJECT.match(mail.subject):
         own = f"{own}\n\n[Subject: {mail.subject}]".strip()
     return MailText(own=own, quoted=quoted)
+
+
+def claimed_link_code(raw: bytes) -> str:
+    """Return the first link code in a mail's body, in any transfer encoding, or "".
+
+    Everybody's mail waits while the poll does this for a stranger's, so it parses neither MIME nor HTML.
+    """
+    _head, *paragraphs = raw.split(b"\r\n\r\n")
+    for paragraph in paragraphs:
+        content = binascii.a2b_qp(paragraph)  # Plain text keeps its code.
+        encoded, _, _ = paragraph.partition(b"\r\n--")
+        with suppress(binascii.Error):
+            content += binascii.a2b_base64(encoded + b"==")
+        code = re.search(LINK_CODE_PATTERN.encode(), content.lower())
+        if code:
+            return code[0].decode()
+    return ""

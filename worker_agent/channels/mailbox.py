@@ -8,9 +8,7 @@ mailbox.send(mail.sender, f"Re: {mail.subject}", "Thanks.", key=ctx.task_id, ref
 
 from __future__ import annotations
 
-import codecs
 import hashlib
-import html
 import imaplib
 import re
 import smtplib
@@ -19,23 +17,23 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
-from email import message_from_bytes, policy, utils
-from email.message import EmailMessage, Message
+from email import policy, utils
+from email.message import EmailMessage
+from functools import partial
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import urlsplit
 
+import msgspec
+
 from coordinator.common.model.options import DAY_S
 from worker_agent.errors import Outage, PermanentError
+from worker_agent.runtime.parsing.process import in_turn, run_program
 from worker_agent.sdk.connections import BlockingUserConnection
 
 TIMEOUT_S = 30
-HEADER_CHARS_MAX = 4_000
 REFERENCES_MAX = 10
 """A reply names the conversation's first message, and this many of the latest."""
-_MESSAGE_ID = re.compile(r"<[!-;=?-~]{1,900}>")
-_ATTACHED_MAIL_HEADING = "---------- Forwarded message ----------"
-_PYTHON_CODECS = ("idna", "punycode", "raw-unicode-escape", "unicode-escape")
-"""Python decodes these, but they are not charsets. The first two take quadratic time."""
+REST_LEFT_OUT = "[The rest of this mail is left out, because it is too long or cannot be read.]"
 _SMTP_LOGIN_CODES = (530, 534, 535)
 _IMAP_LOGIN_ERRORS = ("AUTHENTICATIONFAILED", "AUTHENTICATE failed")
 """The second is how Microsoft refuses a token."""
@@ -45,14 +43,6 @@ T = TypeVar("T")
 
 class LoginRefused(PermanentError):
     """A mail server has refused the login name, the password or the access token."""
-
-
-class _BoundedHeaders(policy.Compat32):
-    """Cuts long headers, which take quadratic time to parse. The default policy also raises on malformed ones."""
-
-    def header_fetch_parse(self, name: str, value: str) -> str:
-        raw = value[:HEADER_CHARS_MAX].encode(errors="surrogateescape")
-        return " ".join(raw.decode(errors="replace").split())
 
 
 class MailFile(NamedTuple):
@@ -77,78 +67,34 @@ class Mail:
     date: str = ""
     """Its Date header."""
     attachments: list[MailFile] = field(default_factory=list)
+    reply_to: str = ""
+    """The address to which its author wants replies, if it names one."""
+    inbox_id: str = ""
+    """A place for its id in an `Inbox`, which `parse` does not know."""
 
     @classmethod
-    def parse(cls, raw: bytes) -> Mail:
-        """Parse as much of a message as is well formed. Never raises."""
-        mail = cls()
-        texts: dict[str, list[str]] = {"text/plain": [], "text/html": []}
-        with suppress(Exception):  # The standard parser raises many types, even RecursionError.
-            message = message_from_bytes(raw, policy=_BoundedHeaders())
-            mail.is_automatic = _is_automatic(message)
-            _, mail.sender = utils.parseaddr(message.get("From", ""))
-            mail.subject = _decode_header(message.get("Subject", ""))
-            mail.date = message.get("Date", "")
-            earlier_ids = message["References"] or message["In-Reply-To"]
-            mail.references = _MESSAGE_ID.findall(f"{earlier_ids} {message['Message-ID']}")
-            heading = ""
-            for part in message.walk():
-                if part.get_content_type() == "message/rfc822":  # Its text must not pass for the sender's own.
-                    heading = _ATTACHED_MAIL_HEADING
-                content = part.get_payload(decode=True)
-                if not isinstance(content, bytes):  # It only contains other parts.
-                    continue
-                filename = _decode_header(part.get_filename(""))
-                media_type = part.get_content_type()
-                if media_type in texts and not filename:
-                    line_break = "<br>" if media_type == "text/html" else "\n"
-                    texts[media_type].append(line_break.join(filter(None, [heading, _decode_text(part, content)])))
-                else:
-                    mail.attachments.append(MailFile(content, media_type, filename))
-        paragraphs = texts["text/plain"] or [_strip_tags(markup) for markup in texts["text/html"]]
-        mail.text = "\n".join(paragraphs).strip()
+    def parse(cls, raw: bytes, *, prefers_html: bool = False) -> Mail:
+        """Parse a message in a process with limits. If a part cannot be read, the text ends with a note. Blocks.
+
+        Args:
+            prefers_html: Take the text from the HTML even if there is a plain version. In the mail of shops and
+                newsletters, that one often lacks the links, or says only "View this in your browser".
+        """
+        arguments = ["html" if prefers_html else "plain"]
+        output = in_turn(partial(run_program, "mail_program", raw, arguments)).result()
+        *lines, _unfinished = output.content.split(b"\n")
+        fields: dict[str, Any] = {}
+        for line in lines:
+            fields |= msgspec.json.decode(line)
+        mail = msgspec.convert(fields, cls)
+        if not output.has_succeeded:
+            mail.text = f"{mail.text}\n{REST_LEFT_OUT}".strip()
         return mail
-
-
-def _is_automatic(message: Message) -> bool:
-    return (
-        not message.get("Auto-Submitted", "no").lower().startswith("no")
-        or message.get("Precedence", "").lower() in ("bulk", "junk", "list", "auto_reply")
-        or any(name in message for name in ("List-Id", "X-Autoreply", "X-Autorespond"))
-        or message["Return-Path"] == "<>"
-        or message.get_content_type() == "multipart/report"
-    )
-
-
-def _decode_header(value: str) -> str:
-    return " ".join(policy.default.header_factory("Subject", value).split())
 
 
 def _one_line(value: str) -> str:
     """Keep a value from adding headers. Older Pythons would decode an encoded word, and write its line breaks."""
     return " ".join(value.replace("=?", "= ?").split())
-
-
-def _decode_text(part: Message, data: bytes) -> str:
-    try:
-        charset = codecs.lookup(part.get_content_charset("utf-8")).name
-        text = data.decode("utf-8" if charset in _PYTHON_CODECS else charset, "replace")
-    except (LookupError, ValueError):  # Real mail has charsets such as "unknown-8bit".
-        text = data.decode(errors="replace")
-    return text.encode(errors="replace").decode().replace("\r\n", "\n")  # UTF-7 can yield lone surrogates.
-
-
-def _strip_tags(markup: str) -> str:
-    """Convert HTML to text, in which a quotation starts with ">"."""
-    markup = re.sub(r"(?is)<(style|script)\b.*?(</\1>|\Z)", "", markup)
-    markup = " ".join(markup.split())  # Only tags break lines.
-    markup = re.sub(r"(?i)<(br|/p|/div|/tr|/li)\b[^<>]*>", "\n", markup)
-    markup = re.sub(r"(?is)<blockquote\b.*?(</blockquote>|\Z)", _quote, markup)
-    return html.unescape(re.sub(r"<[^<>]*>", "", markup))
-
-
-def _quote(block: re.Match[str]) -> str:
-    return "".join(f"\n> {line}" for line in block[0].split("\n"))
 
 
 @dataclass(frozen=True)
@@ -399,7 +345,7 @@ class Inbox:
 
     def read(self, mail_id: str, bytes_max: int) -> bytes:
         """Return the start of a message, or nothing if it is gone."""
-        if not mail_id.startswith(self._prefix):
+        if not re.fullmatch(f"{self._prefix}[1-9][0-9]*", mail_id):  # A model's id must not add a command.
             return b""
         uid = mail_id.removeprefix(self._prefix)
         parts = self._data_of(self._imap.uid("FETCH", uid, f"(BODY.PEEK[]<0.{bytes_max}>)"))

@@ -15,7 +15,8 @@ from worker_agent.channels.formatting.styled import Span
 
 Markup = Literal["markdown", "spans", "plain"]
 
-_LINK_CODE = re.compile(r"\s*(link-[0-9a-f]{20})[ \t\r]*(?:\n|$)", re.IGNORECASE)
+LINK_CODE_PATTERN = "link-[0-9a-f]{20}"
+_LINK_CODE = re.compile(rf"\s*({LINK_CODE_PATTERN})[ \t\r]*(?:\n|$)", re.IGNORECASE)
 """80 bits cannot be guessed. Only a whole first line counts, so that forwarding somebody's text links nothing."""
 _ANSWER = re.compile(r"\s*(yes|no) +([0-9]{6,})\.?[ \t\r]*(?:\n|$)", re.IGNORECASE)
 _ANSWER_WITHOUT_CODE = re.compile(

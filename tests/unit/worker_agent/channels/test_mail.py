@@ -1,10 +1,13 @@
 """Which mail speaks for its sender, and what it says."""
 
+from collections import ChainMap
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from email import policy
 from email.message import EmailMessage
 from typing import Any
 
+import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -12,17 +15,26 @@ from hypothesis import strategies as st
 from tests.support.samples import block
 from tests.support.servers.dkim_keys import ASSISTANT, SIGNED, KeyServer, compose, resolver, sign
 from worker_agent import Outage
+from worker_agent.channels import mail_signature
 from worker_agent.channels.mail_signature import Unverified, claimed_sender, verify
-from worker_agent.channels.mail_text import MailText, divide_text
+from worker_agent.channels.mail_text import MailText, claimed_link_code, divide_text
 from worker_agent.channels.mailbox import Mail
+from worker_agent.runtime.parsing import dkim_program, mail_program
 
 ANN, BOB = "ann@example.com", "bob@example.org"
 
 
 @pytest.fixture(scope="module")
 def keys() -> Iterator[KeyServer]:
-    with KeyServer() as server:
+    with KeyServer() as server, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(mail_signature, "_is_valid", dkim_program.is_valid)  # Without its process.
         yield server
+
+
+def parse(raw: bytes, *, prefers_html: bool = False) -> Mail:
+    """Do what `Mail.parse` does, without its process."""
+    fields = ChainMap(*mail_program.read_fields(raw, prefers_html=prefers_html))
+    return msgspec.convert(dict(fields), Mail)
 
 
 def fingerprint(keys: KeyServer, raw: bytes) -> str:
@@ -169,7 +181,7 @@ def test_an_attached_mail_is_forwarded(subtype: str) -> None:
     message = EmailMessage()
     message.set_content("Is it true?", subtype=subtype)
     message.add_attachment(original)
-    text = divide_text(Mail.parse(message.as_bytes()))
+    text = divide_text(parse(message.as_bytes()))
     assert text.own == "Is it true?"
     assert "evil.test" in text.forwarded
 
@@ -178,14 +190,14 @@ def test_an_attached_mail_is_forwarded(subtype: str) -> None:
 def test_a_python_codec_is_no_charset(charset: str) -> None:
     """Decoding punycode takes quadratic time, and a stranger chooses the charset."""
     raw = f"Content-Type: text/plain; charset={charset}\r\n\r\n\\x41-kva".encode()
-    assert Mail.parse(raw).text == "\\x41-kva"
+    assert parse(raw).text == "\\x41-kva"
 
 
 def test_html_and_unknown_charsets_become_text() -> None:
     """A mail without a plain part is still read."""
     head = b"Subject: =?bad?q?Re:?=\r\nContent-Type: text/html; charset=unknown-8bit\r\n\r\n"
     body = "<style>p {}</style><p>Tea &amp;\n café</p><blockquote>old<br>older</blockquote>"
-    assert divide_text(Mail.parse(head + body.encode())).own == "Tea & café"
+    assert divide_text(parse(head + body.encode())).own == "Tea & café"
 
 
 @pytest.mark.parametrize(
@@ -200,26 +212,51 @@ def test_html_and_unknown_charsets_become_text() -> None:
 )
 def test_automatic_mail_is_recognized(header: str) -> None:
     """Bounces, automatic replies and lists are marked."""
-    assert Mail.parse(f"{header}\r\n\r\n".encode()).is_automatic
-    assert not Mail.parse(b"Auto-Submitted: no\r\n\r\n").is_automatic
+    assert parse(f"{header}\r\n\r\n".encode()).is_automatic
+    assert not parse(b"Auto-Submitted: no\r\n\r\n").is_automatic
 
 
 @pytest.mark.parametrize(
-    "raw",
+    ("markup", "expected"),
     [
-        b"From: " + b"(" * 60_000 + b"\r\n\r\n",
-        b'Content-Type: a/b; c="' + b";" * 1_000_000 + b"\r\n\r\n",
-        b"Content-Type: message/rfc822\r\n\r\n" * 5_000,
-        b"Content-Type: text/html\r\n\r\n" + b"<style <br <blockquote " * 40_000,
-        b"\r\n" + b"@" * 1_000_000,
-        b"Subject: =?utf-7?q?+2AA-?=\r\nContent-Type: text/plain; charset=utf-7\r\n\r\n+2AA-",
+        ("<table><tr><td>2</td><td>15.00</td></tr><tr><td>3</td></tr></table>", ["2 | 15.00", "3"]),
+        ("<table><tr><td>2<td>15.00<tr><td>3</table>", ["2 | 15.00", "3"]),
+        ("<table><tr>\n <td>Rent</td>\n <td>&nbsp;</td>\n <td>9</td></tr></table>", ["Rent |  | 9"]),
+        ("<table><tr><td><p>Hi</p><table><tr><td>a</td><td>b</td></tr></table></td></tr></table>", ["Hi", "a | b"]),
+        ('<a href="https://a.test/?a_b=1&amp;c">Check\nin</a>', ["[Check in](https://a.test/?a_b=1&c)"]),
+        ('<a href="https://a.test"><img src="data:image/png;base64,AAAA" alt="Pay"></a>', ["[Pay](https://a.test)"]),
+        ('<title>x</title><div style="display: none">&zwnj;</div><!--[if mso]>y<![endif]--><b>yes 1</b>', ["yes 1"]),
+        ("one<div>two</div>three<br>four<center>five</center>", ["one", "two", "three", "four", "five"]),
+        ("<s>20</s>15", ["~~20~~15"]),
     ],
-    ids=range(6),
 )
-def test_hostile_mail_is_parsed_to_valid_text(raw: bytes) -> None:
-    """Deep nesting and long runs neither raise nor hang."""
-    assert not claimed_sender(raw)
-    "".join(divide_text(Mail.parse(raw))).encode()
+def test_html_keeps_its_meaning(markup: str, expected: list[str]) -> None:
+    """Cells and blocks stay apart, and links keep their targets."""
+    text = parse(f"Content-Type: text/html\r\n\r\n{markup}".encode()).text
+    assert [line for line in text.splitlines() if line] == expected
+
+
+@pytest.mark.parametrize(
+    ("plain", "prefers_html", "expected"), [("Stub", True, "Rich"), ("Stub", False, "Stub"), (" ", False, "Rich")]
+)
+def test_one_version_of_a_mail_is_read(plain: str, prefers_html: bool, expected: str) -> None:
+    """An empty one is passed over."""
+    message = EmailMessage()
+    message.set_content(plain)
+    message.add_alternative("<p>Rich</p>", subtype="html")
+    assert parse(message.as_bytes(), prefers_html=prefers_html).text == expected
+
+
+@pytest.mark.parametrize("encoding", ["8bit", "quoted-printable", "base64"])
+@pytest.mark.parametrize("padding", [60, 61, 62])
+def test_the_poll_finds_a_link_code_in_any_encoding(encoding: str, padding: int) -> None:
+    """The encoding may break the line within the code."""
+    code = "link-" + "0a" * 10
+    message = EmailMessage(policy.SMTP)
+    message.set_content(f"{' ' * padding}{code.upper()}\nGrüße", cte=encoding)
+    assert claimed_link_code(message.as_bytes()) == code
+    message.add_attachment(b"x", "image", "png")
+    assert claimed_link_code(message.as_bytes()) == code
 
 
 @settings(max_examples=50, deadline=None)

@@ -335,7 +335,7 @@ async def test_a_file_that_was_refused_is_not_sent_again(media_type: str, monkey
 
 async def test_a_hostile_pdf_costs_only_its_own_text(monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("pypdf")
-    monkeypatch.setattr(documents, "CPU_S_MAX", 1)
+    monkeypatch.setattr("worker_agent.runtime.parsing.process.CPU_S_MAX", 1)
     endless = pdf_with_content(b"BT /F1 1 Tf (a) Tj ET " * 2_000_000)
     model = StandInModel(default=answer)
     async with running(model) as tester:

@@ -1,4 +1,4 @@
-"""Print the text of the .docx file on standard input: `python word_program.py CHARS_MAX`. See documents.py.
+"""Print the text of the .docx file on standard input: `python word_program.py CHARS_MAX`. See process.py.
 
 Such a file is a ZIP archive of XML. The text is printed as it reads with all tracked changes accepted.
 """

@@ -1,4 +1,4 @@
-"""Print the text of the PDF on standard input: `python pdf_program.py CHARS_MAX`. See documents.py.
+"""Print the text of the PDF on standard input: `python pdf_program.py CHARS_MAX`. See process.py.
 
 It prints page by page, so that what it has found is of use even if it is killed.
 """
