@@ -1,8 +1,10 @@
 """The user's own mail account. Anyone can write to it, so nothing is sent from it without the user's approval."""
 
 import os
-from dataclasses import dataclass
-from typing import Annotated
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from typing import Annotated, Any
 
 from pydantic import Field
 
@@ -14,6 +16,9 @@ from . import agenda, services
 MAILS_MAX = 10
 TEXT_CHARS_MAX = 2_000
 """A draft must be short enough for an approval to show all of it."""
+PAGE_CHARS = 10_000
+MAIL_BYTES_MAX = 1_000_000
+"""The text comes before the attachments."""
 GMAIL_SERVERS = {"imap": Mailbox.imap, "smtp": Mailbox.smtp}
 CANNOT_CHECK = "I cannot check your mail. Has its password changed?"
 NO_REPLY = "You have had no reply from {} for three days."
@@ -83,13 +88,26 @@ async def check_mail(ctx: Context) -> None:
 async def read_mail(ctx: Context, containing: str = "") -> list[dict[str, str]] | str:
     """Return the latest mail in the user's inbox, or the latest that contains a word or a phrase."""
     account = await find_account(ctx)
-    try:
+    with reading():
         mails = await ctx.step("read mail", latest, ctx.blocking, account, containing)
-    except (Outage, PermanentError) as error:  # The user waits, so the turn does not wait for the server.
+    return [describe(each) for each in mails] or "There is no such mail."
+
+
+async def read_more_mail(ctx: Context, mail_id: str, start: Annotated[int, Field(ge=0)]) -> str:
+    """Return the text of a long mail, from a position on."""
+    account = await find_account(ctx)
+    with reading():
+        mail = await ctx.step("read more mail", load, ctx.blocking, account, mail_id, start)
+    return mail.text
+
+
+@contextmanager
+def reading() -> Iterator[None]:
+    """Make a failure the tool's result. The user waits, so the turn does not wait for the server."""
+    try:
+        yield
+    except (Outage, PermanentError) as error:
         raise UserFacingError(f"The mail cannot be read: {error}") from None
-    if not mails:
-        return "There is no such mail."
-    return [{"from": each.sender, "date": each.date, "subject": each.subject, "text": each.text} for each in mails]
 
 
 async def send_mail(
@@ -97,15 +115,21 @@ async def send_mail(
     to: Annotated[str, Field(pattern=r"^[A-Za-z0-9._+'-]+@[A-Za-z0-9.-]+$", max_length=254)],
     subject: Annotated[str, Field(pattern=r"^[^\r\n]*$", max_length=200)],
     text: Annotated[str, Field(max_length=TEXT_CHARS_MAX)],
+    in_reply_to: str = "",
 ) -> str:
-    """Show the user a mail, and send it if they approve."""
+    """Show the user a mail, and send it if they approve. For a reply, pass the other mail's id and keep its subject."""
     account = await find_account(ctx)
+    draft: dict[str, Any] = {"to": to, "subject": subject, "text": text}
+    if in_reply_to:
+        with reading():
+            original = await ctx.step("read original", load, ctx.blocking, account, in_reply_to)
+        draft["references"] = original.references
     prompt = f"Send this mail?\nTo: {to}\nSubject: {subject}\n\n{text}"
     signal = f"send-{await ctx.uuid()}"  # A late answer must not approve the next draft.
     if await ctx.wait_for(signal, senders="user", prompt=prompt, timeout_s=2 * agenda.DAY_S) is not True:
         return "Not sent: the user has not approved it."
     try:
-        await ctx.step(Step("send", at_most_once=True), send, ctx.blocking, account, to=to, subject=subject, text=text)
+        await ctx.step(Step("send", at_most_once=True), send, ctx.blocking, account, **draft)
     except (Outage, PermanentError) as error:
         raise UserFacingError(f"The mail may not have been sent: {error}") from None
     await agenda.add(ctx, "chase_replies", NO_REPLY.format(to.lower()), delay_s=3 * agenda.DAY_S)
@@ -148,22 +172,51 @@ def fetch(ctx: BlockingContext, account: Account, cursor: str) -> tuple[list[Mai
 
 
 def latest(ctx: BlockingContext, account: Account, containing: str) -> list[Mail]:
-    """Return the newest mail that contains a text."""
-    return [shortened(each) for each in open_mailbox(ctx, account).latest(containing, count_max=MAILS_MAX)]
+    """Return the start of the newest mails that contain a text."""
+    with open_mailbox(ctx, account).inbox() as inbox:
+        messages = {each: inbox.read(each, MAIL_BYTES_MAX) for each in inbox.latest(containing, MAILS_MAX)}
+    return [replace(shortened(message), inbox_id=mail_id) for mail_id, message in messages.items() if message]
 
 
-def send(ctx: BlockingContext, account: Account, *, to: str, subject: str, text: str) -> None:
+def describe(mail: Mail) -> dict[str, str]:
+    """Return a mail as the model sees it."""
+    fields = {"from": mail.sender, "date": mail.date, "subject": mail.subject, "text": mail.text}
+    if mail.inbox_id:
+        fields["id"] = mail.inbox_id
+    if mail.reply_to:
+        fields["send_replies_to"] = mail.reply_to
+    return fields
+
+
+def load(ctx: BlockingContext, account: Account, mail_id: str, start: int = 0) -> Mail:
+    """Return a mail with one page of its text."""
+    with open_mailbox(ctx, account).inbox() as inbox:
+        message = inbox.read(mail_id, MAIL_BYTES_MAX)
+    if not message:
+        raise PermanentError(f"the inbox has no mail with the id {mail_id!r:.100}")
+    return shortened(message, start=start, chars_max=PAGE_CHARS)
+
+
+def send(ctx: BlockingContext, account: Account, **draft: Any) -> None:
     """Send a mail from the account."""
-    open_mailbox(ctx, account).send(to, subject, text, key=ctx.idempotency_key)
+    open_mailbox(ctx, account).send(**draft, key=ctx.idempotency_key)
 
 
-def shortened(message: bytes) -> Mail:
+def shortened(message: bytes, *, start: int = 0, chars_max: int = TEXT_CHARS_MAX) -> Mail:
     """Return the part of a message that is worth a place in a prompt."""
-    mail = Mail.parse(message)
+    mail = Mail.parse(message, prefers_html=True)
+    end = start + chars_max
+    text = mail.text[start:end]
+    if end < len(mail.text):
+        text += f"\n[{len(mail.text) - end} more characters. To read on, call read_more_mail with start={end}.]"
+    elif len(message) >= MAIL_BYTES_MAX:
+        text += "\n[This mail is very large, so only its start was fetched.]"
     return Mail(
         sender=mail.sender[:254],
         subject=mail.subject[:200],
-        text=mail.text[:TEXT_CHARS_MAX],
+        text=text,
+        references=mail.references,
+        reply_to=mail.reply_to[:254],
         is_automatic=mail.is_automatic,
         date=mail.date[:50],
     )

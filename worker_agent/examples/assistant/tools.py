@@ -119,6 +119,7 @@ TOOLS: list[HandlerTool] = [
     list_plans,
     cancel,
     mail.read_mail,
+    mail.read_more_mail,
     mail.send_mail,
 ]
 if services.has_browser:

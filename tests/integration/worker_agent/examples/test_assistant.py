@@ -564,6 +564,30 @@ async def test_mail_is_read_and_searched_as_it_is_now(assistant: Assistant, addr
 
 
 @full
+async def test_a_long_mail_is_read_to_its_end_and_answered(
+    assistant: Assistant, address: str, servers: MailServers
+) -> None:
+    """The cut is marked, the reply joins the conversation, and an id cannot name a range or add a command."""
+    head = "Message-ID: <b@x>\r\nReferences: <a@x>\r\nReply-To: desk@example.com\r\nContent-Type: text/html\r\n\r\n"
+    servers.deliver(address, f"{head}<p>{'word ' * 500}<table><tr><td>2</td><td>15.00</td></tr></table>".encode())
+    await assistant.use(call("read_mail"))
+    listed = assistant.results()[-1]
+    assert "read_more_mail with start=2000" in listed
+    assert "desk@example.com" in listed
+    mail_id = re.findall(r"\d+:\d+", listed)[0]
+    await assistant.use(*(call("read_more_mail", mail_id=each, start=2000) for each in (mail_id, f"{mail_id}:*")))
+    rest, refusal = assistant.results()[-2:]
+    assert rest.endswith("2 | 15.00")
+    assert "no mail with the id" in refusal
+
+    turn = await assistant.use(call("send_mail", **DRAFT, in_reply_to=mail_id))
+    await assistant.signal(turn, *assistant.waits_for(turn), sender="user")
+    assert await assistant.result(turn) == "Done."
+    assert servers.sent[0]["In-Reply-To"] == "<b@x>"
+    assert servers.sent[0]["References"].split() == ["<a@x>", "<b@x>"]
+
+
+@full
 async def test_a_strangers_words_never_become_the_assistants_or_the_systems(
     assistant: Assistant, address: str, servers: MailServers
 ) -> None:
