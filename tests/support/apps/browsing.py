@@ -12,7 +12,7 @@ from pydantic_ai.models.function import AgentInfo, FunctionModel
 
 from worker_agent import App, Context, current_context
 from worker_agent.integrations.pydantic_ai import Durability, History
-from worker_agent.integrations.pydantic_ai.browser import browser_toolset, may_open
+from worker_agent.integrations.pydantic_ai.browser import browser_toolset, may_open, read_url
 
 Call = dict[str, Any]
 """The key "tool", and the arguments. "control" stands for a `reference`: it is a pattern for what follows that."""
@@ -76,6 +76,11 @@ def make_app(search_url: str) -> App:
     async def last_result(ctx: Context, message: str) -> Any:
         parts = [part for each in await History(ctx).load() for part in each.parts]
         return [part.content for part in parts if isinstance(part, ToolReturnPart)][-1]
+
+    @app.task
+    async def read(ctx: Context, url: str) -> list[str]:
+        reading = await ctx.step("read", read_url, ctx, url)
+        return [reading.text, reading.moved_to]
 
     return app
 

@@ -32,6 +32,8 @@ _PAGES = {
         <button onclick="window.open('/closing')">Window</button>
         <form method=post action="//pay.localhost:PORT/buy"><label>Card <input name=card></label>
         <button>Pay</button></form>""",
+    "/leaving": """<a href="/leave?to=//clicked.localhost:PORT/page">Here</a>
+        <a href="/leave?to=//popup.localhost:PORT/page" target=_blank>There</a>""",
     "/closing": """<button onclick="opener.document.title = 'Signed in'; window.close()">Close</button>""",
     "/frame": "<iframe src='//widget.localhost:PORT/order'></iframe>",
     "/dialog": """<button onclick="confirm('Really?') && fetch('/buy', {method: 'POST', body: 'sure'})">Erase</button>
@@ -83,6 +85,11 @@ class WebShop:
         match request.path:
             case "/redirect":
                 return web.Response(status=302, headers={"Location": request.query["to"]})
+            case "/leave":
+                script = f"<script>location.replace({request.query['to']!r})</script>"
+                return web.Response(text=request.query.get("text", "") + script, content_type="text/html")
+            case "/nothing":
+                return web.Response(status=204)
             case "/session":
                 response = web.Response(status=303, headers={"Location": "/token"})
                 response.set_cookie("session", SESSION, httponly=True)

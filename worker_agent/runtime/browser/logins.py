@@ -138,7 +138,8 @@ async def show_without_request(
     """Make a page show a document, by default an empty one, as if it had come from a URL."""
     headers = headers or {"content-type": "text/html"}
     await page.route("**/*", lambda route: route.fulfill(body=body, headers=headers), times=1)
-    await page.goto(url, wait_until="domcontentloaded")
+    # A script in the body may cancel the load events, so the caller waits with `Loading`.
+    await page.goto(url, wait_until="commit" if body else "domcontentloaded")
 
 
 async def read_storage(page: Page, area: Area) -> Storage:

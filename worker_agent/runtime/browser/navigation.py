@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from worker_agent.errors import UrlRefused
+from worker_agent.runtime.browser.loading import Loading
 from worker_agent.sandbox.network import HostRefused
 from worker_agent.sandbox.proxy import Proxy
 
@@ -71,6 +72,7 @@ class GuardedPage:
     def __init__(self, page: Page, proxy: Proxy) -> None:
         self.page = page
         self.proxy = proxy
+        self.loading = Loading(page)
         self._unreported: dict[Frame, _Failure] = {}
         """Why each frame's last navigation failed, until the handler has been told."""
         for frame in page.frames:

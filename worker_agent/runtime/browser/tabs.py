@@ -71,12 +71,14 @@ class Tab:
 
     async def add_page(self, page: Page) -> dict[str, Any]:
         """Make a page part of the tab, and return its DevTools TargetInfo."""
-        self._pages.append(GuardedPage(page, self.proxy))
+        guarded = GuardedPage(page, self.proxy)
+        self._pages.append(guarded)
         page.on("popup", self._add_popup)
         devtools = await self.context.new_cdp_session(page)
         info: dict[str, Any] = (await devtools.send("Target.getTargetInfo"))["targetInfo"]
         self._known_windows.add(info["targetId"])
         self.loading_windows.discard(info["targetId"])
+        await guarded.loading.follow(devtools, info["targetId"])
         return info
 
     async def close_popups(self, *, keep: int = 0) -> None:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from playwright.async_api import Error
 
 from worker_agent.integrations.common.browsing.outline import Element, Outline
+from worker_agent.runtime.browser.loading import has_body
 from worker_agent.runtime.browser.logins import read_storage, show_without_request, write_storage
 from worker_agent.runtime.browser.profile import PageCopy, SavedTab, Storage
 from worker_agent.runtime.browser.sites import origin_of, site_of
@@ -75,7 +76,8 @@ class Driver:
         """Go to a URL, or as far towards it as the tab allows."""
         await self._tab.close_popups()
         try:
-            await self.page.goto(url, wait_until="domcontentloaded")
+            await self.page.goto(url, wait_until="commit")
+            await self._tab.front.loading.wait("domcontentloaded")
         except Error:
             if not self._tab.stopped:
                 raise
@@ -108,7 +110,7 @@ class Driver:
     async def outline(self) -> Outline:
         """Return what the page shows now, without the values of its password fields."""
         page = self.page
-        snapshot = await page.aria_snapshot_json(mode="ai")
+        snapshot = await page.aria_snapshot_json(mode="ai") if await has_body(page) else []
         outline = await asyncio.to_thread(Outline, page.url, snapshot)  # A large page would stall other users' turns.
         for field in outline.fields_with_values():
             if await self._may_be_password(field):
@@ -146,7 +148,7 @@ class Driver:
                     pass
         self._open_requests.clear()
         self._tab.loading_windows.clear()
-        await self.page.wait_for_load_state("domcontentloaded")
+        await self._tab.front.loading.wait("domcontentloaded")
 
     async def session_storage(self) -> Storage:
         """Return the page's session storage."""

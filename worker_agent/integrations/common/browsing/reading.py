@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import secrets
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING
 
 from coordinator.common.model.normalization import join_url
 from worker_agent.integrations.common.browsing.permissions import profile_store
+from worker_agent.runtime.browser.loading import has_body
 from worker_agent.runtime.browser.sites import site_of
 from worker_agent.runtime.llm.documents import DocumentTexts
 from worker_agent.sdk.context import Context
@@ -47,19 +49,21 @@ async def read_url(ctx: Context, url: str, *, as_source: bool = False) -> Readin
     # No idle tab has this name, and a tab without a revision is closed afterwards.
     async with ctx.browser._tab(f"reading/{secrets.token_hex(8)}", "") as tab:
         tab.open_sites = {*profile.permissions, site_of(url)} - {""}
-        tab.read_pdf = ctx._resources.get(DocumentTexts).text_of
+        tab.read_pdf = partial(ctx._resources.get(DocumentTexts).text_of, user=ctx.user)
         return await (_read_source(tab, url) if as_source else _read_page(tab, url))
 
 
 async def _read_page(tab: Tab, url: str) -> Reading:
     from playwright.async_api import Error
 
-    page = tab.front.page
+    front = tab.front
+    page = front.page
     try:
-        response = await page.goto(url)
+        response = await page.goto(url, wait_until="commit")
+        await front.loading.wait("load")
         if not response or not response.ok:
             raise ConnectionError(f"{url} returned HTTP {response and response.status}")
-        text = await page.inner_text("body")
+        text = await page.inner_text("body") if await has_body(page) else ""
     except Error:
         if not tab.stopped:
             raise

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Collection
+from functools import partial
 from typing import TYPE_CHECKING
 
 from playwright.async_api import Error
@@ -51,7 +52,7 @@ async def perform(ctx: Context, action: Action, *, trusted_sites: Collection[str
 
     async with ctx.browser._tab(name, saved.revision if saved else "") as tab:
         tab.open_sites = open_sites
-        tab.read_pdf = ctx._resources.get(DocumentTexts).text_of
+        tab.read_pdf = partial(ctx._resources.get(DocumentTexts).text_of, user=ctx.user)
         visit = _Visit(tab, profile, saved)
         tab.revision = ""  # If anything goes wrong from here on, the tab no longer matches what is saved.
         outcome = await visit.run(action)

@@ -141,6 +141,25 @@ async def test_no_request_reaches_a_host_that_the_user_has_not_allowed(chat: Cha
     assert chat.shop.url("/page", "other") in away
 
 
+async def test_a_script_leaves_a_page_that_is_still_loading(chat: Chat) -> None:
+    """Such a page fires no load event, and may have no body. The user is asked, and nothing waits for a timeout."""
+    away = chat.open(f"/leave?to={chat.shop.url('/page', 'other')}")
+    assert await chat.tester.run("read", {"url": away["url"]}, user="ann") == ["", "other.localhost"]
+    (page,) = await chat.run(away, allows=('"other.localhost"',))
+    assert page.startswith("Part 1")
+    assert "A page" in page
+    assert "A page" in (await chat.run(away))[0]
+    assert await chat.tester.run("read", {"url": away["url"]}, user="ann") == ["A page", ""]
+
+    for link, questions in {"Here": (*ACT, '"clicked.localhost"'), "There": ('"popup.localhost"',)}.items():
+        _, page = await chat.run(chat.open("/leaving"), click(f'link "{link}"'), allows=questions)
+        assert "A page" in page
+    for target in ("/nothing", "/archive", "meeting://join"):
+        (page,) = await chat.run(chat.open(f"/leave?text=Wait&to={target}"))
+        assert page.startswith("Part 1")
+        assert page.endswith("Wait")
+
+
 async def test_a_form_of_several_steps_survives_the_loss_of_its_tab(chat: Chat) -> None:
     """Typed text comes back, and no form is sent twice. What a script has kept is reported as lost."""
     await chat.run(chat.open("/order"), fill('textbox "Item"', "hat"), fill('combobox "Size"', "Large"), allows=ACT)
