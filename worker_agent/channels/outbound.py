@@ -10,6 +10,7 @@ from coordinator.common.model.errors import Refused
 from coordinator.features.threads.calls import File
 from worker_agent.channels import model
 from worker_agent.channels.buttons import Buttons, Question
+from worker_agent.channels.formatting.parsing import is_cheap_to_parse
 from worker_agent.channels.formatting.rendering import split_source, to_plain, to_spans
 from worker_agent.channels.formatting.styled import Span, Styled, split
 from worker_agent.channels.links import Link, Links
@@ -17,9 +18,6 @@ from worker_agent.channels.model import Markup, Outgoing
 from worker_agent.channels.provider import Provider, unknown_errors_as_outages
 from worker_agent.errors import Outage, PermanentError
 from worker_agent.sdk.context import Context, current_context
-
-MARKDOWN_CHARS_MAX = 100_000
-"""A longer reply is sent as it is, because parsing it would hold up the event loop."""
 
 
 @dataclass(frozen=True)
@@ -38,7 +36,7 @@ def _text_parts(event: ThreadEvent, markup: Markup, chars_max: int) -> list[_Par
     text = model.text_of(event)
     # An approval must show exactly what it is for. As Markdown, it could hide an address behind a link's label.
     # So could a stranger whom a notice quotes.
-    if event.type != "assistant" or event.is_notice or len(text) > MARKDOWN_CHARS_MAX:
+    if event.type != "assistant" or event.is_notice or not is_cheap_to_parse(text):
         return [_Part(each.text) for each in split(Styled(text), chars_max)]
     match markup:
         case "markdown":

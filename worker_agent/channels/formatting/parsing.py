@@ -14,6 +14,16 @@ from markdown_it.token import Token
 
 from worker_agent.runtime.browser.sites import site_of
 
+MARKDOWN_CHARS_MAX = 100_000
+MARKS_MAX = 10_000
+"""Of `_MARK`. The parser's time depends on these, and hardly on the words between them."""
+BRACKETS_MAX = 1_000
+"""The parser searches the text after each for the end of a link."""
+LABEL_DEPTH_MAX = 4
+"""Of the brackets in a link's label. The text after them is parsed once for each level."""
+
+_MARK = re.compile(r"[\r\n*_~`|<>&\\\]!#$%:=@^{}+-]|[0-9][.)]")
+_TABLE_RULE = re.compile(r"[-|:> \t]+")
 _WORD_END = re.compile(r"[A-Za-z0-9/=)]\Z")
 """What precedes a * or _ in a formula, a path or a URL. Only ASCII, because Chinese has no spaces around emphasis."""
 
@@ -22,10 +32,48 @@ _WORD_END = re.compile(r"[A-Za-z0-9/=)]\Z")
 def parser() -> MarkdownIt:
     """Return a parser with tables and strikethrough. HTML and the definitions of links stay text."""
     markdown = MarkdownIt("js-default", {"breaks": True})
-    # A mail program would fetch an image, as for a link's preview. Without its rule, it is parsed as "!" and a link.
-    markdown.disable(["image", "reference"])
+    markdown.disable("reference")
+    markdown.core.ruler.at("inline", _parse_inline)
     markdown.core.ruler.push("literal_markers", _keep_literal_markers)
     return markdown
+
+
+@cache
+def _inline_parser() -> MarkdownIt:
+    """Return a parser for the text of a block. In the main one, this limit would drop the items of nested lists."""
+    markdown = MarkdownIt("js-default", {"maxNesting": LABEL_DEPTH_MAX})
+    # A mail program would fetch an image, as for a link's preview. Without its rule, it is parsed as "!" and a link.
+    return markdown.disable("image")
+
+
+def _parse_inline(state: StateCore) -> None:
+    markdown = _inline_parser()
+    for block in state.tokens:
+        if block.type == "inline":
+            block.children = markdown.inline.parse(block.content, markdown, state.env, [])
+
+
+def is_cheap_to_parse(source: str) -> bool:
+    """Return False for a text that would hold up the event loop. A user can have a model write any text."""
+    return (
+        len(source) <= MARKDOWN_CHARS_MAX
+        and source.count("[") <= BRACKETS_MAX
+        and len(_MARK.findall(source)) <= MARKS_MAX
+        and _count_cells(source) <= min(len(source), MARKS_MAX)
+    )
+
+
+def _count_cells(source: str) -> int:
+    """Estimate the cells of all tables. The parser fills up a short row, so a text can have more than characters."""
+    cells = 0
+    columns = 0
+    for line in re.split(r"\r\n?|\n", source):
+        if not line:
+            columns = 0
+        elif _TABLE_RULE.fullmatch(line):
+            columns = max(columns, line.count("|"))
+        cells += columns
+    return cells
 
 
 def to_html(source: str) -> str:

@@ -12,6 +12,8 @@ from markdown_it.token import Token
 from worker_agent.channels.formatting.parsing import link_note, parser
 from worker_agent.channels.formatting.styled import Span, Style, Styled, split, utf16_length
 
+COLUMN_CHARS_MAX = 40
+"""A longer cell does not widen the other rows of its table."""
 _INLINE_STYLES: dict[str, Style] = {"strong": "bold", "em": "italic", "s": "strikethrough"}
 """By HTML tag."""
 
@@ -189,6 +191,6 @@ def _table_text(tokens: Iterator[Token]) -> str:
             cell = _Writer(is_plain=True)
             cell.write_inline(token)
             rows[-1].append(cell.text)
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    widths = [min(max(map(len, column)), COLUMN_CHARS_MAX) for column in zip(*rows, strict=True)]
     lines = [" | ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
     return "\n".join(lines)

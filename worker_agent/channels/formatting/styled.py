@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
 Style = Literal["bold", "italic", "strikethrough", "code", "code_block", "quote", "link"]
 SPANS_MAX = 100
 """Of one message. Telegram ignores any further ones, which would lose their links."""
+_NOT_SPACE = re.compile(r"\S")
+_NOT_LINE_BREAK = re.compile(r"[^\n]")
 
 
 @dataclass(frozen=True)
@@ -49,11 +52,14 @@ def split(whole: Styled, chars_max: int) -> list[Styled]:
 
 def _skip_space(whole: Styled, position: int) -> int:
     """Return where the next part starts. A line of code keeps its indentation."""
-    while position < len(whole.text) and whole.text[position].isspace():
-        if whole.text[position] != "\n" and _code_block_at(whole, position):
-            break
-        position += 1
-    return position
+    word = _NOT_SPACE.search(whole.text, position)
+    end = word.start() if word else len(whole.text)
+    for span in whole.spans:
+        if span.style == "code_block" and span.start < end and span.end > position:
+            indentation = _NOT_LINE_BREAK.search(whole.text, max(position, span.start), min(end, span.end))
+            if indentation:
+                return indentation.start()
+    return end
 
 
 def _end_of_part(whole: Styled, start: int, chars_max: int) -> int:

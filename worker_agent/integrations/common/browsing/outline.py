@@ -26,6 +26,8 @@ from worker_agent.runtime.browser.sites import site_of
 PART_CHARS_MAX = 12_000
 URL_CHARS_MAX = 300
 """A longer target of a link is left out. The link can still be clicked."""
+BASE_CHARS_MAX = 1_000
+"""A page can give itself a URL of megabytes, which would be parsed again for each of its links."""
 IDENTITY_CHARS = 6
 SURROUNDINGS_CHARS = 3
 
@@ -82,16 +84,13 @@ class Element:
         """Thousands of links can share one paragraph, so its text is hashed only once."""
         return _digest(self.wording)
 
-    @cached_property
-    def kinds(self) -> Counter[tuple[str, str, str]]:
-        """Counts the controls in it."""
-        return Counter(each.kind for each in self.walk() if each.is_control)
-
     def walk(self) -> Iterator[Element]:
         """Yield it and all elements in it, in the page's order."""
-        yield self
-        for child in self.children:
-            yield from child.walk()
+        pending = [self]
+        while pending:
+            element = pending.pop()
+            yield element
+            pending += reversed(element.children)
 
     def ancestors(self) -> Iterator[Element]:
         """Yield the elements around it, innermost first."""
@@ -107,10 +106,11 @@ class Outline:
     def __init__(self, url: str, snapshot: list[Any]) -> None:
         self._root = _parse({"role": "generic", "children": snapshot}, base_url=url, parent=None)
         self.controls = [each for each in self._root.walk() if each.is_control]
+        twins = _nearest_twins(self.controls)
         url_digest = _digest(url)
         occurrences: Counter[str] = Counter()
         for control in self.controls:
-            description = json.dumps([url_digest, control.kind, _subject(control, self._root).wording_digest])
+            description = json.dumps([url_digest, control.kind, _subject(control, twins[control]).wording_digest])
             occurrences[description] += 1
             identity = _digest(f"{description} {occurrences[description]}")[:IDENTITY_CHARS]
             control.reference = identity + _surroundings(control).wording_digest[:SURROUNDINGS_CHARS]
@@ -170,22 +170,36 @@ def _target(href: str, base_url: str) -> str:
     if not href or href == "#":
         return ""
     try:
-        url = join_url(base_url, _one_line(href))
+        url = join_url(base_url[:BASE_CHARS_MAX], _one_line(href))
     except ValueError:
         return ""
     return url if site_of(url) else ""
 
 
-def _subject(control: Element, root: Element) -> Element:
+def _nearest_twins(controls: list[Element]) -> dict[Element, list[Element]]:
+    """Return each control's previous and next twin. An element around it that has any twin has one of these."""
+    twins: dict[Element, list[Element]] = {each: [] for each in controls}
+    latest: dict[tuple[str, str, str], Element] = {}
+    for control in controls:
+        previous = latest.get(control.kind)
+        if previous:
+            twins[previous].append(control)
+            twins[control].append(previous)
+        latest[control.kind] = control
+    return twins
+
+
+def _subject(control: Element, twins: list[Element]) -> Element:
     """Return the row or card that says what a control applies to, or the control if it needs none."""
     if control.url:
         return control
-    if root.kinds[control.kind] == 1:
+    if not twins:
         items = (each for each in control.ancestors() if each.role in _ITEM_ROLES)
         return next(items, control)
+    shared = {each for twin in twins for each in (twin, *twin.ancestors())}
     card = control
     for ancestor in control.ancestors():
-        if ancestor.kinds[control.kind] > 1:
+        if ancestor in shared:
             break
         card = ancestor
     # Twins that stand side by side have no card. They are told apart by their order, while nothing there changes.

@@ -249,14 +249,16 @@ def _is_file(part: Any) -> bool:
 
 def _with_alternating_roles(messages: Sequence[Json]) -> list[Json]:
     """Join consecutive messages of the user, and of the assistant. The chat templates of some open models insist."""
-    joined: list[Json] = []
+    runs: list[list[Json]] = []
+    previous: Json = {}
     for message in messages:
-        is_repeated = joined and joined[-1]["role"] == message["role"] and not joined[-1].get("tool_calls")
+        is_repeated = previous.get("role") == message["role"] and not previous.get("tool_calls")
         if is_repeated and message["role"] in ("user", "assistant"):
-            joined[-1] = message | {"content": _joined_content(joined[-1], message)}
+            runs[-1].append(message)
         else:
-            joined.append(message)
-    return joined
+            runs.append([message])
+        previous = message
+    return [run[0] if len(run) == 1 else run[-1] | {"content": _joined_content(*run)} for run in runs]
 
 
 def _joined_content(*messages: Json) -> str | list[Any]:

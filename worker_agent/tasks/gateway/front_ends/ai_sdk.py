@@ -182,7 +182,11 @@ class ReplyRenderer:
         """The approvals of tool calls, for which only True is a yes."""
         self._front_end_calls: dict[str, str] = {}
         """The ids of the calls that the page is to run, by those of their approvals."""
-        self._shown_calls = [each for each in shown if each.tool_call_id]
+        self._shown_calls: dict[str, list[_Part]] = {}
+        """By id, the latest first. Some models use an id again."""
+        for part in reversed(shown):
+            if part.tool_call_id:
+                self._shown_calls.setdefault(part.tool_call_id, []).append(part)
         self._shown_steps = _step_texts(shown)
         self._continued: set[str] = set()
 
@@ -291,9 +295,8 @@ class ReplyRenderer:
             self._add_call(event.id, call)
 
     def _add_call(self, step: str, call: ToolCall) -> None:
-        shown = next((each for each in self._shown_calls if each.tool_call_id == call.id), None)
-        if shown:  # The client has it already, so it gets no chunk.
-            self._shown_calls.remove(shown)
+        if self._shown_calls.get(call.id):  # The client has it already, so it gets no chunk.
+            shown = self._shown_calls[call.id].pop()
             self._calls[call.id] = shown.model_dump(by_alias=True, exclude_none=True)
             if shown.is_page_result:  # The client would send it for ever, unless `_settle` confirms or replaces it.
                 self._calls[call.id]["state"] = "input-available"
@@ -395,10 +398,11 @@ def _step_texts(parts: Sequence[_Part]) -> list[Json]:
     steps: list[Json] = []
     for part in parts:
         if part.type == "step-start" or not steps:
-            steps.append({"text": "", "reasoning": ""})
+            steps.append({"text": [], "reasoning": []})
         if part.type in steps[-1] and part.provider_metadata != _NOTICE_METADATA:
-            steps[-1][part.type] += part.text
-    return [each for each in steps if any(each.values())]
+            steps[-1][part.type].append(part.text)
+    joined = [{kind: "".join(pieces) for kind, pieces in step.items()} for step in steps]
+    return [each for each in joined if any(each.values())]
 
 
 def _decode(text: str) -> object:
