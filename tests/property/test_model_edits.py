@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from coordinator.common.model.errors import TaskFailed
 from tests.support.drivers.deployment import DeployingTester
 from tests.support.examples import examples
-from worker_agent import App, Context
+from worker_agent import App, Context, Step
 from worker_agent.runtime.llm.chat.request import ChatRequest
 from worker_agent.runtime.llm.messages import Reply
 from worker_agent.sdk.llm import Llm
@@ -79,7 +79,7 @@ async def deploy(old: Program, new: Program) -> list[str] | None:
             messages = [{"role": "system", "content": system}, {"role": "user", "content": text}]
             replies.append((await ctx.llm.chat(messages, model=call.model, stream=call.is_shown)).text)
             if call.is_acted_on:
-                await ctx.step("act", act, replies[-1])
+                await ctx.step(Step("act", inputs=[]), act, replies[-1])
         await ctx.wait_for("approval")
         return replies
 

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import TaskCancelled
 from tests.support.examples import examples
-from worker_agent import App, Context
+from worker_agent import App, Context, Step
 from worker_agent.errors import NonDeterministic
 from worker_agent.handler.runner import Runner
 from worker_agent.protocol.requests import Append, Invocation, JournalEntry, ReadJournal
@@ -156,7 +156,7 @@ class World:
 
     async def call(self, ctx: Context, is_closure: bool, name: str, place: str, branch: str, value: int) -> int:
         if is_closure:
-            return await ctx.step(f"{name} {hash(branch)}", lambda: self.tool(place, value))
+            return await ctx.step(Step(f"{name} {hash(branch)}", inputs=[]), lambda: self.tool(place, value))
         return await ctx.step(name, self.tool, place, value)
 
 

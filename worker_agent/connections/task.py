@@ -24,6 +24,7 @@ from worker_agent.runtime.connections import http
 from worker_agent.runtime.connections.store import ConnectionStore
 from worker_agent.sdk.connections import Action, Outcome
 from worker_agent.sdk.context import Context
+from worker_agent.sdk.steps import Step
 
 LINKS_MAX = 4
 """Open links of one user for one connection, as from several threads. Another one replaces the oldest."""
@@ -81,7 +82,7 @@ class ConnectionTask:
             except PermanentError as error:
                 return Outcome(error=str(error))
 
-        outcome = await ctx.step(action, act)
+        outcome = await ctx.step(Step(action, inputs=[turn, link_id, token_id]), act)
         if action == "link" and outcome.link_id:
             cleaning = {"action": "clean", "link_id": outcome.link_id}
             await ctx.submit(model.task_name(self._service.name), cleaning, delay_s=model.LINK_TTL_S, detached=True)

@@ -15,7 +15,7 @@ from urllib.parse import urlencode
 
 import httpx
 
-from worker_agent import App, Context, Forbidden, PermanentError, ResidentSetup
+from worker_agent import App, Context, Forbidden, PermanentError, ResidentSetup, Step
 from worker_agent.webhooks import Submit, Verifier, WebhookRequest
 
 PUBLIC_URL = os.environ.get("PUBLIC_URL", "")
@@ -187,7 +187,8 @@ async def telegram(ctx: Context, query: str, update: dict[str, Any]) -> None:
         token, owner = await ctx.secrets.get("telegram_token"), await ctx.secrets.get("telegram_user_id")
         return bool(token and owner and query == webhook_query(ctx.user, token, owner))
 
-    if await ctx.step("is_current", is_current):  # Changing either secret revokes the old address.
+    # Changing either secret revokes the old address.
+    if await ctx.step(Step("is_current", inputs=[query]), is_current):
         await claw.turn(ctx, relay_update, query, update)
 
 

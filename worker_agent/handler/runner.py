@@ -167,6 +167,7 @@ class Runner:
         self._inboxes[invocation.task_id, invocation.attempt] = inbox
         context = Context(invocation, runtime, replay, self._resources, inbox, meter)
         context._definition = handler.definition
+        context._parameter_name = handler.context_parameter or ""
         self._contexts[asyncio.current_task()] = context
         span = _span(invocation) if "opentelemetry.trace" in sys.modules else nullcontext()
         handler_package.set(str(getattr(handler.function, "__module__", "")).partition(".")[0])

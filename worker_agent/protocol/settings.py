@@ -29,9 +29,11 @@ class SdkSettings:
     workspace: WorkspaceSettings
     sandbox: SandboxSettings
     hash_seed: int
+    is_development: bool = False
+    """Whether the app runs in `AppTester` or `clusterctl dev`, which are stricter about its mistakes."""
 
     @classmethod
-    def from_config(cls, config: ClusterConfig, directory: Path) -> Self:
+    def from_config(cls, config: ClusterConfig, directory: Path, *, is_development: bool = False) -> Self:
         """Select the settings for handlers that keep their files in `directory`."""
         return cls(
             cluster_name=config.name,
@@ -42,6 +44,7 @@ class SdkSettings:
             workspace=config.workspace,
             sandbox=config.sandbox,
             hash_seed=config.tasks.hash_seed,
+            is_development=is_development,
         )
 
 

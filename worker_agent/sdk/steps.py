@@ -22,6 +22,7 @@ from worker_agent.runtime.llm.errors import ModelRefusal
 from worker_agent.runtime.outages import classify
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.failures import is_replayed, restore_failure, store_failure
+from worker_agent.runtime.replay.identity import NOT_DECLARED
 from worker_agent.runtime.replay.pending import Pending
 
 BACKOFF_S, BACKOFF_S_MAX = 1.0, 60.0
@@ -33,6 +34,9 @@ class Step:
 
     Args:
         name: The step's name.
+        inputs: What the function depends on besides its arguments, such as `[order_id]` for a closure that captures
+            that variable, or `[]` for one that captures only a client. A replay compares them like arguments. For a
+            method, they take the place of its object.
         retries: How often to call the function again after an exception or a timeout, with backoff from 1 s.
             A `PermanentError` is not retried. Once a step inside it has finished, only the task's retry, which
             replays that step, calls it again.
@@ -55,6 +59,7 @@ class Step:
 
     name: str
     _: KW_ONLY
+    inputs: object = NOT_DECLARED
     retries: int = 0
     timeout_s: float | None = None
     at_most_once: bool = False
@@ -68,6 +73,12 @@ class Step:
             raise InvalidRequest(f"step {self.name!r} has timeout_s=0; use a positive number, or None")
         if self.at_most_once and self.retries:
             raise InvalidRequest(f"step {self.name!r} has at_most_once=True and retries; leave one of them out")
+
+    @property
+    def _only_declares_inputs(self) -> bool:
+        """Whether it runs just like a step that has only a name."""
+        has_options = self.retries or self.timeout_s or self.at_most_once or not self.wait_for_provider
+        return self.inputs is not NOT_DECLARED and not has_options
 
 
 def check_name(name: str) -> str:

@@ -104,7 +104,7 @@ class AppTester:
         directory = Path(tempfile.mkdtemp(prefix="app-tester-"))
         weakref.finalize(self, remove_tree, directory)
         config = config or ClusterConfig()
-        self._settings = SdkSettings.from_config(config, directory)
+        self._settings = SdkSettings.from_config(config, directory, is_development=True)
         self._runner = Runner(app, self._settings, warn=partial(warnings.warn, category=RuntimeWarning))
         self._cluster = self._cluster_type(app, config, self._start_attempt)
         self._ids: dict[str, str] = {}

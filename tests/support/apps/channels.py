@@ -7,7 +7,7 @@ from typing import Any
 from tests.support.apps.phone import app as app
 from tests.support.servers.visits import visit
 from tests.support.webhooks import SECRET
-from worker_agent import Context, PermanentError
+from worker_agent import Context, PermanentError, Step
 from worker_agent.webhooks import GooglePubSub, Outcome, Reply, StandardWebhooks, Submit, WebhookRequest
 
 
@@ -50,7 +50,7 @@ async def flaky(ctx: Context, message: str) -> None:
             await visit(f"flaky/{message}")
             raise RuntimeError("again")
 
-    await ctx.step("say", say)
+    await ctx.step(Step("say", inputs=[message]), say)
 
 
 @app.task(pool="gpt")

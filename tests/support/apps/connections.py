@@ -12,7 +12,7 @@ import httpx2
 from pydantic_ai import Agent, ModelMessage, ModelResponse, TextPart, ToolCallPart, ToolReturnPart, UserPromptPart
 from pydantic_ai.models.function import AgentInfo, DeltaToolCall, DeltaToolCalls, FunctionModel
 
-from worker_agent import App, BlockingContext, Context, current_context
+from worker_agent import App, BlockingContext, Context, Step, current_context
 from worker_agent.channels.mailbox import Mail, Mailbox
 from worker_agent.connections import Gmail, McpServer
 from worker_agent.integrations.pydantic_ai import Durability
@@ -96,5 +96,8 @@ async def chat(ctx: Context, message: str) -> str:
 def renew(ctx: BlockingContext, rejected: str) -> bool:
     """Replace the MCP server's token, whose digits are given in reverse so that no journal has it."""
     return bool(
-        ctx.step("renew", lambda: ctx.connection(notes).access_token(rejected=rejected[::-1])[::-1] != rejected)
+        ctx.step(
+            Step("renew", inputs=[rejected]),
+            lambda: ctx.connection(notes).access_token(rejected=rejected[::-1])[::-1] != rejected,
+        )
     )

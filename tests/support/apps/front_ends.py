@@ -7,7 +7,7 @@ from uuid import uuid4
 
 from tests.support.apps.threads import app
 from tests.support.servers.visits import visit
-from worker_agent import Context, FrontEnd
+from worker_agent import Context, FrontEnd, Step
 from worker_agent.sdk.adapter import Adapter
 from worker_agent.sdk.threads import ToolCall
 
@@ -26,7 +26,7 @@ async def fickle(ctx: Context, message: str) -> None:
         await visit(message)
         await ctx.emit(" done")
 
-    await ctx.step("speak", speak)
+    await ctx.step(Step("speak", inputs=[message]), speak)
 
 
 @app.task(serial="thread")

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.handlers import own_worker
-from worker_agent import App, Context, PermanentError
+from worker_agent import App, Context, PermanentError, Step
 
 SLOTS = {"single": 1, "wide": 3, "reserved": 2, "paced": 2, "small": 1, "batch": 8, "ten": 10}
 """Per instance."""
@@ -148,6 +148,6 @@ async def speak(ctx: Context, gate: str) -> int:
         return count
 
     await ctx.emit("start")
-    count = await ctx.step("say", say)
+    count = await ctx.step(Step("say", inputs=[gate]), say)
     await ctx.emit("end")
     return count

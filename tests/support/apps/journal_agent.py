@@ -4,7 +4,7 @@ import asyncio
 import os
 import secrets
 
-from worker_agent import App, Context
+from worker_agent import App, Context, Step
 
 app = App()
 
@@ -18,7 +18,9 @@ def record(journal: str, message: str, event: str, value: str) -> str:
 @app.task(serial=True, attempts_max=20)
 async def append(ctx: Context, journal: str, message: str, gate: str = "") -> str:
     """Run a step, wait until the file `gate` exists, and add the message to the user's history."""
-    value = await ctx.step("draw", lambda: record(journal, message, "ran", secrets.token_hex(8)))
+    value = await ctx.step(
+        Step("draw", inputs=[message]), lambda: record(journal, message, "ran", secrets.token_hex(8))
+    )
     record(journal, message, "completed", value)
     while gate and not await asyncio.to_thread(os.path.exists, gate):  # noqa: ASYNC110
         await asyncio.sleep(0.05)

@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 
 from tests.support.apps import user_secrets
-from worker_agent import App, Context
+from worker_agent import App, Context, Step
 
 app = App()
 app.include(user_secrets.app)
@@ -24,7 +24,7 @@ async def chat(ctx: Context, text: str, gate: str = "", takes: bool = True) -> s
         await hold(gate)
 
     texts = text + "".join(each.arguments["text"] for each in (await ctx.take_pending() if takes else ()))
-    await ctx.step("answer", answer, texts)
+    await ctx.step(Step("answer", inputs=[gate]), answer, texts)
     await ctx.state.put("history", [*await ctx.state.get("history", []), texts])
     return texts
 

@@ -8,7 +8,7 @@ from pydantic import BaseModel
 
 from tests.support.apps.threads import app as app
 from tests.support.servers.visits import visit
-from worker_agent import Context, PermanentError, UserFacingError
+from worker_agent import Context, PermanentError, Step, UserFacingError
 
 IMAGE = types.ImageContent(data="AAAA", mime_type="image/png")
 RESOURCE = types.EmbeddedResource(resource=types.TextResourceContents(uri="test://a", mime_type="text/plain", text="a"))
@@ -46,7 +46,11 @@ async def cut(ctx: Context, message: str, how: str) -> str | None:
 
     await ctx.emit({"reasoning": "Hm."})
     asked = [{"role": "user", "content": message}]
-    text = await ctx.step("stock", stock) if how == "stock" else (await ctx.llm.chat(asked, stream=how == "emit")).text
+    text = (
+        await ctx.step(Step("stock", inputs=[message]), stock)
+        if how == "stock"
+        else (await ctx.llm.chat(asked, stream=how == "emit")).text
+    )
     if ctx.attempt == 1:
         raise RuntimeError("again")
     return None if how == "emit" else "something else" if how == "private" else text

@@ -4,7 +4,7 @@ import asyncio
 import os
 import time
 
-from worker_agent import App, Context
+from worker_agent import App, Context, Step
 
 app = App()
 
@@ -20,7 +20,7 @@ async def ask(ctx: Context, tokens: int = 10, calls: int = 1, sleep_s: float = 0
 
     async with asyncio.TaskGroup() as group:
         for number in range(calls):
-            group.create_task(ctx.step(f"call {number}", call))
+            group.create_task(ctx.step(Step(f"call {number}", inputs=[sleep_s, tokens]), call))
 
 
 @app.task(attempts_max=1)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import httpx
 
-from worker_agent import App, Context
+from worker_agent import App, Context, Step
 from worker_agent.webhooks import Reply, Verifier, WebhookRequest
 
 WORD = "one"
@@ -63,7 +63,7 @@ async def slow(ctx: Context, gate: str, crash: bool = False) -> list[str]:
         await until_exists(gate)
         return WORD
 
-    return [await ctx.step("first", first), await ctx.step("second", word)]
+    return [await ctx.step(Step("first", inputs=[gate]), first), await ctx.step("second", word)]
 
 
 @app.task

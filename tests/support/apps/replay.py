@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from worker_agent import App, BlockingContext, Context, Throttled
+from worker_agent import App, BlockingContext, Context, Step, Throttled
 
 app = App()
 
@@ -65,7 +65,7 @@ async def speak(ctx: Context, path: str) -> None:
 
     await ctx.emit("start")
     for word in ("one", "two"):
-        await ctx.step("say", say, word)
+        await ctx.step(Step("say", inputs=[]), say, word)
     for number in range(30):
         await ctx.emit(f"{number:02}" * 15_000)
 

@@ -12,7 +12,7 @@ from typing import Any
 import httpx
 
 from coordinator.common.config.sdk import LlmSettings
-from worker_agent import App, Context, ResidentSetup, current_context
+from worker_agent import App, Context, ResidentSetup, Step, current_context
 
 PROGRAM = r"""
 import gzip, json, os, pathlib, sys, threading, time, urllib.request, uuid
@@ -191,7 +191,7 @@ async def tell_inside(ctx: Context, outer: str) -> list[str]:
     async def inner(*_: object) -> list[str]:
         return list((await notes.turn(ctx, relay, {"say": outer}))["messages"])
 
-    return await (ctx.step("outer", inner) if outer == "step" else notes.turn(ctx, inner))
+    return await (ctx.step(Step("outer", inputs=[]), inner) if outer == "step" else notes.turn(ctx, inner))
 
 
 @app.task

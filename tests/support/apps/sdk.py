@@ -19,7 +19,7 @@ from typing import Any
 
 from opentelemetry import trace
 
-from worker_agent import App, BlockingContext, Context, PermanentError, RetryAfter
+from worker_agent import App, BlockingContext, Context, PermanentError, RetryAfter, Step
 
 app = App()
 app.pool("single", slots=1)
@@ -207,7 +207,7 @@ async def raise_in(ctx: Context, kind: str, place: str) -> None:
         case "handler":
             raise error
         case "step":
-            await ctx.step("fail", fail)
+            await ctx.step(Step("fail", inputs=[]), fail)
         case "thread":
             await ctx.step("fail", throw, error)
 

@@ -2,7 +2,7 @@
 
 import hashlib
 
-from worker_agent import App, Context
+from worker_agent import App, Context, Step
 
 app = App()
 
@@ -15,7 +15,7 @@ async def digest(ctx: Context, name: str = "mail", fails: bool = False) -> str |
         value = await ctx.secrets.get(name)
         return value and hashlib.sha256(value.encode()).hexdigest()
 
-    found = await ctx.step("read", read)
+    found = await ctx.step(Step("read", inputs=[name]), read)
     if fails:
         raise RuntimeError("after the read")
     return found

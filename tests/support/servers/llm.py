@@ -18,7 +18,7 @@ from aiohttp import web
 
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.dev.ports import free_ports
-from worker_agent import App, BlockingContext, Context
+from worker_agent import App, BlockingContext, Context, Step
 from worker_agent.runtime.metering.meter import REPORT_INTERVAL_S
 from worker_agent.testing import Hold, HttpError, ModelReply, ModelRequest
 from worker_agent.testing.stand_in.answer import Answer
@@ -103,7 +103,7 @@ async def ask_openai(ctx: Context, failures: int = 0) -> str:
                 [each.choices[0].delta.content or "" async for each in chunks if each.choices and each.choices[0].delta]
             )
 
-    text = await ctx.step("call", call)
+    text = await ctx.step(Step("call", inputs=[]), call)
     if ctx.attempt <= failures:
         raise RuntimeError("failed after the call")
     return text

@@ -15,6 +15,7 @@ from worker_agent.channels.model import Incoming
 from worker_agent.channels.outbound import send_once
 from worker_agent.channels.provider import Provider
 from worker_agent.sdk.context import Context
+from worker_agent.sdk.steps import Step
 
 
 class Router:
@@ -54,7 +55,7 @@ class Router:
         async def send() -> None:
             await send_once(self._provider, address, NOT_LINKED, details={})
 
-        await ctx.step("send", send)
+        await ctx.step(Step("send", inputs=[address]), send)
 
     async def _greet_later(self, ctx: Context, incoming: Incoming) -> None:
         command = model.find_command(incoming.text)

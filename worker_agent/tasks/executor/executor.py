@@ -111,7 +111,8 @@ class Executor:
         self._growth = Growth(usable_cores(limits))
 
         # The app and its processes.
-        sdk = SdkSettings.from_config(config, app_directory(config, settings.id))
+        is_development = TERMINAL_VARIABLE in os.environ
+        sdk = SdkSettings.from_config(config, app_directory(config, settings.id), is_development=is_development)
         self._directory = sdk.directory
         self.recorded = RecordedMetrics(clock.monotonic())
         self._supervisor = Supervisor(

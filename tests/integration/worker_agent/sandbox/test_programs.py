@@ -17,7 +17,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import ConfigError, InvalidRequest
 from tests.support.servers.programs import require_chromium
 from tests.support.waiting import WAIT_S
-from worker_agent import App, BlockingContext, Context, RunResult, Workspace, current_context
+from worker_agent import App, BlockingContext, Context, RunResult, Step, Workspace, current_context
 from worker_agent.sandbox.service import Sandboxes
 from worker_agent.testing import AppTester
 
@@ -154,7 +154,7 @@ async def test_a_step_stores_files_of_one_moment(blocks: Blocks) -> None:
         await workspace.run(["bash", "-c", f"({count}) & until test -e z; do :; done"])
 
     async def body(workspace: Workspace) -> list[int]:
-        await current_context().step("start", start, workspace)
+        await current_context().step(Step("start", inputs=[count]), start, workspace)
         return [(await workspace.read(name)).count(b"\n") for name in "az"]
 
     first, last = await blocks.inside(body)  # This is the result of the tester's replay.

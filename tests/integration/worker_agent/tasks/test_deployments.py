@@ -40,13 +40,13 @@ async def wait_for_file(path: str) -> None:
 
 @app.task(attempts_max=1)
 async def think(ctx: Context, until: str) -> list[int]:
-    async def reply() -> int:
+    async def reply(until) -> int:
         await ctx.emit("thinking")
         while not os.path.exists(until):
             await asyncio.sleep(0.01)
         return os.getpid()
 
-    return [await ctx.step("reply", reply), await ctx.step("next", os.getpid)]
+    return [await ctx.step("reply", reply, until), await ctx.step("next", os.getpid)]
 
 @app.task(attempts_max=1)
 async def toil(ctx: Context, until: str) -> None:

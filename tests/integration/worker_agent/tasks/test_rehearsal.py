@@ -68,11 +68,11 @@ async def files(ctx: Context) -> None:
     await ctx.state.put("count", await ctx.state.get("count", 0) + 1)
     await ctx.blobs.put("photo", b"x" * 300_000)
     async with ctx.workspace_path() as path:
-        await ctx.step("write", lambda: (path / "note").write_text("hello"))
+        await ctx.step("write", lambda note: note.write_text("hello"), path / "note")
         text = (path / "note").read_text()
     await ctx.sleep(0.01)
     size = len(await ctx.blobs.get("photo"))
-    large = await ctx.step("large", lambda: text * 100_000)
+    large = await ctx.step("large", lambda text: text * 100_000, text)
     await ctx.step("sum", charge, large, size + len(await ctx.state.tail("log", 5)))
     await ctx.schedule("remind", "plain", every_s=9_999)
     await ctx.wait_for("go")

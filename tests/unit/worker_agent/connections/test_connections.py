@@ -16,7 +16,7 @@ from coordinator.common.model.errors import InvalidRequest, Refused, TaskError
 from coordinator.features.connections.model import turn_of_state
 from coordinator.features.threads.codes import find_code
 from tests.support.servers.oauth import CLIENT_ID, CLIENT_SECRET, OAuthServer
-from worker_agent import App, Context, NotConnected, Outage, PermanentError, current_context
+from worker_agent import App, Context, NotConnected, Outage, PermanentError, Step, current_context
 from worker_agent.channels import Channel, Incoming, Outgoing
 from worker_agent.connections import Connection, Gmail, McpServer
 from worker_agent.connections.declarations import GMAIL_SCOPE
@@ -94,7 +94,7 @@ def declare(connection: Connection, server: OAuthServer, pager: Pager) -> App:
             await ctx.connection(connection).connect()
         except NotConnected as error:
             return str(error)
-        return await ctx.step("whoami", whoami)
+        return await ctx.step(Step("whoami", inputs=[]), whoami)
 
     @app.task(serial=True, chat=True)
     async def serial_chat(ctx: Context, messages: list[dict[str, str]]) -> None:
@@ -102,7 +102,7 @@ def declare(connection: Connection, server: OAuthServer, pager: Pager) -> App:
 
     @app.task
     async def use(ctx: Context) -> str:
-        return await ctx.step("whoami", whoami)
+        return await ctx.step(Step("whoami", inputs=[]), whoami)
 
     @app.task
     async def misuse(ctx: Context, how: str) -> None:

@@ -23,7 +23,7 @@ from pydantic.json_schema import SkipJsonSchema
 from typing_extensions import TypedDict
 
 from coordinator.client import InvalidArguments, InvalidRequest, TaskFailed
-from worker_agent import App, Context
+from worker_agent import App, Context, Step
 from worker_agent.runtime.values.payloads import ResultType, task_result_decoder
 from worker_agent.testing import AppTester
 
@@ -328,7 +328,7 @@ async def test_the_model_of_a_recorded_step_can_change() -> None:
 
     @(app := App()).task
     async def pay(ctx: Context) -> None:
-        await ctx.step("charge", charge, quote)
+        await ctx.step(Step("charge", inputs=[]), charge, quote)
         await ctx.wait_for("receipt")
 
     async with AppTester(app) as tester:

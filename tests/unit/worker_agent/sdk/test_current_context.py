@@ -8,7 +8,7 @@ from contextvars import ContextVar
 import pytest
 
 from coordinator.common.model.errors import InvalidRequest
-from worker_agent import App, BlockingContext, current_context
+from worker_agent import App, BlockingContext, Step, current_context
 from worker_agent.testing import AppTester
 
 
@@ -61,7 +61,7 @@ async def test_steps_in_a_pool_belong_to_the_step_that_submits_them() -> None:
     @app.task()
     def plain(ctx: BlockingContext) -> list[int]:
         with ThreadPoolExecutor(1) as pool:
-            return [ctx.step("outer", lambda: pool.submit(draw).result()), pool.submit(draw).result()]
+            return [ctx.step(Step("outer", inputs=[]), lambda: pool.submit(draw).result()), pool.submit(draw).result()]
 
     assert await AppTester(app).run("plain") == [0, 1]
 

@@ -12,7 +12,7 @@ from pydantic import AfterValidator
 
 from coordinator.common.model.errors import InvalidRequest, TaskCancelled, TaskFailed, WaitCycle
 from coordinator.features.tasks.model import INTERRUPTIONS_MAX, TAKEN_MAX
-from worker_agent import App, BlockingContext, Context, PermanentError
+from worker_agent import App, BlockingContext, Context, PermanentError, Step
 from worker_agent.testing import AppTester
 
 
@@ -42,11 +42,11 @@ class Chat:
 
         @app.task(serial=True, **options)
         async def chat(ctx: Context, text: Annotated[str, AfterValidator(not_bad)]) -> str:
-            await ctx.step("charge", charge, text)
+            await ctx.step(Step("charge", inputs=[]), charge, text)
             texts = [text, *(each.arguments["text"] for each in (await ctx.take_pending() if takes else ()))]
             if text == self.failing:
                 raise ConnectionError("".join(texts))
-            reply = await ctx.step("ask", ask, "".join(texts))
+            reply = await ctx.step(Step("ask", inputs=[]), ask, "".join(texts))
             await ctx.state.put("history", [*await ctx.state.get("history", []), reply])
             return reply
 
@@ -152,7 +152,7 @@ async def test_an_interruption_lets_a_plain_step_finish() -> None:
 
     @app.task(serial=True, on_busy="interrupt")
     def plan(ctx: BlockingContext, day: date = date(2030, 1, 1)) -> list[int]:
-        ctx.step("send", send_email, ctx.user)
+        ctx.step(Step("send", inputs=[]), send_email, ctx.user)
         days = [day, *(each.arguments["day"] for each in ctx.take_pending())]
         return [each.day for each in days]
 
@@ -171,7 +171,7 @@ async def test_a_finished_closure_does_not_answer_a_message_that_it_has_not_seen
     @app.task(serial=True, on_busy="interrupt")
     async def chat(ctx: Context, text: str) -> str:
         texts = text + "".join(each.arguments["text"] for each in await ctx.take_pending())
-        reply = await ctx.step("ask", lambda: texts.upper())
+        reply = await ctx.step(Step("ask", inputs=[texts]), lambda: texts.upper())
         speaking.put_nowait(reply)
         await may_finish.wait()
         return reply

@@ -11,7 +11,7 @@ import pytest
 
 from coordinator.common.model.errors import InvalidRequest
 from tests.unit.worker_agent.sdk.test_replay import Crash, run, serve
-from worker_agent import Context
+from worker_agent import Context, Step
 
 CALLS: dict[str, Callable[[Any], Any]] = {
     "ctx.wait_for": lambda ctx: ctx.wait_for("approval"),
@@ -91,7 +91,7 @@ async def test_a_task_that_outlives_its_handler_is_reported(is_in_step: bool) ->
         tasks.append(asyncio.create_task(save_memories()))
 
     async def handler(ctx: Context) -> None:
-        await (ctx.step("tool", start) if is_in_step else start())
+        await (ctx.step(Step("tool", inputs=[]), start) if is_in_step else start())
 
     with pytest.warns(RuntimeWarning, match=r"running save_memories \(test_missing_awaits.py:.*submit\(save_memories"):
         await run(serve(handler))

@@ -8,7 +8,7 @@ import pytest
 
 from coordinator.common.model.errors import InvalidArguments, InvalidRequest, TooManySchedules, UnknownTask
 from coordinator.common.model.keys import SCHEDULES_MAX
-from worker_agent import App, BlockingContext, Context
+from worker_agent import App, BlockingContext, Context, Step
 from worker_agent.testing import AppTester
 
 app = App()
@@ -92,7 +92,7 @@ async def in_step(ctx: Context, call: str) -> None:
     async def change() -> None:
         await (ctx.submit("tick", delay_s=1) if call == "submit" else ctx.schedule("a", "tick", every_s=1))
 
-    await ctx.step("change", change)
+    await ctx.step(Step("change", inputs=[]), change)
 
 
 async def test_a_schedule_runs_until_it_is_deleted() -> None:

@@ -20,7 +20,7 @@ from pydantic import BaseModel, ValidationError
 from coordinator.common.model.errors import InvalidRequest, TaskCancelled, TaskFailed
 from coordinator.features.tasks.client import _submission
 from tests.support.drivers.turn import journal
-from worker_agent import App, BlockingContext, Context, Throttled
+from worker_agent import App, BlockingContext, Context, Step, Throttled
 from worker_agent.errors import NonDeterministic
 from worker_agent.protocol.requests import Append, StartStep
 from worker_agent.runtime.replay.failures import restore_failure, store_failure
@@ -121,10 +121,10 @@ async def test_a_caught_failure_is_replayed_and_does_not_shift_a_loop(is_closure
         for who in "ABC":
             call = (lambda who=who: charge(who),) if is_closure else (charge, who)
             try:
-                ctx.step("charge", *call)
+                ctx.step(Step("charge", inputs=[]), *call)
             except HttpError as error:
                 statuses.append(error.status)
-                ctx.step("charge", *call)
+                ctx.step(Step("charge", inputs=[]), *call)
         crash_once(ctx)
         return statuses
 
@@ -137,12 +137,12 @@ async def test_a_failure_that_ends_the_attempt_is_tried_again_and_its_output_ret
         async def talk(word: str) -> None:
             await ctx.emit(f"{word} {ctx.attempt}")
             if word == "outer":
-                await ctx.step("inner", talk, "inner")
+                await ctx.step(Step("inner", inputs=[]), talk, "inner")
                 crash_once(ctx)
 
         await ctx.emit("start")
-        await ctx.step("first", talk, "first")
-        await ctx.step("outer", talk, "outer")
+        await ctx.step(Step("first", inputs=[]), talk, "first")
+        await ctx.step(Step("outer", inputs=[]), talk, "outer")
 
     await retried(tester := serve(handler))
     assert tester.output == ["start", "first 1", "outer 2", "inner 1"]
@@ -283,7 +283,7 @@ async def test_a_steps_result_keeps_its_types_and_a_tasks_bytes_are_standard_bas
         return plan
 
     async def handler(ctx: Context) -> Any:
-        assert await ctx.step("plan", make_plan) == plan
+        assert await ctx.step(Step("plan", inputs=[]), make_plan) == plan
         plain: object = await ctx.step("plain", lambda: (1, BINARY))
         assert plain == (1, BINARY)
         crash_once(ctx)
@@ -336,7 +336,7 @@ async def test_a_write_in_a_step_fails_the_task_even_if_the_error_is_caught(writ
             with contextlib.suppress(InvalidRequest):
                 await write(ctx)
 
-        await ctx.step("tool", tool)
+        await ctx.step(Step("tool", inputs=[]), tool)
 
     with pytest.raises(InvalidRequest, match="a retry would skip it"):
         await run(serve(handler))
@@ -457,7 +457,7 @@ async def test_a_survived_timeout_happens_again() -> None:
 
     async def handler(ctx: Context) -> str:
         try:
-            offer = await asyncio.wait_for(ctx.step("quote", quote), 0.02)
+            offer = await asyncio.wait_for(ctx.step(Step("quote", inputs=[]), quote), 0.02)
         except TimeoutError:
             offer = await ctx.step("fallback", echo_after, "fallback", 0)
         crash_once(ctx)
@@ -507,9 +507,9 @@ async def test_a_failure_that_was_compensated_is_final_and_says_so() -> None:
 
     async def order(ctx: Context) -> None:
         try:
-            await ctx.step("ship", act, "ship")
+            await ctx.step(Step("ship", inputs=[]), act, "ship")
         except Crash as error:
-            await ctx.step("refund", act, "refund")
+            await ctx.step(Step("refund", inputs=[]), act, "refund")
             raise RuntimeError("refunded") from error
 
     tester = serve(order)
@@ -555,7 +555,7 @@ async def test_after_a_conflict_a_stuck_branch_pauses_the_task(is_slow: bool) ->
         async def branch() -> None:
             if count and is_slow:
                 await is_open.wait()
-            await ctx.step("send", send, 0 if is_slow else count)
+            await ctx.step(Step("send", inputs=[]), send, 0 if is_slow else count)
 
         sending = asyncio.create_task(branch())
         if not count:
@@ -578,9 +578,9 @@ async def test_a_closure_may_use_a_value_that_changes() -> None:
 
     async def handler(ctx: Context) -> list[str]:
         prompt = f"version {ctx.attempt}"
-        first = await ctx.step("first", lambda: prompt)
+        first = await ctx.step(Step("first", inputs=[]), lambda: prompt)
         crash_once(ctx)
-        return [first, await ctx.step("second", lambda: prompt)]
+        return [first, await ctx.step(Step("second", inputs=[]), lambda: prompt)]
 
     assert await retried(serve(handler, replay=False)) == ["version 1", "version 2"]
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coordinator.common.model.errors import InvalidRequest
+from worker_agent import Step
 from worker_agent.sdk.app import App
 from worker_agent.sdk.context import BlockingContext, Context
 from worker_agent.testing import AppTester
@@ -17,12 +18,12 @@ async def in_step(ctx: Context, name: str) -> int:
     async def measure() -> int:
         return len(await ctx.secrets.get(name) or "")
 
-    return await ctx.step("measure", measure)
+    return await ctx.step(Step("measure", inputs=[name]), measure)
 
 
 @app.task()
 def in_blocking_step(ctx: BlockingContext, name: str) -> int:
-    return int(ctx.step("measure", lambda: len(ctx.secrets.get(name) or "")))
+    return int(ctx.step(Step("measure", inputs=[name]), lambda: len(ctx.secrets.get(name) or "")))
 
 
 @app.task()

@@ -19,7 +19,7 @@ from pydantic import BaseModel, HttpUrl, SecretStr
 
 from coordinator.common.model.errors import InvalidRequest
 from tests.unit.worker_agent.sdk.test_replay import Crash, crash_once, retried, run, serve
-from worker_agent import Context
+from worker_agent import Context, Step
 from worker_agent.errors import NonDeterministic
 from worker_agent.runtime.values.payloads import ResultType
 
@@ -70,7 +70,7 @@ async def test_a_result_is_the_same_in_every_attempt(value: Any, hint: Any, is_a
 
     async def handler(ctx: Context) -> None:
         function = returning(value, hint if is_annotated else Any)
-        seen.append(await ctx.step("s", function))
+        seen.append(await ctx.step(Step("s", inputs=[]), function))
         seen.append(await ctx.cache.get_or_load("key", function))
         crash_once(ctx)
 
@@ -97,7 +97,9 @@ async def test_a_dictionary_keeps_its_attribute_access() -> None:
             return self[name]
 
     async def handler(ctx: Context) -> Any:
-        charge = await ctx.step("charge", lambda: Resource(id="ch_1", refunds=[Resource(amount=Decimal(5))]))
+        charge = await ctx.step(
+            Step("charge", inputs=[]), lambda: Resource(id="ch_1", refunds=[Resource(amount=Decimal(5))])
+        )
         assert (charge.id, charge["id"], charge.refunds[0].amount) == ("ch_1", "ch_1", Decimal(5))
         assert not hasattr(charge, "api_key")
         charge.id = "ch_2"
@@ -134,7 +136,7 @@ def circular() -> list[Any]:
 async def test_what_cannot_be_stored_is_named(value: Any, message: str) -> None:
     """The error says which item it is, and what to do."""
     with pytest.raises(InvalidRequest, match=f"cannot store the result of step 's': {message}"):
-        await run(serve(lambda ctx: ctx.step("s", returning(value))))
+        await run(serve(lambda ctx: ctx.step(Step("s", inputs=[]), returning(value))))
 
 
 @pytest.mark.parametrize(
@@ -211,12 +213,12 @@ async def test_an_annotation_restores_a_local_class_unless_it_loses_data() -> No
     hint = dict[str, list[Item]]
 
     async def handler(ctx: Context) -> Any:
-        stock = await ctx.step("stock", returning({"oslo": [Item(5)]}, hint))
+        stock = await ctx.step(Step("stock", inputs=[]), returning({"oslo": [Item(5)]}, hint))
         crash_once(ctx)
         return stock["oslo"][0].price
 
     async def lossy(ctx: Context) -> None:
-        await ctx.step("stock", returning({"oslo": [Item(Decimal(5))]}, hint))
+        await ctx.step(Step("stock", inputs=[]), returning({"oslo": [Item(Decimal(5))]}, hint))
 
     assert await retried(serve(handler)) == 5
     with pytest.raises(InvalidRequest, match="define that class at the top level"):

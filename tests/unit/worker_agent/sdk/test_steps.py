@@ -47,8 +47,8 @@ async def test_an_inserted_closure_pauses_the_task_until_the_rollback() -> None:
     async def handler(ctx: Context) -> None:
         for who in ("ann", "bob"):
             if is_deployed:
-                await ctx.step("act", lambda: effects.append(f"notify {who}"))  # noqa: B023
-            await ctx.step("act", lambda: effects.append(f"charge {who}"))  # noqa: B023
+                await ctx.step(Step("act", inputs=[who]), lambda: effects.append(f"notify {who}"))  # noqa: B023
+            await ctx.step(Step("act", inputs=[who]), lambda: effects.append(f"charge {who}"))  # noqa: B023
             await ctx.emit(is_deployed)
             crash_once(ctx)
 
@@ -106,7 +106,7 @@ async def test_steps_in_flight_outlast_a_failure_beside_them_and_do_not_make_it_
 
         async def branch(name: str) -> None:
             async with limit:
-                await ctx.step("work", work, name)
+                await ctx.step(Step("work", inputs=[]), work, name)
 
         limit = asyncio.Semaphore(2)
         await asyncio.gather(*map(branch, ["flaky", "beside", "after", "last"]))
@@ -124,8 +124,8 @@ async def test_each_step_has_its_own_key_in_every_attempt() -> None:
             if len(keys) == 2:
                 raise Crash
 
-        ctx.step("charge", charge)
-        ctx.step("charge", charge)
+        ctx.step(Step("charge", inputs=[]), charge)
+        ctx.step(Step("charge", inputs=[]), charge)
 
     await retried(serve(handler))
     assert keys[0] != keys[1] == keys[2]
@@ -144,7 +144,7 @@ async def test_a_step_is_retried_with_backoff_and_the_same_key(error: type[Excep
             raise error
 
         with suppress(error):
-            await ctx.step(Step("flaky", retries=2), flaky)
+            await ctx.step(Step("flaky", retries=2, inputs=[]), flaky)
         await ctx.step("next", int)
 
     start = (tester := serve(handler)).now()
@@ -161,7 +161,7 @@ async def test_a_retry_does_not_repeat_a_step_inside() -> None:
             await ctx.step("charge", charges.append, 1)
             crash_once(ctx)
 
-        await ctx.step(Step("order", retries=2), order)
+        await ctx.step(Step("order", retries=2, inputs=[]), order)
 
     await retried(serve(handler))
     assert charges == [1]
@@ -183,7 +183,7 @@ async def test_a_step_that_has_timed_out_is_not_started_again(is_plain: bool) ->
     async def handler(ctx: Context) -> None:
         function: Callable[[], Any] = plain if is_plain else hang
         with pytest.raises(StepTimeout):
-            await ctx.step(Step("slow", timeout_s=0.02), function)
+            await ctx.step(Step("slow", timeout_s=0.02, inputs=[]), function)
         crash_once(ctx)
 
     try:
@@ -205,7 +205,7 @@ async def test_a_step_runs_at_most_once(expected: type[Exception]) -> None:
         await asyncio.Event().wait()
 
     async def handler(ctx: Context) -> None:
-        await ctx.step(Step("send", at_most_once=True), send)
+        await ctx.step(Step("send", at_most_once=True, inputs=[]), send)
 
     first = asyncio.create_task(run(tester := serve(handler)))
     await sent.get()

@@ -21,7 +21,7 @@ from coordinator.common.model.errors import (
     TooManySignals,
 )
 from coordinator.features.tasks.waits import SIGNALS_MAX
-from worker_agent import App, BlockingContext, Context
+from worker_agent import App, BlockingContext, Context, Step
 from worker_agent.errors import NonDeterministic
 from worker_agent.protocol.requests import Wait
 from worker_agent.tasks.executor.waiting import in_memory_s
@@ -354,7 +354,7 @@ async def test_a_failure_before_a_sleep_is_not_tried_again_by_a_replay() -> None
     async def work(ctx: Context) -> int:
         while True:
             with suppress(ConnectionError):
-                return await ctx.step("flaky", flaky)
+                return await ctx.step(Step("flaky", inputs=[]), flaky)
             await ctx.sleep(60)
 
     tester = make_tester(work)

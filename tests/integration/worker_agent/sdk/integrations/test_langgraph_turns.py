@@ -39,7 +39,7 @@ from tests.integration.worker_agent.sdk.integrations.test_langgraph import (
 from tests.support.apps.frameworks import langgraph_tasks
 from tests.support.drivers.turn import journal
 from tests.support.servers.scripted_model import ScriptedModel, call, script
-from worker_agent import Context, Outage, current_context
+from worker_agent import Context, Outage, Step, current_context
 from worker_agent.errors import NonDeterministic
 from worker_agent.integrations.langgraph import ThreadChanged, durable
 from worker_agent.runtime.outages import find_outage
@@ -421,7 +421,9 @@ async def test_an_outage_cuts_off_no_parallel_node(model: ScriptedModel, job: st
 
     async def think(_: Log) -> Log:
         try:
-            return {"log": [await (current_context().step("ask", ask) if shape == "step" else ask())]}
+            return {
+                "log": [await (current_context().step(Step("ask", inputs=[job]), ask) if shape == "step" else ask())]
+            }
         finally:
             has_failed.set()
 

@@ -14,7 +14,7 @@ import pytest
 
 from coordinator.common.model.errors import TaskFailed
 from tests.support.drivers.deployment import DeployingTester
-from worker_agent import App, Context
+from worker_agent import App, Context, Step
 from worker_agent.errors import NonDeterministic
 from worker_agent.runtime.llm.errors import ModelError
 from worker_agent.testing import AppTester, HttpError, ModelRequest, StandInModel, ToolCall
@@ -124,7 +124,10 @@ async def test_a_tool_loop_survives_an_edit_and_its_rollback(edit: dict[str, Any
         messages = [{"role": "system", "content": deployed["system"]()}, *messages]
         while (reply := await ctx.llm.chat(messages, stream=True, **options)).tool_calls:
             await ctx.wait_for("approval", senders="user")
-            messages += [reply.message, *[await ctx.step("tool", run_tool, call) for call in reply.tool_calls]]
+            messages += [
+                reply.message,
+                *[await ctx.step(Step("tool", inputs=[]), run_tool, call) for call in reply.tool_calls],
+            ]
             await ctx.sleep(60)
         return reply.text
 

@@ -19,7 +19,7 @@ from aiohttp import web
 from coordinator.common.model.errors import InvalidRequest
 from tests.integration.worker_agent.sdk.llm.conftest import Tasks
 from tests.support.servers.llm import HI, STREAM, TOKENS, USAGE, HeldStream, Provider, failure, sse, stream_of
-from worker_agent import Throttled, current_context
+from worker_agent import Step, Throttled, current_context
 from worker_agent.runtime import metrics
 
 CHAT: dict[str, Any] = {"model": "gpt-5.2", "messages": [HI]}
@@ -81,7 +81,7 @@ async def test_a_replayed_step_is_free(tasks: Tasks, client: openai.AsyncOpenAI)
         await client.chat.completions.create(**CHAT)
 
     for _ in range(2):
-        await tasks.call_and_crash(lambda: current_context().step("call", call))
+        await tasks.call_and_crash(lambda: current_context().step(Step("call", inputs=[]), call))
     assert tasks.tokens_used["ann"] == TOKENS
 
 

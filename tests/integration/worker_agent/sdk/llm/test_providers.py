@@ -15,7 +15,7 @@ from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.threads.history import OUTCOME_UNKNOWN
-from worker_agent import App, Context, ModelError, Outage, Reply, UserFacingError
+from worker_agent import App, Context, ModelError, Outage, Reply, Step, UserFacingError
 from worker_agent.examples.models import ANTHROPIC_MODEL, GOOGLE_MODEL, OPENAI_MODEL
 from worker_agent.runtime.llm.errors import ModelRefusal
 from worker_agent.testing import AppTester, HttpError, ModelReply, StandInModel, ToolCall
@@ -411,7 +411,10 @@ async def test_a_result_is_stored_with_its_step(model: StandInModel, is_stopped:
     @app.task(serial="thread")
     async def turn(ctx: Context, messages: list[dict[str, Any]]) -> str:
         while (reply := await ctx.llm.chat(messages, tools=TOOLS, stream=True)).tool_calls:
-            messages += [reply.message, *[await ctx.step("tool", run_tool, call) for call in reply.tool_calls]]
+            messages += [
+                reply.message,
+                *[await ctx.step(Step("tool", inputs=[]), run_tool, call) for call in reply.tool_calls],
+            ]
         return reply.text
 
     model.script.append(thinks_and_calls(ToolCall("refund", {"order": 7}), ToolCall("ping")))

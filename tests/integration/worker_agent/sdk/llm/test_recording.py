@@ -12,7 +12,7 @@ import requests
 from tests.integration.worker_agent.sdk.llm.conftest import Tasks
 from tests.integration.worker_agent.sdk.llm.test_proxy import post
 from tests.support.servers.llm import MODEL, STREAM, TOKENS, Provider, events, failure
-from worker_agent import Throttled, current_context
+from worker_agent import Step, Throttled, current_context
 from worker_agent.errors import Outage
 from worker_agent.runtime.invoke import invoke
 
@@ -52,7 +52,7 @@ async def interrupted(tasks: Tasks, call: Callable[[Any], Any], inputs: str) -> 
         raise Outage("a tool is down")
 
     with pytest.raises(Outage):
-        await tasks.call(lambda: current_context().step("agent", agent), task_id="t")
+        await tasks.call(lambda: current_context().step(Step("agent", inputs=[]), agent), task_id="t")
     return results
 
 
@@ -97,7 +97,7 @@ async def test_a_step_that_its_quota_interrupts_keeps_its_replies(tasks: Tasks, 
 
     tasks.token_budgets["ann"] = 40
     with pytest.raises(Throttled):
-        await tasks.call(lambda: current_context().step("agent", agent), task_id="t")
+        await tasks.call(lambda: current_context().step(Step("agent", inputs=[]), agent), task_id="t")
     tasks.token_budgets.clear()
-    await tasks.call(lambda: current_context().step("agent", agent), task_id="t")
+    await tasks.call(lambda: current_context().step(Step("agent", inputs=[]), agent), task_id="t")
     assert len(provider.requests) == 2

@@ -18,7 +18,7 @@ from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMe
 from tests.integration.worker_agent.sdk.llm.conftest import Tasks
 from tests.integration.worker_agent.sdk.llm.test_other_clients import CHAT, CLAUDE, MESSAGE, RESPONSE
 from tests.support.servers.llm import Provider
-from worker_agent import App, Context, current_context
+from worker_agent import App, Context, Step, current_context
 from worker_agent.runtime.values.payloads import ResultType
 from worker_agent.testing import AppTester
 
@@ -62,7 +62,9 @@ async def test_a_client_method_is_a_step(tasks: Tasks, provider: Provider, name:
     client: Any = kinds[is_async](base_url=provider.url, api_key="own")
     direct = await tasks.call(lambda: method(client)(**request))
     for _ in range(2):
-        result = await tasks.call_and_crash(lambda: current_context().step("m", method(client), **request))
+        result = await tasks.call_and_crash(
+            lambda: current_context().step(Step("m", inputs=[]), method(client), **request)
+        )
         assert (result, result.to_dict(warnings=False)) == (direct, direct.to_dict(warnings=False))
         assert getattr(result, "_request_id", "") == getattr(direct, "_request_id", "")
     assert len(provider.requests) == 2
@@ -89,7 +91,9 @@ def vague() -> dict[str, Any]:
 async def test_models_keep_their_classes(tasks: Tasks, function: Callable[[], Any]) -> None:
     """It does not matter what the annotation says about them."""
     for _ in range(2):
-        assert await tasks.call_and_crash(lambda: current_context().step("m", function)) == {"messages": MESSAGES}
+        assert await tasks.call_and_crash(lambda: current_context().step(Step("m", inputs=[]), function)) == {
+            "messages": MESSAGES
+        }
 
 
 def test_stored_data_cannot_name_a_class() -> None:

@@ -4,6 +4,7 @@ import asyncio
 import os
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
 import aiohttp
@@ -45,7 +46,8 @@ class Agent:
             self.refunds += 1
             return await (ask() if asyncio.iscoroutinefunction(ask) else asyncio.to_thread(ask))
 
-        return await self.handle(lambda ctx: ctx.step(step, refund_and_ask))
+        declared = replace(step if isinstance(step, Step) else Step(step), inputs=[])
+        return await self.handle(lambda ctx: ctx.step(declared, refund_and_ask))
 
     async def failure(self, ask: Callable[[], Any], step: str | Step = "agent") -> Any:
         with pytest.raises(Exception) as raised:  # noqa: PT011

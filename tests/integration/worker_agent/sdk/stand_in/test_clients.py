@@ -16,7 +16,7 @@ from pydantic_ai import Agent, BinaryContent, NativeOutput
 
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import ClusterConfig
-from worker_agent import App, Context
+from worker_agent import App, Context, Step
 from worker_agent.testing import AppTester, HttpError, ModelReply, StandInModel, ToolCall
 
 pytestmark = pytest.mark.usefixtures("small_trust_store")
@@ -151,7 +151,7 @@ async def test_the_tester_redirects_ctx_llm_and_a_client_that_was_created_at_imp
 
     @app.task()
     async def ask(ctx: Context) -> list[str]:
-        return [(await ctx.llm.chat("first")).text, await ctx.step("own", call_own_client)]
+        return [(await ctx.llm.chat("first")).text, await ctx.step(Step("own", inputs=[]), call_own_client)]
 
     model = StandInModel(["one", "two"])
     async with client, AppTester(app, model=model) as tester:

@@ -20,7 +20,7 @@ from coordinator.common.config.sdk import WorkspaceSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CorruptData, InvalidRequest
 from coordinator.features.blobs.reference import WORKSPACE_KEY
-from worker_agent import App, BlockingContext, Context, WorkspaceTooLarge
+from worker_agent import App, BlockingContext, Context, Step, WorkspaceTooLarge
 from worker_agent.errors import StaleRead
 from worker_agent.runtime.workspace import manifest
 from worker_agent.runtime.workspace.beneath import FileInfo
@@ -392,17 +392,17 @@ async def test_a_retry_restores_the_files_of_finished_failed_and_cancelled_steps
     async def body(ctx: Context) -> None:
         async with ctx.workspace_path() as path:
             add_line(path / "log", "before")
-            log = Path(await ctx.step("first", work, path / "log", "first"))
+            log = Path(await ctx.step(Step("first", inputs=[]), work, path / "log", "first"))
             with suppress(ValueError):
-                await ctx.step("raises", work, log, "raises")
+                await ctx.step(Step("raises", inputs=[]), work, log, "raises")
             add_line(log, "between")
-            hanging = asyncio.create_task(ctx.step("hangs", work, log, "hangs"))
+            hanging = asyncio.create_task(ctx.step(Step("hangs", inputs=[]), work, log, "hangs"))
             await asyncio.sleep(0.05)
             while "hangs" not in calls:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
             hanging.cancel()
             await asyncio.wait([hanging])
-            await asyncio.gather(*(ctx.step(name, work, path / name, name) for name in "xy"))
+            await asyncio.gather(*(ctx.step(Step(name, inputs=[]), work, path / name, name) for name in "xy"))
             if ctx.attempt == 1:
                 raise RuntimeError
 
