@@ -24,7 +24,7 @@ async def chat(ctx: Context, text: str, gate: str = "", takes: bool = True) -> s
         await hold(gate)
 
     texts = text + "".join(each.arguments["text"] for each in (await ctx.take_pending() if takes else ()))
-    await ctx.step(Step("answer", inputs=[gate]), answer, texts)
+    await ctx.step(Step("answer", inputs=[gate], retries=1), answer, texts)
     await ctx.state.put("history", [*await ctx.state.get("history", []), texts])
     return texts
 

@@ -30,6 +30,7 @@ from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.identity import CallIdentity, digest
 from worker_agent.runtime.replay.order import settle
 from worker_agent.runtime.replay.records import CallRecord
+from worker_agent.runtime.replay.work import current_work
 from worker_agent.runtime.values.blobs import TaskBlobs
 from worker_agent.runtime.values.payloads import ResultType
 
@@ -171,11 +172,13 @@ class Inbox:
         return [each for each in self._replay.journal.unmatched_steps() if each.name.startswith(STEP_NAME)]
 
     @asynccontextmanager
-    async def step(self, has_effect: bool = True) -> AsyncIterator[Callable[[Function], Awaitable[Any]]]:
+    async def step(
+        self, has_effect: bool = True, *, must_finish: bool = False
+    ) -> AsyncIterator[Callable[[Function], Awaitable[Any]]]:
         """Wrap a step, and yield a function that calls the step's function.
 
         An interruption waits while a result is being recorded, and while a synchronous function runs, because a thread
-        cannot be stopped. Otherwise the effect would happen twice.
+        cannot be stopped. With `must_finish` it also waits for an async function, unless that is waiting itself.
         """
         hold = object()
 
@@ -189,6 +192,9 @@ class Inbox:
             return await_without_hold(result) if inspect.isawaitable(result) else result
 
         async def run(function: Function) -> Any:
+            work = current_work.get()
+            assert work is not None
+            work.must_finish = must_finish
             if inspect.iscoroutinefunction(function):
                 value = await invoke(function)
             else:
@@ -246,11 +252,17 @@ class Inbox:
     async def _stop_if_due(self) -> None:
         """Act on an interruption if that is safe now. Once the attempt is stopping, wait for its end."""
         interruption = self._interruption
-        if interruption and not self._holds and not self._replay.order.is_replaying:
+        if interruption and self._may_stop():
             self._interruption = None
             self._stop_for(interruption)
         if self._stopping:
             await asyncio.wait([self._stopping])
+
+    def _may_stop(self) -> bool:
+        if self._holds or self._replay.order.is_replaying:
+            return False
+        # A wait for a child, a backoff or a provider can last for hours, so it does not hold the message up.
+        return not any(each.must_finish and not each.provider_waits for each in self._replay.waits.running())
 
     def _stop_for(self, interruption: _Interruption) -> None:
         message_id = interruption.message_id

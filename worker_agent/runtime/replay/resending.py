@@ -74,7 +74,13 @@ class ProviderWait:
         failed_s = time.monotonic() - self._tried_at_s
         self._extend_timeouts(failed_s=failed_s, delay_s=delay_s)
         request = AwaitProvider(call=self._number, error=str(outage), delay_s=delay_s, failed_s=failed_s)
-        may_resend = await self._runtime.call(request)
+        for step in self._work.chain():
+            step.provider_waits += 1
+        try:
+            may_resend = await self._runtime.call(request)
+        finally:
+            for step in self._work.chain():
+                step.provider_waits -= 1
         self._tried_at_s = time.monotonic()
         return may_resend
 

@@ -21,6 +21,10 @@ class Work:
     role: Role
     may_repeat: bool
     """Whether it may start again after the task's `timeout_s` has cut it off."""
+    must_finish: bool = False
+    """Whether an interruption waits for it, because starting it again could repeat an effect."""
+    provider_waits: int = 0
+    """How many model calls inside it are waiting for their provider."""
     is_node: bool = False
     """Whether it is a framework's graph node, which may start again once it has called a model."""
     has_effects: bool = False

@@ -46,7 +46,7 @@ class Chat:
             texts = [text, *(each.arguments["text"] for each in (await ctx.take_pending() if takes else ()))]
             if text == self.failing:
                 raise ConnectionError("".join(texts))
-            reply = await ctx.step(Step("ask", inputs=[]), ask, "".join(texts))
+            reply = await ctx.step(Step("ask", inputs=[], retries=1), ask, "".join(texts))
             await ctx.state.put("history", [*await ctx.state.get("history", []), reply])
             return reply
 
@@ -162,6 +162,34 @@ async def test_an_interruption_lets_a_plain_step_finish() -> None:
     tester.send("plan", {"day": "2030-01-02"}, user="ann")
     may_finish.set()
     assert (await turn, effects) == ([1, 2], ["sent"])
+
+
+@pytest.mark.parametrize("step", [Step("send", inputs=[]), Step("send", inputs=[], at_most_once=True, timeout_s=60)])
+async def test_an_interruption_lets_an_async_step_finish(step: Step) -> None:
+    """The message goes first once the step has its record, also if that step has another one inside."""
+    app = App()
+    events = []
+    has_sent = asyncio.Event()
+
+    async def send_mail(ctx: Context) -> None:
+        events.append("sent")
+        has_sent.set()
+        await asyncio.sleep(0.1)
+        await ctx.step("log", asyncio.sleep, 0.1)
+
+    @app.task(serial=True, on_busy="interrupt")
+    async def chat(ctx: Context, text: str) -> None:
+        if text == "write":
+            await ctx.step(step, send_mail, ctx)
+            await ctx.emit("done")
+        events.append(text)
+
+    tester = AppTester(app, replay=False)
+    turn = tester.send("chat", {"text": "write"}, user="ann")
+    await has_sent.wait()
+    tester.send("chat", {"text": "thanks"}, user="ann")
+    await tester.result(turn)
+    assert events == ["sent", "thanks", "write"]
 
 
 async def test_a_finished_closure_does_not_answer_a_message_that_it_has_not_seen() -> None:

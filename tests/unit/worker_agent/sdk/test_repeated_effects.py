@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from coordinator.common.model.errors import InvalidArguments
-from worker_agent import App, Context, Throttled
+from worker_agent import App, Context, Step, Throttled
 from worker_agent.errors import StaleRead
 from worker_agent.testing import AppTester
 
@@ -106,7 +106,7 @@ async def test_an_interrupted_turn_keeps_its_plan_and_then_sees_the_new_state(ta
         if text == "write":
             draft = await ctx.step("plan", assistant.plan, [await ctx.state.tail("history", 9), texts])
             await ctx.step("send", assistant.send, draft)
-            await ctx.step("reply", assistant.reply)
+            await ctx.step(Step("reply", retries=1), assistant.reply)
         await ctx.state.append("history", text)
         return await ctx.state.tail("history", 10)
 
@@ -126,7 +126,7 @@ async def test_one_approval_is_not_used_twice_after_a_conflict() -> None:
         history = await ctx.state.get("history", [])
         if is_approved:
             await ctx.step("send", assistant.send, await ctx.step("plan", assistant.plan, history))
-            await ctx.step("reply", assistant.reply)
+            await ctx.step(Step("reply", retries=1), assistant.reply)
         await ctx.state.put("history", [*history, text])
 
     tester = AppTester(assistant.app)
