@@ -38,7 +38,7 @@ from worker_agent.runtime.metering.meter import Meter
 from worker_agent.runtime.outages import find_outage
 from worker_agent.runtime.replay.branches import attempt_tasks, create_task
 from worker_agent.runtime.replay.calls import Replay
-from worker_agent.runtime.replay.failures import explain_replayed
+from worker_agent.runtime.replay.failures import explain_replayed, original_of
 from worker_agent.runtime.replay.inbox import Inbox
 from worker_agent.runtime.replay.matching import Inspector
 from worker_agent.runtime.replay.timeouts import track_timeouts
@@ -282,7 +282,7 @@ class Runner:
 def _wrapped_refusal(error: BaseException) -> BaseException | None:
     """Return the meter's refusal that a model client has reported as a connection error. A retry would not help."""
     seen: list[BaseException] = []
-    while (cause := error.__cause__) and cause not in seen:
+    while (cause := original_of(error).__cause__) and cause not in seen:
         if type(error).__name__ == "APIConnectionError" and isinstance(cause, QuotaTooSmall | CallRefused):
             return cause
         seen.append(error := cause)

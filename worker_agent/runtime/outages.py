@@ -26,7 +26,7 @@ from worker_agent.runtime.llm.errors import (
 )
 from worker_agent.runtime.llm.metered_http import requests_adapter
 from worker_agent.runtime.llm.recognition import billed_api, environment_keys, keys_of, meterable
-from worker_agent.runtime.replay.failures import is_replayed, restarts_step
+from worker_agent.runtime.replay.failures import is_replayed, original_of, restarts_step
 
 _TRANSPORT_CLASSES = {"APIConnectionError", "TransportError", "ConnectionError", "Timeout", "ChunkedEncodingError"}
 _SECRET_CHARS_MIN = 17
@@ -47,7 +47,8 @@ def classify(error: BaseException | None, seen: tuple[BaseException, ...] = ()) 
     """Return the outage or the provider's failure that an error stands for, if any."""
     if error is None or error in seen or is_replayed(error):
         return None
-    meaning = _meaning(error, (*seen, error))
+    original = original_of(error)
+    meaning = _meaning(error, (*seen, error)) if original is error else classify(original, (*seen, error))
     if isinstance(meaning, ModelOutage) and restarts_step(error):
         return StepOutage(meaning)
     return meaning

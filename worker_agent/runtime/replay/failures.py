@@ -1,7 +1,9 @@
 """Store an exception as JSON, and raise it again in another process.
 
-The invariant: the same `except` clauses catch the restored exception, and it has the same message. No constructor runs
-and nothing is imported, so restoring it has no effect.
+The invariant: the same `except` clauses catch the restored exception, and it has the same message. Its constructor does
+not run and nothing is imported, so restoring it has no effect.
+
+A handler gets such a copy in the first attempt too, so that it cannot come to rely on anything that a replay lacks.
 """
 
 from __future__ import annotations
@@ -9,12 +11,17 @@ from __future__ import annotations
 import contextlib
 import json
 from collections.abc import Mapping
+from functools import partial
+from types import MemberDescriptorType
 from typing import Any
 
 from pydantic_core import PydanticCustomError, ValidationError
 
 from coordinator.features.tasks.json_budget import OverBudget, limited
-from coordinator.features.tasks.payloads import to_json
+from coordinator.features.tasks.payloads import to_json, to_plain
+from worker_agent.runtime.values import http_errors
+from worker_agent.runtime.values.payloads import ANY_TYPE
+from worker_agent.runtime.values.shapes import Packed
 
 PART_CHARS_MAX = 8_000
 PARTS_MAX = 32
@@ -22,19 +29,53 @@ PARTS_MAX = 32
 _REPLAYED = "_is_replayed"
 """The attribute that marks a restored exception. Its value is the name of the step that failed, or ""."""
 _RESTARTS = "_restarts_step"
+_ORIGINAL = "_original_error"
+"""The attribute of a first attempt's copy that holds the exception itself."""
+_NOT_STORED = (_REPLAYED, _RESTARTS, _ORIGINAL)
+_CONTROL_FLOW = "langgraph.errors:GraphBubbleUp"
+"""The base of the exceptions that carry LangGraph's interrupts and commands. Our own are not an `Exception`."""
+
+_Classes = Mapping[str, type[Exception]]
 
 
 def store_failure(error: BaseException) -> str:
-    """Return an exception's class and message, and those of its arguments and attributes that are small, plain JSON."""
-    return json.dumps(_describe(error, PARTS_MAX), ensure_ascii=False)
+    """Return an exception's class and message, and those of its arguments and attributes that are small data."""
+    return json.dumps(_describe(error, PARTS_MAX, classes={}), ensure_ascii=False)
 
 
 def restore_failure(text: str, step_name: str = "") -> Exception | None:
     """Return a stored exception, as its nearest base class if its own is gone. Return None for a cancellation."""
-    error = _restore(json.loads(text))
-    if error:
+    error = _restore(json.loads(text), _exception_classes())
+    if error is not None:
         vars(error)[_REPLAYED] = step_name
     return error
+
+
+def copy_failure(error: Exception) -> Exception:
+    """Return what a replay would raise in place of an exception, or the exception itself if it needs no copy."""
+    is_copy = is_replayed(error) or _ORIGINAL in vars(error)
+    if is_copy or _CONTROL_FLOW in map(_class_name, type(error).__mro__):
+        return error
+    classes: dict[str, type[Exception]] = {}
+    text = json.dumps(_describe(error, PARTS_MAX, classes))
+    copy = _restore(json.loads(text), classes)
+    assert copy is not None
+    _link(copy, error)
+    return copy
+
+
+def _link(copy: BaseException, original: BaseException) -> None:
+    vars(copy)[_ORIGINAL] = original
+    if isinstance(copy, BaseExceptionGroup) and isinstance(original, BaseExceptionGroup):
+        # `except*` puts the members into new groups.
+        for member, original_member in zip(copy.exceptions, original.exceptions, strict=False):
+            _link(member, original_member)
+
+
+def original_of(error: BaseException) -> BaseException:
+    """Return the exception from which `copy_failure` has made this one, or else this one."""
+    original: BaseException = vars(error).get(_ORIGINAL, error)
+    return original
 
 
 def is_replayed(error: BaseException) -> bool:
@@ -75,32 +116,83 @@ def _with_causes(error: BaseException) -> list[BaseException]:
     return found
 
 
-def _describe(error: BaseException, parts_max: int) -> dict[str, Any]:
+def _describe(error: BaseException, parts_max: int, classes: dict[str, type[Exception]]) -> dict[str, Any]:
+    """Return an exception as JSON, and add the classes that this names to `classes`."""
     message = _message(error)
-    fields = {
+    own_classes = {_class_name(each): each for each in type(error).__mro__ if issubclass(each, Exception)}
+    classes.update(own_classes)
+    fields: dict[str, Any] = {
         "type": type(error).__name__,
         "message": message,
-        "classes": [_class_name(each) for each in type(error).__mro__ if issubclass(each, Exception)],
-        "args": list(error.args) if _is_plain(list(error.args)) else [message],
-        "attributes": _plain_attributes(error, parts_max),
+        "classes": list(own_classes),
+        "args": [message],
+        "attributes": {},
     }
+    # Plain JSON has its own fields, which older versions can read too.
+    inner_parts_max = parts_max // 8  # This ends a cycle of exceptions, and keeps the entry small.
+    pack = partial(_pack, message=message, parts_max=inner_parts_max, classes=classes)
+    if _is_plain(list(error.args)):
+        fields["args"] = list(error.args)
+    elif len(error.args) <= parts_max:
+        packed_args = [pack(each) for each in error.args]
+        if all(packed_args):
+            fields["packed_args"] = packed_args
+    for name, value in list(_attributes(error).items())[:parts_max]:
+        if _is_plain([name, value]):
+            fields["attributes"][name] = value
+            continue
+        packed = pack(value)
+        if packed:
+            fields.setdefault("packed_attributes", {})[name] = packed
     if isinstance(error, ValidationError):
         fields["title"] = error.title
         fields["errors"] = [_plain_detail(each) for each in error.errors()[:parts_max]]
     if isinstance(error, BaseExceptionGroup):
         members = error.exceptions[: max(1, parts_max)]
-        fields["members"] = [_describe(each, parts_max // len(members)) for each in members]
+        fields["members"] = [_describe(each, parts_max // len(members), classes) for each in members]
     return fields
 
 
-def _plain_attributes(error: BaseException, count_max: int) -> dict[str, Any]:
-    attributes = {name: value for name, value in vars(error).items() if name not in (_REPLAYED, _RESTARTS)}
-    if isinstance(error, OSError):
-        for name in ("errno", "strerror", "filename"):  # These are not in `vars`.
-            if getattr(error, name):
+def _attributes(error: BaseException) -> dict[str, Any]:
+    attributes = {name: value for name, value in vars(error).items() if name not in _NOT_STORED}
+    # Slots and the fields of built-in exceptions, such as `errno`, are not in `vars`.
+    for kind in type(error).__mro__:
+        if kind in (BaseException, BaseExceptionGroup, AttributeError):  # The last one holds the whole object.
+            continue
+        for name, member in vars(kind).items():
+            if isinstance(member, MemberDescriptorType) and getattr(error, name, None) is not None:
                 attributes[name] = getattr(error, name)
-    plain = [(name, value) for name, value in attributes.items() if _is_plain([name, value])]
-    return dict(plain[:count_max])
+    if _class_name(type(error)) == "urllib.error:HTTPError":
+        attributes["file"] = None  # Without it, looking up any missing attribute raises KeyError.
+    return attributes
+
+
+def _pack(value: Any, *, message: str, parts_max: int, classes: dict[str, type[Exception]]) -> dict[str, Any] | None:
+    """Return the stored form of an argument or attribute, or None if it is large or is not data."""
+    # An exception may hold any object, and no error about that may take its place.
+    with contextlib.suppress(Exception, OverBudget):
+        if isinstance(value, Exception):
+            return {"error": _describe(value, parts_max, classes)} if parts_max else None
+        http_part = http_errors.pack(value, message)
+        if http_part:
+            return {"http": http_part}
+        if type(value) in (str, bytes):  # Such as a program's output, whose start is better than nothing.
+            return {"value": Packed(value[:PART_CHARS_MAX]).text()}
+        with limited(PART_CHARS_MAX):  # Give up on a large value before it is packed.
+            to_plain(value, converts_keys=True, unknown=lambda _: None)
+        text = Packed(value).text()
+        if len(text) <= PART_CHARS_MAX:
+            return {"value": text}
+    return None
+
+
+def _unpack(packed: dict[str, Any], classes: _Classes) -> Any:
+    """Undo `_pack`. Raises LookupError or ValueError if a class is gone."""
+    if "error" in packed:
+        return _restore(packed["error"], classes)
+    if "http" in packed:
+        return http_errors.unpack(packed["http"])
+    return ANY_TYPE.decode(packed["value"])
 
 
 def _plain_detail(detail: Mapping[str, Any]) -> dict[str, Any]:
@@ -111,26 +203,32 @@ def _plain_detail(detail: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def _restore(fields: dict[str, Any]) -> Exception | None:
+def _restore(fields: dict[str, Any], classes: _Classes) -> Exception | None:
     if "errors" in fields:  # A ValidationError has its own constructor, and cannot be subclassed.
         details: list[Any] = [_validation_detail(**each) for each in fields["errors"]]
         return ValidationError.from_exception_data(fields["title"], details)
     args = fields["args"]
+    if "packed_args" in fields:
+        with contextlib.suppress(LookupError, ValueError):
+            args = [_unpack(each, classes) for each in fields["packed_args"]]
+    attributes = dict(fields["attributes"])
+    for name, packed in fields.get("packed_attributes", {}).items():
+        with contextlib.suppress(LookupError, ValueError):
+            attributes[name] = _unpack(packed, classes)
     if "members" in fields:
         # A group adds " (2 sub-exceptions)" to its message itself.
         group_message = fields["message"].rpartition(" (")[0]
-        args = [group_message, [_restore(each) for each in fields["members"]]]
-    loaded_classes = _exception_classes()
+        args = [group_message, [_restore(each, classes) for each in fields["members"]]]
     for name in fields["classes"]:
         # If the class is gone, or refuses what was stored, try its base class.
         with contextlib.suppress(KeyError, TypeError, ValueError, AttributeError):
-            kind = loaded_classes[name]
-            error = _create(kind, args, fields["attributes"])
+            kind = classes[name]
+            error = _create(kind, args, attributes)
             if _message(error) == fields["message"]:
                 return error
             # Its __str__ needs something that was not stored, so give it a subclass with the recorded message.
             members = {"__str__": lambda _: fields["message"], "__module__": __name__}
-            return _create(type(fields["type"], (kind,), members), args, fields["attributes"])
+            return _create(type(fields["type"], (kind,), members), args, attributes)
     return None
 
 
@@ -148,9 +246,9 @@ def _validation_detail(**error: Any) -> dict[str, Any]:
 
 def _create(kind: type[Exception], args: list[Any], attributes: dict[str, Any]) -> Exception:
     error = kind.__new__(kind, *args)
-    error.args = tuple(args)
-    for name, value in attributes.items():
-        setattr(error, name, value)
+    for name, value in {"args": tuple(args), **attributes}.items():
+        with contextlib.suppress(AttributeError):  # A compiled class may have a field that is read-only.
+            BaseException.__setattr__(error, name, value)  # Its own method refuses if the class is frozen.
     return error
 
 
@@ -179,6 +277,7 @@ def _is_plain(value: object) -> bool:
         with limited(PART_CHARS_MAX):
             text = to_json(value)
         # `to_json` also takes other mappings, such as HTTP headers, which `store_failure` could not encode.
-        return len(text) <= PART_CHARS_MAX and bool(json.loads(json.dumps(value)) == value)
+        is_equal = len(text) <= PART_CHARS_MAX and bool(json.loads(json.dumps(value)) == value)
+        return is_equal and Packed(value).shape is None  # An `IntEnum` equals its number.
     except (TypeError, ValueError, OverBudget):
         return False
