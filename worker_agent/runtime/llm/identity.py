@@ -5,12 +5,14 @@ replay/model_calls.py decides what follows from a change.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping, Sequence
-from typing import Any
+from functools import partial
+from typing import Any, NoReturn
 
 from coordinator.features.tasks.model_calls import REPLY_STEP
 from worker_agent.runtime.replay.identity import CallIdentity, ModelRequest, digest, fingerprint
-from worker_agent.runtime.replay.model_calls import STREAM_INPUT
+from worker_agent.runtime.replay.model_calls import FORMAT_INPUT, STREAM_INPUT
 
 _SYSTEM_ROLES = ("system", "developer")
 _PART_NAMES = {"user": "user messages", "assistant": "assistant messages", "tool": "tool results"}
@@ -32,7 +34,7 @@ def identify_model_call(
     system = [each for each in messages if each["role"] in _SYSTEM_ROLES]
     others = [each for each in messages if each["role"] not in _SYSTEM_ROLES]
     parts = {name: digest([each for each in others if each["role"] == role]) for role, name in _PART_NAMES.items()}
-    parts["response_format"] = digest(fields.get("response_format"))
+    parts[FORMAT_INPUT] = digest(fields.get("response_format"))
     parts[STREAM_INPUT] = digest(is_shown)
     order_of_roles = [each["role"] for each in others]
     options = {name: value for name, value in fields.items() if name not in _NOT_OPTIONS}
@@ -49,4 +51,25 @@ def identify_model_call(
         role="model",
         inputs={name: fingerprint(part) for name, part in parts.items()},
         request=request,
+        fits_format=partial(_fits, fields.get("response_format")),
     )
+
+
+def _fits(response_format: Any, recorded: str) -> bool:
+    """Return whether the model could have given a recorded reply under the schema of a `response_format`."""
+    import jsonschema_rs
+
+    try:
+        schema = response_format["json_schema"]["schema"]
+        reply = json.loads(recorded)
+        if reply["tool_calls"]:
+            return True
+        # A field that the schema does not name has been renamed, or belongs to another call's reply.
+        closed_schema = {"unevaluatedProperties": False, **schema}
+        return jsonschema_rs.is_valid(closed_schema, json.loads(reply["text"]), retriever=_refuse_download)
+    except (LookupError, TypeError, ValueError):  # It has no schema, or the reply is not JSON.
+        return False
+
+
+def _refuse_download(url: str) -> NoReturn:
+    raise ValueError(f"the schema refers to {url}")

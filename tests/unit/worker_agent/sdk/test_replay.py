@@ -10,6 +10,7 @@ import secrets
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import date
+from decimal import Decimal
 from types import MappingProxyType
 from typing import Any
 from uuid import uuid4
@@ -608,3 +609,21 @@ async def test_wait_for_loses_no_cancellation_that_arrives_with_its_result() -> 
         return reader.cancelled()
 
     assert await run(serve(handler))
+
+
+async def test_state_comes_back_as_a_named_type_and_never_silently_as_a_string() -> None:
+    plan = Plan(date(2030, 1, 2), {1: Attachment(data=BINARY)})
+
+    async def handler(ctx: Context) -> None:
+        for bare in Decimal("1.5"), plan.day, uuid4(), BINARY:
+            with pytest.raises(InvalidRequest, match="would come back as a string"):
+                await ctx.state.put("price", bare)
+        await ctx.state.put("price", "1.5")
+        await ctx.state.put("plans", [plan])
+        assert await ctx.state.get("price", type=Decimal) * 2 == 3
+        assert await ctx.state.get("plans", type=list[Plan]) == [plan]
+        assert await ctx.state.get("missing", type=Plan) is None
+        with pytest.raises(InvalidRequest, match="'price' does not fit"):
+            await ctx.state.get("price", type=Plan)
+
+    await run(serve(handler))

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass, field
 from itertools import count
-from typing import Any
+from typing import Any, Literal
 
 import pydantic
 import pytest
@@ -285,6 +285,26 @@ async def test_a_pause_names_the_part_that_differs_and_not_its_text(new: Code, p
     with pytest.raises(TaskFailed, match=f"a model call differs from the recorded one in: {part}, at ") as raised:
         await edit_during_wait(ask("a", user="SECRET"), new)
     assert "SECRET" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("fields", "fits"),
+    [
+        ({"kind": Literal["bug", "idea", "praise"]}, True),
+        ({"kind": Literal["bug", "idea"], "note": (str, "")}, True),
+        ({"kind": Literal["idea", "praise"]}, False),
+        ({"renamed": (str, "")}, False),
+    ],
+)
+async def test_a_reply_stands_if_it_fits_the_new_response_format(fields: dict[str, Any], fits: bool) -> None:
+    old = pydantic.create_model("Ticket", kind=Literal["bug", "idea"])
+    deployment = Deployment(then_wait(ask("a", response_format=old)), StandInModel(['{"kind": "bug"}']))
+    async with deployment.running() as tester:
+        task = await tester.start("job", user="ann")
+        deployment.code = then_wait(ask("a", response_format=pydantic.create_model("Ticket", **fields)))
+        await tester.signal(task, "approval")
+        with nullcontext() if fits else pytest.raises(TaskFailed, match="recorded one in: response_format"):
+            assert await tester.result(task) == ['{"kind": "bug"}']
 
 
 async def test_a_recorded_reply_that_no_longer_validates_pauses_the_task() -> None:
