@@ -59,12 +59,14 @@ class Invocation(NamedTuple):
     thread_position: int = 0
     """For a turn: its thread, and the position of its message there."""
     accepted_differences: tuple[str, ...] = ()
-    """The ids of the differences in model calls despite which an operator lets the recorded replies stand, in this
+    """The ids of the differences despite which an operator lets the recorded replies and answers stand, in this
     attempt. What earlier attempts have accepted is in the journal."""
     is_same_code: bool = False
     """Whether this very code has written the journal, so that only the system messages of a model call may differ."""
     is_rehearsal: bool = False
     """Whether this replay only forecasts what the next attempt would do."""
+    app_version: str = ""
+    """The version that runs it, or "" outside a worker."""
 
 
 @dataclass(frozen=True)

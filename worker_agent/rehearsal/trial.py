@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
+from contextvars import copy_context
 from typing import Any, NoReturn, cast
 
 from coordinator.api.v1.state_pb2 import ReadRequest, ReadResponse, ScanRequest, ScanResponse
@@ -74,6 +75,9 @@ class Trial:
         self._has_entered_graph = False
         self._on_progress = on_progress
         self._is_watching = False
+        self._checks: list[Callable[[], asyncio.Task[None]]] = []
+        """Each starts a function from `add_check`."""
+        self._checking: asyncio.Task[None] | None = None
 
     @property
     def has_caught_up(self) -> bool:
@@ -120,6 +124,8 @@ class Trial:
             self._differs(self._fatal.error.difference)
         elif self._fatal.error:
             self._decide("not_checked", reason=f"its attempt would end with {type(self._fatal.error).__name__}")
+        elif self._checking:
+            self._decide("not_checked", reason=f"its graph may no longer ask the open question; before that, {reason}")
         elif self._order.is_replaying:
             self._decide("not_checked", reason=reason)
         else:
@@ -145,6 +151,22 @@ class Trial:
         self._order = order
         self._fatal = fatal
         self._is_watching = True
+
+    def add_check(self, check: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        context = copy_context()
+        self._checks.append(lambda: asyncio.create_task(check(), context=context))
+
+    async def _run_checks(self) -> None:
+        if not self._may_enter_steps:
+            self._decide("not_checked", reason="trying the question of its graph needs Linux with Landlock")
+            return
+        try:
+            for start in self._checks:
+                await start()
+        except BaseException as error:
+            self._stop(f"it raises {type(error).__name__}")
+        else:
+            self._decide("continues")
 
     def on_match(self, record: CallRecord) -> None:
         self._on_progress()
@@ -183,6 +205,10 @@ class Trial:
                 await self._all_started.wait()
                 await asyncio.sleep(PATIENCE_S)
                 return None
+            case requests.Wait() | requests.Commit() if self._checks:
+                # They get a task of their own, because this request is cancelled when a node starts.
+                self._checking = self._checking or asyncio.create_task(self._run_checks())
+                await asyncio.wait([self.verdict])
             case requests.StartStep() if self._has_entered_graph:
                 self._stop_and_unwind("a node of its graph would run")
             case requests.Now() | requests.StartStep():

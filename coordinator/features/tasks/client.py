@@ -403,7 +403,7 @@ class AsyncTasksClient(Namespace):
         return from_proto(records.ListTasksResponse, page)
 
     async def keep_replies(self, ids: Sequence[str] = (), *, difference: str = "") -> int:
-        """Let tasks that an edited model call has paused go on with their recorded replies, and return how many.
+        """Let tasks that a changed model call or question has paused keep their replies, and return how many.
 
         This covers the requests that the deployed code makes, and no later edit. It is audited, and cannot be undone.
 
@@ -414,7 +414,7 @@ class AsyncTasksClient(Namespace):
 
         Raises:
             InvalidRequest: Both or neither of the arguments are given.
-            Refused: A task is not paused, or not by an edited model call. Or the pool of a waiting task does not run
+            Refused: A task is not paused, or not by such a change. Or the pool of a waiting task does not run
                 exactly one version of the app. The other tasks go on.
         """
         if bool(ids) == bool(difference):

@@ -6,21 +6,24 @@ The wrappers are global, so that they also reach graphs that a node builds. Outs
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from contextlib import nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from functools import cache, partial, partialmethod
+from types import FunctionType
 from typing import Any
 
 from langchain_core.language_models import BaseChatModel
-from langgraph._internal._constants import CONFIG_KEY_CHECKPOINT_MAP
+from langgraph._internal._constants import CONFIG_KEY_CHECKPOINT_MAP, CONFIG_KEY_SCRATCHPAD
 from langgraph.constants import START
 from langgraph.prebuilt import ToolNode
 from langgraph.pregel import _loop, _runner
 from langgraph.pregel._algo import task_path_str
+from langgraph.types import _interrupt_id, interrupt
 
-from worker_agent.errors import Throttled
+from worker_agent.errors import NonDeterministic, Throttled
 from worker_agent.integrations.langgraph import models
-from worker_agent.integrations.langgraph.run import current_run
+from worker_agent.integrations.langgraph.questions import Asker, current_asker
+from worker_agent.integrations.langgraph.run import GraphRun, current_run
 from worker_agent.integrations.langgraph.tools import acall_tool, call_tool
 from worker_agent.integrations.langgraph.transcript import GraphNode
 from worker_agent.integrations.langgraph.unfinished import prepare, refuse
@@ -46,6 +49,56 @@ def install() -> None:
     ):
         setattr(owner, name, partialmethod(wrapper, getattr(owner, name)))
     vars(_runner)["arun_with_retry"] = partial(_run_node, vars(_runner)["arun_with_retry"])
+    vars(_runner)["run_with_retry"] = partial(_run_sync_node, vars(_runner)["run_with_retry"])
+    _wrap_interrupt()
+
+
+def _wrap_interrupt() -> None:
+    """Show each question to its `Asker`. LangGraph itself drops the value of an `interrupt()` that has an answer.
+
+    Apps have imported that function by name already, so it must stay the same object, and gets another body.
+    """
+    original = FunctionType(interrupt.__code__, interrupt.__globals__, argdefs=interrupt.__defaults__)
+    original.__kwdefaults__ = interrupt.__kwdefaults__
+
+    def ask(value: Any, *args: Any, **options: Any) -> Any:
+        call = partial(original, value, *args, **options)
+        asker = current_asker.get()
+        return asker.ask(value, call) if asker else call()
+
+    def body(*args: Any, _ask: Callable[..., Any], **options: Any) -> Any:
+        return _ask(*args, **options)
+
+    interrupt.__kwdefaults__ = {"_ask": ask}
+    interrupt.__code__ = body.__code__
+    vars(interrupt)["__wrapped__"] = original
+
+
+@contextmanager
+def _checking_questions(run: GraphRun, task: Any) -> Iterator[None]:
+    """Run a node or a @task as an `Asker`."""
+    settings = task.config["configurable"]
+    asker = Asker(
+        run,
+        f"node {task.name!r}",
+        settings=settings,
+        answer_count=len(settings[CONFIG_KEY_SCRATCHPAD].resume),
+        id_of=partial(_interrupt_id, settings["checkpoint_ns"]),
+    )
+    if run.refusal:  # LangGraph is starting a node's error handler, or a node has caught its subgraph's error.
+        raise run.refusal
+    try:
+        with asker.running():
+            yield
+    except NonDeterministic:
+        task.writes.clear()  # LangGraph would store them with the error.
+        raise
+
+
+def _run_sync_node(function: Callable[..., Any], task: Any, *args: Any, **options: Any) -> Any:
+    run = current_run.get()
+    with _checking_questions(run, task) if run else nullcontext():
+        return function(task, *args, **options)
 
 
 async def _aenter(loop: Any, enter: Callable[..., Any]) -> Any:
@@ -79,7 +132,8 @@ async def _run_node(function: Callable[..., Any], task: Any, *args: Any, **optio
     """
     run = current_run.get()
     if not run or asyncio.get_running_loop() is not run.loop:
-        return await function(task, *args, **options)
+        with _checking_questions(run, task) if run else nullcontext():
+            return await function(task, *args, **options)
     settings = task.config["configurable"]
     result = run.loop.create_future()
     is_called = task.path[-1] is True  # It is a @task, and its caller awaits it.
@@ -96,7 +150,7 @@ async def _run_node(function: Callable[..., Any], task: Any, *args: Any, **optio
                 run.start_work(task.id, f"node {task.name}")
             if not task.config.get("metadata", {}).get("wait_for_provider", True):
                 run.adapter.raise_outages()
-            with node.running() if node else nullcontext():
+            with node.running() if node else nullcontext(), _checking_questions(run, task):
                 value = await function(task, *args, **options)
             result.set_result(value)
             if settings.get(_IS_NOTED):

@@ -49,6 +49,7 @@ class Row(NamedTuple):
     | write      | checkpoint   | `WriteInfo`                                                   |
     | transcript | transcript   | base, parent transcript                                       |
     | answers    | a tool call  | whether it has stopped at a question of its own               |
+    | question   | an interrupt | the names of the steps before it; see questions.py            |
     | result     | a tool call  | whether it has used `@task`s                                  |
     | run        | a run        | `RunInfo`; empty if the run has ended and has cut off no node |
     | turn       | its position | `TurnStart`; see turns.py                                     |
@@ -56,7 +57,7 @@ class Row(NamedTuple):
     Read `info` through the properties.
     """
 
-    kind: Literal["checkpoint", "write", "transcript", "answers", "result", "run", "turn"]
+    kind: Literal["checkpoint", "write", "transcript", "answers", "question", "result", "run", "turn"]
     namespace: str
     id: str
     info: list[Any]

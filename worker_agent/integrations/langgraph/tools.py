@@ -14,6 +14,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from langchain_core.messages import ToolMessage
 from langchain_core.runnables.config import var_child_runnable_config
 from langgraph._internal._constants import (
     CONFIG_KEY_CALL,
@@ -26,6 +27,7 @@ from langgraph._internal._constants import (
 from langgraph.errors import GraphInterrupt
 from langgraph.types import Command, Interrupt
 
+from worker_agent.integrations.langgraph.questions import Asker
 from worker_agent.integrations.langgraph.run import GraphRun, current_run
 from worker_agent.integrations.langgraph.thread import VALUE, Row
 from worker_agent.integrations.langgraph.transcript import CALL_KEY
@@ -49,8 +51,9 @@ async def acall_tool(node: Any, function: Callable[..., Any], tool_call: Any, in
             return recorded
         async with run.adapter.working(tool_call["name"], role="tool"):
             try:
-                with call.running():
+                with call.running() as asker:
                     result = await function(node, tool_call, input_type, runtime)
+                    asker.has_failed = _is_error(result)
             except GraphInterrupt:
                 await call.record_answers()
                 raise
@@ -70,12 +73,17 @@ def call_tool(node: Any, function: Callable[..., Any], tool_call: Any, input_typ
     if recorded is not _UNRECORDED:
         return recorded
     try:
-        with call.running():
+        with call.running() as asker:
             result = function(node, tool_call, input_type, runtime)
+            asker.has_failed = _is_error(result)
     except GraphInterrupt:
         block_on(call.record_answers())
         raise
     return block_on(call.finish(result))
+
+
+def _is_error(result: Any) -> bool:
+    return isinstance(result, ToolMessage) and result.status == "error"
 
 
 def call_key(tool_call: Any) -> str:
@@ -123,10 +131,13 @@ class _Call:
 
     @property
     def _interrupt_id(self) -> str:
-        return digest([self._id, len(self._answers)])
+        return self._id_of(len(self._answers))
+
+    def _id_of(self, index: int) -> str:
+        return digest([self._id, index])
 
     @contextmanager
-    def running(self) -> Iterator[None]:
+    def running(self) -> Iterator[Asker]:
         """Give the call its own counters, and its interrupts their own ids."""
         questions = itertools.count()
         subgraphs = itertools.count(int(digest(self._id)[:8], 16))  # Far from those of the node's other calls.
@@ -139,9 +150,12 @@ class _Call:
         )
         own = {CONFIG_KEY_SCRATCHPAD: scratchpad, CONFIG_KEY_SEND: self._send, CONFIG_KEY_CALL: self._start_task}
         self._config["configurable"] = self._settings | own | {CALL_KEY: self._id.partition("/")[2]}
+        name = f"tool {self._tool_call['name']!r}"
+        asker = Asker(self._run, name, settings=self._settings, answer_count=len(self._answers), id_of=self._id_of)
         token = var_child_runnable_config.set(self._config)
         try:
-            yield
+            with asker.running():
+                yield asker
         except GraphInterrupt as error:
             if next(questions) <= len(self._answers):  # It comes from a subgraph.
                 raise

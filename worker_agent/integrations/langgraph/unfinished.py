@@ -85,9 +85,8 @@ async def prepare(run: GraphRun, loop: Any) -> None:
 
 def check_resumable(run: GraphRun, graph: Pregel[Any, Any, Any, Any]) -> None:
     """Refuse now what `prepare` would refuse once a run's interrupts have their answers."""
-    is_still_open = run.thread.run is not None and run.thread.run.id == run.id
     row = run.thread.latest.get("")
-    if is_still_open and row:
+    if row:
         _check(run, graph.nodes, graph.channels, row)
 
 

@@ -6,6 +6,7 @@ block that is no step (`Adapter.working`), so this nesting is kept apart from th
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
 
@@ -50,3 +51,5 @@ class Work:
 
 current_work: ContextVar[Work | None] = ContextVar("work", default=None)
 """The innermost step in flight around the current code."""
+before_effect: ContextVar[Callable[[str], None] | None] = ContextVar("before_effect", default=None)
+"""Set by an adapter. It gets the name of each step that the current code starts and that may have an effect."""

@@ -110,6 +110,9 @@ class _CallPrinter:
     def watch(self, order: Order, fatal: Fatal) -> None:
         pass
 
+    def add_check(self, check: object) -> None:
+        pass
+
     def on_match(self, record: CallRecord) -> None:
         if record.kind in ("step", "failure", "wake"):
             _show(record.name if record.kind == "wake" else f"{record.kind} {record.name}", record.value)

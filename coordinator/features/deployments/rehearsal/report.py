@@ -202,7 +202,7 @@ def _group_text(label: str, group: Group) -> str:
         lines.append(f"  at {group.difference.location} (difference {group.difference_id})")
         if group.difference.can_keep_reply:
             command = f"clusterctl tasks keep-replies --difference {group.difference_id}"
-            lines.append(f"  if their recorded replies still fit, `{command}` lets them go on after the deployment")
+            lines.append(f"  if that is harmless, `{command}` lets them go on after the deployment")
     if group.reason:
         lines.append(f"  {group.reason}")
     return join_lines(*lines)

@@ -282,11 +282,12 @@ def cancel(session: Session, task_id: str) -> int:
 @click.option("--difference", default="", metavar="ID", help="Select all tasks with this difference, awake or not.")
 @pass_session
 def keep_replies(session: Session, ids: tuple[str, ...], difference: str) -> int:
-    """Let tasks that an edited prompt has paused go on.
+    """Let tasks that a changed prompt or question has paused go on.
 
-    The model calls that differ get their recorded replies. Use it if those still mean the same to the new code. It is
-    audited, cannot be undone, and covers no later edit. `tasks show` and `tasks list` name a paused task's difference.
-    With --difference, the waiting tasks of the same name are replayed now, and then go on waiting.
+    The model calls that differ get their recorded replies, and the questions that differ get people's answers.
+    Use it if those still mean the same to the new code. It is audited, cannot be undone, and covers no later edit.
+    `tasks show` and `tasks list` name a paused task's difference. With --difference, the waiting tasks of the same
+    name are replayed now, and then go on waiting.
 
     \b
     Examples:

@@ -14,7 +14,7 @@ from coordinator.cli.deploy.command import EXIT_WOULD_REFUSE
 from coordinator.client import TaskHandle
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.access import clusterctl
-from tests.support.app_cluster import app_cluster
+from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.providers import openai_environment
 from tests.support.waiting import WAIT_S, wait_until
 from worker_agent.testing import StandInModel
@@ -239,7 +239,7 @@ GRAPH_APP = """
 from typing import TypedDict
 from langgraph.graph import START, StateGraph
 from langgraph.types import interrupt
-from worker_agent import App
+from worker_agent import App, Context
 from worker_agent.integrations.langgraph import durable
 
 class State(TypedDict):
@@ -253,6 +253,10 @@ app = App()
 @app.task
 async def refund() -> None:
     await graph.ainvoke({"answer": ""})
+
+@app.task
+async def confirm(ctx: Context) -> str:
+    return await ctx.wait_for("ok", senders="user", prompt="Go on?")
 """
 
 
@@ -273,3 +277,37 @@ def test_a_renamed_node_refuses_only_while_its_interrupt_is_open(
     (pause,) = report["would_pause"]
     assert (pause["example"], pause["count"], report["would_continue"]) == (inside.id, 1, 1)
     assert "continues at 'review'" in pause["difference"]["summary"]
+
+
+def test_a_changed_question_is_forecast_and_an_operator_can_keep_its_answer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A graph that no longer asks is forecast too. The report quotes no question, but a paused task's error does."""
+    reworded = GRAPH_APP.replace("Go on?", "Continue?")
+    (tmp_path / "refunds.py").write_text(GRAPH_APP)
+    (tmp_path / "reworded.py").write_text(reworded)
+    (tmp_path / "silent.py").write_text(GRAPH_APP.replace('interrupt("Go on?")', '"yes"'))
+    with app_cluster(tmp_path, "refunds:app", workers=1, stop_grace_s=0.1) as cluster:
+        tasks = cluster.client().tasks
+        refund, confirm = (tasks.submit(name, user="ann") for name in ("refund", "confirm"))
+        wait_until(lambda: refund.get().wait.signals and confirm.get().wait.signals, "both ask")
+        (first,) = refund.get().wait.signals
+        monkeypatch.chdir(tmp_path)
+        report = clusterctl(cluster, "deploy --dry-run silent:app", EXIT_WOULD_REFUSE)
+        assert "node 'review' goes on without asking" in report
+        report = clusterctl(cluster, "deploy --dry-run reworded:app", EXIT_WOULD_REFUSE)
+        assert report.count("asks another question") == 2
+        assert "Go on?" not in report
+
+        (tmp_path / "refunds.py").write_text(reworded)
+        cluster.restart("w1")
+        wait_for_instances(cluster)
+        refund.signal(first, "yes")
+        confirm.signal("ok", "yes")
+        wait_until(lambda: refund.get().is_paused and confirm.get().is_paused, "both are paused")
+        for task in refund, confirm:
+            shown = " ".join(clusterctl(cluster, f"tasks show {task.id}").split())
+            assert "it was 'Go on?', and is now 'Continue?'" in shown
+            clusterctl(cluster, f"tasks keep-replies {task.id}")
+        assert confirm.result(WAIT_S) == "yes"
+        wait_until(lambda: set(refund.get().wait.signals) - {first}, "the next node asks")

@@ -100,8 +100,8 @@ async def test_each_attempt_reads_the_same(error: Exception, read: Callable[[Any
         seen.append(read(caught.value))
         await ctx.sleep(60)
 
-    await run(serve(handler, replay=False))
-    assert seen == [expected, expected]
+    await run(serve(handler))
+    assert seen == [expected] * 3  # The tester replays it after the wait, and at its end.
     assert "s3cret" not in store_failure(error)
 
 

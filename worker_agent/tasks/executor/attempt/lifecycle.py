@@ -258,7 +258,7 @@ class ExecutorAttempt:
         if self._interruption:  # It came early. Deliver it just after `process.run` has started the handler.
             asyncio.get_running_loop().call_soon(self._interrupt, self._interruption)
         try:
-            handled, changes = await process.run(self, invocation_of(self._assignment))
+            handled, changes = await process.run(self, invocation_of(self._assignment, process.app_version))
         except ChannelClosed:
             return Ending(self._result_of_crash(process))
         finally:

@@ -20,7 +20,7 @@ _LATE_CHILD_ERRORS = ("WouldMissDeadline:", "TaskExpired:", "ExceptionGroup:")
 """How a handler's error begins if a late child may have caused it."""
 
 
-def invocation_of(assignment: TaskAssignment) -> Invocation:
+def invocation_of(assignment: TaskAssignment, app_version: str) -> Invocation:
     """Return what a handler process needs of an assignment."""
     has_journal = assignment.steps + assignment.outputs > 0
     return Invocation(
@@ -41,6 +41,7 @@ def invocation_of(assignment: TaskAssignment) -> Invocation:
         thread=assignment.thread,
         thread_position=assignment.thread_position,
         accepted_differences=tuple(assignment.accepted_differences),
+        app_version=app_version,
     )
 
 

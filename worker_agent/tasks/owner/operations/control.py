@@ -184,7 +184,7 @@ class Control:
         if not task.difference.can_keep_reply:
             raise Refused(
                 RefusalReason.PRECONDITION,
-                f"task {task.id} is not paused by an edited model call, so no recorded reply can end its pause: "
+                f"task {task.id} is not paused by an edited model call or question, so no reply can end its pause: "
                 f"{differences.describe(task.difference)}; roll back, use ctx.patched, or cancel the task",
             )
 

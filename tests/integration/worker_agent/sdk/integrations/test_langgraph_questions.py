@@ -1,0 +1,155 @@
+"""A graph uses an answer only for the question that the person was shown, and never ignores it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from langchain.agents import create_agent
+from langchain.agents.middleware import HumanInTheLoopMiddleware
+from langchain_core.messages import AIMessage
+from langchain_core.tools import tool
+from langchain_openai import ChatOpenAI
+from langgraph.func import task
+from langgraph.graph import MessagesState
+from langgraph.prebuilt import ToolNode
+from langgraph.types import RetryPolicy, interrupt
+
+from tests.integration.worker_agent.sdk.integrations.test_langgraph import answer_all, build, serve
+from worker_agent import App, TaskFailed, current_context
+from worker_agent.errors import NonDeterministic
+from worker_agent.integrations.langgraph import durable
+from worker_agent.testing import AppTester, StandInModel, ToolCall
+from worker_agent.testing.process.local import LocalProcess
+
+pytestmark = pytest.mark.usefixtures("small_trust_store")
+
+
+class Shop:
+    def __init__(self) -> None:
+        self.amount = 10
+        self.threshold = 5
+        self.refunds: list[int] = []
+
+    def approve(self) -> bool:
+        return self.amount < self.threshold or interrupt({"refund": (self.amount, "EUR")})
+
+    def refund(self) -> None:
+        self.refunds.append(self.amount)
+
+    def graph(self, shape: str) -> Any:
+        def gate(_: Any) -> Any:
+            return {"log": [self.approve()]}
+
+        def act(state: Any) -> None:
+            if state["log"][-1]:
+                self.refund()
+
+        @task
+        def refund_task() -> None:
+            self.refund()
+
+        def with_task(_: Any) -> None:
+            if self.approve():
+                refund_task().result()
+
+        def with_step(_: Any) -> None:
+            current_context().blocking.step("look up", int)
+            if self.approve():
+                current_context().blocking.step("refund", self.refund)
+
+        @tool
+        def refund() -> None:
+            """Refund the order."""
+            with_step(None)
+
+        async def with_tool(_: Any) -> None:
+            tools = build(ToolNode([refund], handle_tool_errors=True), state=MessagesState)
+            await tools.ainvoke({"messages": [AIMessage("", tool_calls=[{"name": "refund", "args": {}, "id": "1"}])]})
+
+        shapes: dict[str, list[Any]] = {
+            "nodes": [gate, act],
+            "retried": [gate, act],
+            "subgraph": [build(gate), act],
+            "blocking subgraph": [lambda state: build(gate).invoke(state), act],
+            "task": [with_task],
+            "step": [with_step],
+            "tool": [with_tool],
+            "inline": [lambda state: act(gate(state))],
+        }
+        graph = build(*shapes[shape])
+        if shape == "retried":
+            graph.retry_policy = [RetryPolicy(initial_interval=0.01, jitter=False)]
+        return durable(graph)
+
+
+SHAPES = ["nodes", "retried", "subgraph", "blocking subgraph", "task", "step", "tool"]
+
+
+@pytest.mark.parametrize("shape", [*SHAPES, "inline"])
+async def test_a_yes_waits_until_its_own_question_is_asked_again(shape: str) -> None:
+    shop = Shop()
+    async with serve(shop.graph(shape)) as tester:
+        await tester.start("turn", user="ann", task_id="t")
+        shop.amount = 900
+        await answer_all(tester, "t", lambda _: True)
+        with pytest.raises(NonDeterministic, match=r"another question.*\[10,.*\[900,"):
+            await tester.run("turn", user="ann", task_id="t")
+        shop.amount = 10
+        await tester.run("turn", user="ann", task_id="t")
+    assert shop.refunds == [10]
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+async def test_a_no_outlasts_a_higher_threshold_and_its_rollback(shape: str) -> None:
+    shop = Shop()
+    async with serve(shop.graph(shape)) as tester:
+        await tester.start("turn", user="ann", task_id="t")
+        shop.threshold = 100
+        await answer_all(tester, "t", lambda _: False)
+        with pytest.raises(NonDeterministic, match="without asking"):
+            await tester.run("turn", user="ann", task_id="t")
+        shop.threshold = 5
+        await tester.run("turn", user="ann", task_id="t")
+    assert shop.refunds == []
+
+
+async def test_a_pause_does_not_repeat_a_node_that_has_skipped_its_question(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nothing can stop its own code the first time."""
+    monkeypatch.setattr(LocalProcess, "app_version", "new")
+    shop = Shop()
+    async with serve(shop.graph("inline")) as tester:
+        await tester.start("turn", user="ann", task_id="t")
+        shop.threshold = 100
+        await answer_all(tester, "t", lambda _: True)
+        with pytest.raises(NonDeterministic, match="without asking"):
+            await tester.run("turn", user="ann", task_id="t")
+    assert shop.refunds == [10]
+
+
+@pytest.mark.parametrize("guarded", ["refund", "other"])
+async def test_the_middleware_may_change_its_wording_but_not_drop_the_tool(guarded: str) -> None:
+    shop = Shop()
+    app = App()
+    middleware: Any = HumanInTheLoopMiddleware({"refund": True})
+
+    @tool
+    def refund() -> None:
+        """Refund the order."""
+        shop.refund()
+
+    @app.task
+    async def turn() -> None:
+        agent = durable(create_agent(ChatOpenAI(model="gpt-4.1"), [refund], middleware=[middleware]))
+        await agent.ainvoke({"messages": [{"role": "user", "content": "Refund it."}]})
+
+    async with AppTester(app, model=StandInModel([ToolCall("refund", {}), "Done."])) as tester:
+        task_id = await tester.start(turn, user="ann")
+        middleware = HumanInTheLoopMiddleware({guarded: True}, description_prefix="May I?")
+        assert await answer_all(tester, task_id, lambda _: False)
+        if guarded == "refund":
+            await tester.result(task_id)
+        else:
+            with pytest.raises(TaskFailed, match="without asking"):
+                await tester.result(task_id)
+    assert shop.refunds == []

@@ -1,0 +1,196 @@
+"""Give an answer only to the `interrupt()` that has asked for it.
+
+LangGraph resumes by running the *asker*, a node or a tool call, again from its top, and hands out answers by position.
+So the task is paused if the asker of a newly answered question
+
+1. passes another value to that `interrupt()`,
+2. starts a step or a `@task` before it that it did not start the first time, or
+3. ends without having asked. Its result is then dropped, so nothing after it runs. Its own code may have acted, so
+   the same version of the app does not run it again.
+
+A rehearsal tries this in advance. Its *probe* is a run that stores nothing, and stops each asker at its question.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any, NoReturn
+
+from langgraph._internal._constants import CONFIG_KEY_RESUME_MAP, INTERRUPT
+from langgraph.errors import GraphInterrupt, ParentCommand
+from langgraph.types import Interrupt
+
+from coordinator.features.tasks.differences import Difference
+from worker_agent.errors import NonDeterministic
+from worker_agent.integrations.common.steps import setting
+from worker_agent.integrations.langgraph.identity import plain_input
+from worker_agent.integrations.langgraph.run import GraphRun
+from worker_agent.integrations.langgraph.thread import VALUE, Row
+from worker_agent.runtime.replay.questions import ADVICE, quote_both
+from worker_agent.runtime.replay.work import before_effect
+from worker_agent.sdk.adapter import block_on
+
+_ADVICE_FOR_CHANGE = f"{ADVICE}. Compute what a question says in an earlier node or a @task"
+_ADVICE_FOR_SKIP = (
+    "roll back, or cancel the task; `clusterctl tasks keep-replies` runs the new code, even if the answer was no"
+)
+
+current_asker: ContextVar[Asker | None] = ContextVar("asker", default=None)
+
+
+class Asker:
+    """One execution of a node or a tool call. It may run in any thread.
+
+    Args:
+        name: Such as "node 'refund'".
+        settings: The "configurable" part of its config.
+        answer_count: How many of its questions have answers.
+        id_of: Returns the id of its interrupt with some index.
+    """
+
+    def __init__(
+        self, run: GraphRun, name: str, *, settings: Mapping[str, Any], answer_count: int, id_of: Callable[[int], str]
+    ) -> None:
+        self.has_failed = False
+        """Set for a tool call whose exception has become its result. That does not count as skipping the question."""
+        self._run = run
+        self._replay = run.adapter.ctx._replay
+        self._parent = current_asker.get()
+        self._name = name
+        self._id_of = id_of
+        self._answer_count = answer_count
+        self._asked_count = 0
+        self._started: list[str] = []
+        """The names of the steps that it has started, now or before its earlier questions."""
+        self._knows_earlier_steps = False
+        self._answered: Interrupt | None = None
+        """The question that this run answers, until it is asked again."""
+        self._refusal: NonDeterministic | None = None
+        resume_map = settings.get(CONFIG_KEY_RESUME_MAP) or {}
+        if answer_count and id_of(answer_count - 1) in resume_map:
+            self._load(id_of(answer_count - 1))
+
+    def _load(self, interrupt_id: str) -> None:
+        self._answered = next((each for each in _stored_interrupts(self._run) if each.id == interrupt_id), None)
+        rows = self._run.thread.find("question", "", interrupt_id)
+        if rows:  # Older versions have stored none.
+            self._started = list(rows[-1].info)
+            self._knows_earlier_steps = True
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Apply the rules to the block. Raises NonDeterministic, which ends the attempt."""
+        if self._answered and self._skip_marker() in self._replay.journal.values:
+            self._refuse_skip()
+        try:
+            with setting(current_asker, self), setting(before_effect, self._check_step):
+                yield
+        except ParentCommand:
+            self._check_end()
+            raise
+        self._check_end()
+
+    def ask(self, question: Any, interrupt: Callable[[], Any]) -> Any:
+        """Return the answer from LangGraph's `interrupt`, if it belongs to this question."""
+        if self._refusal:
+            raise self._refusal
+        self._asked_count += 1
+        answered = self._answered
+        if answered and self._asked_count == self._answer_count:
+            self._answered = None
+            self._compare(answered, question)
+            if self._run.is_probe:
+                raise GraphInterrupt([answered])
+        try:
+            return interrupt()
+        except GraphInterrupt:
+            # The row shares the list, because a @task that was called before the question may start after it.
+            row = Row("question", namespace="", id=self._id_of(self._answer_count), info=self._started, refs={})
+            self._on_loop(lambda: self._run.hold([row]))
+            raise
+
+    def _compare(self, answered: Interrupt, question: Any) -> None:
+        serde = self._run.serde
+        shown = _subject(answered.value)
+        asked = _subject(serde.loads_typed(serde.dumps_typed(question)))  # Storing it may change its types.
+        if asked == shown:
+            return
+        summary = f"{self._name} asks another question than the one that was shown"
+        difference = Difference(summary=summary, advice=_ADVICE_FOR_CHANGE, can_keep_reply=True)
+        if not self._is_accepted(difference, change=[answered.id, asked]):
+            self._pause(difference, quote_both(shown, asked))
+
+    def _check_step(self, name: str) -> None:
+        if name in self._started:
+            return
+        if self._answered and self._knows_earlier_steps:
+            self._refuse_skip(new_step=name)
+        self._started.append(name)
+
+    def _check_end(self) -> None:
+        if self._refusal:  # The app or a ToolNode has caught it.
+            raise self._refusal
+        if self._answered and not self.has_failed:
+            if self._run.adapter.ctx._invocation.app_version:
+                self._on_loop(lambda: self._replay.remember(self._skip_marker(), True))
+            self._refuse_skip()
+
+    def _skip_marker(self) -> str:
+        """Return the name of the recorded value which says that this version has ended without asking."""
+        assert self._answered
+        return f"skipped {self._answered.id} in {self._run.adapter.ctx._invocation.app_version}"
+
+    def _refuse_skip(self, new_step: str = "") -> None:
+        assert self._answered
+        summary = f"{self._name} goes on without asking the question that was shown, and so ignores its answer"
+        difference = Difference(summary=summary, advice=_ADVICE_FOR_SKIP, step=new_step, can_keep_reply=True)
+        if not self._is_accepted(difference, change=self._skip_marker()):
+            detail = f"it was {_subject(self._answered.value)!r:.200}"
+            self._pause(difference, f"{detail}; step {new_step!r} is new" if new_step else detail)
+
+    def _is_accepted(self, difference: Difference, *, change: object) -> bool:
+        return bool(self._on_loop(lambda: self._replay.questions.is_accepted(difference, change=change)))
+
+    def _pause(self, difference: Difference, detail: str) -> NoReturn:
+        refusal = NonDeterministic(difference, detail)
+        self._run.refusal = refusal
+        asker: Asker | None = self
+        while asker:  # Those around it must not finish either, even if they catch the error.
+            asker._refusal = refusal
+            asker = asker._parent
+        self._run.adapter.fail(refusal)
+
+    def _on_loop(self, function: Callable[[], object]) -> object:
+        async def call() -> object:
+            return function()
+
+        return function() if asyncio._get_running_loop() is self._run.loop else block_on(call())
+
+
+def _stored_interrupts(run: GraphRun) -> Iterator[Interrupt]:
+    """Yield the interrupts in a run's thread, newest first."""
+    for row in reversed(run.thread.rows):
+        if row.kind == "write" and row.write.channel == INTERRUPT:
+            stored = run.load(row.refs[VALUE])
+            yield from [stored] if isinstance(stored, Interrupt) else stored
+
+
+def _subject(question: Any) -> str:
+    """Return the text by which a question is compared. That of a tool approval has its calls, and not its wording."""
+    calls = [{"name": each.get("name"), "args": each.get("args")} for each in actions_of(question) if "args" in each]
+    plain = plain_input(calls or question)
+    return plain if isinstance(plain, str) else json.dumps(plain, sort_keys=True, ensure_ascii=False)
+
+
+def actions_of(value: Any) -> list[Any]:
+    """Return what an interrupt of LangChain's human-in-the-loop middleware asks about."""
+    match value:
+        case {"action_requests": list(actions), "review_configs": _}:
+            return actions
+        case {"type": "tool_approval", "tool_call_id": _}:
+            return [value]
+    return []
