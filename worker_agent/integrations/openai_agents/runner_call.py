@@ -15,6 +15,7 @@ from agents import Agent, RunConfig
 from worker_agent.integrations.common import snapshot
 from worker_agent.integrations.common.history import Json, TurnLog
 from worker_agent.integrations.common.refusals import ConversationSource
+from worker_agent.integrations.common.swaps import SwapCheck
 from worker_agent.integrations.common.transcript import ToolCallTracker
 from worker_agent.sdk.adapter import Adapter
 from worker_agent.sdk.context import Context
@@ -32,6 +33,7 @@ class RunnerCall:
     """The object that the application hands to its tools."""
     token: str = ""
     """Identifies the run's steps. See common/steps.py."""
+    swap_check: SwapCheck | None = None
     turn: TurnLog | None = None
     source: ConversationSource | None = None
     """Set if its session has the history of a thread or of a chat client."""

@@ -16,6 +16,7 @@ from worker_agent.errors import PermanentError
 from worker_agent.integrations.common import snapshot, steps
 from worker_agent.integrations.common.approvals import Approver, PendingCall, ask_caller, decide
 from worker_agent.integrations.common.history import Json
+from worker_agent.integrations.common.swaps import SwapCheck
 from worker_agent.integrations.common.transcript import ToolCallTracker
 from worker_agent.integrations.openai_agents.runner_call import RunnerCall, current_call
 from worker_agent.integrations.openai_agents.session import StateSession, results_of, with_files
@@ -107,6 +108,9 @@ class StreamedRun:
             while True:  # The runner returns at each request for approvals, and is then called again.
                 token = await steps.draw_token(self._ctx, f"{self._agent.name}: run", digest(opening.stored_items))
                 current.token = token.value
+                if not current.swap_check:
+                    prompt = digest(opening.stored_items)
+                    current.swap_check = SwapCheck(self._ctx, self._agent.name, token=token.value, prompt=prompt)
                 # Disable tracing in a replay, because the attempt that began this part has uploaded its trace.
                 current.config = replace(config, tracing_disabled=config.tracing_disabled or not token.is_new)
                 options["run_config"] = current.config
