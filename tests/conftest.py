@@ -47,6 +47,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     """Divide the ports. One looks free until its daemon binds it, so parallel processes must not share a range."""
     config.stash[_STDERR] = os.dup(2)  # During a test, it is captured.
+    # Many tests write a key after a step on purpose, to see what a replay or a conflict does with it.
+    config.addinivalue_line("filterwarnings", "ignore:this task will fail with StaleRead:RuntimeWarning")
     part, parts = map(int, config.getoption("ports").split("/"))
     _narrow_ports(part - 1, parts)
     if worker := os.environ.get("PYTEST_XDIST_WORKER"):

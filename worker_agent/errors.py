@@ -103,7 +103,7 @@ class ProviderOutage(Outage):
 
 
 class StaleRead(PermanentError):
-    """The handler wrote a key that has changed since it read it, and it cannot safely run again."""
+    """A key or file has changed since the task read it, and the task cannot safely run again. Use `ctx.transaction`."""
 
 
 class Suspended(BaseException):

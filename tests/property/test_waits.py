@@ -18,7 +18,7 @@ from coordinator.common.model.errors import TaskCancelled
 from tests.property.test_replay import SETTINGS, Program, blocks, pause
 from tests.support.examples import examples
 from worker_agent import App, Context
-from worker_agent.errors import Released, Suspended
+from worker_agent.errors import StaleRead, Suspended
 from worker_agent.handler.runner import Runner
 from worker_agent.protocol.requests import (
     Append,
@@ -31,6 +31,7 @@ from worker_agent.protocol.requests import (
     ReadState,
     Result,
     Signal,
+    Transact,
     Wait,
     Wakeup,
 )
@@ -75,6 +76,9 @@ class World:
                 self.journal += entries
             case Commit(changes, entries):
                 self.journal += entries
+                self.commit(changes)
+            case Transact(_, changes, entry):
+                self.journal.append(entry)
                 self.commit(changes)
             case ReadJournal():
                 return list(self.journal), ""
@@ -201,8 +205,7 @@ async def test_a_suspended_parent_keeps_its_reads_until_a_write_conflicts() -> N
         await ctx.state.put("n", n + 1)
 
     invocation = Invocation("t", 2, "handler", "ann", "{}", "t", {}, may_resume=True)
-    for error in (Suspended, Released):
+    for error in (Suspended, StaleRead):
         with pytest.raises(error):
             await Runner(app, SETTINGS).run(invocation, world)
-    _, changes, _ = await Runner(app, SETTINGS).run(invocation, world)
-    assert (seen, changes.writes) == ([0, 0, 5], {"n": "6"})
+    assert seen == [0, 0]

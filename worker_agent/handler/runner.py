@@ -135,7 +135,8 @@ class Runner:
         task, loop = asyncio.current_task(), asyncio.get_running_loop()
         if loop.get_task_factory() is None:
             loop.set_task_factory(create_task)
-        replay = Replay(runtime, invocation, find_outage, self._inspector)
+        warn = self._warn if self._resources.settings.is_development else None
+        replay = Replay(runtime, invocation, find_outage, self._inspector, warn=warn)
         meter = Meter(runtime, replay, self._resources, invocation.user)
         if invocation.name in self._plain_handlers:
             self._meters[task] = meter

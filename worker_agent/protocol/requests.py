@@ -140,6 +140,8 @@ class ReadState(Request[str | None]):
     key: str
     is_fresh: bool = False
     """Read it anew, and do not let later reads or the commit depend on the answer."""
+    transaction: int = 0
+    """Read it for the `Transact` with this number, apart from the handler's other reads."""
 
 
 class ReadLog(Request[str | None]):
@@ -154,6 +156,7 @@ class ReadLog(Request[str | None]):
     last: int | None
     limit: int
     is_fresh: bool = False
+    transaction: int = 0
 
 
 class ReadKeys(Request[str | None]):
@@ -161,6 +164,7 @@ class ReadKeys(Request[str | None]):
 
     prefix: str
     is_fresh: bool = False
+    transaction: int = 0
 
 
 class ReadThread(Request[str]):
@@ -310,6 +314,18 @@ class Commit(Request[None]):
 
     changes: Changes
     entries: list[JournalEntry]
+    is_early: bool = False
+    """Whether it only precedes an action, so that the limits of a turn do not start anew."""
+
+
+class Transact(Request[bool]):
+    """Store changes with an entry, if all that was read for this number is unchanged. Return whether it was."""
+
+    number: int
+    changes: Changes
+    entry: JournalEntry
+    refusal: JournalEntry
+    """What to store otherwise."""
 
 
 class ForgetReads(Request[None]):
@@ -588,6 +604,7 @@ RuntimeRequest: TypeAlias = (
     | Linger
     | Now
     | Commit
+    | Transact
     | ForgetReads
     | Wait
     | DropSignals

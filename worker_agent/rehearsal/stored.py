@@ -20,7 +20,7 @@ from coordinator.features.tasks.children import Child
 from worker_agent.protocol import requests
 from worker_agent.protocol.requests import Invocation, JournalEntry, Runtime
 from worker_agent.rehearsal.blobs import MemoryBlobs
-from worker_agent.runtime.replay.inbox import STEP_NAME
+from worker_agent.runtime.replay.state.actions import TAKE_STEP
 from worker_agent.runtime.values.blobs import TaskBlobs
 
 T = TypeVar("T")
@@ -114,7 +114,7 @@ class StoredTask:
         """Answer a `TakePending` with the messages that the task has taken before."""
         messages: dict[str, str] = {}
         for entry in self.entries:
-            if entry.kind == "step" and entry.name.startswith(STEP_NAME):
+            if entry.kind == "step" and entry.name.startswith(TAKE_STEP):
                 take = json.loads(await load_value(TaskBlobs(runtime), entry.value))
                 messages |= take["messages"]
         return [(each, messages[each]) for each in request.recorded_ids]

@@ -8,13 +8,15 @@ import contextvars
 import inspect
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from coordinator.common.runtime.shielding import shield
 from worker_agent.errors import Suspended, Throttled
+
+T = TypeVar("T")
 
 # Slots and the executor's permits limit concurrency.
 # A limit here could deadlock plain handlers that wait for their steps or children.
@@ -47,6 +49,20 @@ def ignore_outcome(future: asyncio.Future[Any]) -> None:
     """Keep asyncio from logging the error of a future that nobody awaits. Use it as a done callback."""
     if not future.cancelled():
         future.exception()
+
+
+async def to_end(work: Coroutine[Any, Any, T]) -> T:
+    """Await a coroutine, and raise a cancellation only after it has ended."""
+    task = asyncio.create_task(work)
+    cancellation = None
+    while not task.done():
+        try:
+            await asyncio.wait([task])
+        except asyncio.CancelledError as error:
+            cancellation = error
+    if cancellation and not task.cancelled():
+        raise cancellation from task.exception()
+    return task.result()
 
 
 async def invoke(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

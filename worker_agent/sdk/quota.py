@@ -35,7 +35,7 @@ class Quota:
         """
         check_model(model)
         request = ReserveTokens(tokens, cost_usd, usage_of_total(tokens, cost_usd, is_estimate=True), model, None)
-        if self._replay.is_behind and not self._replay.step_name:  # It was charged before the wait.
+        if self._replay.commits.is_behind_full_commit and not self._replay.step_name:  # It was charged before the wait.
             return hold(Reservation(self._runtime, self._replay, ""))
         reservation_id = await open_reservation(self._runtime, self._replay, request)
         return hold(Reservation(self._runtime, self._replay, reservation_id))

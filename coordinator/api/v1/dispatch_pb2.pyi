@@ -408,6 +408,7 @@ class AttemptWrite(_message.Message):
     THREAD_CHANGES_FIELD_NUMBER: _builtins.int
     LEASE_FIELD_NUMBER: _builtins.int
     RESIDENT_USAGE_FIELD_NUMBER: _builtins.int
+    TRANSACTION_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """Starts at 1 in each attempt. The owner applies only the next number."""
     is_lazy: _builtins.bool
@@ -444,7 +445,7 @@ class AttemptWrite(_message.Message):
 
     @_builtins.property
     def appends(self) -> Global___TurnChanges:
-        """Appends to the user's logs that are stored with that step. This is no commit point."""
+        """Changes that are stored with that step. Unlike `changes`, they do not count as the end of a turn."""
 
     @_builtins.property
     def thread_changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ThreadChange]:
@@ -457,6 +458,10 @@ class AttemptWrite(_message.Message):
     @_builtins.property
     def resident_usage(self) -> _thread_pb2.TurnUsage:
         """With the `lease` of a turn's checkpoint: what the program has used in that turn."""
+
+    @_builtins.property
+    def transaction(self) -> Global___StateTransaction:
+        """Set instead of `changes` and `appends`. A conflict then does not end the attempt."""
 
     def __init__(
         self,
@@ -475,14 +480,128 @@ class AttemptWrite(_message.Message):
         thread_changes: _abc.Iterable[Global___ThreadChange] | None = ...,
         lease: _resident_pb2.ResidentLease | None = ...,
         resident_usage: _thread_pb2.TurnUsage | None = ...,
+        transaction: Global___StateTransaction | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["appends", b"appends", "changes", b"changes", "lease", b"lease", "resident_usage", b"resident_usage", "result", b"result", "usage", b"usage"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["appends", b"appends", "changes", b"changes", "lease", b"lease", "resident_usage", b"resident_usage", "result", b"result", "transaction", b"transaction", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["appends", b"appends", "changes", b"changes", "consumed", b"consumed", "is_lazy", b"is_lazy", "is_progress", b"is_progress", "lease", b"lease", "lines", b"lines", "number", b"number", "outputs", b"outputs", "resident_usage", b"resident_usage", "result", b"result", "steps", b"steps", "thread_changes", b"thread_changes", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["appends", b"appends", "changes", b"changes", "consumed", b"consumed", "is_lazy", b"is_lazy", "is_progress", b"is_progress", "lease", b"lease", "lines", b"lines", "number", b"number", "outputs", b"outputs", "resident_usage", b"resident_usage", "result", b"result", "steps", b"steps", "thread_changes", b"thread_changes", "transaction", b"transaction", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AttemptWrite: _TypeAlias = AttemptWrite  # noqa: Y015
+
+@_typing.final
+class StateTransaction(_message.Message):
+    """Changes that apply only if what was read for them is unchanged. The owner adds the outcome to the step log, so that a
+    new owner gives the same answer.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class VersionsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class LogsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> _state_pb2.LogPage: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _state_pb2.LogPage | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class KeyListsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.bytes
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.bytes = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    CHANGES_FIELD_NUMBER: _builtins.int
+    VERSIONS_FIELD_NUMBER: _builtins.int
+    LOGS_FIELD_NUMBER: _builtins.int
+    KEY_LISTS_FIELD_NUMBER: _builtins.int
+    ACCEPTED_STEP_FIELD_NUMBER: _builtins.int
+    REFUSED_STEP_FIELD_NUMBER: _builtins.int
+    accepted_step: _builtins.bytes
+    """The serialized JournalEntry that follows `steps` if the changes apply."""
+    refused_step: _builtins.bytes
+    """The one that follows otherwise."""
+    @_builtins.property
+    def changes(self) -> Global___TurnChanges:
+        """What to change."""
+
+    @_builtins.property
+    def versions(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """By key, the version of each value that was read; 0 if there was none."""
+
+    @_builtins.property
+    def logs(self) -> _containers.MessageMap[_builtins.str, _state_pb2.LogPage]:
+        """By key, the `id`, `first` and `end` of each log that was read; all 0 if there was none."""
+
+    @_builtins.property
+    def key_lists(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
+        """By prefix, a hash of each list of keys that was read."""
+
+    def __init__(
+        self,
+        *,
+        changes: Global___TurnChanges | None = ...,
+        versions: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        logs: _abc.Mapping[_builtins.str, _state_pb2.LogPage] | None = ...,
+        key_lists: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
+        accepted_step: _builtins.bytes = ...,
+        refused_step: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_step", b"accepted_step", "changes", b"changes", "key_lists", b"key_lists", "logs", b"logs", "refused_step", b"refused_step", "versions", b"versions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StateTransaction: _TypeAlias = StateTransaction  # noqa: Y015
 
 @_typing.final
 class ThreadChange(_message.Message):

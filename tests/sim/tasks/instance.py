@@ -23,6 +23,7 @@ from worker_agent.protocol.requests import (
     Changes,
     JournalEntry,
     LogChange,
+    ReadState,
     SendSignal,
     Signal,
     Submission,
@@ -260,7 +261,7 @@ class Handler:
                 changes.schedules[f"s{script.label}"] = None
 
     async def _count(self) -> str:
-        return await self.link.read_state("count") or "0"
+        return await self.link.read_state(ReadState("count")) or "0"
 
     async def _listen(self, key: str, number: int | None) -> None:
         until_ms = await self._commit(key, PATIENCE_MS / 1000)

@@ -287,3 +287,16 @@ async def block(ctx: Context, in_thread: bool = False) -> None:
 async def leak(size: int, wait_s: float = 0) -> None:
     leaked.append(b"x" * size)
     await asyncio.sleep(wait_s)
+
+
+async def take_numbers(ctx: Context) -> list[int]:
+    numbers = [await ctx.state.get("next", 0), await ctx.state.length("log"), len(await ctx.state.keys("item/"))]
+    await ctx.state.put("next", numbers[0] + 1)
+    await ctx.state.append("log", ctx.task_id)
+    await ctx.state.put(f"item/{ctx.task_id}", True)
+    return numbers
+
+
+@app.task
+async def number(ctx: Context) -> list[int]:
+    return await ctx.transaction("take numbers", take_numbers, ctx)

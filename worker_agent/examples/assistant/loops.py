@@ -138,14 +138,23 @@ async def conversation(
 
 async def watch(ctx: Context, loop: str, *, is_feed: bool) -> None:
     """Read the addresses on a loop's agenda, and send the lines that they did not have last time."""
+    readings: dict[str, Reading | None] = {}
+    for url in await ctx.state.get(loop, {}):
+        try:
+            readings[url] = await ctx.step("read", read_page, ctx, url, is_feed=is_feed)
+        except Exception:
+            readings[url] = None
+    await agenda.tell(ctx, *await ctx.transaction("compare", compare, ctx, loop, readings))
+
+
+async def compare(ctx: Context, loop: str, readings: dict[str, Reading | None]) -> list[str]:
+    """Store what the pages say now, and return what is new. None stands for a page that could not be read."""
     seen_before = await ctx.state.get(f"{loop}/seen", {})
     seen = {}
     news: list[str] = []
-    for url in await ctx.state.get(loop, {}):
+    for url, reading in readings.items():
         old_lines = seen_before.get(url)
-        try:
-            reading = await ctx.step("read", read_page, ctx, url, is_feed=is_feed)
-        except Exception:
+        if reading is None:
             seen[url] = old_lines
             await agenda.add(ctx, "report_failures", f"I cannot read {url}")
             continue
@@ -162,7 +171,7 @@ async def watch(ctx: Context, loop: str, *, is_feed: bool) -> None:
             new_lines = [line for line in seen[url] if line.strip() and line not in old_lines]
             news += [f"New at {url}: {line[:200]!r}" for line in new_lines[:5]]
     await ctx.state.put(f"{loop}/seen", seen)
-    await agenda.tell(ctx, *news)
+    return news
 
 
 async def read_page(ctx: Context, url: str, *, is_feed: bool) -> Reading:

@@ -41,7 +41,9 @@ async def connect_mail(ctx: Context, address: str, imap: str = Mailbox.imap, smt
     """Start to check an account with a password. This is no tool, because whoever chooses the server gets that."""
     account = Account(address, imap, smtp)
     await start_checking(ctx, account)
-    await receive(ctx, account)  # If the login fails, nothing is stored.
+    # This only notes where the inbox ends. If the login fails, nothing is stored.
+    _, cursor = await ctx.step("fetch", fetch, ctx.blocking, account, "")
+    await ctx.state.put("mail/cursor", cursor)
     return f"Connected to {address}."
 
 
@@ -61,6 +63,13 @@ async def start_checking(ctx: Context, account: Account) -> None:
     await ctx.enable_loop(check_mail)
 
 
+async def stop_checking(ctx: Context, stored: object) -> None:
+    """Forget an account, unless the user has just connected another."""
+    if await ctx.state.get("mail/account") == stored:
+        await ctx.state.delete("mail/account")
+        await ctx.unschedule("check_mail")
+
+
 @app.task(loop="*/10 * * * *", priority="P3", pool="email")
 async def check_mail(ctx: Context) -> None:
     """Tell the user who has written."""
@@ -70,8 +79,7 @@ async def check_mail(ctx: Context) -> None:
     try:
         mails = await receive(ctx, Account(**stored))
     except NotConnected:
-        await ctx.state.delete("mail/account")
-        await ctx.unschedule("check_mail")
+        await ctx.transaction("stop checking", stop_checking, ctx, stored)
         await agenda.tell(ctx, "I no longer have access to your Gmail, so I have stopped checking it.")
         return
     except PermanentError as error:
@@ -155,8 +163,10 @@ async def find_account(ctx: Context) -> Account:
 
 async def receive(ctx: Context, account: Account) -> list[Mail]:
     """Return the mail that has arrived since the last call. The first call only notes where the inbox ends."""
-    mails, cursor = await ctx.step("fetch", fetch, ctx.blocking, account, await ctx.state.get("mail/cursor", ""))
-    await ctx.state.put("mail/cursor", cursor)
+    old_cursor = await ctx.state.get("mail/cursor", "")
+    mails, cursor = await ctx.step("fetch", fetch, ctx.blocking, account, old_cursor)
+    if cursor == old_cursor or not await ctx.transaction("move cursor", move_cursor, ctx, old_cursor, cursor):
+        return []
     # Mail from machines counts, because an airline is one. But the assistant's own would be announced for ever.
     return [mail for mail in mails if not services.own_address or mail.sender.lower() != services.own_address.lower()]
 
@@ -236,3 +246,11 @@ def open_mailbox(ctx: BlockingContext, account: Account) -> Mailbox:
     if not password:
         raise PermanentError(f"the mail password is missing; run `clusterctl secrets set {ctx.user} mail_password`")
     return Mailbox(account.address, password, imap=account.imap, smtp=account.smtp)
+
+
+async def move_cursor(ctx: Context, old: str, new: str) -> bool:
+    """Store how far the inbox has been read. Return False if another check has got that mail first."""
+    if await ctx.state.get("mail/cursor", "") != old:
+        return False
+    await ctx.state.put("mail/cursor", new)
+    return True

@@ -12,7 +12,8 @@ from typing import Any, NoReturn
 
 from coordinator.features.tasks.model_calls import REPLY_STEP
 from worker_agent.runtime.replay.identity import CallIdentity, ModelRequest, digest, fingerprint
-from worker_agent.runtime.replay.model_calls import FORMAT_INPUT, STREAM_INPUT
+from worker_agent.runtime.replay.model_calls import FORMAT_INPUT
+from worker_agent.runtime.replay.state.actions import STREAM_INPUT
 
 _SYSTEM_ROLES = ("system", "developer")
 _PART_NAMES = {"user": "user messages", "assistant": "assistant messages", "tool": "tool results"}

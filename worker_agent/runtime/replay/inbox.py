@@ -30,11 +30,11 @@ from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.identity import CallIdentity, digest
 from worker_agent.runtime.replay.order import settle
 from worker_agent.runtime.replay.records import CallRecord
+from worker_agent.runtime.replay.state.actions import TAKE_STEP
 from worker_agent.runtime.replay.work import current_work
 from worker_agent.runtime.values.blobs import TaskBlobs
 from worker_agent.runtime.values.payloads import ResultType
 
-STEP_NAME = "ctx.take_pending"
 POLL_S = 0.02
 KNOWN_IDS_MAX = 500
 """A take names this many messages that it must not get again. Older ones are committed, and have left the line."""
@@ -89,8 +89,6 @@ class Inbox:
         stopped."""
         self.known_ids: list[str] = []
         """The ids of all messages that this attempt has taken."""
-        self._taken_at = -1
-        """How many commit points preceded the last take."""
         self._holds: set[object] = set()
         """The calls that must end before the attempt may stop."""
         self._may_restart = True
@@ -111,7 +109,7 @@ class Inbox:
             raise InvalidRequest(f"task {self._invocation.name!r} has no line to take from; declare it serial=True")
         self._replay.refuse_in_step("calls ctx.take_pending", "call it outside")
         identity = CallIdentity(
-            name=f"{STEP_NAME} {name}".strip(), digest=digest([STEP_NAME, name]), is_opaque=True, role="bookkeeping"
+            name=f"{TAKE_STEP} {name}".strip(), digest=digest([TAKE_STEP, name]), is_opaque=True, role="bookkeeping"
         )
         hold = object()
         self._holds.add(hold)
@@ -122,6 +120,8 @@ class Inbox:
             self._holds.discard(hold)
 
     async def _take(self, identity: CallIdentity) -> list[PendingMessage]:
+        # After the take, a commit would keep the turn from restarting. So the earlier updates commit now.
+        await self._replay.commits.commit_before_action(has_effect=False)
         room = TAKEN_MAX - len(self._replay.changes.taken)
         renewed = await self._renew_recorded(identity, room)
 
@@ -137,7 +137,7 @@ class Inbox:
         self.known_ids += take["messages"]
         self._may_restart = True
         self._replay.changes.taken += [each.id for each in taken]
-        self._taken_at = self._replay.commits.passed
+        self._replay.commits.has_open_take = True
         return taken
 
     async def _renew_recorded(self, identity: CallIdentity, room: int) -> _Take | None:
@@ -169,7 +169,7 @@ class Inbox:
         return _Take(messages=dict(found), restarts=self._invocation.restarts)
 
     def _unmatched_takes(self) -> list[CallRecord]:
-        return [each for each in self._replay.journal.unmatched_steps() if each.name.startswith(STEP_NAME)]
+        return [each for each in self._replay.journal.unmatched_steps() if each.name.startswith(TAKE_STEP)]
 
     @asynccontextmanager
     async def step(
@@ -272,7 +272,7 @@ class Inbox:
         if message_id in self.known_ids:
             return  # The turn has taken it meanwhile.
         # A restart gives the message to the last take, which is possible only until the next commit point.
-        has_open_take = self._taken_at == self._replay.commits.passed
+        has_open_take = self._replay.commits.has_open_take
         may_restart = has_open_take and interruption.may_take and self._may_restart
         self._stopping = asyncio.ensure_future(self._runtime.call(StopForMessage(message_id, not may_restart)))
         self._stopping.add_done_callback(ignore_outcome)  # The attempt's end also fails this call.

@@ -10,7 +10,7 @@ import json
 from collections import defaultdict, deque
 from typing import Any
 
-from msgspec.structs import astuple
+from msgspec.structs import asdict
 
 from worker_agent.protocol.requests import (
     Append,
@@ -35,7 +35,8 @@ def question(request: Any) -> tuple[Any, ...]:
     """Return what identifies a request of a `RECORDED` type in a replay."""
     if isinstance(request, Submit | CheckSubmission):
         return type(request).__name__, request.submission.name, request.submission.idempotency_key
-    return type(request).__name__, *astuple(request)
+    # Transactions are numbered anew in each attempt.
+    return type(request).__name__, *(value for name, value in asdict(request).items() if name != "transaction")
 
 
 class InputRecorder:

@@ -169,11 +169,13 @@ class Waits:
     async def drain(self) -> None:
         """Wait until no step is running."""
         self.is_draining = True
-        if self._monitor:
+        if self._monitor and self._monitor is not asyncio.current_task():
             self._monitor.cancel()
-        while self.running():
-            self._changed = asyncio.get_running_loop().create_future()
-            await self._changed
+        # A queued step might wait for a branch that can start no further step.
+        while self.running() - {outer for each in self.steps if each.is_queued for outer in each.chain()}:
+            if self._changed is None or self._changed.done():  # Otherwise another branch is draining too.
+                self._changed = asyncio.get_running_loop().create_future()
+            await asyncio.wait([self._changed])
 
     def close(self) -> None:
         """Stop ending waits, because the handler has ended."""

@@ -26,8 +26,12 @@ class Work:
     """Whether an interruption waits for it, because starting it again could repeat an effect."""
     provider_waits: int = 0
     """How many model calls inside it are waiting for their provider."""
+    is_action: bool = True
+    """See state/actions.py."""
     is_node: bool = False
     """Whether it is a framework's graph node, which may start again once it has called a model."""
+    is_queued: bool = False
+    """Whether it is a transaction that waits for another branch to leave the workspace."""
     has_effects: bool = False
     """Whether a step with the role "effect" has finished inside it."""
     until_s: float = 0

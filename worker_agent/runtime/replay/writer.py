@@ -17,7 +17,7 @@ import msgspec
 
 from coordinator.common.runtime.shielding import shield
 from coordinator.features.blobs.transfer import store_value
-from worker_agent.protocol.requests import Append, Changes, Commit, JournalEntry, Request, Runtime
+from worker_agent.protocol.requests import Append, Changes, Commit, JournalEntry, Request, Runtime, Transact
 from worker_agent.runtime.pacing import Pace, create_pace
 from worker_agent.runtime.replay.journal import Journal
 from worker_agent.runtime.replay.output import Output
@@ -162,7 +162,7 @@ class JournalWriter:
                 return True  # The list may have changed meanwhile.
         return False
 
-    def send(self, changes: Changes | None = None) -> None:
+    def send(self, changes: Changes | None = None, *, is_early: bool = False) -> None:
         """Send everything at once. With changes, the last entry is their commit point."""
         # Output goes first, because the entry of a step refers to it.
         unsent = [_Unsent(each) for each in self._take_output()]
@@ -173,9 +173,18 @@ class JournalWriter:
         self._is_awaited = False
 
         appends = _split(unsent, is_lazy=is_lazy)
-        reply = self._call(appends if changes is None else _ending_in_commit(appends, changes))
+        reply = self._call(appends if changes is None else _ending_in_commit(appends, changes, is_early))
         if not is_lazy:
             self._last_write = reply
+
+    def transact(self, number: int, changes: Changes) -> asyncio.Future[bool]:
+        """Send everything, the last entry as a `Transact`. The reply says whether that and the changes were stored."""
+        record = self._journal.unsent.pop()
+        if self._journal.unsent or self._output.unsent:
+            self.send()
+        refusal = CallRecord("value", path="refused", name="", role="bookkeeping", number=record.number, value="null")
+        to_entry = self._journal.to_entry
+        return self._call([Transact(number, changes, entry=to_entry(record), refusal=to_entry(refusal))])
 
     def _call(self, requests: Sequence[Request[Any]]) -> asyncio.Future[Any]:
         """Send all requests at once, so that they go out in this order even if the caller is cancelled."""
@@ -223,11 +232,11 @@ def _split(unsent: list[_Unsent], *, is_lazy: bool) -> list[Append]:
     return appends
 
 
-def _ending_in_commit(appends: list[Append], changes: Changes) -> list[Request[Any]]:
+def _ending_in_commit(appends: list[Append], changes: Changes, is_early: bool) -> list[Request[Any]]:
     """Return the same requests, but with a `Commit` for the last entry."""
     *earlier, last = appends
     if not last.logs:
-        return [*earlier, Commit(changes, last.entries)]
+        return [*earlier, Commit(changes, last.entries, is_early)]
     # A `Commit` cannot carry a step's logs, so that step needs a request of its own.
     *entries, commit_point = last.entries
-    return [*earlier, Append(entries, logs=last.logs), Commit(changes, [commit_point])]
+    return [*earlier, Append(entries, logs=last.logs), Commit(changes, [commit_point], is_early)]

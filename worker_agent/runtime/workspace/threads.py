@@ -5,27 +5,10 @@ Otherwise a thread could use a descriptor whose number now belongs to another us
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from collections.abc import Callable
+from typing import Any
 
-from worker_agent.runtime.invoke import invoke
-
-T = TypeVar("T")
-
-
-async def to_end(work: Coroutine[Any, Any, T]) -> T:
-    """Await a coroutine, and raise a cancellation only after it has ended."""
-    task = asyncio.create_task(work)
-    cancellation = None
-    while not task.done():
-        try:
-            await asyncio.wait([task])
-        except asyncio.CancelledError as error:
-            cancellation = error
-    if cancellation and not task.cancelled():
-        raise cancellation from task.exception()
-    return task.result()
+from worker_agent.runtime.invoke import invoke, to_end
 
 
 async def in_own_thread(function: Callable[..., Any], *args: Any) -> Any:

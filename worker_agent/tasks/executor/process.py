@@ -67,6 +67,7 @@ from worker_agent.protocol.requests import (
     RuntimeRequest,
     SettleTokens,
     Submit,
+    Transact,
 )
 from worker_agent.quotas.process_limits import limit_process
 from worker_agent.tasks.executor.blocking import Occupant, describe_block, has_bystanders
@@ -99,7 +100,7 @@ OUTPUT_CHARS_MAX = 8_192
 LOG_END_S_MAX = 5.0
 """How long to wait for the end of an attempt's log, which is missing only if the app has corrupted the pipe."""
 
-_WITH_FLOATS = (Submit, CheckSubmission, Commit, ReserveTokens, ReportUsage, SettleTokens)
+_WITH_FLOATS = (Submit, CheckSubmission, Commit, Transact, ReserveTokens, ReportUsage, SettleTokens)
 """The requests whose numbers get into values that other tasks share, such as quotas. They must not be NaN."""
 _log = logging.getLogger(__name__)
 

@@ -12,11 +12,12 @@ from msgspec.structs import asdict
 
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptWrite, ChildRequest, TurnChanges
-from coordinator.api.v1.state_pb2 import Item, Mutation
+from coordinator.api.v1.state_pb2 import Item, LogPage, Mutation
 from coordinator.features.blobs.reference import parse_reference
 from coordinator.features.threads.model import attachment_key
-from worker_agent.protocol.requests import Append, Changes, JournalEntry, Submission
-from worker_agent.tasks.executor.user_state import add_logs
+from worker_agent.data.state.read_sets import hash_key_list
+from worker_agent.protocol.requests import Append, Changes, JournalEntry, Submission, Transact
+from worker_agent.tasks.executor.user_state import Reads, add_logs
 
 
 def write_of_entries(entries: Iterable[JournalEntry], attempt: int) -> AttemptWrite:
@@ -58,9 +59,25 @@ def write_of_append(request: Append, attempt: int) -> AttemptWrite:
     return write
 
 
-def add_commit(write: AttemptWrite, changes: Changes, read: Mapping[str, Item]) -> None:
-    """Make a write commit a handler's changes. Each key in `read` that it writes must still have that version."""
-    write.changes.SetInParent()  # Even without changes, this is a commit point.
+def write_of_transaction(request: Transact, reads: Reads, attempt: int) -> AttemptWrite:
+    """Return the write for a `Transact`, given what was read for it."""
+    write = AttemptWrite()
+    transaction = write.transaction
+    add_changes(transaction.changes, request.changes, read={})
+    outcomes = write_of_entries([request.entry, request.refusal], attempt)
+    transaction.accepted_step, transaction.refused_step = outcomes.steps
+    for key, item in reads.values.items():
+        transaction.versions[key] = item.version
+    for key, bounds in reads.logs.items():
+        transaction.logs[key].CopyFrom(LogPage(id=bounds.id, first=bounds.first, end=bounds.end))
+    for prefix, keys_json in reads.key_lists.items():
+        transaction.key_lists[prefix] = hash_key_list(keys_json)
+    return write
+
+
+def add_changes(target: TurnChanges, changes: Changes, read: Mapping[str, Item]) -> None:
+    """Add a handler's changes to a write. Each key in `read` that it writes must still have that version."""
+    target.SetInParent()  # Even without changes, this is a commit point.
     if changes.writes or changes.logs:
         mutations = []
         for key, value in changes.writes.items():
@@ -68,11 +85,11 @@ def add_commit(write: AttemptWrite, changes: Changes, read: Mapping[str, Item]) 
             if key in read:
                 mutation.expected_version = read[key].version
             mutations.append(mutation)
-        write.changes.mutations.extend(add_logs(mutations, changes))
+        target.mutations.extend(add_logs(mutations, changes))
     if changes.taken or changes.schedules or changes.children:
         schedules = {name: bytes.fromhex(text or "") for name, text in changes.schedules.items()}
         children = [child_request(each) for each in changes.children.values()]
-        write.changes.MergeFrom(TurnChanges(taken=changes.taken, schedules=schedules, children=children))
+        target.MergeFrom(TurnChanges(taken=changes.taken, schedules=schedules, children=children))
 
 
 def child_request(submission: Submission) -> ChildRequest:

@@ -193,6 +193,8 @@ class _Recording:
                 return await asyncio.Event().wait()
             case requests.Wait(signals=signals):
                 stop_replay(f"the end of the wait for {', '.join(signals) or 'a time'} was not recorded")
+            case requests.Transact(changes=changes) if changes.is_empty:  # Let a transaction raise its exception.
+                return True
             case requests.Commit():
                 stop_replay("the handler begins a wait that was not recorded")
             case requests.StartSandbox():

@@ -119,7 +119,10 @@ class Transport:
                 await stored
                 return None  # Without the executor's leave to start the next step, so that the trace sees each start.
             case requests.Commit():
-                request = requests.Commit(await self.prepare_commit(request.changes), request.entries)
+                request.changes = await self.prepare_commit(request.changes)
+            case requests.Transact():
+                await cluster.state.store(user)
+                request.changes = await self.prepare_commit(request.changes)
             case requests.ReadState() | requests.ReadLog():
                 await cluster.state.store(user, [request.key])
             case requests.ReadKeys():
@@ -156,6 +159,8 @@ class Transport:
         match request:
             case requests.Commit():
                 self._note_entries(request.entries)
+            case requests.Transact():
+                self._note_entries([request.entry if response else request.refusal])
             case requests.ReadJournal():
                 entries, _ = response
                 self.trace.journal += entries

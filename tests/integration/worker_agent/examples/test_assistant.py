@@ -40,6 +40,7 @@ from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt
 from worker_agent.tasks.executor.holder import Held
 from worker_agent.testing import AppTester, Hold, HttpError, ModelReply, ModelRequest, StandInModel, ToolCall
 
+pytestmark = pytest.mark.filterwarnings("error:this task will fail with StaleRead")
 full = pytest.mark.full
 ZONE = ZoneInfo("Asia/Tokyo")
 DRAFT = {"to": "Bob@example.com", "subject": "Lunch", "text": "Tomorrow?"}
@@ -726,3 +727,24 @@ async def test_a_watched_address_is_not_followed_to_a_host_that_the_user_has_not
         assert assistant.told("New at") == [f"New at {site}/old?to=/new: 'Fresh'"]
         notice = 'A page that I watch on "library.localhost" now leads to another site, "evil.localhost".'
         assert len(assistant.told(notice)) == 2
+
+
+async def test_two_chats_and_a_loop_remember_at_the_same_time() -> None:
+    def note(request: ModelRequest) -> ModelReply:
+        if not request.tools:
+            return ModelReply("Likes soup.")
+        if any(part.kind == "tool_result" for part in request.parts):
+            return echo(request)
+        return replace(echo(request), text="", tool_calls=[call("remember", fact=request.prompt.splitlines()[-1])])
+
+    async with Assistant() as assistant:
+        await assistant.say("I like soup.")
+        assistant.state["ann"]["take_notes"] = {"main": 0}
+        assistant.model.script.extend([note] * 5)
+        await asyncio.gather(
+            assistant.say("Likes tea.", thread="a"),
+            assistant.say("Likes jam.", thread="b"),
+            assistant.run("take_notes", user="ann"),
+        )
+        shown = "".join(part.text for part in (await assistant.say("Hi", thread="c")).parts)
+    assert [shown.count(f"Likes {each}.") for each in ("tea", "jam", "soup")] == [1, 1, 1]

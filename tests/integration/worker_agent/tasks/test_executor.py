@@ -84,6 +84,13 @@ def test_concurrent_writers_lose_no_update_and_no_attempt(client: ClusterClient)
     assert sorted(handle.result(WAIT_S) for handle in handles) == list(range(1, 9))
 
 
+def test_concurrent_transactions_lose_no_update(client: ClusterClient) -> None:
+    """Each reads a value, a log and a list of keys, and only its function runs again."""
+    handles: list[Any] = client.tasks.submit_many([{"name": "number", "user": "numbered"}] * 8)
+    assert sorted(handle.result(WAIT_S) for handle in handles) == [[each] * 3 for each in range(8)]
+    assert all(len(handle.get().attempts) == 1 for handle in handles)
+
+
 def test_a_finished_step_does_not_overwrite_a_newer_value(client: ClusterClient) -> None:
     """The step cannot run again with the new value, so its task fails."""
     handle = client.tasks.submit("add_in_a_step", user="overtaken")
@@ -95,7 +102,7 @@ def test_a_finished_step_does_not_overwrite_a_newer_value(client: ClusterClient)
 
 @pytest.mark.parametrize("line_chars", [1, 2 << 20], ids=["small", "blob"])
 def test_a_plain_objects_step_does_not_overwrite_a_newer_value(client: ClusterClient, line_chars: int) -> None:
-    """The replay would write the same as before the conflict, so the task fails."""
+    """The step has followed the read, so the task fails."""
     user = f"notes-{line_chars}"
     handle = client.tasks.submit("add_line_in_a_step", {"line_chars": line_chars}, user=user)
     handle.wait(WAIT_S)

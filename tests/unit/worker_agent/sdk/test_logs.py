@@ -79,7 +79,7 @@ async def test_a_retry_reads_a_replaced_log_again() -> None:
     async def body(ctx: Context) -> Any:
         await ctx.emit("reading")
         entries = await ctx.state.tail("log", 2)
-        await ctx.step("work", bool)
+        await ctx.now()  # It stores the read, and is not an action.
         if ctx.attempt == 1:
             raise ConnectionError
         return entries

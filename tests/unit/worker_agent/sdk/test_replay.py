@@ -521,7 +521,7 @@ async def test_a_failure_that_was_compensated_is_final_and_says_so() -> None:
 
 
 async def test_a_conflict_neither_repeats_a_step_nor_restores_deleted_state() -> None:
-    """The step would get other arguments, so the task fails."""
+    """The step has followed the read, so the task fails."""
     asked: list[list[str]] = []
 
     def handler(ctx: BlockingContext) -> None:
@@ -533,45 +533,9 @@ async def test_a_conflict_neither_repeats_a_step_nor_restores_deleted_state() ->
 
     tester = serve(handler)
     tester.state["ann"]["history"] = ["secret"]
-    with pytest.raises(TaskFailed, match="StaleRead: another writer changed state key 'history'"):
+    with pytest.raises(TaskFailed, match="StaleRead: state key 'history' has changed"):
         await tester.result(await tester.start("task", user="ann"))
     assert (asked, tester.state["ann"]) == ([["secret"]], {})
-
-
-@pytest.mark.parametrize("is_slow", [False, True])
-async def test_after_a_conflict_a_stuck_branch_pauses_the_task(is_slow: bool) -> None:
-    """Only a timer could tell a branch that makes another call from one that is slow, so neither fails the task."""
-    sent: list[int] = []
-    is_open = asyncio.Event()
-
-    note_sent = sent.append  # The list itself would count as a variable that has changed.
-
-    async def send(amount: int) -> None:
-        note_sent(amount)
-        tester.state["ann"]["count"] = 10
-
-    async def handler(ctx: Context) -> None:
-        count = await ctx.state.get("count", 0)
-
-        async def branch() -> None:
-            if count and is_slow:
-                await is_open.wait()
-            await ctx.step(Step("send", inputs=[]), send, 0 if is_slow else count)
-
-        sending = asyncio.create_task(branch())
-        if not count:
-            await sending
-        await ctx.step("note", str)
-        await sending
-        await ctx.state.put("count", count + 1)
-
-    tester = serve(handler, replay=False)
-    with pytest.raises(NonDeterministic, match=r"another writer changed a state key.*'count'.*cancel it"):
-        await run(tester)
-    if is_slow:
-        is_open.set()
-        await run(tester)
-    assert (sent, tester.state["ann"]["count"]) == ([0], 11 if is_slow else 10)
 
 
 async def test_a_closure_may_use_a_value_that_changes() -> None:

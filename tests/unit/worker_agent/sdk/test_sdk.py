@@ -70,7 +70,7 @@ async def test_a_retry_reuses_steps_and_children_but_not_state_changes() -> None
 @pytest.mark.parametrize(
     ("handler", "error", "message"),
     [
-        (lambda ctx: ctx.step("s", ctx.state.put, "k", 1), InvalidRequest, "write after the step"),
+        (lambda ctx: ctx.step("s", ctx.state.put, "k", 1), InvalidRequest, "inside ctx.transaction"),
         (lambda ctx: ctx.step("s", lambda: "x" * (44 << 20)), PayloadTooLarge, "step 's'"),
         (lambda ctx: ctx.step("\ud800", int), InvalidRequest, "step name"),
         (lambda ctx: ctx.step("a\0", int), InvalidRequest, "step name"),

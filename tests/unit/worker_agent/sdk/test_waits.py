@@ -263,7 +263,7 @@ async def test_a_write_that_rests_on_a_read_before_a_wait(changes: bool) -> None
     task_id = await tester.start("work", user="ann")
     if changes:
         tester.state["ann"]["count"] = 5
-        with pytest.raises(TaskFailed, match="read it again after the wait"):
+        with pytest.raises(TaskFailed, match="a wait has followed that read"):
             await tester.result(task_id)
     else:
         await tester.result(task_id)
@@ -275,7 +275,7 @@ async def test_a_wait_in_a_step_or_for_children_commits_nothing() -> None:
         await ctx.sleep(100)
 
     async def work(ctx: Context) -> None:
-        await add(ctx)
+        await ctx.state.put("count", 1)
         await ctx.step("nap", ctx.sleep, 10)
         await asyncio.gather(ctx.call("child"), ctx.call("child"))
 

@@ -5,15 +5,18 @@ All are checked before any is written, so a commit applies as a whole or not at 
 
 from __future__ import annotations
 
+from functools import partial
+
 from google.protobuf.message import DecodeError
 
-from coordinator.api.v1.dispatch_pb2 import ChildRequest, TurnChanges
+from coordinator.api.v1.dispatch_pb2 import AttemptWrite, ChildRequest, TurnChanges
 from coordinator.api.v1.schedule_pb2 import ScheduleDefinition
 from coordinator.api.v1.state_pb2 import Mutation, WriteRequest
 from coordinator.common.model.errors import Forbidden, InvalidRequest, PayloadTooLarge, Refused
 from coordinator.common.model.keys import SCHEDULE_PREFIX, check_user_id
 from coordinator.features.schedules.model import ARGUMENTS_BYTES_MAX, check_name
 from coordinator.features.tasks import model
+from worker_agent.data.state import read_sets
 from worker_agent.data.state.writes import Accept, Refuse
 from worker_agent.tasks.owner import admission
 from worker_agent.tasks.owner.attempts.children import Children
@@ -71,6 +74,23 @@ class Commits:
             self._children.submit(attempt, child)
         if changes.taken:
             self._messages.merge(attempt, changes.taken[: model.TAKEN_MAX])
+        return True
+
+    def transact(self, attempt: OwnerAttempt, write: AttemptWrite) -> bool:
+        """Like `commit`, for a write's transaction. Unless it must wait, add its outcome to the write's steps."""
+        home = attempt.home
+        transaction = write.transaction
+        read_sets.check_size(transaction)
+        if not all(map(is_own_key, [*transaction.versions, *transaction.logs])):
+            raise Forbidden("a task may read only its user's state")
+        if read_sets.is_touched(transaction, home.shard.state.overlay.of(home.user)):
+            return False
+        if not home.read(partial(read_sets.is_current, transaction, home.user)):
+            write.steps.append(transaction.refused_step)
+            return True
+        if not self.commit(attempt, transaction.changes):
+            return False
+        write.steps.append(transaction.accepted_step)
         return True
 
     def _checked_children(self, attempt: OwnerAttempt, changes: TurnChanges) -> list[ChildRequest]:

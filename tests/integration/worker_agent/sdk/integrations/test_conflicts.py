@@ -1,7 +1,8 @@
-"""Another writer changes a state key after an agent has answered with the old value in its instructions."""
+"""The agents of each framework, and `ctx.llm`, change a user's state beside another turn of that user."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -10,153 +11,150 @@ import pydantic_ai
 import pytest
 from langchain.agents import create_agent
 from langchain_openai import ChatOpenAI
+from langgraph.config import get_store
 from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.types import interrupt
 
-from coordinator.common.model.errors import TaskFailed
-from tests.support.apps.frameworks.threads import work
+from coordinator.common.config.sdk import LlmSettings
+from coordinator.common.config.settings import ClusterConfig
 from tests.support.servers.scripted_model import ScriptedModel, call, script
-from worker_agent import App, Context, current_context
+from worker_agent import App, Context, StaleRead, current_context
 from worker_agent.integrations.langgraph import durable
 from worker_agent.integrations.openai_agents import run
 from worker_agent.integrations.pydantic_ai import Durability
-from worker_agent.testing import AppTester
+from worker_agent.testing import AppTester, ModelRequest, StandInModel
 
-Answer = Callable[[Context, str, str], Awaitable[str]]
-
-
-async def with_pydantic_ai(ctx: Context, instructions: str, message: str) -> str:
-    agent = pydantic_ai.Agent(
-        "openai:gpt-4o", name="bank", instructions=instructions, tools=[work], capabilities=[Durability()]
-    )
-    return (await agent.run(message)).output
+Answer = Callable[[Context, str], Awaitable[object]]
 
 
-async def with_openai_agents(ctx: Context, instructions: str, message: str) -> str:
-    tools: list[agents.Tool] = [agents.function_tool(work)]
-    agent = agents.Agent[None](name="bank", model="gpt-4o", instructions=instructions, tools=tools)
-    return str((await run(ctx, agent, message)).final_output)
+async def add_fact(ctx: Context, fact: str) -> None:
+    facts = await ctx.state.get("facts", [])
+    await asyncio.sleep(0.02)
+    await ctx.state.put("facts", [*facts, fact])
 
 
-async def with_langgraph(ctx: Context, instructions: str, message: str) -> str:
+async def remember(fact: str) -> str:
+    """Remember a fact."""
+    ctx = current_context()
+    await ctx.transaction("remember", add_fact, ctx, fact)
+    return "Remembered."
+
+
+async def with_pydantic_ai(ctx: Context, message: str) -> object:
+    agent = pydantic_ai.Agent("openai:gpt-4o", name="notes", tools=[remember], capabilities=[Durability()])
+    return await agent.run(message)
+
+
+async def with_openai_agents(ctx: Context, message: str) -> object:
+    tools: list[agents.Tool] = [agents.function_tool(remember)]
+    return await run(ctx, agents.Agent[None](name="notes", model="gpt-4o", tools=tools), message)
+
+
+async def with_langgraph(ctx: Context, message: str) -> object:
     model = ChatOpenAI(model="gpt-4o", use_responses_api=True, default_headers={"Connection": "close"})
-    graph = durable(create_agent(model, system_prompt=instructions))
-    return str((await graph.ainvoke({"messages": [("user", message)]}))["messages"][-1].text)
+    graph = durable(create_agent(model, tools=[remember]))
+    return await graph.ainvoke({"messages": [("user", message)]}, {"configurable": {"thread_id": ctx.task_id}})
 
 
-class Crash(Exception):
-    """Ends an attempt."""
-
-
-async def withdraw_during_conflict(
-    answer: Answer, instructions: str, message: str, *, reads_late: bool = False
-) -> None:
-    """Run a task that reads a balance of 10, has an agent answer, and finds 5 when it writes. Then replay it."""
+@pytest.mark.filterwarnings("error:this task will fail")
+@pytest.mark.parametrize("answer", [with_pydantic_ai, with_openai_agents, with_langgraph])
+async def test_parallel_tools_of_two_turns_lose_no_update(model: ScriptedModel, job: str, answer: Answer) -> None:
     app = App()
-    crashes = [Crash()]
 
     @app.task
-    async def withdraw(ctx: Context) -> None:
-        balance = 0 if reads_late else await ctx.state.get("balance")
-        await answer(ctx, instructions.format(balance=balance), message)
-        if reads_late:
-            balance = await ctx.state.get("balance")
-            await ctx.step("store the read", str, 1)
-        if crashes:
-            raise crashes.pop()
-        await ctx.state.put("balance", balance - 1)
-        await ctx.wait_for("receipt")
+    async def chat(ctx: Context, name: str) -> None:
+        await ctx.state.put("turns", await ctx.state.get("turns", 0) + 1)
+        await answer(ctx, script(job + name, [call("remember", fact=name + each) for each in "12"], "done"))
 
     async with AppTester(app) as tester:
-        tester.state["ann"] = {"balance": 10}
-        with pytest.raises(Crash):
-            await tester.run(withdraw, user="ann", task_id="t")
-        tester.state["ann"]["balance"] = 5
-        task = await tester.start(withdraw, user="ann", task_id="t")
-        if tester.waits_for(task):
-            await tester.signal(task, "receipt")
-        await tester.result(task)
-        assert tester.state["ann"]["balance"] == 4
+        await asyncio.gather(*(tester.run(chat, {"name": name}, user="ann") for name in "ab"))
+    assert sorted(tester.state["ann"]["facts"]) == ["a1", "a2", "b1", "b2"]
+    assert tester.state["ann"]["turns"] == 2
+    assert model.visits(job + "a") == model.visits(job + "b") == {"model/0": 1, "model/1": 1}
 
 
-@pytest.mark.parametrize("answer", [with_pydantic_ai, with_openai_agents])
-async def test_a_reply_to_the_old_value_is_asked_for_again(model: ScriptedModel, job: str, answer: Answer) -> None:
-    await withdraw_during_conflict(answer, "Balance: {balance}", script(job, "done"))
-    assert model.visits(job) == {"model/0": 2}
-    assert "Balance: 5" in str(model.requests[-1])
+async def count_in_store() -> int:
+    item = await get_store().aget(("counts",), "visits")
+    count: int = item.value["count"] + 1 if item else 1
+    await asyncio.sleep(0.2)
+    await get_store().aput(("counts",), "visits", {"count": count})
+    return count
 
 
-@pytest.mark.parametrize("answer", [with_pydantic_ai, with_openai_agents])
-async def test_a_run_without_the_value_keeps_its_replies(model: ScriptedModel, job: str, answer: Answer) -> None:
-    await withdraw_during_conflict(answer, "Be brief.", script(job, [call("work", place=f"{job}/a")], "done"))
-    assert model.visits(job) == {"model/0": 1, "a": 1, "model/1": 1}
+async def visit(state: MessagesState) -> Any:
+    way = state["messages"][-1].text
+    count = await (count_in_store() if way == "plain" else current_context().transaction("count", count_in_store))
+    if way == "then ask":
+        interrupt("Go on?")
+    return {"messages": [("ai", str(count))]}
 
 
-@pytest.mark.parametrize("answer", [with_pydantic_ai, with_openai_agents])
-async def test_a_task_fails_if_a_tool_has_run_on_such_a_reply(model: ScriptedModel, job: str, answer: Answer) -> None:
-    message = script(job, [call("work", place=f"{job}/a")], "done")
-    with pytest.raises(TaskFailed, match="StaleRead: another writer changed state key 'balance'"):
-        await withdraw_during_conflict(answer, "Balance: {balance}", message)
-    assert model.visits(job) == {"model/0": 1, "a": 1, "model/1": 1}
+visits = App()
+VISIT = durable(StateGraph(MessagesState).add_node(visit).add_edge(START, "visit").compile())
 
 
-async def test_a_task_fails_if_its_graph_may_have_seen_the_old_value(job: str) -> None:
-    with pytest.raises(TaskFailed, match=r"StaleRead: another writer changed state key 'balance'.*after the run"):
-        await withdraw_during_conflict(with_langgraph, "Balance: {balance}", script(job, "done"))
+@visits.task
+async def count_visit(ctx: Context, way: str) -> str:
+    state = await VISIT.ainvoke({"messages": [("user", way)]}, {"configurable": {"thread_id": ctx.task_id}})
+    return str(state["messages"][-1].text)
 
 
-class Account:
-    """Has no JSON form."""
-
-    def __init__(self, text: str) -> None:
-        self.text = text
-
-
-async def teller(state: MessagesState) -> Any:
-    message = state["messages"][-1].text
-    if message == "read":
-        await current_context().state.get("balance")
-    return {"messages": [("ai", "done")]}
+@pytest.mark.parametrize(("way", "second"), [("plain", "item 'counts/visits' of the store has"), ("transaction", "2")])
+async def test_the_store_loses_no_update(way: str, second: str) -> None:
+    async with AppTester(visits) as tester:
+        runs = [tester.run(count_visit, {"way": way}, user="ann") for _ in range(2)]
+        outcomes = sorted(map(str, await asyncio.gather(*runs, return_exceptions=True)))
+    assert outcomes[0] == "1"
+    assert outcomes[1].startswith(second)
 
 
-def teller_graph() -> Any:
-    return durable(StateGraph(MessagesState).add_node(teller).add_edge(START, "teller").compile())
+async def test_a_node_that_starts_again_after_an_interrupt_does_not_repeat_its_transaction() -> None:
+    async with AppTester(visits) as tester:
+        task_id = await tester.start(count_visit, {"way": "then ask"}, user="ann")
+        await tester.signal(task_id, tester.waits_for(task_id)[0])
+        assert await tester.result(task_id) == "1"
 
 
-TELLERS = {"Balance: 10": teller_graph(), "Balance: 5": teller_graph()}
-TELLER = teller_graph()
-CALLS: dict[str, Callable[[str, Any], Any]] = {
-    "config": lambda text, input: TELLER.ainvoke(input, {"configurable": {"text": text}}),
-    "with_config": lambda text, input: TELLER.with_config(metadata={"text": text}).ainvoke(input),
-    "context": lambda text, input: TELLER.ainvoke(input, context={"text": text, "ctx": current_context()}),
-    "choice": lambda text, input: TELLERS.get(text, TELLER).ainvoke(input),
-    "object": lambda text, input: TELLER.ainvoke(input, context=Account(text)),
-}
-"""Ways in which a handler can give a text to a graph that the app has built at its import."""
+def with_llm(handler: Callable[..., Any], model: StandInModel) -> AppTester:
+    app = App()
+    app.task(handler)
+    return AppTester(app, ClusterConfig(llm=LlmSettings(model="openai:gpt-4o")), model=model)
 
 
-def with_teller(way: str) -> Answer:
-    async def answer(_ctx: Context, instructions: str, message: str) -> str:
-        return str((await CALLS[way](instructions, {"messages": [("user", message)]}))["messages"][-1].text)
+@pytest.mark.filterwarnings("error:this task will fail")
+async def test_a_conflict_repeats_no_shown_reply_and_no_identical_request() -> None:
+    async def chat(ctx: Context) -> None:
+        number = await ctx.state.get("number", 0) + 1
+        await ctx.llm.chat([{"role": "user", "content": "private"}])
+        await ctx.state.put("number", number)
+        await ctx.llm.chat([{"role": "user", "content": f"shown {number}"}], stream=True)
 
-    return answer
-
-
-@pytest.mark.parametrize("way", ["config", "with_config", "context", "choice"])
-async def test_a_graph_that_was_not_given_the_value_is_kept(way: str) -> None:
-    await withdraw_during_conflict(with_teller(way), "Be brief.", "hi")
-
-
-@pytest.mark.parametrize("way", CALLS)
-async def test_a_task_fails_if_its_graph_was_given_the_old_value(way: str) -> None:
-    with pytest.raises(TaskFailed, match="StaleRead: another writer changed state key 'balance'"):
-        await withdraw_during_conflict(with_teller(way), "Balance: {balance}", "hi")
+    model = StandInModel()
+    async with with_llm(chat, model) as tester:
+        await asyncio.gather(tester.run("chat", user="ann"), tester.run("chat", user="ann"))
+    assert sorted(each.prompt for each in model.requests) == ["private", "private", "shown 1", "shown 2"]
 
 
-async def test_a_task_fails_if_a_node_has_read_the_old_value() -> None:
-    with pytest.raises(TaskFailed, match="StaleRead: another writer changed state key 'balance'"):
-        await withdraw_during_conflict(with_teller("config"), "Be brief.", "read")
+async def rewrite(ctx: Context) -> None:
+    notes = await ctx.state.get("notes", 0)
+    await ctx.llm.chat([{"role": "user", "content": f"It is {await ctx.uuid()}"}])
+    reply = await ctx.llm.chat([{"role": "user", "content": f"Rewrite {notes}"}])
+    await ctx.state.put("notes", reply.text)
 
 
-async def test_a_graph_that_ran_before_the_read_is_kept(model: ScriptedModel, job: str) -> None:
-    await withdraw_during_conflict(with_langgraph, "Be brief.", script(job, "done"), reads_late=True)
-    assert model.visits(job) == {"model/0": 1}
+async def test_a_transaction_pays_for_five_tries_and_only_for_new_requests() -> None:
+    async def compact(ctx: Context) -> str:
+        try:
+            await ctx.transaction("rewrite", rewrite, ctx)
+        except StaleRead:
+            return "later"
+        return "done"
+
+    def change_notes(request: ModelRequest) -> str:
+        tester.state["ann"]["notes"] = len(model.requests)
+        return "short"
+
+    model = StandInModel(default=change_notes)
+    async with with_llm(compact, model) as tester:
+        assert await tester.run("compact", user="ann") == "later"
+    assert [each.prompt.split()[0] for each in model.requests] == ["It", *["Rewrite"] * 5]

@@ -144,20 +144,3 @@ async def test_numpy_scalars_are_numbers() -> None:
 
     async with AppTester(app) as tester:
         assert json.dumps(await tester.run("analyse", user="ann")) == '[1.5, {"a": 1}, true, 4]'
-
-
-async def test_a_clients_call_is_made_again_after_a_conflict(provider: Provider) -> None:
-    """Like one of `ctx.llm`, and unlike any other step."""
-    app = App()
-
-    @app.task
-    async def chat(ctx: Context) -> None:
-        messages: Any = [{"role": "user", "content": await ctx.state.get("text")}]
-        reply = await ctx.step("m", client.chat.completions.create, model="m", messages=messages)
-        tester.state["ann"]["text"] = "new"
-        await ctx.state.put("text", reply.choices[0].message.content)
-
-    async with openai.AsyncOpenAI(base_url=provider.url, api_key="k") as client, AppTester(app, replay=False) as tester:
-        tester.state["ann"]["text"] = "old"
-        await tester.run("chat", user="ann")
-    assert tester.state["ann"]["text"] == "NEW"

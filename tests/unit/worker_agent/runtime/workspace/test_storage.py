@@ -444,7 +444,7 @@ async def test_concurrent_tasks_keep_both_writes_or_fail(world: World, step_file
 
     async def slow(ctx: Context) -> None:
         async with ctx.workspace_path() as path:
-            add_line(path / "log", "slow")
+            add_line(path / "own", "slow")
             await ctx.step("add", add_line, path / step_file, "step")
             has_begun.set()
             await may_end.wait()
@@ -454,12 +454,12 @@ async def test_concurrent_tasks_keep_both_writes_or_fail(world: World, step_file
     await world.inside(lambda path: add_line(path / "log", "quick"))
     may_end.set()
     if step_file == "log":
-        with pytest.raises(StaleRead, match="both changed 'log'"):
+        with pytest.raises(StaleRead, match="file 'log' has changed"):
             await running
         assert await world.texts() == {"log": "quick\n"}
     else:
         await running
-        assert await world.texts() == {"log": "quick\nslow\n", "own": "step\n"}
+        assert await world.texts() == {"log": "quick\n", "own": "slow\nstep\n"}
 
 
 async def test_branches_take_turns_and_a_step_cannot_open_the_workspace(world: World) -> None:

@@ -1,0 +1,166 @@
+"""`ctx.transaction`. tests/property/test_shared_state.py adds kills and failovers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import pytest
+
+from worker_agent import App, BlockingContext, Context, InvalidRequest, StaleRead
+from worker_agent.testing import AppTester
+
+pytestmark = pytest.mark.filterwarnings("error")
+Function = Callable[[Context], Awaitable[Any]]
+
+
+def running(handler: Callable[..., Any]) -> AppTester:
+    app = App()
+    app.task(name="task")(handler)
+    return AppTester(app)
+
+
+def transacting(function: Function) -> AppTester:
+    async def handler(ctx: Context) -> Any:
+        return await ctx.transaction("change", function, ctx)
+
+    return running(handler)
+
+
+async def next_in_value(ctx: Context) -> int:
+    number: int = await ctx.state.get("count", 0)
+    await ctx.state.put("count", number + 1)
+    return number
+
+
+async def next_in_log(ctx: Context) -> int:
+    number = await ctx.state.length("log")
+    await ctx.state.append("log", number)
+    return number
+
+
+async def next_in_keys(ctx: Context) -> int:
+    number = len(await ctx.state.keys("item/"))
+    await ctx.state.put(f"item/{await ctx.uuid()}", number)
+    return number
+
+
+async def next_in_files(ctx: Context) -> int:
+    async with ctx.workspace_path() as path:
+        number = len(list(path.iterdir()))
+        (path / str(await ctx.uuid())).touch()
+    return number
+
+
+async def next_in_nested(ctx: Context) -> int:
+    return await ctx.transaction("inner", next_in_value, ctx)
+
+
+@pytest.mark.parametrize("function", [next_in_value, next_in_log, next_in_keys, next_in_files, next_in_nested])
+async def test_concurrent_tasks_and_branches_each_get_another_number(function: Function) -> None:
+    async def handler(ctx: Context) -> list[int]:
+        return await asyncio.gather(*(ctx.transaction(name, function, ctx) for name in "abc"))
+
+    async with running(handler) as tester:
+        first, second = await asyncio.gather(tester.run("task", user="ann"), tester.run("task", user="ann"))
+    assert sorted(first + second) == list(range(6))
+
+
+def add_one(ctx: BlockingContext) -> None:
+    ctx.state.put("count", ctx.state.get("count", 0) + 1)
+    ctx.schedule("again", "task", every_s=3600)
+
+
+def add_and_fail_once(ctx: BlockingContext) -> None:
+    ctx.transaction("add", add_one, ctx)
+    if ctx.attempt == 1:
+        raise ConnectionError
+
+
+async def test_a_step_that_runs_again_does_not_repeat_its_transaction() -> None:
+    def handler(ctx: BlockingContext) -> list[int]:
+        before = ctx.state.get("count", 0)
+        ctx.step("tool", add_and_fail_once, ctx)
+        return [before, ctx.state.get("count")]
+
+    tester = running(handler)
+    with pytest.raises(ConnectionError):
+        await tester.run("task", user="ann", task_id="t")
+    assert list(tester.schedules("ann")) == ["again"]
+    assert await tester.run("task", user="ann", task_id="t") == [0, 1]
+
+
+async def change_and_raise(ctx: Context) -> None:
+    await next_in_value(ctx)
+    raise LookupError
+
+
+async def test_an_exception_stores_nothing() -> None:
+    tester = transacting(change_and_raise)
+    with pytest.raises(LookupError):
+        await tester.run("task", user="ann")
+    assert tester.state["ann"] == {}
+
+
+class Auditor:
+    """Sees half of a transfer in its first try."""
+
+    tester: AppTester
+
+    async def check(self, ctx: Context) -> None:
+        checking = await ctx.state.get("checking")
+        self.tester.state["ann"] = {"checking": 3, "savings": 7}
+        assert checking + await ctx.state.get("savings") == 10
+
+
+async def test_an_exception_from_an_inconsistent_view_only_makes_it_run_again() -> None:
+    auditor = Auditor()
+    auditor.tester = transacting(auditor.check)
+    auditor.tester.state["ann"] = {"checking": 5, "savings": 5}
+    await auditor.tester.run("task", user="ann")
+
+
+@pytest.mark.parametrize(
+    "action",
+    [
+        lambda ctx: ctx.step("send", print),
+        lambda ctx: ctx.sleep(1),
+        lambda ctx: ctx.submit("task"),
+        lambda ctx: ctx.signal(ctx.task_id, "stop"),
+    ],
+)
+async def test_an_action_inside_is_refused(action: Function) -> None:
+    with pytest.raises(InvalidRequest, match=r"transaction 'change' calls .* may run again"):
+        await transacting(action).run("task", user="ann")
+
+
+async def test_a_key_with_an_uncommitted_change_is_refused() -> None:
+    async def handler(ctx: Context) -> None:
+        await ctx.state.put("count", 5)
+        await ctx.transaction("next", next_in_value, ctx)
+
+    with pytest.raises(InvalidRequest, match="state key 'count', which the handler has changed"):
+        await running(handler).run("task", user="ann")
+
+
+async def test_the_handler_cannot_undo_its_own_transaction_with_an_older_value() -> None:
+    async def handler(ctx: Context) -> None:
+        count = await ctx.state.get("count", 0)
+        await ctx.transaction("next", next_in_value, ctx)
+        await ctx.state.put("count", count + 10)
+
+    with pytest.raises(StaleRead, match="'count'"):
+        await running(handler).run("task", user="ann")
+
+
+async def grow(ctx: Context) -> str:
+    text: str = await ctx.state.get("text", "") + "x" * 1_100_000
+    await ctx.state.put("text", text)
+    return text
+
+
+async def test_values_and_results_may_be_large() -> None:
+    tester = transacting(grow)
+    await tester.run("task", user="ann")
+    assert len(await tester.run("task", user="ann")) == 2_200_000

@@ -1,0 +1,1 @@
+"""What a task has read, written and done, from which ../conflicts.py and ../../transactions.py decide. Pure."""

@@ -1,0 +1,42 @@
+"""The journal entry that is stored in one write with a transaction's changes. Pure."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from worker_agent.runtime.replay.identity import digest
+from worker_agent.runtime.replay.records import PART, CallRecord
+from worker_agent.runtime.replay.state.seen import InnerRead
+
+_PREFIX = "transaction "
+
+
+class StoredTransaction(NamedTuple):
+    """Proves that a transaction has been stored, even if the attempt ended before its step was recorded."""
+
+    result: str
+    """JSON, or a reference to it."""
+    reads: dict[str, InnerRead | None]
+    """From `SeenValues.after_transaction`."""
+
+
+def entry_name(step_path: str) -> str:
+    """Return the name of a transaction's entry. It stays the same when a graph's node starts again in a later run."""
+    return _PREFIX + digest(step_path.rpartition(PART)[2])
+
+
+def decode_transaction(record: CallRecord) -> StoredTransaction:
+    """Return the content of such an entry."""
+    result, reads = json.loads(record.value)
+    return StoredTransaction(result, {key: InnerRead(*read) if read else None for key, read in reads.items()})
+
+
+def load_transaction_reads(recorded: Mapping[str, CallRecord]) -> dict[str, InnerRead | None]:
+    """Return what the transactions of earlier attempts have seen, given `Journal.values`."""
+    reads: dict[str, InnerRead | None] = {}
+    for name, record in recorded.items():
+        if name.startswith(_PREFIX):
+            reads |= decode_transaction(record).reads
+    return reads

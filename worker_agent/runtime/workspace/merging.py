@@ -1,0 +1,111 @@
+"""Merge a task's changes to its workspace with those that other tasks have committed meanwhile.
+
+The invariant: each file is like a state key, and opening the workspace reads them all. So a file that the task changes
+must still be as the task first saw it, or as it last committed it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from coordinator.features.blobs.reference import WORKSPACE_KEY
+from worker_agent.runtime.replay.calls import Replay
+from worker_agent.runtime.replay.changes import add_write
+from worker_agent.runtime.replay.state.seen import OwnRead
+from worker_agent.runtime.values.blobs import TaskBlobs
+from worker_agent.runtime.workspace import transfer
+from worker_agent.runtime.workspace.manifest import FileEntry, Manifest, changed_paths, find_conflict
+from worker_agent.runtime.workspace.threads import in_own_thread
+
+_Files = dict[str, FileEntry]
+_Difference = dict[str, FileEntry | None]
+"""None stands for a removal."""
+
+
+class _Edit(NamedTuple):
+    """The versions before and after a block."""
+
+    before: str
+    after: str
+    commits_passed: int
+
+
+class Edits:
+    """What the handler's own blocks have changed. It implements `FileMerger`."""
+
+    def __init__(self, replay: Replay, store: TaskBlobs) -> None:
+        self._replay = replay
+        self._commits = replay.commits
+        self._store = store
+        self._edits: list[_Edit] = []
+
+    @property
+    def uncommitted_version(self) -> str | None:
+        """The version that the last block has left, unless that has been committed."""
+        return self._edits[-1].after if WORKSPACE_KEY in self._commits.changes.writes else None
+
+    def add(self, before: str, after: str) -> None:
+        """Add a block's changes to those of the handler."""
+        add_write(self._commits.changes, WORKSPACE_KEY, after)
+        self._edits.append(_Edit(before, after, self._commits.passed))
+        self._replay.conflicts.verified.discard(WORKSPACE_KEY)
+
+    async def merge(self, reads: Sequence[OwnRead], current: str) -> str | None:
+        """See `FileMerger`."""
+        last_commit = self._commits.seen.last_commits.get(WORKSPACE_KEY, 0)
+        committed = [each for each in self._edits if each.commits_passed < last_commit]
+        origin = self._edits[len(committed)].before
+        last_edit = self._edits[-1]
+        views = [_View.of(read, committed) for read in reads]
+        if origin == current and all(view == _View(current, []) for view in views):
+            return None  # The common case: nobody else has committed.
+
+        theirs = await self._load(current)
+        ours = await self._load(last_edit.after)
+        base = await self._load(origin)
+        our_changes = await _difference(base.entries, ours.entries)
+        their_changes = await _difference(base.entries, theirs.entries)
+        for view in views:
+            their_changes |= await _difference(await self._files_of(view), theirs.entries)
+        path: str | None = await in_own_thread(find_conflict, our_changes, their_changes)
+        if path or origin == current:
+            return path
+        merged = await transfer.combine(self._store, _apply(theirs.entries, our_changes), [ours, theirs])
+        if self._edits[-1] is last_edit:  # Otherwise another branch has left a block, and this is called again.
+            add_write(self._commits.changes, WORKSPACE_KEY, merged)
+        return None
+
+    async def _files_of(self, view: _View) -> _Files:
+        files = (await self._load(view.version)).entries
+        for edit in view.edits:
+            before = await self._load(edit.before)
+            after = await self._load(edit.after)
+            files = _apply(files, await _difference(before.entries, after.entries))
+        return files
+
+    async def _load(self, version: str) -> Manifest:
+        return await transfer.load(self._store, version, [])
+
+
+class _View(NamedTuple):
+    """What a task expects the workspace to be: a version that it has read, and what it has committed since."""
+
+    version: str
+    edits: list[_Edit]
+
+    @classmethod
+    def of(cls, read: OwnRead, committed: Sequence[_Edit]) -> _View:
+        version = read.text or ""
+        edits = [each for each in committed if each.commits_passed >= read.commits_passed]
+        while edits and edits[0].before == version:
+            version = edits.pop(0).after
+        return cls(version, edits)
+
+
+async def _difference(old: _Files, new: _Files) -> _Difference:
+    return {path: new.get(path) for path in await in_own_thread(changed_paths, old, new)}
+
+
+def _apply(files: _Files, difference: _Difference) -> _Files:
+    return {path: entry for path, entry in (files | difference).items() if entry}
