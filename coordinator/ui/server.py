@@ -22,6 +22,7 @@ from coordinator.common.model.errors import CoordinatorError, TaskNotFound, Unau
 from coordinator.common.runtime.http.listener import PUBLIC_PORT, HttpListener
 from coordinator.common.runtime.http.server import STOP_TIMEOUT_S
 from coordinator.common.tls import attribution, audit
+from coordinator.common.web.assets import Assets
 from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.ui.cache import ReadCache, is_outage
 from coordinator.ui.pages import (
@@ -106,7 +107,7 @@ class _Dashboard:
         application.on_response_prepare.append(_add_headers)
         application.add_routes(
             [
-                web.static("/static", Path(__file__).with_name("static")),
+                web.get("/static/{name:.+}", Assets(Path(__file__).with_name("static")).respond),
                 web.get(self._plotly_url, self._send_plotly),
                 web.get("/login", self._show_login),
                 web.post("/login", self._sign_in),

@@ -1,11 +1,30 @@
-"""Group a page of a thread's events into the turns that a transcript shows. Pure."""
+"""Group a page of a thread's events into the turns that a transcript shows, and choose and name their steps. Pure."""
 
 from __future__ import annotations
 
+import json
+import re
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 
 from coordinator.api.records import ThreadEvent
+from coordinator.features.tasks.history import decode_value, shorten
+from coordinator.ui.waterfall import Row
+
+MESSAGE_CHARS_MAX = 20_000
+DETAIL_CHARS_MAX = 2_000
+"""For reasoning, and for a tool's arguments and result."""
+
+_LABELS = {
+    # A replay finds a step by its recorded name, so these are reworded only for display.
+    r".+\.call_tool:(.+)": r"Tool \1",
+    r"tool (.+)": r"Tool \1",
+    r".+__model\.request.*": "Model request",
+    r"ctx\.wait_for approval-\w+": "Wait for approval",
+    r"ctx\.(?:wait_for|select) (.+)": r"Wait for \1",
+    r"ctx\.(?:result|select)": "Wait for a child task",
+    r"ctx\.sleep": "Sleep",
+}
 
 
 @dataclass(slots=True)
@@ -34,6 +53,26 @@ class Turn:
         """The position of the rewind or reset that has superseded it, or 0."""
         return self.events[0].superseded_by
 
+    @property
+    def events_json(self) -> str:
+        """Its events, shortened, for conversation.js."""
+        return json.dumps([_shown_fields(each) for each in self.events], ensure_ascii=False)
+
+
+def _shown_fields(event: ThreadEvent) -> dict[str, object]:
+    fields = asdict(event)
+    if event.type != "approval":  # Whoever approves must see all of it.
+        fields["text"] = shorten(event.text, DETAIL_CHARS_MAX if event.type == "tool" else MESSAGE_CHARS_MAX)
+        fields["reasoning"] = shorten(event.reasoning, DETAIL_CHARS_MAX)
+        for call in fields["tool_calls"]:
+            call["arguments"] = shorten(call["arguments"], DETAIL_CHARS_MAX)
+    for attachment in fields["attachments"]:
+        del attachment["reference"]
+    shown = {name: value for name, value in fields.items() if value}
+    if event.value:
+        shown["value"] = decode_value(event.value)
+    return shown
+
 
 def group_turns(events: Sequence[ThreadEvent]) -> list[Turn]:
     """Return the turns in the order of their messages. The events of turns that ran side by side are sorted apart."""
@@ -42,3 +81,26 @@ def group_turns(events: Sequence[ThreadEvent]) -> list[Turn]:
         turn = turns.setdefault(event.turn_position, Turn(event.turn_position))
         turn.events.append(event)
     return [turns[position] for position in sorted(turns)]
+
+
+def notable_steps(rows: Sequence[Row]) -> list[Row]:
+    """Return the rows that say what the agent did. The task's page has the others too."""
+    hidden_roles = {"bookkeeping", "time", "read"}
+    if any(row.kind == "call" for row in rows):
+        hidden_roles.add("model")  # Such a step only wraps a call, whose own row has the tokens and the cost.
+    return [row for row in rows if row.index and row.role not in hidden_roles]
+
+
+def step_label(row: Row) -> str:
+    """Return a step's name for people, such as "Tool book_train"."""
+    if row.kind == "call":
+        return f"Model {row.name.removeprefix('chat ')}"
+    if row.kind == "child":
+        return f"Child task {row.name}"
+    for pattern, label in _LABELS.items():
+        match = re.fullmatch(pattern, row.name)
+        if match:
+            return match.expand(label)
+    if row.role == "work":  # The name of a framework's node already says what it is.
+        return row.name[:1].upper() + row.name[1:]
+    return f"{row.kind.capitalize()} {row.name}"

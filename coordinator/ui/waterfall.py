@@ -51,6 +51,8 @@ class Row:
     """Pairs the start of a wait with its end."""
     role: str = ""
     """What the author of a finished step has declared it to be, such as "effect" or "bookkeeping"."""
+    usage: str = ""
+    """A model call's tokens and cost."""
 
     @property
     def is_bookkeeping(self) -> bool:
@@ -110,6 +112,7 @@ def _call_row(row: Row, step: Step, chars_max: int) -> Row:
         kind="call",
         state="failed" if call.error else "",
         note=shorten(" · ".join(notes)),
+        usage=shorten(call_usage_text(call)),
         texts=[(shorten(label, 40), shorten(text, limit)) for label, text, limit in limited if text],
         is_cut=any(len(text) > limit for _, text, limit in limited),
     )

@@ -112,7 +112,7 @@ async def _load_ms(page: Page, path: str) -> float:
     await page.locator("#main").wait_for()
     load_ms = await page.evaluate("performance.getEntriesByName(location.href, 'resource')[0].responseEnd")
     assert await page.locator("#main:not(.stale)").count(), f"{path} is incomplete"
-    await page.goto("/static/logo.svg")  # Stops the page's polling.
+    await page.goto("/static/shared/logo.svg")  # Stops the page's polling.
     return float(load_ms)
 
 

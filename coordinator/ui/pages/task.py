@@ -20,6 +20,7 @@ from coordinator.features.tasks.history import LogLine, shorten
 from coordinator.features.tasks.router import TaskRouter
 from coordinator.ui.cache import REFRESH_S, SLOW_REFRESH_S
 from coordinator.ui.routing import Context, PageRoute, View
+from coordinator.ui.transcript import notable_steps
 from coordinator.ui.waterfall import Row, arrange, entry_row, time_axis
 
 T = TypeVar("T")
@@ -172,7 +173,7 @@ async def first_steps(router: TaskRouter, task_id: str, after_ms: int) -> FirstS
     if task.submitted_unix_ms > after_ms:
         return None
     rows = arrange(task, steps, {}, is_first=True, is_last=end == length)
-    shown = [replace(row, texts=()) for row in rows if row.index and not row.is_bookkeeping]
+    shown = [replace(row, texts=()) for row in notable_steps(rows)]
     return FirstSteps(shown, has_more=end < length)
 
 

@@ -1,4 +1,7 @@
-// Live updates, actions, charts and task output. The server renders all markup.
+// Live updates, actions, charts and task output. The server renders all markup, except for messages.
+import { readEvents } from "./shared/events.js";
+import { patch } from "./shared/patch.js";
+
 const FILE_BYTES_MAX = 700_000; // In Base64 and URL-encoded, it must fit a request of 1 MiB.
 const OUTPUT_CHARS_MAX = 500_000;
 const POLL_MS = 1000;
@@ -28,20 +31,6 @@ const main = $("#main");
 
 let isPaused = false;
 let latestRefresh = 0;
-
-/** Update a node in place, which preserves focus, selection, scrolling and what the user has typed. */
-function patch(node, wanted) {
-  if (node.isEqualNode(wanted)) return;
-  if (node.nodeName !== wanted.nodeName || !node.dataset || node.dataset.key !== wanted.dataset.key) {
-    return node.replaceWith(wanted);
-  }
-  if ("keep" in node.dataset && "keep" in wanted.dataset) return;
-  for (const name of node.getAttributeNames()) if (!wanted.hasAttribute(name)) node.removeAttribute(name);
-  for (const { name, value } of wanted.attributes) if (node.getAttribute(name) !== value) node.setAttribute(name, value);
-  const [old, fresh] = [[...node.childNodes], [...wanted.childNodes]];
-  fresh.forEach((child, index) => (old[index] ? patch(old[index], child) : node.append(child)));
-  old.slice(fresh.length).forEach((child) => child.remove());
-}
 
 async function refresh() {
   const number = ++latestRefresh;
@@ -73,6 +62,7 @@ function updateWidgets() {
   $("#live").textContent = { paused: "○ Paused", stale: "▲ Stale", live: "● Live" }[$("#live").dataset.state];
   followOutput();
   drawCharts();
+  if ($("[data-events]")) import("./turns.js").then(({ drawTurns }) => drawTurns());
 }
 
 // Charts
@@ -121,14 +111,9 @@ function openEvents(url) {
     const response = await send(url, { signal: stop.signal, redirect: "error" });
     if (!response.ok) return;
     events.dispatchEvent(new Event("open"));
-    const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-    for (let chunk, rest = ""; !(chunk = await reader.read()).done && !stop.signal.aborted; ) {
-      const blocks = (rest + chunk.value).split("\n\n");
-      rest = blocks.pop();
-      for (const block of blocks) {
-        const [, type = "message", data] = block.match(/^(?:event: (\w+)\n)?data: (.*)$/s);
-        events.dispatchEvent(new MessageEvent(type, { data }));
-      }
+    for await (const { type, data } of readEvents(response)) {
+      if (stop.signal.aborted) return;
+      events.dispatchEvent(new MessageEvent(type, { data }));
     }
   }
   const connect = () => stop.signal.aborted || read().catch(() => {}).then(() => setTimeout(connect, POLL_MS));
@@ -261,14 +246,7 @@ toast(sessionStorage.toast ?? "");
 delete sessionStorage.toast;
 signInFromLink();
 if (main) {
-  $("#theme").addEventListener("click", () => {
-    localStorage.theme = root.dataset.theme = root.dataset.theme === "dark" ? "light" : "dark";
-    drawCharts();
-  });
-  matchMedia("(prefers-color-scheme: dark)").addEventListener("change", (event) => {
-    root.dataset.theme = localStorage.theme ?? (event.matches ? "dark" : "light");
-    drawCharts();
-  });
+  addEventListener("themechange", drawCharts);
   $("#live").addEventListener("click", () => {
     isPaused = !isPaused;
     updateWidgets();

@@ -146,7 +146,7 @@ async def test_submit_stream_and_cancel(page: Page, errors: list[str]) -> None:
 
 
 async def test_talk_in_a_thread(page: Page) -> None:
-    """A chosen file survives live updates, and reaches the handler."""
+    """A chosen file survives live updates, and reaches the handler. Markup stays text, and steps unfold."""
     await page.goto("/users/threads?id=tia")
     form = card(page, "Post as the user")
     await form.get_by_label("Attachment").set_input_files({"name": "a.html", "mimeType": "", "buffer": b"\xff?>"})
@@ -154,8 +154,11 @@ async def test_talk_in_a_thread(page: Page) -> None:
         await form.get_by_label(label).fill(text)
     await page.wait_for_event("requestfinished", lambda request: request.method == "GET")
     await click(form, "Post")
-    await click(page, "Answer")
+    await click(page, "Approve")
     await expect(card(page, "Transcript")).to_contain_text(rf"{MARKUP} [b'\xff?>'] True")
+    await expect(card(page, "Transcript").locator("img")).to_have_count(0)
+    await card(page, "Transcript").get_by_text("succeeded").click()
+    await expect(page.get_by_role("link", name="Wait for go")).to_be_visible()
     await page.get_by_label("Confirm").check()
     await click(page, "Delete thread")
     await expect(card(page, "Threads")).to_contain_text("no threads")

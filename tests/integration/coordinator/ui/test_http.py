@@ -262,7 +262,7 @@ def test_a_thread_is_posted_to_answered_stopped_and_deleted(url: str, secret: st
     wait_for(path, "&lt;private&gt; plans")
     wait_for(f"{path}&q=PRIVATE", "at=1")
     wait_for(f"{opened}&q=absent", "No message has all")
-    wait_for(opened, "Wait ctx.wait_for go")
+    wait_for(opened, "Wait for go")
     wait_for(opened, "took")
     assert visitor.post("/actions/post-message", **message).ok
     wait_for(path, "needs an answer")

@@ -1,0 +1,219 @@
+// The view of one turn, for the chat page and the dashboard. Events have the form of GET /v1/threads/ID.
+import { icon } from "./icons.js";
+import { externalLink, markdown, verbatim } from "./markdown.js";
+import { html, nothing } from "./vendor/lit-html/lit-html.js";
+
+const PREVIEW_CHARS = 120;
+const DIRECTION_OVERRIDES = /[\u202a-\u202e\u2066-\u2069]/g;
+const CUT_OFF = { length: "The reply was cut off at its length limit.", content_filter: "A content filter cut off the reply." };
+
+/**
+ * Return the template for the events of one turn.
+ *
+ * `page.isOpen(approval)` says whether an approval waits, and `page.answer(approval, value)` answers it. Without that
+ * function, there are no buttons. `page.file(attachment)` and `page.message(event)` may replace the default views.
+ */
+export function turnView(events, page) {
+  return events.map((event) => eventView(event, events, page));
+}
+
+function eventView(event, events, page) {
+  switch (event.type) {
+    case "user":
+      return page.message?.(event) ?? userMessage(event, page);
+    case "notice":
+      return notice(event, page);
+    case "assistant":
+    case "draft":
+      return event.is_notice ? notice(event, page) : reply(event, events, page);
+    case "tool":
+      return resultWithoutCall(event, events);
+    case "approval":
+      return question(event, events, page);
+    case "waiting":
+      return remark(event.text);
+    case "heard":
+      return remark(`Interrupted. The caller heard: ${event.text || "nothing"}`);
+    case "end":
+      return ending(event);
+    case "summary":
+      return fold("Summary of the earlier turns", markdown(event.text ?? ""));
+    case "rewind":
+      return remark(`Rewound.${event.tool_names?.length ? ` These tools had run: ${event.tool_names.join(", ")}.` : ""}`);
+    case "reset":
+      return remark("The conversation starts anew.");
+    default:
+      return nothing;
+  }
+}
+
+export function userMessage(event, page) {
+  return html`<div class="from-user" role="group" aria-label="User">
+    ${files(event, page)} ${event.text ? html`<div class="bubble">${verbatim(event.text)}</div>` : nothing}
+  </div>`;
+}
+
+function after(event, events) {
+  return events.filter((each) => each.position > event.position);
+}
+
+function callIds(events, type) {
+  const calls = events.filter((each) => each.type === type).flatMap((each) => each.tool_calls ?? []);
+  return calls.map((call) => call.id);
+}
+
+function reply(event, events, page) {
+  const later = after(event, events);
+  // A call that needs an approval is shown with that.
+  const asked = callIds(later, "approval");
+  const calls = (event.tool_calls ?? []).filter((call) => !asked.includes(call.id));
+  return html`
+    ${event.reasoning ? fold("Reasoning", markdown(event.reasoning)) : nothing}
+    ${event.text ? html`<div class="reply" role="group" aria-label="Assistant">${markdown(event.text)}</div>` : nothing}
+    ${files(event, page)} ${calls.map((call) => toolCall(call, later))}
+  `;
+}
+
+/** A notice may quote a stranger, and Markdown could disguise a link. */
+function notice(event, page) {
+  return html`<div class="announcement" role="note">${icon("bell")}${verbatim(event.text ?? "")}</div>
+    ${files(event, page)}`;
+}
+
+function remark(text) {
+  return html`<p class="remark">${text}</p>`;
+}
+
+function fold(summary, content) {
+  return html`<details class="fold"><summary>${summary}${icon("chevron")}</summary><div>${content}</div></details>`;
+}
+
+function ending(event) {
+  if (event.state === "succeeded") return CUT_OFF[event.finish_reason] ? remark(CUT_OFF[event.finish_reason]) : nothing;
+  if (event.error_code === "withdrawn") return nothing; // Its approval says so.
+  if (event.error_code === "cancelled") return remark("Stopped.");
+  return html`<p class="failure">${event.text || event.state}</p>`;
+}
+
+// Files
+
+function files(event, page) {
+  if (!event.attachments?.length) return nothing;
+  return html`<div class="files">${event.attachments.map(page.file ?? fileName)}</div>`;
+}
+
+/** Name a file. One on another host is a link, and is never loaded. */
+export function fileName({ filename, media_type, url }) {
+  return html`<span class="file">${icon("file")}${externalLink(url ?? "", filename || url || media_type)}</span>`;
+}
+
+// Tools
+
+/** Turn "book_train" into "Book train". */
+function inWords(name = "") {
+  const words = name.replaceAll(/[_-]+/g, " ").trim();
+  return words.charAt(0).toUpperCase() + words.slice(1);
+}
+
+/** Return a call's arguments as pairs of a name and a text. What cannot be parsed exactly stays as it is. */
+function argumentsOf(call) {
+  const exactly = (key, value) => {
+    if (typeof value === "number" && Math.abs(value) > Number.MAX_SAFE_INTEGER) throw new RangeError();
+    return value;
+  };
+  try {
+    const values = JSON.parse(call.arguments || "{}", exactly);
+    if (typeof values !== "object") throw new TypeError();
+    return Object.entries(values).map(([name, value]) => [name, typeof value === "string" ? value : JSON.stringify(value)]);
+  } catch {
+    return [["arguments", call.arguments]];
+  }
+}
+
+/** Reveal the characters that could make an address or a command read as another. */
+function inTrueOrder(text) {
+  return text.replaceAll(DIRECTION_OVERRIDES, (each) => `\\u${each.charCodeAt(0).toString(16)}`);
+}
+
+function fields(pairs) {
+  if (!pairs.length) return nothing;
+  return html`<dl>${pairs.map(([name, text]) => html`<dt>${inWords(name)}</dt><dd>${inTrueOrder(text)}</dd>`)}</dl>`;
+}
+
+function toolCall(call, later) {
+  const result = later.find((each) => each.type === "tool" && each.tool_call_id === call.id);
+  const pairs = argumentsOf(call);
+  const preview = pairs.map(([, text]) => text).join(", ").slice(0, PREVIEW_CHARS);
+  let state = "more";
+  if (result) {
+    state = result.is_error ? "close" : "check";
+    pairs.push([result.is_error ? "error" : "result", result.text ?? ""]);
+  }
+  return fold(html`${icon(state)}<b>${inWords(call.name)}</b><span class="preview">${preview}</span>`, fields(pairs));
+}
+
+/** A result is shown with its call, unless that is on an earlier page. */
+function resultWithoutCall(event, events) {
+  const shown = [...callIds(events, "assistant"), ...callIds(events, "approval")];
+  if (shown.includes(event.tool_call_id)) return nothing;
+  return fold("Result of a tool", verbatim(event.text ?? ""));
+}
+
+// Approvals
+
+/** Return the approvals of one wait. `ctx.select` stores one for each of its signals, in a row and with one prompt. */
+function alternativesOf(approval, events) {
+  if (approval.tool_calls?.length) return [approval];
+  const isAlternative = (each) => each?.type === "approval" && !each.tool_calls?.length && each.text === approval.text;
+  let first = events.indexOf(approval);
+  let last = first;
+  while (isAlternative(events[first - 1])) first -= 1;
+  while (isAlternative(events[last + 1])) last += 1;
+  return events.slice(first, last + 1);
+}
+
+function question(approval, events, page) {
+  const choices = alternativesOf(approval, events);
+  if (choices[0] !== approval) return nothing;
+  const calls = approval.tool_calls ?? [];
+  const prompt = approval.text || (calls.length || choices.length > 1 ? "" : `${inWords(approval.signal)}?`);
+  const subject = html`
+    ${prompt ? verbatim(inTrueOrder(prompt)) : nothing}
+    ${calls.map((call) => html`<b>${inWords(call.name)}</b>${fields(argumentsOf(call))}`)}
+  `;
+  if (!choices.every(page.isOpen)) {
+    const preview = prompt.slice(0, PREVIEW_CHARS) || calls.map((call) => inWords(call.name)).join(", ");
+    const summary = html`${icon("shield")}<b>${outcome(choices, events)}</b><span class="preview">${preview}</span>`;
+    return [fold(summary, subject), calls.map((call) => toolCall(call, after(approval, events)))];
+  }
+  return html`<div class="question" role="group" aria-label="Approval">
+    <p class="asks">${icon("shield")}Waiting for an answer</p>
+    ${subject} ${page.answer ? html`<div class="buttons">${answerButtons(choices, page)}</div>` : nothing}
+  </div>`;
+}
+
+function answerButtons(choices, page) {
+  const button = (label, approval, value, style = "") => {
+    // The second click of a double click could land on the next question.
+    const onClick = (event) => event.detail < 2 && page.answer(approval, value);
+    return html`<button type="button" class=${style} @click=${onClick}>${label}</button>`;
+  };
+  const [first] = choices;
+  if (first.is_front_end_call) return remark("The page that sent the message must run this.");
+  if (first.takes_code) return remark("Send the code as your next message.");
+  if (choices.length > 1) return choices.map((each) => button(inWords(each.signal), each, true));
+  return [button("Approve", first, true, "primary"), button("Deny", first, false)];
+}
+
+function outcome(choices, events) {
+  for (const choice of choices) {
+    // A second answer corrects the first.
+    const answer = events.findLast((each) => each.type === "answer" && each.approval_id === choice.id);
+    if (answer?.is_withdrawn) return "Withdrawn by a later message";
+    if (answer?.value === undefined) continue;
+    if (answer.value === false) return "Denied";
+    if (answer.value !== true) return `Answered ${JSON.stringify(answer.value)}`;
+    return choices.length > 1 ? `Chose ${inWords(choice.signal)}` : "Approved";
+  }
+  return "Closed";
+}
