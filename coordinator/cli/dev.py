@@ -23,6 +23,8 @@ from coordinator.common.console.session import Session, pass_session
 from coordinator.common.console.table import paragraph
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.extras import check_extra
+from coordinator.common.model.options import DAY_S
+from coordinator.common.model.scope import Scope
 from coordinator.common.rpc.locator import quickstart_config
 from coordinator.common.runtime.sources import DATA_FILES_VARIABLE, TERMINAL_VARIABLE
 from coordinator.dev import check, quickstart
@@ -40,8 +42,10 @@ from coordinator.dev.stand_in import running_stand_in
 from coordinator.dev.terminal import Terminal
 from coordinator.features.auth.tokens.sign_in import sign_in_link
 from coordinator.features.quotas.policy import describe_user_budget
+from coordinator.features.threads.links import create_link, offered_tasks
 
 DASHBOARD_PORT = 7100
+CHAT_LINK_TTL_S = 7 * DAY_S
 KEYS_MIN = 1_000
 """With fewer keys, sampling error alone could fail the balance check."""
 
@@ -93,6 +97,8 @@ def dev(
     keys: Path | None,
 ) -> int:
     """Run a cluster on this machine until Ctrl-C.
+
+    Prints links that sign you in to the chat page and the dashboard.
 
     Shows what the app's handlers print, log and raise. Saving one of its Python files reloads it, and keeps all state
     and waiting tasks. After a broken edit, the old code goes on serving.
@@ -283,14 +289,16 @@ def _summary(
     stand_in_url: str,
 ) -> str:
     instance = cluster.client().tasks.catalog().instances[worker_ids[0]]
-    gateway = f"{'https' if instance.gateway_tls else 'http'}://{instance.gateway_address}/v1/tasks"
+    gateway = f"{'https' if instance.gateway_tls else 'http'}://{instance.gateway_address}"
+    chat_link = _chat_link(cluster, gateway, tasks) if instance.gateway_address else ""
     examples = [*example_commands(tasks), "scale status" if cluster.config.scaling.pools else "status"]
     command = _clusterctl(cluster)
     user_limits = cluster.client().quotas.usage().accounts[0].limits
     return join_lines(
         f"The cluster is running {app} (tasks: {', '.join(tasks)}).",
+        *([f"  chat       {chat_link} (signs you in as ann)"] if chat_link else []),
         "  dashboard  starting; its sign-in link follows",
-        *([f"  gateway    {gateway}"] if instance.gateway_address else []),
+        *([f"  gateway    {gateway}/v1/tasks"] if instance.gateway_address else []),
         *([f"  Consul     {consul.ui_url}"] if consul else []),
         *([f"  models     {stand_in_url} (a stand-in, which only repeats what it is told)"] if stand_in_url else []),
         f"  budget     {describe_user_budget(user_limits)}",
@@ -300,6 +308,17 @@ def _summary(
         "",
         "Saving a file reloads the app. Ctrl-C stops everything.",
     )
+
+
+def _chat_link(cluster: LocalCluster, gateway_url: str, tasks: Schemas) -> str:
+    """Return a link to the chat page, or "" if no task of the app takes a message."""
+    client = cluster.client()
+    catalog = client.tasks.catalog()
+    offered = offered_tasks(catalog, Scope(tasks=frozenset(tasks)))
+    if not offered:
+        return ""
+    in_threads = [name for name in offered if catalog.tasks[name].is_serial_in_thread]
+    return create_link(client.tokens, gateway_url, user="ann", tasks=in_threads or offered, ttl_s=CHAT_LINK_TTL_S).url
 
 
 def _clusterctl(cluster: LocalCluster) -> str:

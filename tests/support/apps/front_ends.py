@@ -7,7 +7,7 @@ from uuid import uuid4
 
 from tests.support.apps.threads import app
 from tests.support.servers.visits import visit
-from worker_agent import Context, FrontEnd, Step
+from worker_agent import Context, File, FrontEnd, Step
 from worker_agent.sdk.adapter import Adapter
 from worker_agent.sdk.threads import ToolCall
 
@@ -78,3 +78,13 @@ async def pause(ctx: Context, message: str) -> None:
     await ctx.emit("before")
     await ctx.wait_for("go")
     await ctx.emit(" after")
+
+
+@app.task(serial="thread")
+async def send_back(ctx: Context, message: str) -> None:
+    """Return the message's files, and quote its text."""
+    assert ctx.thread
+    attachments = await ctx.thread.attachments()
+    files = [File(await ctx.thread.download(each), each.media_type, each.filename) for each in attachments]
+    await ctx.thread.say("", files)
+    await ctx.thread.say(message, is_notice=True)

@@ -96,6 +96,7 @@ nav:
           - calling/tasks.md
           - calling/client.md
           - calling/http.md
+          - calling/chat-page.md
           - calling/front-ends.md
           - calling/chat-clients.md
           - calling/mcp.md

@@ -26,6 +26,7 @@ from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
 from worker_agent.tasks.executor.executor import Executor
 from worker_agent.tasks.gateway.calls.sockets import CallSockets
+from worker_agent.tasks.gateway.chat_page.routes import ChatPageRoutes
 from worker_agent.tasks.gateway.completions import ChatRoutes
 from worker_agent.tasks.gateway.connections import ConnectionRoutes
 from worker_agent.tasks.gateway.cors import allow_origins
@@ -84,6 +85,7 @@ class Gateway:
         application.add_routes(secret_routes(threads))
         application.add_routes(ConnectionRoutes(cluster.task_router, self._routes).table())
         application.add_routes(ChatRoutes(self._routes, clock).table())
+        application.add_routes(ChatPageRoutes(self._routes).table())
         application.add_routes(McpRoutes(self._routes, settings.gateway_origins).table())
         application.on_response_prepare.append(self._add_headers)
         allow_origins(application, settings.gateway_origins)
@@ -147,7 +149,8 @@ class Gateway:
         return json_response(body, 200 if status in ("healthy", "degraded") else 503)
 
     async def _add_headers(self, request: web.Request, response: web.StreamResponse) -> None:
-        response.headers.update({"Cache-Control": "no-store", "X-Instance-Id": self._settings.id})
+        response.headers.setdefault("Cache-Control", "no-store")
+        response.headers["X-Instance-Id"] = self._settings.id
         if self._is_leaving and not isinstance(response, web.WebSocketResponse):
             response.force_close()
             response.headers["Connection"] = "close"

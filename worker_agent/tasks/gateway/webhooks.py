@@ -88,6 +88,8 @@ class WebhookRoutes:
         if request.method == "GET" and request.headers.get("Upgrade", "").lower() == "websocket":
             return await self._take_call(path, request)
         if request.method != "POST":
+            if request.match_info.http_exception is None:  # A webhook at /chat shares its path with the page.
+                return await handler(request)
             raise web.HTTPMethodNotAllowed(request.method, ["POST"])
         return await self._receive(path, request)
 

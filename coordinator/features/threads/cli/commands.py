@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from itertools import chain
 
 import click
 
 from coordinator.api.records import ThreadEvent
-from coordinator.common.console.formatting import age
-from coordinator.common.console.output import join_lines
+from coordinator.common.console.formatting import age, duration
+from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
 from coordinator.common.console.table import Column, table
+from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.model.scope import Scope
+from coordinator.features.auth.tokens.cli.commands import parse_ttl_s
+from coordinator.features.auth.tokens.client import TokensClient
+from coordinator.features.tasks.client import TasksClient
 from coordinator.features.tasks.waits import parse_value
 from coordinator.features.threads.client import ThreadsClient
 from coordinator.features.threads.formatting import activity, event_text, match_text
+from coordinator.features.threads.links import create_link, find_gateway, offered_tasks
 from coordinator.features.threads.search import MATCHES_DEFAULT, MATCHES_MAX
 
 _user_option = click.option("--user", required=True, help="The user that the threads belong to.")
@@ -22,6 +29,48 @@ _user_option = click.option("--user", required=True, help="The user that the thr
 @click.group(cls=Group)
 def threads() -> None:
     """Read and manage a user's conversations. `clusterctl chat` posts to one."""
+
+
+@threads.command()
+@_user_option
+@click.option(
+    "--task",
+    "wanted",
+    metavar="NAME",
+    multiple=True,
+    help='A task to talk to. May be repeated (default: all with serial="thread").',
+)
+@click.option("--url", metavar="URL", help="Where browsers reach the gateway (default: a worker's own address).")
+@click.option("--ttl", metavar="DURATION", default="30d", show_default=True, help="How long the link works.")
+@pass_session
+def link(session: Session, user: str, wanted: Sequence[str], url: str | None, ttl: str) -> None:
+    """Print a link that signs a user in to the chat page.
+
+    The link holds a new token for this user and these tasks, so send it as you would a password. It works on any number
+    of devices, until it expires or you revoke it.
+
+    \b
+    Examples:
+      clusterctl threads link --user ann
+      clusterctl threads link --user ann --task support --url https://agent.example.com
+    """
+    ttl_s = parse_ttl_s(ttl)
+    if url and not url.startswith(("https://", "http://")):
+        raise click.BadParameter(f"{url!r} is not a URL; use one like https://agent.example.com", param_hint="--url")
+    catalog = session.client(TasksClient).catalog()
+    tasks = offered_tasks(catalog, Scope.parse(user, wanted or None))
+    for name in wanted:
+        if name not in tasks:
+            raise InvalidRequest(f"there is no task {name!r} that needs only a message; see `clusterctl tasks catalog`")
+    if not tasks:
+        raise InvalidRequest(
+            'no task has serial="thread" and needs only a message; add one, or name another with --task'
+        )
+    gateway_url = url or find_gateway(catalog)
+    created = create_link(session.client(TokensClient), gateway_url, user=user, tasks=tasks, ttl_s=ttl_s)
+    session.show(created._asdict(), lambda: created.url)
+    if session.output == "table":
+        echo(f"It works for {duration(ttl_s)}, or until `clusterctl tokens revoke {created.token_name}`.", err=True)
 
 
 @threads.command("list")

@@ -67,6 +67,25 @@ def finish(user: User, posted: Any) -> Any:
     return user.request("GET", f"/v1/tasks/{posted['turn']}?wait_s=45").json()
 
 
+def test_a_link_opens_the_chat_page(chats: Chats) -> None:
+    """Its token reaches only its user's conversations, and the page's route serves only the page's files."""
+    command = ("--config", str(chats.cluster.config_path), "threads", "link", "--user", "lena")
+    url, _, token = run_clusterctl(*command).stdout.strip().partition("#token=")
+    assert url == f"{chats.url()}/chat"
+    user = User(chats, "lena", token)
+    page = user.request("GET", "/chat")
+    assert "default-src 'none'" in page.headers["Content-Security-Policy"]
+    assert user.request("GET", "/chat", headers={"If-None-Match": page.headers["ETag"]}).status_code == 304
+    assert user.request("GET", "/chat/static/shared/markdown.js").ok
+    assert user.request("GET", "/chat/static/..%2Froutes.py").status_code == 404
+
+    assert "echo" in user.request("GET", "/chat/session").json()["tasks"]
+    assert user.request("GET", "/v1/threads?user=bob").status_code == 403
+    assert user.request("POST", "/v1/tasks/heartbeat", json={"text": "hi"}).status_code == 403
+    assert User(chats, "", chats.service_token).request("GET", "/chat/session").status_code == 403
+    assert "needs only a message" in run_clusterctl(*command, "--task", "heartbeat").stderr
+
+
 def test_a_long_thread_is_summarized_in_the_background(chats: Chats, monkeypatch: pytest.MonkeyPatch) -> None:
     """The user's token does not list the summary task, and no user can start it."""
     monkeypatch.setattr(chats.model, "choose", lambda _: ("long", "Noted."))

@@ -68,7 +68,7 @@ def create(session: Session, /, name: str, role: str, ttl: str, **scope: Any) ->
       clusterctl tokens create anns-phone --user ann
       clusterctl tokens create monitor --role reader --ttl 12h
     """
-    ttl_s = _parse_ttl_s(ttl)
+    ttl_s = parse_ttl_s(ttl)
     secret = session.client(TokensClient).create(name, role=role, ttl_s=ttl_s, **scope)
     session.show({"name": name, "role": role, "ttl_s": ttl_s, "secret": secret}, lambda: secret)
     if session.output == "table":
@@ -92,7 +92,7 @@ def mint(session: Session, /, user: str, ttl: str, **scope: Any) -> None:
     Examples:
       clusterctl tokens mint ann --task chat < website.token
     """
-    ttl_s, stdin = _parse_ttl_s(ttl), sys.stdin
+    ttl_s, stdin = parse_ttl_s(ttl), sys.stdin
     secret = click.prompt("Service token", hide_input=True, err=True) if stdin.isatty() else stdin.readline()
     token = mint_user_token(secret.strip(), user, ttl_s=ttl_s, **scope)
     session.show({"user": user, "ttl_s": ttl_s, "token": token}, lambda: token)
@@ -137,7 +137,8 @@ def revoke(session: Session, name: str) -> None:
     session.show({}, lambda: f"Token {name} revoked.")
 
 
-def _parse_ttl_s(ttl: str) -> float:
+def parse_ttl_s(ttl: str) -> float:
+    """Return the seconds of the option --ttl. Raises click.BadParameter."""
     if (ttl_s := parse_duration_s(ttl)) is None:
         raise click.BadParameter(f'{ttl!r} is not a duration; use "90s", "2h30m" or "30d"', param_hint="--ttl")
     return ttl_s

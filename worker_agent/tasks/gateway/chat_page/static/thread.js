@@ -1,0 +1,231 @@
+// One thread: following it, and everything that the user can do to it. Any gateway can continue from a position, and
+// every change is safe to repeat, so a failover needs nothing but retries.
+import { encodeFile, loadFile } from "./files.js";
+import { pause } from "./gateway.js";
+import { Transcript } from "./transcript.js";
+
+/** `crypto.randomUUID` exists only with HTTPS or on localhost. */
+export function newId() {
+  return Array.from(crypto.getRandomValues(new Uint8Array(8)), (byte) => byte.toString(16).padStart(2, "0")).join("");
+}
+
+export class Thread {
+  transcript = new Transcript();
+  /** Its title, task and so on, once it exists. */
+  head = null;
+  isLoaded = false;
+  isReconnecting = false;
+  /** The files for the next message. */
+  files = [];
+  /** The messages that the user has sent, and that are not in the transcript yet. */
+  outbox = [];
+  /** The position and the new text of the message that is being edited. */
+  editing = null;
+  error = "";
+
+  #chat;
+  #path;
+  #following = null;
+  #posting = Promise.resolve();
+  #underWay = new Set();
+
+  constructor(chat, id) {
+    this.id = id;
+    this.#chat = chat;
+    this.#path = `v1/threads/${encodeURIComponent(id)}`;
+  }
+
+  /** What the user has typed and not sent. It survives a reload. */
+  get typed() {
+    return sessionStorage.getItem(`typed/${this.#chat.user}/${this.id}`) ?? "";
+  }
+
+  set typed(text) {
+    sessionStorage.setItem(`typed/${this.#chat.user}/${this.id}`, text);
+  }
+
+  get #task() {
+    return this.head?.task || this.#chat.task;
+  }
+
+  // Reading
+
+  /** Keep the transcript current until `unfollow`. */
+  async follow() {
+    this.unfollow();
+    this.#following = new AbortController();
+    const { signal } = this.#following;
+    while (!signal.aborted) {
+      try {
+        if (!this.isLoaded) await this.#load(signal);
+        await this.#readStream(signal);
+      } catch (error) {
+        if (error.status === 400) return this.#chat.forget(this); // The address has an invalid id.
+      }
+      if (signal.aborted) return;
+      this.isReconnecting = true;
+      this.#chat.onChange();
+      await pause();
+    }
+  }
+
+  unfollow() {
+    this.#following?.abort();
+  }
+
+  async #load(signal) {
+    const page = await this.#chat.gateway.call("GET", `${this.#path}?view=visible`).catch((error) => {
+      if (error.status !== 404) throw error;
+    });
+    signal.throwIfAborted();
+    this.transcript = new Transcript(page);
+    this.head = page?.thread;
+    this.isLoaded = true;
+  }
+
+  async #readStream(signal) {
+    const path = `${this.#path}/events?after=${this.transcript.position}`;
+    for await (const { type, data } of this.#chat.gateway.follow(path, signal)) {
+      if (type === "error") {
+        if (JSON.parse(data).code === "Refused") this.#chat.forget(this); // It has been deleted.
+        return;
+      }
+      this.isReconnecting = false;
+      if (data) {
+        const event = JSON.parse(data);
+        this.transcript.add(event);
+        this.#chat.noteEvent(this, event);
+      }
+      this.#tidyOutbox();
+      this.#chat.onChange();
+    }
+  }
+
+  loadEarlier() {
+    return this.#act("load", async () => {
+      this.transcript.addEarlier(await this.#call("GET", `?view=visible&before=${this.transcript.events[0].position}`));
+    });
+  }
+
+  // Writing
+
+  attach(added) {
+    const files = [...this.files, ...added];
+    const bytes = files.reduce((sum, file) => sum + file.size, 0);
+    const { attachments_max, attachment_bytes_max } = this.#chat.session;
+    if (files.length > attachments_max || bytes > attachment_bytes_max) {
+      this.error = `A message can have up to ${attachments_max} files, of ${attachment_bytes_max >> 20} MB together.`;
+    } else {
+      this.error = "";
+      this.files = files;
+    }
+    this.#chat.onChange();
+  }
+
+  get canSend() {
+    return Boolean(this.typed.trim() || this.files.length);
+  }
+
+  send() {
+    if (!this.canSend) return;
+    const message = { id: newId(), text: this.typed.trimEnd(), files: this.files, position: Infinity };
+    this.typed = "";
+    this.files = [];
+    this.error = "";
+    this.outbox.push(message);
+    // One at a time, so that retries cannot change their order.
+    this.#posting = this.#posting.then(() => this.#post(message));
+  }
+
+  async #post(message) {
+    try {
+      const attachments = await Promise.all(message.files.map(encodeFile));
+      const posted = await this.#call("POST", "/messages", { task: this.#task, id: message.id, text: message.text, attachments });
+      message.position = posted.position;
+      this.#tidyOutbox();
+    } catch (error) {
+      this.outbox = this.outbox.filter((each) => each !== message);
+      this.typed = [message.text, this.typed].filter(Boolean).join("\n\n");
+      this.files = [...message.files, ...this.files];
+      this.error = `Not sent: ${error.message}`;
+    }
+    this.#chat.onChange();
+  }
+
+  get hasUnsent() {
+    return this.outbox.some((each) => each.position === Infinity);
+  }
+
+  /** The stream and the response to the post can arrive in either order. */
+  #tidyOutbox() {
+    const { events, position } = this.transcript;
+    const hasArrived = (message) => message.position <= position || events.some((each) => each.id === message.id);
+    this.outbox = this.outbox.filter((each) => !hasArrived(each));
+  }
+
+  /** Replace a message with the edited text, and keep its files. */
+  saveEdit(message) {
+    const { text } = this.editing;
+    const edit = { task: this.#task, id: newId(), text, replaces: message.position, seen: this.transcript.position };
+    const postedAgain = async (each) => (each.url.startsWith("/") ? encodeFile(await loadFile(this.#chat.gateway, each)) : each);
+    return this.#act("rewind", async () => {
+      const attachments = await Promise.all((message.attachments ?? []).map(postedAgain));
+      await this.#call("POST", "/messages", { ...edit, attachments });
+      this.editing = null;
+    });
+  }
+
+  regenerate(position) {
+    const request = { task: this.#task, position, seen: this.transcript.position };
+    return this.#act("rewind", () => this.#call("POST", "/regenerate", request));
+  }
+
+  answer(approval, value) {
+    return this.#act(approval.id, async () => {
+      await this.#call("POST", `/approvals/${encodeURIComponent(approval.id)}`, value).catch((error) => {
+        // An earlier try may have closed it. The transcript shows which answer has counted.
+        if (error.status !== 409) throw error;
+      });
+    });
+  }
+
+  stop() {
+    // Naming the turns keeps a late retry from stopping a newer one. The last goes first, or it would start.
+    const turns = [...this.transcript.unfinished.keys()].reverse();
+    return this.#act("stop", async () => {
+      for (const turn of turns) await this.#call("POST", `/stop?turn=${encodeURIComponent(turn)}`);
+    });
+  }
+
+  rename(title) {
+    return this.#act("rename", async () => {
+      this.head = await this.#call("PATCH", "", { title });
+      await this.#chat.refreshList();
+    });
+  }
+
+  delete() {
+    return this.#act("delete", async () => {
+      await this.#call("DELETE", "");
+      this.#chat.forget(this);
+    });
+  }
+
+  #call(method, path, value) {
+    return this.#chat.gateway.callWithRetries(method, this.#path + path, value);
+  }
+
+  /** Run an action unless one of its kind is under way, and show its error. */
+  async #act(kind, action) {
+    if (this.#underWay.has(kind)) return;
+    this.#underWay.add(kind);
+    this.error = "";
+    try {
+      await action();
+    } catch (error) {
+      this.error = error.message;
+    }
+    this.#underWay.delete(kind);
+    this.#chat.onChange();
+  }
+}

@@ -1,0 +1,90 @@
+// What the page knows of one thread: the pages that it has read, and the events since. It does no I/O.
+
+const NOT_SHOWN = ["rewind", "reset", "summary"];
+
+export class Transcript {
+  /** The position of the last event received. */
+  position = 0;
+  hasEarlier = false;
+  /** The visible events, oldest first. */
+  events = [];
+  /** The open approvals, which may be older than all of `events`. */
+  approvals = [];
+  /** The positions of the unfinished turns, by their ids. */
+  unfinished = new Map();
+  /** Drafts and notices about a wait, which the thread does not store. */
+  #provisional = [];
+
+  /** Start from a thread's last page. A thread that does not exist yet has none. */
+  constructor(page) {
+    if (!page) return;
+    this.position = page.thread.length;
+    this.approvals = page.approvals;
+    this.unfinished = new Map(page.thread.turns.map((turn) => [turn.id, turn.position]));
+    this.addEarlier(page);
+  }
+
+  addEarlier(page) {
+    const first = this.events[0]?.position ?? Infinity;
+    this.events = [...page.events.filter((each) => each.position < first), ...this.events];
+    this.hasEarlier = page.has_more;
+  }
+
+  /** Take the next event of the stream. */
+  add(event) {
+    this.position = event.position ?? this.position;
+    const isOfOtherTurn = (each) => each.turn !== event.turn;
+    if (event.type === "end") {
+      this.unfinished.delete(event.turn);
+      this.approvals = this.approvals.filter(isOfOtherTurn);
+      this.#provisional = this.#provisional.filter(isOfOtherTurn);
+    }
+    if (event.superseded_by) return;
+    this.#provisional = this.#provisional.filter((each) => each.type !== "waiting" || isOfOtherTurn(each));
+    if (!event.position) return this.#addProvisional(event);
+
+    this.#provisional = this.#provisional.filter((each) => each.id !== event.id);
+    this.events.push(event);
+    if (event.type === "user") this.unfinished.set(event.turn, event.position);
+    if (event.type === "approval") this.approvals.push(event);
+    if (event.type === "answer") this.approvals = this.approvals.filter((each) => each.id !== event.approval_id);
+    if (event.type === "rewind" || event.type === "reset") this.#supersede(event.covers);
+  }
+
+  #addProvisional(event) {
+    const draft = this.#provisional.find((each) => each.type === "draft" && each.id === event.id);
+    if (!draft) return this.#provisional.push(event);
+    for (const part of ["text", "reasoning"]) {
+      const earlier = event.is_reset ? "" : (draft[part] ?? "");
+      draft[part] = earlier + (event[part] ?? "");
+    }
+  }
+
+  #supersede({ start, end, kept }) {
+    const stays = (position) => position < start || position >= end || kept.includes(position);
+    this.events = this.events.filter((each) => stays(each.position));
+    this.approvals = this.approvals.filter((each) => stays(each.position));
+    this.unfinished = new Map([...this.unfinished].filter(([, position]) => stays(position)));
+    if (start <= 1) this.hasEarlier = false;
+  }
+
+  /** Return the turns in the order of their messages. A message that the agent has sent by itself is one too. */
+  turns() {
+    const turns = new Map();
+    const turnAt = (position) => {
+      if (!turns.has(position)) turns.set(position, { position, events: [], isUnfinished: false, isWorking: false });
+      return turns.get(position);
+    };
+    const olderApprovals = this.approvals.filter((each) => each.position < this.events[0]?.position);
+    for (const event of [...olderApprovals, ...this.events]) {
+      if (!NOT_SHOWN.includes(event.type)) turnAt(event.turn_position ?? event.position).events.push(event);
+    }
+    for (const [id, position] of this.unfinished) {
+      const turn = turnAt(position);
+      turn.events.push(...this.#provisional.filter((each) => each.turn === id));
+      turn.isUnfinished = true;
+      turn.isWorking = !this.approvals.some((each) => each.turn === id);
+    }
+    return [...turns.values()].sort((a, b) => a.position - b.position);
+  }
+}
