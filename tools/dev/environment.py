@@ -163,7 +163,7 @@ def install(root: Path, environment: Path, develop: bool) -> None:
         install_locked(root, python, ["--editable", ".[dev]"], "installing the development dependencies")
         return
     with source_copy(root) as copy:
-        install_locked(root, python, [f"{copy}[server]"], "installing the package")
+        install_locked(root, python, [f"{copy}[server,llm]"], "installing the package")
 
 
 def install_locked(root: Path, python: Path, arguments: Sequence[str], what: str) -> None:
