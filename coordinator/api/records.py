@@ -2970,6 +2970,11 @@ class ThreadEvent(Record, proto="thread.ThreadEvent"):
     """On "approval": the answer is a code. A message that is only a code answers it, and starts no turn."""
     is_notice: bool = False
     """Set on every notice, including those that an earlier version has stored with the type "assistant"."""
+    held_call_ids: Sequence[str] = field(default_factory=list)
+    """On "approval", if a tool asks: the id of its call, and then those of the calls that cannot begin before it
+    ends."""
+    step_names: Sequence[str] = field(default_factory=list)
+    """On "end", if a tool call has no result: the steps that have finished since the turn's last call or result."""
     elapsed_ms: int = 0
     """On "end": the time since the turn was accepted, including its waits."""
     usage: TurnUsage = field(default_factory=TurnUsage._absent)

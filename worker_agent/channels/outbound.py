@@ -92,7 +92,7 @@ class Deliverer:
 
     async def _read(self, ctx: Context, position: int, event_id: str) -> ThreadEvent | None:
         """Return a stored event, unless it must no longer be sent."""
-        events = await ctx.threads.get(self._thread_id).events(before=position + 1, limit=1)
+        events = await ctx.threads.get(self._thread_id).events(before=position + 1, limit=1, include_superseded=True)
         if not events or events[0].id != event_id:
             return None  # The thread has been deleted.
         if events[0].type == "approval" and not await ctx.step("check", self._is_open, event_id):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import re
+from collections.abc import Sequence
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -15,6 +16,7 @@ from coordinator.features.blobs.transfer import download_value
 from coordinator.features.threads.history import (
     EMPTY,
     TEXT_FILE_CHARS_MAX,
+    Turn,
     files_start,
     is_text_file,
     quote_notice,
@@ -50,20 +52,29 @@ class ChatMessages:
     async def of_history(self, history: ThreadHistory, *, pdf_as_text: bool) -> list[Json]:
         """Return a history as messages that every provider accepts."""
         messages: list[Json] = [{"role": "user", "content": text} for text in history.opening]
-        with_content = _positions_with_content(history)
-        for turn in history.turns:
+        for of_turn in await self.of_turns(history, history.turns, pdf_as_text=pdf_as_text):
+            messages += of_turn
+        repair_calls(messages, used_ids=set())
+        return messages
+
+    async def of_turns(self, history: ThreadHistory, turns: Sequence[Turn], *, pdf_as_text: bool) -> list[list[Json]]:
+        """Return the messages of each of some turns of a history. Their tool calls still need `repair_calls`."""
+        with_content = positions_with_content(history)
+        by_turn = []
+        for turn in turns:
+            messages = []
             tokens_max = history.tokens_max(turn)
             text_tokens_max = turn.text_tokens_max(tokens_max) if turn.tokens > tokens_max else None
             for event in turn.events:
-                message = _message(event)
+                message = text_message(event)
                 if event.attachments and not event.is_notice:
                     has_content = event.position in with_content
                     message["content"] = await self._parts(event, has_content=has_content, pdf_as_text=pdf_as_text)
                 messages.append(message if text_tokens_max is None else shortened(message, text_tokens_max))
             if turn.note:
                 messages.append({"role": "user", "content": turn.note})
-        repair_calls(messages)
-        return messages
+            by_turn.append(messages)
+        return by_turn
 
     async def download(self, attachment: AnyAttachment) -> bytes:
         """See `Thread.download`."""
@@ -128,7 +139,7 @@ def workspace_path(attachment: AnyAttachment) -> str:
     return f"attachments/{digest(attachment.reference)[:8]}/{name or 'file'}"
 
 
-def _message(event: ThreadEvent) -> Json:
+def text_message(event: ThreadEvent) -> Json:
     """Return an event as a message, without its attachments."""
     if event.is_notice:
         return {"role": "user", "content": quote_notice(event.text)}
@@ -146,7 +157,7 @@ def _message(event: ThreadEvent) -> Json:
     return message
 
 
-def _positions_with_content(history: ThreadHistory) -> set[int]:
+def positions_with_content(history: ThreadHistory) -> set[int]:
     """Return the positions of the messages whose files a model gets: the latest that fit one request."""
     turns = history.turns[files_start(history.turns) :]
     # Providers take no file from the assistant.

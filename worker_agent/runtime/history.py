@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from coordinator.api.v1.thread_pb2 import ThreadEvent, ThreadPage
 from coordinator.features.threads.budget import HistoryLimits, first_kept, shorten, text_tokens
-from coordinator.features.threads.history import LEFT_OUT, SUMMARY_OPENING, Turn, turns_of
+from coordinator.features.threads.history import LEFT_OUT, SUMMARY_OPENING, VIEW_VERSION, Turn, latest_turn, turns_of
 from coordinator.features.threads.model import PAGE_EVENTS_MAX, View
 from worker_agent.errors import StaleRead
 from worker_agent.protocol.requests import ReadThread
@@ -34,6 +34,8 @@ class Snapshot(NamedTuple):
     """The ids of the turns that have not started."""
     open_positions: list[int]
     """The positions of the turns that have not ended."""
+    version: int = 1
+    """The VIEW_VERSION of the code that made the read."""
 
 
 @dataclass
@@ -53,12 +55,15 @@ class ThreadHistory:
     last_reset: int = 0
     open_positions: Collection[int] = ()
     """Of the turns that have not ended."""
+    version: int = VIEW_VERSION
+    latest_position: int = 0
+    """Of the turn before the reader's. The new message is probably about that one, so it may take more room."""
 
     @property
     def taken_back(self) -> list[Turn]:
         """The turns whose replies are superseded, because a message that they had taken was edited away."""
         ended = (each for each in self.turns if each.task_ids and each.position not in self.open_positions)
-        return [each for each in ended if not each.has_end and not each.is_own]
+        return [each for each in ended if not each.state and not each.is_own]
 
     @property
     def opening(self) -> list[str]:
@@ -71,11 +76,20 @@ class ThreadHistory:
         """The estimated size, before anything is shortened."""
         return text_tokens(self.summary) + sum(each.tokens for each in self.turns)
 
+    @property
+    def room_tokens(self) -> int:
+        """The room for the turns other than the reader's."""
+        total = self.limits.history_tokens
+        own_tokens = self.turns[-1].tokens if self.turns and self.turns[-1].is_own else 0
+        return total - min(text_tokens(self.summary) + own_tokens, total // 2)
+
     def tokens_max(self, turn: Turn) -> int:
         """Return the size that a turn is shortened to. The message that is to be answered may use more."""
-        if not turn.is_own:
-            return self.limits.history_tokens // 2
-        return self.limits.window_tokens // 2 or turn.tokens
+        if turn.is_own:
+            return self.limits.window_tokens // 2 or turn.tokens
+        if turn.position == self.latest_position:
+            return self.room_tokens * 7 // 8
+        return self.limits.history_tokens // 2
 
 
 class ThreadReading:
@@ -84,7 +98,7 @@ class ThreadReading:
     def __init__(self, replay: Replay, thread: str, view: View) -> None:
         self._replay = replay
         self._thread = thread
-        self._view = view
+        self._view: View = view
         self._before = 0
         self.snapshot: Snapshot
         """Set by `begin`."""
@@ -108,6 +122,8 @@ class ThreadReading:
 
         recorded = await self._replay.read(f"thread {self._thread}", fetch, question)
         self.snapshot = Snapshot(*json.loads(recorded or ""))
+        if self.snapshot.version < 2 and self._view == "visible":
+            self._view = "all"
         if not self.snapshot.length:  # There was no such thread.
             self.has_more = False
         elif is_replayed:
@@ -164,9 +180,22 @@ async def read_history(
     if reading.summary.position:
         summary = SUMMARY_OPENING + shorten(reading.summary.text, limits.summary_tokens // 4)
 
+    history = ThreadHistory(
+        summary=summary,
+        turns=[],
+        limits=limits,
+        last_summary=snapshot.last_summary,
+        last_rewind=snapshot.last_rewind,
+        last_reset=snapshot.last_reset,
+        open_positions=snapshot.open_positions,
+        version=snapshot.version,
+    )
     while True:
-        turns = turns_of(reading.events, own_turns, snapshot.waiting_turns)
-        first = _first_kept(turns, limits, text_tokens(summary))
+        history.turns = turns_of(reading.events, own_turns, snapshot.waiting_turns, version=snapshot.version)
+        latest = latest_turn(history.turns)
+        if snapshot.version >= 2 and latest < len(history.turns):
+            history.latest_position = history.turns[latest].position
+        first = _first_kept(history)
         if not reading.has_more:
             break
         has_own_message = not own_position or reading.events[0].position <= own_position
@@ -174,25 +203,18 @@ async def read_history(
             break
         await reading.read_more()
 
-    return ThreadHistory(
-        summary=summary,
-        is_cut=first > 0,
-        turns=turns[first:],
-        limits=limits,
-        last_summary=snapshot.last_summary,
-        last_rewind=snapshot.last_rewind,
-        last_reset=snapshot.last_reset,
-        open_positions=snapshot.open_positions,
-    )
+    history.is_cut = first > 0
+    del history.turns[:first]
+    return history
 
 
-def _first_kept(turns: Sequence[Turn], limits: HistoryLimits, summary_tokens: int) -> int:
+def _first_kept(history: ThreadHistory) -> int:
     """Return the index of the oldest turn that fits. Each counts with the size that it is shortened to."""
-    turn_tokens_max = limits.history_tokens // 2
-    earlier = [each for each in turns if not each.is_own]
-    own_tokens = sum(each.tokens for each in turns if each.is_own)
-    room = limits.history_tokens - min(summary_tokens + own_tokens, turn_tokens_max)
-    sizes = [min(each.tokens, turn_tokens_max) for each in earlier]
+    earlier = [each for each in history.turns if not each.is_own]
+    room = history.room_tokens
+    if sum([each.tokens for each in earlier]) <= room:
+        return 0
+    sizes = [min(each.tokens, history.tokens_max(each)) for each in earlier]
     return first_kept([each.position for each in earlier], sizes, room)
 
 
@@ -206,4 +228,5 @@ def _snapshot(page: ThreadPage) -> Snapshot:
         last_reset=thread.last_reset,
         waiting_turns=[each.id for each in thread.turns if not each.has_started or each.taker],
         open_positions=[each.position for each in thread.turns],
+        version=VIEW_VERSION,
     )

@@ -24,6 +24,11 @@ class ClientMessage(NamedTuple):
     files: list[dict[str, Any]]
     """The user's images and PDFs, as content parts of Chat Completions."""
 
+    def as_chat(self) -> dict[str, Any]:
+        """Return it as a message of Chat Completions."""
+        texts = [{"type": "text", "text": self.text}] if self.text else []
+        return {"role": self.role, "content": [*texts, *self.files] if self.files else self.text}
+
 
 class CallerHistory(NamedTuple):
     """What a chat task outside a thread was given."""

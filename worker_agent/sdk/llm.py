@@ -22,7 +22,6 @@ from worker_agent.errors import NonDeterministic, Throttled
 from worker_agent.protocol.requests import JournalEntry
 from worker_agent.runtime.blocking import BlockingView, blocking
 from worker_agent.runtime.llm.chat.fallback import first_reply
-from worker_agent.runtime.llm.chat.fitting import Fitting
 from worker_agent.runtime.llm.chat.loading import chat_client
 from worker_agent.runtime.llm.chat.references import without_references
 from worker_agent.runtime.llm.chat.request import (
@@ -35,14 +34,14 @@ from worker_agent.runtime.llm.chat.request import (
 )
 from worker_agent.runtime.llm.completions import Completions
 from worker_agent.runtime.llm.defaults import PLAIN_TOKENS
-from worker_agent.runtime.llm.documents import DocumentTexts
+from worker_agent.runtime.llm.dialect import CHAT
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.errors import ModelError
+from worker_agent.runtime.llm.fitting import Capacity, ConversationSource, Fitting
 from worker_agent.runtime.llm.formats import describe
 from worker_agent.runtime.llm.identity import identify_model_call
 from worker_agent.runtime.llm.messages import Message, Reply, trim_history
 from worker_agent.runtime.llm.proxy.server import BlockingProxy, Proxy
-from worker_agent.runtime.llm.refused import Refusals
 from worker_agent.runtime.metering.call import ModelResponse
 from worker_agent.runtime.metering.meter import Meter
 from worker_agent.runtime.metrics import record
@@ -83,8 +82,7 @@ class Llm:
         self._endpoint = meter.resources.get(ModelEndpoint)
         self._unfinished: set[asyncio.Event] = set()
         """For each call in progress, an event that is set when it has ended."""
-        self._fittings: dict[str, Fitting] = {}
-        """By model."""
+        self._source = ConversationSource(self._ask_for_summary)
 
     async def reply(self, /, message: str | None = None, *, system: str = "", **options: Any) -> Reply:
         """Answer the conversation: send its history to the model, and stream the reply to the user.
@@ -302,30 +300,22 @@ class Llm:
             fitted = replace(request, messages=messages)
             return await self._ask(fitted, model, listener=listener, reply_class=reply_class)
 
-        if model not in self._fittings:
-            self._fittings[model] = self._new_fitting(model)
-        return await self._fittings[model].ask(request.messages, send)
+        if model not in self._source.capacities:
+            self._source.capacities[model] = self._known_capacity(model)
+        fitting = Fitting(CHAT, self._meter.resources, user=self._context.user, model=model, source=self._source)
+        return await fitting.send(request.messages, send)
 
-    def _new_fitting(self, model: str) -> Fitting:
+    def _known_capacity(self, model: str) -> Capacity:
         settings = self._endpoint.settings
         accounts = self._endpoint.accounts
-        thread = self._context.thread
-
-        def ask_for_summary(tokens: int) -> None:
-            if thread:
-                thread._ask_for_summary(min(tokens // 2, settings.history_tokens_max))
-
         # Some servers silently drop the beginning of a long prompt, so a window that is known is not left to them.
         window_tokens = settings.window_tokens if model == settings.model else 0
-        refusals = self._meter.resources.get(Refusals)
-        return Fitting(
-            self._meter.resources.get(DocumentTexts),
-            takes_documents=accounts.takes_documents(accounts.parse(model)),
-            budget_tokens=window_tokens * 3 // 4,
-            on_too_long=ask_for_summary,
-            known_refusals=refusals.get(user=self._context.user, model=model),
-            on_refused=partial(refusals.add, user=self._context.user, model=model),
-        )
+        return Capacity(window_tokens * 3 // 4, takes_documents=accounts.takes_documents(accounts.parse(model)))
+
+    def _ask_for_summary(self, refused_tokens: int) -> None:
+        thread = self._context.thread
+        if thread:
+            thread._ask_for_summary(min(refused_tokens // 2, self._endpoint.settings.history_tokens_max))
 
     async def _ask(
         self, request: ChatRequest, model: str, *, listener: Listener | None, reply_class: type[BaseModel] | None

@@ -13,7 +13,7 @@ from typing import Any
 from coordinator.api.v1.thread_pb2 import Thread, ThreadPage
 from coordinator.common.model.errors import ConfigError
 from coordinator.features.threads.budget import HistoryLimits, count_to_summarize, shorten, text_tokens
-from coordinator.features.threads.history import Turn, turns_of
+from coordinator.features.threads.history import Turn, latest_turn, turns_of
 from coordinator.features.threads.spans import span_of_turns
 from worker_agent.errors import PermanentError
 from worker_agent.runtime.history import ThreadHistory, ThreadReading, recorded_limits
@@ -59,12 +59,17 @@ async def summarize_thread(
     while reading.has_more:
         await reading.read_more()
 
-    turns = turns_of(reading.events, own_turns=(), left_out=reading.snapshot.waiting_turns)
+    version = reading.snapshot.version
+    turns = turns_of(reading.events, own_turns=(), left_out=reading.snapshot.waiting_turns, version=version)
     summary = reading.summary.text
     if text_tokens(summary) + sum(each.tokens for each in turns) <= tokens_max:
         return
     finished = [each for each in turns if each.turn_positions.isdisjoint(reading.snapshot.open_positions)]
     count = count_to_summarize([each.tokens for each in finished], tokens_max)
+    latest = latest_turn(finished)
+    # The next message is probably about the latest turn, unless half a history of reminders has followed it.
+    if version >= 2 and sum(each.tokens for each in finished[latest + 1 :]) <= tokens_max // 2:
+        count = min(count, latest)
 
     # After one refused prompt, `tokens_max` can be very low. The summary of years must not shrink to match it.
     usual_tokens = (await recorded_limits(ctx._replay, ctx._resources)).summary_tokens

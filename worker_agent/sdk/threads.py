@@ -108,6 +108,7 @@ class UserApprovals(NamedTuple):
     outlasts_messages: bool = False
     is_front_end_call: bool = False
     takes_code: bool = False
+    held_call_ids: Sequence[str] = ()
 
     def opened(self) -> list[JournalEntry]:
         lines = [
@@ -124,6 +125,7 @@ class UserApprovals(NamedTuple):
                 outlasts_messages=self.outlasts_messages,
                 is_front_end_call=self.is_front_end_call,
                 takes_code=self.takes_code,
+                held_call_ids=self.held_call_ids,
             )
             for name, prompt in self.prompts.items()
         ]
@@ -309,16 +311,19 @@ class Thread:
         self._last_prompt = prompts[-1] if prompts else None
         return messages
 
-    async def events(self, *, before: int = 0, limit: int = 100) -> builtins.list[records.ThreadEvent]:
+    async def events(
+        self, *, before: int = 0, limit: int = 100, include_superseded: bool = False
+    ) -> builtins.list[records.ThreadEvent]:
         """Return the last events of the transcript, oldest first.
 
         Args:
             before: Only events before this position. Pass that of a page's first event to go back.
             limit: The most events to return.
+            include_superseded: Also return what the user has edited away, and what precedes a reset.
         """
         before = check_count("before", before)
         limit = check_count("limit", limit, 1)
-        reading = ThreadReading(self._replay, self.id, "all")
+        reading = ThreadReading(self._replay, self.id, "all" if include_superseded else "visible")
         await reading.begin(["events", before, limit], before=before, limit=limit)
         while reading.has_more and len(reading.events) < limit:
             await reading.read_more(limit - len(reading.events))
@@ -328,7 +333,7 @@ class Thread:
         """Return the attachments of this turn's message."""
         if not self._is_own:
             return []
-        events = await self.events(before=self._invocation.thread_position + 1, limit=1)
+        events = await self.events(before=self._invocation.thread_position + 1, limit=1, include_superseded=True)
         return [attachment for event in events for attachment in event.attachments]
 
     async def download(self, attachment: AnyAttachment) -> bytes:
@@ -518,7 +523,8 @@ class Thread:
         await reading.begin(["input", own_turns], limit=model.PAGE_EVENTS_DEFAULT)
         while reading.has_more and reading.events[0].position >= own_position:
             await reading.read_more(model.PAGE_EVENTS_DEFAULT)
-        said = [] if self._has_given_input else unasked_messages(reading.events, own_position)
+        has_unasked = reading.snapshot.version < 2 and not self._has_given_input
+        said = unasked_messages(reading.events, own_position) if has_unasked else []
         self._has_given_input = True
 
         async def part(file: Attachment) -> Mapping[str, Any]:

@@ -55,6 +55,8 @@ class ThreadEvent(_message.Message):
     IS_FRONT_END_CALL_FIELD_NUMBER: _builtins.int
     TAKES_CODE_FIELD_NUMBER: _builtins.int
     IS_NOTICE_FIELD_NUMBER: _builtins.int
+    HELD_CALL_IDS_FIELD_NUMBER: _builtins.int
+    STEP_NAMES_FIELD_NUMBER: _builtins.int
     ELAPSED_MS_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
     type: _builtins.str
@@ -145,6 +147,14 @@ class ThreadEvent(_message.Message):
         """On "rewind": the tools that the superseded turns have called, except for calls that were not approved."""
 
     @_builtins.property
+    def held_call_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """On "approval", if a tool asks: the id of its call, and then those of the calls that cannot begin before it ends."""
+
+    @_builtins.property
+    def step_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """On "end", if a tool call has no result: the steps that have finished since the turn's last call or result."""
+
+    @_builtins.property
     def usage(self) -> Global___TurnUsage:
         """On "end", if the turn has called a model: what it has used. It outlasts the task's record."""
 
@@ -182,12 +192,14 @@ class ThreadEvent(_message.Message):
         is_front_end_call: _builtins.bool = ...,
         takes_code: _builtins.bool = ...,
         is_notice: _builtins.bool = ...,
+        held_call_ids: _abc.Iterable[_builtins.str] | None = ...,
+        step_names: _abc.Iterable[_builtins.str] | None = ...,
         elapsed_ms: _builtins.int = ...,
         usage: Global___TurnUsage | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["covers", b"covers", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "attachments", b"attachments", "covers", b"covers", "elapsed_ms", b"elapsed_ms", "error_code", b"error_code", "finish_reason", b"finish_reason", "id", b"id", "is_error", b"is_error", "is_front_end_call", b"is_front_end_call", "is_notice", b"is_notice", "is_reset", b"is_reset", "is_withdrawn", b"is_withdrawn", "outlasts_messages", b"outlasts_messages", "position", b"position", "previous_summary", b"previous_summary", "reasoning", b"reasoning", "sender", b"sender", "signal", b"signal", "state", b"state", "superseded_by", b"superseded_by", "taker", b"taker", "takes_code", b"takes_code", "text", b"text", "tool_call_id", b"tool_call_id", "tool_calls", b"tool_calls", "tool_names", b"tool_names", "turn", b"turn", "turn_position", b"turn_position", "type", b"type", "unix_ms", b"unix_ms", "usage", b"usage", "value", b"value", "waiting_reason", b"waiting_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "attachments", b"attachments", "covers", b"covers", "elapsed_ms", b"elapsed_ms", "error_code", b"error_code", "finish_reason", b"finish_reason", "held_call_ids", b"held_call_ids", "id", b"id", "is_error", b"is_error", "is_front_end_call", b"is_front_end_call", "is_notice", b"is_notice", "is_reset", b"is_reset", "is_withdrawn", b"is_withdrawn", "outlasts_messages", b"outlasts_messages", "position", b"position", "previous_summary", b"previous_summary", "reasoning", b"reasoning", "sender", b"sender", "signal", b"signal", "state", b"state", "step_names", b"step_names", "superseded_by", b"superseded_by", "taker", b"taker", "takes_code", b"takes_code", "text", b"text", "tool_call_id", b"tool_call_id", "tool_calls", b"tool_calls", "tool_names", b"tool_names", "turn", b"turn", "turn_position", b"turn_position", "type", b"type", "unix_ms", b"unix_ms", "usage", b"usage", "value", b"value", "waiting_reason", b"waiting_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -891,6 +903,7 @@ class TurnRow(_message.Message):
     SUPERSEDED_BY_FIELD_NUMBER: _builtins.int
     IS_WITHDRAWN_FIELD_NUMBER: _builtins.int
     OPEN_CALLS_FIELD_NUMBER: _builtins.int
+    REPORTED_STEPS_FIELD_NUMBER: _builtins.int
     SUMMARY_ARGUMENTS_FIELD_NUMBER: _builtins.int
     HAS_NOTICE_FIELD_NUMBER: _builtins.int
     RESIDENT_USAGE_FIELD_NUMBER: _builtins.int
@@ -908,6 +921,8 @@ class TurnRow(_message.Message):
     """See OpenTurn. Its further events are stored as superseded."""
     is_withdrawn: _builtins.bool
     """A later message has withdrawn its approval, and cancelled it."""
+    reported_steps: _builtins.int
+    """The length of its task's step log when `open_calls` last changed."""
     summary_arguments: _builtins.str
     """If its handler has said that the history is too long: further arguments of the summary task, as a JSON object."""
     has_notice: _builtins.bool
@@ -941,13 +956,14 @@ class TurnRow(_message.Message):
         superseded_by: _builtins.int = ...,
         is_withdrawn: _builtins.bool = ...,
         open_calls: _abc.Iterable[_builtins.str] | None = ...,
+        reported_steps: _builtins.int = ...,
         summary_arguments: _builtins.str = ...,
         has_notice: _builtins.bool = ...,
         resident_usage: Global___TurnUsage | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["resident_usage", b"resident_usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approvals", b"approvals", "has_notice", b"has_notice", "id", b"id", "is_withdrawn", b"is_withdrawn", "last_message", b"last_message", "open_calls", b"open_calls", "position", b"position", "resident_usage", b"resident_usage", "stored_chars", b"stored_chars", "stored_outputs", b"stored_outputs", "summary_arguments", b"summary_arguments", "superseded_by", b"superseded_by", "untaken_answers", b"untaken_answers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approvals", b"approvals", "has_notice", b"has_notice", "id", b"id", "is_withdrawn", b"is_withdrawn", "last_message", b"last_message", "open_calls", b"open_calls", "position", b"position", "reported_steps", b"reported_steps", "resident_usage", b"resident_usage", "stored_chars", b"stored_chars", "stored_outputs", b"stored_outputs", "summary_arguments", b"summary_arguments", "superseded_by", b"superseded_by", "untaken_answers", b"untaken_answers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

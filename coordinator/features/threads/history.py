@@ -2,6 +2,8 @@
 
 The invariant: no stored event makes a provider refuse the conversation, because it would then refuse every later turn
 too. Each repair depends only on what precedes it, so the beginning of a history stays the same as turns are added.
+
+`turns_of` is the one view of a conversation: `ctx.llm`, the adapters and the summaries all start from it.
 """
 
 from __future__ import annotations
@@ -18,14 +20,40 @@ from typing import Any, Literal, NamedTuple
 
 from coordinator.api.v1.thread_pb2 import Attachment, ThreadEvent
 from coordinator.features.blobs.reference import parse_reference
-from coordinator.features.threads.budget import FILE_TOKENS, MESSAGE_TOKENS, TOKEN_BYTES, fair_share, text_tokens
+from coordinator.features.threads.budget import (
+    FILE_TOKENS,
+    MESSAGE_TOKENS,
+    TOKEN_BYTES,
+    fair_share,
+    shorten,
+    text_tokens,
+)
 from coordinator.features.threads.quoting import data_line
 
+VIEW_VERSION = 2
+"""A recorded read keeps its version, because a replay with another prompt would pause its turn. To change what a model
+reads, raise this number, and keep the old behaviour for lower ones.
+
+2 marks stopped replies and the files of failed turns, says more about calls without a result, and spares the latest
+turn. `Thread.events` leaves out what is superseded, and adapters take unasked messages from the view.
+"""
 FAILED_CHARS_MAX = 4_000
+QUESTION_CHARS_MAX = 500
 TEXT_FILE_CHARS_MAX = 200_000
 
 # What a model is told in place of something else.
 OUTCOME_UNKNOWN = "Outcome unknown: this call has not reported a result. It may or may not have taken effect."
+UNANSWERED = "This call has not run: it needs an approval, which has not been given."
+NOT_BEGUN = "This call has not run: an earlier call was still waiting for the user's answer."
+_AT_QUESTION = (
+    "This call got as far as this question to the user: {question}\n"
+    "There was no answer, so that was not approved and did not run."
+)
+_NO_RESULT = "The turn ended before this call's result was stored, so it may be incomplete."
+_STEPS_RAN = " These steps had finished since the call was made, and have taken effect: {names}."
+STOPPED = "\n[The turn was stopped here.]"
+FAILED = "\n[The turn failed here.]"
+_FILES_LEFT_OUT = "\n[The attached files are left out, because this turn failed.]"
 EMPTY = "(empty)"
 """Stands for a message or a result without text, which Anthropic refuses."""
 ARGUMENTS_LEFT_OUT = '{"error": "The arguments are too long to show."}'
@@ -67,14 +95,16 @@ class Turn:
     turn_positions: set[int] = field(default_factory=set)
     """The `turn_position` of its events."""
     events: list[ThreadEvent] = field(default_factory=list)
-    """Its user, assistant and tool events. Each tool call is followed by its result."""
+    """Its messages, notices and results. Each tool call is followed by its result."""
     note: str = ""
     """What the model must know after those events, as a message in the user's role."""
     heard: str | None = None
     """If a caller has interrupted it, all that they heard. Its `events` then have no other text of the assistant."""
     has_failed: bool = False
-    has_end: bool = False
-    """Whether the history has the `end` event of its first message."""
+    state: str = ""
+    """How the task of its first message has ended, if the history has that event."""
+    unknown_calls: set[str] = field(default_factory=set)
+    """The ids of its tool calls of which the transcript does not tell the outcome."""
     tokens: int = 0
     """Its estimated size, before anything is shortened."""
 
@@ -88,19 +118,21 @@ class Turn:
         tokens = self.tokens
         for index, event in enumerate(self.events):
             if event.type == "user" and event.turn == task_id:
-                events[index] = copy(event)
-                events[index].text = text
+                events[index] = _with_text(event, text)
                 tokens += text_tokens(text) - text_tokens(event.text)
         return replace(self, events=events, tokens=tokens)
 
 
-def turns_of(events: Sequence[ThreadEvent], own_turns: Collection[str], left_out: Collection[str]) -> list[Turn]:
+def turns_of(
+    events: Sequence[ThreadEvent], own_turns: Collection[str], left_out: Collection[str], *, version: int
+) -> list[Turn]:
     """Return the turns of a history in the order of their beginnings, but with the reader's own last.
 
     Args:
         events: Of the view "history". A turn that has begun before the first of them is left out.
         own_turns: The ids of the reader's task, and of those whose messages it has taken.
         left_out: The ids of the turns that have not started.
+        version: See VIEW_VERSION.
     """
     starts = {each.turn: each.position for each in events if each.type == "user"}
     taker_starts = {each.turn_position: starts[each.taker] for each in events if each.taker in starts}
@@ -117,11 +149,19 @@ def turns_of(events: Sequence[ThreadEvent], own_turns: Collection[str], left_out
         elif start >= first_position and start not in waiting_starts:
             others.setdefault(taker_starts.get(start, start), []).append(event)
 
-    turns = sorted(map(_turn, others.values()), key=attrgetter("position"))
+    turns = sorted([_turn(each, version) for each in others.values()], key=attrgetter("position"))
     if own:
-        turns.append(_turn(own))
+        turns.append(_turn(own, version))
         turns[-1].is_own = True
     return turns
+
+
+def latest_turn(turns: Sequence[Turn]) -> int:
+    """Return the index of the last turn with a user's message, other than the reader's. Without one, their number."""
+    for index in reversed(range(len(turns))):
+        if turns[index].task_ids and not turns[index].is_own:
+            return index
+    return len(turns)
 
 
 def files_start(turns: Sequence[Turn]) -> int:
@@ -191,9 +231,8 @@ def portable_call_id(call_id: str, used_ids: set[str]) -> str:
     return call_id
 
 
-def repair_calls(messages: Iterable[dict[str, Any]]) -> None:
-    """Make the tool calls in some turns' chat messages valid for every API, in place."""
-    used_ids: set[str] = set()
+def repair_calls(messages: Iterable[dict[str, Any]], used_ids: set[str]) -> None:
+    """Make the tool calls in some turns' chat messages valid for every API, in place. See `portable_call_id`."""
     unanswered: list[str] = []
     for message in messages:
         if message["role"] == "tool":  # The results are in the order of their calls.
@@ -216,7 +255,7 @@ def _finite(text: str) -> float:
 _STRICT_JSON = json.JSONDecoder(parse_float=_finite, parse_constant=_finite)
 
 
-def _turn(events: list[ThreadEvent]) -> Turn:
+def _turn(events: list[ThreadEvent], version: int) -> Turn:
     """Return the turn that consists of some events."""
     turn = Turn(events[0].position)
     withdrawal = None
@@ -227,7 +266,8 @@ def _turn(events: list[ThreadEvent]) -> Turn:
             turn.turn_positions.add(event.position)
         elif kind == "end":
             turn.has_failed |= event.state == "failed"
-            turn.has_end |= event.turn_position == turn.position
+            if event.turn_position == turn.position:
+                turn.state = event.state
         elif kind == "answer" and event.is_withdrawn:
             withdrawal = event
         elif kind == "heard":
@@ -236,9 +276,11 @@ def _turn(events: list[ThreadEvent]) -> Turn:
             turn.note = _TOOLS_RAN.format(names=", ".join(map(valid_tool_name, event.tool_names)))
     turn.turn_positions.add(turn.position)
 
-    turn.events = _with_results(events)
+    turn.events, missing = _with_results(events)
+    if version >= 2 and (missing or withdrawal):
+        _explain_calls(turn, events, missing)
     if turn.has_failed:
-        turn.events = [_harmless(each) if each.type == "user" else each for each in turn.events]
+        turn.events = [_harmless(each, version) if each.type == "user" else each for each in turn.events]
     # If the approval was for a tool call, then the result of that call says it already.
     if withdrawal and not any(each.position > withdrawal.position for each in turn.events):
         question = next((each.text for each in events if each.id == withdrawal.approval_id), "")
@@ -246,6 +288,10 @@ def _turn(events: list[ThreadEvent]) -> Turn:
     if turn.heard is not None:
         turn.events = _as_heard(turn.events, turn.heard)
         turn.note = turn.note or INTERRUPTED
+    elif version >= 2 and turn.state not in ("", "succeeded") and not withdrawal and turn.events:
+        last = turn.events[-1]
+        if last.type == "assistant":
+            turn.events[-1] = _with_text(last, last.text + (FAILED if turn.state == "failed" else STOPPED))
 
     turn.tokens = text_tokens(turn.note)
     for event in turn.events:
@@ -253,8 +299,54 @@ def _turn(events: list[ThreadEvent]) -> Turn:
     return turn
 
 
-def _with_results(events: list[ThreadEvent]) -> list[ThreadEvent]:
-    """Return the messages among a turn's events, with each tool call followed by its result or by OUTCOME_UNKNOWN."""
+def held_results(approval: ThreadEvent) -> dict[str, str]:
+    """Return the results of the calls that a tool's own question has held up, if it gets no answer."""
+    results = dict.fromkeys(approval.held_call_ids, NOT_BEGUN)
+    if results:
+        results[approval.held_call_ids[0]] = _at_question(approval)
+    return results
+
+
+def _at_question(approval: ThreadEvent) -> str:
+    return _AT_QUESTION.format(question=shorten(approval.text, QUESTION_CHARS_MAX // TOKEN_BYTES) or approval.signal)
+
+
+def _explain_calls(turn: Turn, events: list[ThreadEvent], missing: list[ThreadEvent]) -> None:
+    """Put what the transcript knows about the calls that have not finished into their results."""
+    answers = {each.approval_id: each for each in events if each.type == "answer"}
+    known: dict[str, str] = {}
+    # A page may have run its call without reporting it.
+    for approval in (each for each in events if each.type == "approval" and not each.is_front_end_call):
+        answer = answers.get(approval.id)
+        if answer is None or not answer.value:
+            known |= {call.id: UNANSWERED for call in approval.tool_calls}
+        if answer is None:  # After a timeout, the tool that has asked goes on.
+            known |= held_results(approval)
+            if len(missing) == 1 and not approval.tool_calls and not approval.held_call_ids:
+                known[missing[0].tool_call_id] = _at_question(approval)
+
+    step_names = [name for each in events for name in each.step_names]
+    steps = _STEPS_RAN.format(names=", ".join(step_names)) if step_names else ""
+    for result in missing:
+        result.text = known.get(result.tool_call_id, _NO_RESULT if steps else OUTCOME_UNKNOWN)
+    turn.unknown_calls = {each.tool_call_id for each in missing} - known.keys()
+
+    # The results that follow a withdrawal are the owner's, and not a tool's.
+    withdrawn_at = min((each.position for each in answers.values() if each.is_withdrawn), default=math.inf)
+    for index, event in enumerate(turn.events):
+        is_unfinished = event.type == "tool" and not 0 < event.position < withdrawn_at
+        if steps and is_unfinished and known.get(event.tool_call_id, event.text) not in (UNANSWERED, NOT_BEGUN):
+            turn.events[index] = _with_text(event, event.text + steps)
+
+
+def _with_text(event: ThreadEvent, text: str) -> ThreadEvent:
+    changed = copy(event)
+    changed.text = text
+    return changed
+
+
+def _with_results(events: list[ThreadEvent]) -> tuple[list[ThreadEvent], list[ThreadEvent]]:
+    """Return a turn's messages with a result after each tool call, and those of the results that are made up."""
     ordered: list[ThreadEvent] = []
     unanswered: dict[str, list[int]] = {}
     """By call id, the places of the results that are missing. A reply can use one id for several calls."""
@@ -271,7 +363,8 @@ def _with_results(events: list[ThreadEvent]) -> list[ThreadEvent]:
             unanswered |= places
         elif kind == "tool" and unanswered.get(event.tool_call_id):
             ordered[unanswered[event.tool_call_id].pop(0)] = event
-    return ordered
+    missing = [each for each in ordered if not each.position] if unanswered else []
+    return ordered, missing
 
 
 def _as_heard(messages: list[ThreadEvent], heard: str) -> list[ThreadEvent]:
@@ -288,11 +381,13 @@ def _as_heard(messages: list[ThreadEvent], heard: str) -> list[ThreadEvent]:
     return kept
 
 
-def _harmless(message: ThreadEvent) -> ThreadEvent:
+def _harmless(message: ThreadEvent, version: int) -> ThreadEvent:
     """Return the message of a failed turn without what may have made the provider refuse it."""
     text = message.text
     if len(text) > FAILED_CHARS_MAX:
         text = text[:FAILED_CHARS_MAX] + "\n[The rest of this message is left out.]"
+    if message.attachments and version >= 2:
+        text += _FILES_LEFT_OUT
     return ThreadEvent(type="user", id=message.id, turn=message.turn, text=text.strip() or "[an attachment]")
 
 

@@ -43,7 +43,7 @@ from worker_agent.channels.telegram.updates import parse_update
 from worker_agent.integrations.common.browsing.outline import Outline
 from worker_agent.runtime.attachments import workspace_path
 from worker_agent.runtime.browser.sites import named_sites, site_of, with_scheme
-from worker_agent.runtime.llm.chat.fitting import _with_alternating_roles, within_budget
+from worker_agent.runtime.llm.dialect import CHAT
 from worker_agent.runtime.llm.messages import trim_history
 from worker_agent.sdk.caller_history import read_caller_history
 from worker_agent.tasks.gateway.bodies import check_values
@@ -184,9 +184,9 @@ LINEAR: dict[str, list[Place]] = {
     "a table with missing cells": [Place(lambda n: markdown(f"{'a|' * n}\n{'-|' * n}\n" + "a\n" * n), 96)],
     "blanks between spans": [Place(lambda n: markdown("`a` " * n + " " * (2_000 + 20 * n) + "a"), 320)],
     "a chat client's history": [Place(lambda n: read_caller_history(json.dumps({"messages": messages(n)})), 1_600)],
-    "fitting a conversation": [Place(lambda n: within_budget(messages(n), 2_000), 800)],
+    "fitting a conversation": [Place(lambda n: CHAT.within_budget(messages(n), 2_000), 800)],
     "trimming a conversation": [Place(lambda n: trim_history(messages(n), 2_000), 800)],
-    "joining the messages of one role": [Place(lambda n: _with_alternating_roles(messages(n)), 6_400)],
+    "joining the messages of one role": [Place(lambda n: CHAT.alternating(messages(n)), 6_400)],
     "a file's name": texts(lambda text: workspace_path(Attachment(filename=text)), "/", "."),
     "the sites in a message": texts(named_sites, "a", "a.", "a@", "a:1", "\u00e9.", MARKS),
     "a URL": texts(lambda text: site_of(with_scheme(text)), "a", "a.", "@", "[", MARKS),

@@ -7,6 +7,7 @@ import json
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, NamedTuple, TypeVar
 
+from coordinator.features.threads.history import UNANSWERED
 from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, TurnLog
 from worker_agent.integrations.common.steps import draw_token, idle
 from worker_agent.integrations.common.transcript import ToolCallTracker
@@ -16,7 +17,6 @@ from worker_agent.sdk.context import Context
 T = TypeVar("T")
 
 DENIED = "The user did not approve this tool call."
-UNANSWERED = "This call has not run: it needs an approval, which has not been given."
 
 
 class ApprovalRequest(NamedTuple):

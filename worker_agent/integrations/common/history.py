@@ -16,6 +16,8 @@ have "state", a dictionary of values that later turns start from.
 
 In a thread, the first entry also has the turn's "position", and as "base" the whole state at its start. So a turn reads
 only the end of the log, back to the oldest turn that the thread's history has (window.py).
+The turns that the log lacks come from the transcript. That stops at a "clear", and at a turn without "view": an
+earlier version wrote that one, together with the unasked messages before it.
 """
 
 from __future__ import annotations
@@ -29,22 +31,20 @@ from uuid import uuid4
 from weakref import WeakKeyDictionary
 
 from coordinator.common.model.logs import POSITION_MAX
-from coordinator.features.threads.history import FAILED_CHARS_MAX
 from coordinator.features.threads.history import OUTCOME_UNKNOWN as OUTCOME_UNKNOWN
+from coordinator.features.threads.history import VIEW_VERSION
 from worker_agent.errors import PermanentError
-from worker_agent.integrations.common.messages import Dialect
-from worker_agent.integrations.common.refusals import ConversationSource
 from worker_agent.integrations.common.window import ThreadWindow
+from worker_agent.runtime.llm.dialect import Dialect
+from worker_agent.runtime.llm.fitting import ConversationSource
 from worker_agent.runtime.replay.scopes import step_hint
-from worker_agent.sdk.adapter import Adapter, Appends
+from worker_agent.sdk.adapter import Adapter, Appends, Events
 from worker_agent.sdk.context import Context
 
 PIECE_CHARS_MAX = 256 << 10
 """Escaping can double a piece, and an entry holds 1 MiB."""
 PAGE_ENTRIES = 100
 """How far a turn of a thread reads back at a time. A turn without tools has two entries."""
-_ATTACHED_FILE = "[Attached file "
-"""How `Thread.content_part` begins an attachment that it gives as text."""
 
 Json = dict[str, Any]
 
@@ -66,24 +66,6 @@ class Format(NamedTuple):
         if "parts" in message:
             return message | {"parts": [self.edit_results(each, edit) for each in message["parts"]]}
         return edit(message, message[self.id_field]) if self.id_field in message else message
-
-
-def shorten_prompt(content: str | list[Any]) -> str:
-    """Shorten a user's message that the model has not answered, for use in the history of later turns.
-
-    The provider may have refused it for its length or for an attachment, and would then refuse every later turn.
-    """
-    if not isinstance(content, str):
-        texts = (each if isinstance(each, str) else each.get("text") or each.get("content") for each in content)
-        content = "\n".join(each for each in texts if isinstance(each, str) and not each.startswith(_ATTACHED_FILE))
-    return content[:FAILED_CHARS_MAX] or "[an attachment]"
-
-
-def _shorten_prompts(message: Json) -> Json:
-    if "parts" in message:
-        return message | {"parts": [*map(_shorten_prompts, message["parts"])]}
-    is_prompt = message.get("role") == "user" or message.get("part_kind") == "user-prompt"
-    return message | {"content": shorten_prompt(message["content"])} if is_prompt else message
 
 
 class Conversation(NamedTuple):
@@ -132,6 +114,8 @@ class _LogReader:
         """In the order of their starts. None stands for the removal of the message before it."""
         self.state: Json = {}
         self._turn_ids_by_run: dict[str, str] = {}
+        self.since = 0
+        """See `ThreadWindow.load`."""
         self._position = 0
         """That of the latest turn. A task outside the thread adds its messages to that turn."""
 
@@ -144,12 +128,15 @@ class _LogReader:
         else:
             self.turns = {}
             self.state = {}
+            self.since = entry.get("since", self._position + 1)
 
     def _take_for_turn(self, turn_id: str, entry: Json) -> None:
         run = entry.get("run")
         if run:
             self.drop_unanswered(run)
             self._position = entry.get("position", self._position)
+            if "view" not in entry and "position" in entry:
+                self.since = self._position
             self.turns[turn_id] = TurnLog(self._log, position=self._position)
             self._turn_ids_by_run[run] = turn_id
             self.state = dict(entry.get("base", self.state))
@@ -188,7 +175,7 @@ class MessageLog:
         dialect = self.form.dialect
         sent = None if self._is_kept else self.adapter.client_history()
         if sent is not None:
-            return Conversation([*map(dialect.from_client, sent)], {}, ConversationSource())
+            return Conversation(dialect.from_chat([each.as_chat() for each in sent]), {}, ConversationSource())
 
         window = await ThreadWindow.read(self.adapter, dialect) if self.is_in_thread else None
         if window:
@@ -201,12 +188,13 @@ class MessageLog:
             reader.take(entry)
         reader.drop_unanswered(self.next_run())
 
-        blocks = self._blocks(reader, window)
+        blocks = self._blocks(reader)
         if not window:
             return Conversation([each for block in blocks for each in block.messages], reader.state, None)
         by_position = defaultdict[int, list[Json]](list)
         for block in blocks:
             by_position[block.position or window.first_position] += block.messages
+        await window.load(by_position, since=reader.since)
         return Conversation(window.arrange(by_position), reader.state, window.source)
 
     async def _recent_entries(self, window: ThreadWindow[Json]) -> list[Json]:
@@ -235,7 +223,7 @@ class MessageLog:
             if is_whole or has_state or starts[0]["position"] < window.history.last_reset:
                 return [each for each in entries if each.get("turn") not in superseded]
 
-    def _blocks(self, reader: _LogReader, window: ThreadWindow[Json] | None) -> list[_Block]:
+    def _blocks(self, reader: _LogReader) -> list[_Block]:
         """Return the messages of each turn, with a result for each tool call that an unfinished turn has left open."""
         blocks: list[_Block] = []
         for turn in reader.turns.values():
@@ -244,14 +232,12 @@ class MessageLog:
                 if last:
                     last.messages.pop()
                 continue
-            is_shortened = turn.is_unanswered and self.adapter.ctx.thread
-            block = _Block(turn.position, list(map(_shorten_prompts, turn.messages) if is_shortened else turn.messages))
+            block = _Block(turn.position, list(turn.messages))
             blocks.append(block)
             if not turn.has_ended:
-                withdrawn = window.withdrawn_results(turn.position) if window else {}
                 # It may have been about to answer the calls of the turn before it.
                 messages = [each for recent in blocks[-2:] for each in recent.messages]
-                block.messages += self.form.answer(messages, turn.results | withdrawn)
+                block.messages += self.form.answer(messages, turn.results)
         return blocks
 
     def next_run(self, *, begins: bool = False) -> str:
@@ -267,12 +253,15 @@ class MessageLog:
 
     async def clear(self) -> None:
         """Delete all messages. Their space is freed when the task commits."""
-        await self.write("clear conversation", None, lambda: {"clear": 1})
+        entry = {"clear": 1, "since": self.adapter.turn_position + 1} if self.is_in_thread else {"clear": 1}
+        await self.write("clear conversation", None, lambda: entry)
         if self._is_kept:
             state = self.adapter.ctx.state
-            await state.trim(self.key, before=(await state.page(self.key, POSITION_MAX)).end)
+            end = (await state.page(self.key, POSITION_MAX)).end
+            # In a thread the entry stays, or the transcript would bring the messages back.
+            await state.trim(self.key, before=max(0, end - 1) if self.is_in_thread else end)
 
-    async def write(self, name: str, place: object, make_entry: Callable[[], Json]) -> Any:
+    async def write(self, name: str, place: object, make_entry: Callable[[], Json], *, events: Events = ()) -> Any:
         """Store an entry in a step of its own. Return the turn that it names."""
         step = self.adapter.step_name
         if step:
@@ -287,7 +276,9 @@ class MessageLog:
             appends = await self.prepare(entry)
             return entry.get("turn")
 
-        return await self.adapter.step(name, [self.key, place], body, role="bookkeeping", appends=lambda _: appends)
+        return await self.adapter.step(
+            name, [self.key, place], body, role="bookkeeping", appends=lambda _: appends, events=lambda _: events
+        )
 
     async def prepare(self, entry: Json) -> Appends:
         """Return what the running step must append to store an entry. A large one is sent ahead in pieces."""
@@ -347,16 +338,17 @@ class TurnLog:
             entry["run"] = self.log.next_run(begins=True)
             if self.log.is_in_thread:
                 entry["position"] = self.log.adapter.turn_position
+                entry["view"] = VIEW_VERSION
                 if self.base is not None:
                     entry["base"] = self.base
         self.id = await self.log.write("save messages", self.id or self.prompt_digest, lambda: entry)
         self.messages = list(messages)
         self.results = {}
 
-    async def report(self, results: Json) -> None:
+    async def report(self, results: Json, events: Events = ()) -> None:
         """Store the results of tool calls, by call id, in a step of their own."""
         entry = self._entry({"results": results})
-        await self.log.write("save tool results", [self.id, list(results)], lambda: entry)
+        await self.log.write("save tool results", [self.id, list(results)], lambda: entry, events=events)
         self.results |= results
 
     def prepare(self, results: Json) -> Awaitable[Appends]:

@@ -23,10 +23,13 @@ class ToolCallTracker:
     open: dict[str, bool] = field(default_factory=dict)
     """The calls without a stored result, and whether each has raised. A framework may turn an exception into a
     result."""
+    stored_early: set[str] = field(default_factory=set)
+    """See `early_entries`."""
 
     async def add_message(self, calls: Sequence[ToolCall]) -> None:
         """Store the text emitted so far, with these tool calls, as one assistant message."""
         await self.adapter.show("show message", [each.id for each in calls], [message_entry(calls)])
+        self.stored_early -= {each.id for each in calls}
         self.open |= {each.id: False for each in calls}
 
     def fail(self, call_id: str) -> None:
@@ -34,11 +37,16 @@ class ToolCallTracker:
         if call_id in self.open:
             self.open[call_id] = True
 
+    def held_by(self, call_id: str, *, is_sequential: bool) -> list[str]:
+        """Return a call's id, and then those of the calls that cannot begin before it has ended."""
+        waiting = [each for each, has_raised in self.open.items() if not has_raised and each not in self.stored_early]
+        return waiting[waiting.index(call_id) :] if is_sequential and call_id in waiting else [call_id]
+
     def entries(self, results: Mapping[str, Any]) -> Events:
         """Return the thread events for those of `results`, by call id, that are not stored yet."""
         events = []
         for call_id, has_raised in self.open.items():
-            if call_id not in results:
+            if call_id not in results or call_id in self.stored_early:
                 continue
             if has_raised or results[call_id] is FAILED:  # An exception's text is for the model, not the user.
                 events.append(result_entry(call_id, TOOL_FAILED, is_error=True))
@@ -46,11 +54,19 @@ class ToolCallTracker:
                 events.append(result_entry(call_id, results[call_id]))
         return events
 
+    def early_entries(self, results: Mapping[str, Any]) -> Events:
+        """Return `entries` for a tool that is not a step, to be stored at once so that they outlast a Stop.
+
+        The calls stay open, because the journals of earlier versions have the step of `add_results` for them.
+        """
+        entries = self.entries(results)
+        self.stored_early.update(results)
+        return entries
+
     async def add_results(self, results: Mapping[str, Any]) -> None:
         """Store the events from `entries` in a step of their own."""
-        entries = self.entries(results)
-        if entries:
-            await self.adapter.show("show tool results", None, entries)
+        if self.open.keys() & results.keys():
+            await self.adapter.show("show tool results", None, self.entries(results))
             self.close(results)
 
     def close(self, results: Mapping[str, Any]) -> None:

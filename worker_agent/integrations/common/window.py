@@ -1,30 +1,26 @@
-"""Decide which of a framework's own messages a model reads in a thread.
+"""Decide what a framework's model reads in a thread.
 
-The thread's history says which turns count, and has the summary of earlier ones. The messages of those turns come from
-the framework, because they can differ from the transcript. A turn is named by the position of its user's message.
+The thread's history says which turns count, and what they contain. Only a turn that has succeeded, or has not ended,
+keeps the framework's own messages, which are richer. A turn is named by the position of its user's message.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from functools import partial
 from itertools import dropwhile
-from typing import Generic, NamedTuple
+from operator import attrgetter
+from typing import Generic
 
 from coordinator.api import records
+from coordinator.common.model.logs import POSITION_MAX
 from coordinator.features.threads.budget import first_kept, text_tokens
-from coordinator.features.threads.history import EMPTY, LEFT_OUT, Turn
-from worker_agent.integrations.common.messages import Dialect, M
-from worker_agent.integrations.common.refusals import ConversationSource
+from coordinator.features.threads.history import LEFT_OUT, OUTCOME_UNKNOWN, Turn, is_unasked, repair_calls
+from worker_agent.runtime.attachments import positions_with_content, text_message
 from worker_agent.runtime.history import ThreadHistory
+from worker_agent.runtime.llm.dialect import CHAT, Dialect, Json, M
+from worker_agent.runtime.llm.fitting import ConversationSource
 from worker_agent.sdk.adapter import Adapter
-
-
-class _Block(NamedTuple, Generic[M]):
-    """The messages of one turn."""
-
-    position: int
-    messages: list[M]
-    tokens: int
 
 
 class ThreadWindow(Generic[M]):
@@ -33,13 +29,16 @@ class ThreadWindow(Generic[M]):
     def __init__(self, adapter: Adapter, history: ThreadHistory, dialect: Dialect[M]) -> None:
         self.history = history
         self.own_position = adapter.turn_position
-        self.source = ConversationSource(history)
+        self.source = ConversationSource(partial(adapter.report_history, history, is_refused=True))
         self._adapter = adapter
         self._dialect = dialect
         self._turns = {position: turn for turn in history.turns for position in turn.turn_positions}
         self.first_position = min([self.own_position, *self._turns])
         """That of the oldest turn in the history."""
-        self._taken_back = {turn.position: turn for turn in history.taken_back}
+        self._taken_back = {turn.position for turn in history.taken_back}
+        self._transcribed: dict[int, list[Json]] = {}
+        """The messages that `load` has read, by their turn."""
+        self._since = 0
         self._rewound: list[records.ThreadSpan] = []
         """What the rewinds cover that `is_superseded` has met."""
 
@@ -76,13 +75,28 @@ class ThreadWindow(Generic[M]):
     async def _event(self, position: int) -> records.ThreadEvent:
         thread = self._adapter.ctx.thread
         assert thread is not None
-        events = await thread.events(before=position + 1, limit=1)
+        events = await thread.events(before=position + 1, limit=1, include_superseded=True)
         return events[0] if events else records.ThreadEvent()
 
-    def withdrawn_results(self, position: int) -> dict[str, str]:
-        """Return the results of a turn's tool calls whose approval a later message has withdrawn, by call id."""
-        turn = self._turns.get(position)
-        return {each.tool_call_id: each.text for each in turn.events if each.is_withdrawn} if turn else {}
+    async def load(self, own_positions: Collection[int], *, since: int) -> None:
+        """Read the turns that `arrange` takes from the transcript.
+
+        Args:
+            own_positions: The turns in which the framework has taken part.
+            since: The position at which its conversation begins. Earlier turns count only if they are its own.
+        """
+        self._since = since if self.history.version >= 2 else POSITION_MAX
+        turns = []
+        for turn in self.history.turns:
+            is_foreign = turn.turn_positions.isdisjoint(own_positions)
+            is_needed = turn.position >= self._since if is_foreign else self._is_cut_short(turn)
+            if not turn.is_own and (is_needed or turn.position in self._taken_back):
+                turns.append(turn)
+        messages = await self._adapter.turn_messages(self.history, turns)
+        self._transcribed = {turn.position: each for turn, each in zip(turns, messages, strict=True)}
+
+    def _is_cut_short(self, turn: Turn) -> bool:
+        return turn.state not in ("", "succeeded") or turn.heard is not None
 
     def arrange(self, stored: Mapping[int, Sequence[M]], *, is_cut: bool = False) -> list[M]:
         """Return the summary, and then the turns that fit, with the thread's notes. Ask for a summary if they are long.
@@ -93,47 +107,85 @@ class ThreadWindow(Generic[M]):
         """
         history = self.history
         dialect = self._dialect
-        # The framework's messages of such a turn include the text that was edited away.
-        stored = {**stored, **{position: self._user_messages(turn) for position, turn in self._taken_back.items()}}
-        notes = {turn.position: turn.note for turn in history.turns if turn.note and not turn.is_own}
-        for turn in history.turns:
-            if turn.heard is None or turn.is_own:
-                continue
-            if turn.task_ids:
-                # A turn that was stopped early has stored nothing, and its message may be the first half of a sentence.
-                stored[turn.position] = dialect.as_heard(
-                    stored.get(turn.position) or self._user_messages(turn), turn.heard
-                )
-            else:  # An unasked message is among those of the next turn.
-                del notes[turn.position]
-        earlier = {each for each in (*stored, *notes) if each != self.own_position and self.keeps(each)}
-        blocks = [self._block(each, stored.get(each, ()), notes.get(each, "")) for each in sorted(earlier)]
-
-        sizes = [block.tokens for block in blocks]
-        summary_tokens = text_tokens(history.summary)
-        self._adapter.report_history(history, summary_tokens + sum(sizes))
-        room = history.limits.history_tokens - summary_tokens
-        first = first_kept([block.position for block in blocks], sizes, room)
+        blocks = self._blocks(stored)
+        sizes = [dialect.tokens(each) for each in blocks.values()]
+        self._adapter.report_history(history, text_tokens(history.summary) + sum(sizes))
+        first = first_kept(list(blocks), sizes, history.limits.history_tokens - text_tokens(history.summary))
         opening = [history.summary, LEFT_OUT if first or is_cut or history.is_cut else ""]
 
-        messages = [each for block in blocks[first:] for each in block.messages]
+        messages = [each for block in list(blocks.values())[first:] for each in block]
         messages += stored.get(self.own_position, ())
         # A turn can begin with the results of an earlier turn's calls, which are now gone.
         whole = dropwhile(lambda each: dialect.role(each) == "tool", messages)
-        return [*(dialect.user_message(text) for text in opening if text), *whole]
+        return [*(dialect.message("user", text) for text in opening if text), *whole]
 
-    def _user_messages(self, turn: Turn) -> list[M]:
-        return [self._dialect.user_message(each.text or EMPTY) for each in turn.events if each.type == "user"]
-
-    def _block(self, position: int, stored: Sequence[M], note: str) -> _Block[M]:
+    def _blocks(self, stored: Mapping[int, Sequence[M]]) -> dict[int, list[M]]:
+        """Return the messages of each turn other than the reader's, oldest first."""
         dialect = self._dialect
-        messages = [*stored, dialect.user_message(note)] if note else list(stored)
-        tokens = dialect.tokens(messages)
-        turn_tokens_max = self.history.limits.history_tokens // 2
-        if tokens > turn_tokens_max:
-            messages = dialect.shortened(messages, turn_tokens_max // 2)
-            tokens = dialect.tokens(messages)
-        if tokens > 2 * turn_tokens_max:  # It would push every other turn out, and then be left out itself.
-            messages = dialect.without_files(messages)
-            tokens = dialect.tokens(messages)
-        return _Block(position, messages, tokens)
+        turns = [each for each in self.history.turns if not each.is_own]
+        unlisted = stored.keys() - self._turns.keys() - {self.own_position}
+        turns += [Turn(each, turn_positions={each}) for each in unlisted if self.keeps(each)]
+        with_content = positions_with_content(self.history)
+
+        blocks: dict[int, list[M]] = {}
+        used_ids: set[str] = set()
+        pending: list[Json] = []
+        has_open_calls = False
+        for turn in sorted(turns, key=attrgetter("position")):
+            own = [each for position in sorted(turn.turn_positions) for each in stored.get(position, ())]
+            own, added = self._choose(turn, own)
+            with_files = {each.position for each in turn.events if each.type == "user" and each.attachments}
+            if not with_files <= with_content:
+                own = dialect.without_files(own)
+            results = dialect.results(own)
+            used_ids.update(results)
+            repair_calls(added, used_ids)
+            pending += map(_with_plain_reply, added)
+            blocks[turn.position] = self._shortened(own, self.history.tokens_max(turn))
+            # A run may end with calls that the next run answers. Nothing may come between the two.
+            if own:
+                is_in_loop = dialect.has_calls(own[-1]) or dialect.role(own[-1]) == "tool"
+                has_open_calls = is_in_loop and not turn.unknown_calls <= results.keys()
+            if pending and not has_open_calls:
+                blocks[turn.position] += dialect.from_chat(pending)
+                pending = []
+        return blocks
+
+    def _choose(self, turn: Turn, own: list[M]) -> tuple[list[M], list[Json]]:
+        """Return what stays of the framework's messages of a turn, and the transcript's messages that follow them."""
+        transcribed = self._transcribed.get(turn.position)
+        if transcribed is None:
+            said = [each for each in turn.events if is_unasked(each) and each.text and each.position >= self._since]
+            note = [{"role": "user", "content": turn.note}] if turn.note else []
+            return own, [*map(text_message, said), *note]
+
+        # The transcript does not show everything: not a subgraph's calls before it ends, nor an approval for staff.
+        # Without those, the model might repeat a payment.
+        shown_ids = CHAT.results(transcribed).keys()
+        knows_more = any(
+            call_id not in shown_ids or (call_id in turn.unknown_calls and result != OUTCOME_UNKNOWN)
+            for call_id, result in self._dialect.results(own).items()
+        )
+        if not knows_more or turn.position in self._taken_back:  # Those include the text that was edited away.
+            return [], transcribed
+        while self._dialect.role(own[-1]) == "assistant":
+            own = own[:-1]
+        # What follows the last result is the reply as the user has got it, and the note.
+        given = [index for index, each in enumerate(turn.events) if each.type in ("user", "tool")]
+        return own, transcribed[max(given, default=-1) + 1 :]
+
+    def _shortened(self, messages: list[M], tokens_max: int) -> list[M]:
+        dialect = self._dialect
+        if dialect.tokens(messages) <= tokens_max:
+            return messages
+        messages = dialect.shortened(messages, tokens_max)
+        if dialect.tokens(messages) > self.history.room_tokens:  # It would push every turn out, including itself.
+            return dialect.without_files(messages)
+        return messages
+
+
+def _with_plain_reply(message: Json) -> Json:
+    """Join the parts of an assistant's message, which are its text and the names of its files."""
+    if message["role"] != "assistant" or isinstance(message["content"], str):
+        return message
+    return message | {"content": "\n".join(part["text"] for part in message["content"])}

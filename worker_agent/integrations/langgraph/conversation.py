@@ -6,46 +6,27 @@ channel is then replaced with what `ThreadWindow.arrange` keeps. The graph's oth
 
 from __future__ import annotations
 
-import json
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from itertools import takewhile
 from typing import Any
 from uuid import uuid4
 
-from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMessage
+from langchain_core.messages import AIMessage, BaseMessage, ToolMessage
 from langgraph.channels import BinaryOperatorAggregate, DeltaChannel
 from langgraph.channels.transcript import TranscriptChannel
 from langgraph.types import Overwrite
 
-from coordinator.api.v1.thread_pb2 import ThreadEvent
-from coordinator.features.threads.history import EMPTY, LEFT_OUT, valid_arguments, valid_tool_name
-from worker_agent.integrations.common.messages import Dialect, Role
+from coordinator.features.threads.history import LEFT_OUT
 from worker_agent.integrations.common.window import ThreadWindow
-from worker_agent.integrations.langgraph.inputs import NO_TURN, TURN_KEY, from_client
+from worker_agent.integrations.langgraph.inputs import NO_TURN, TURN_KEY, from_chat
 from worker_agent.integrations.langgraph.thread import Row, ThreadIndex
+from worker_agent.runtime.llm.dialect import Dialect, Role
 
 _DEEP_AGENTS_SUMMARY = "_summarization_event"
 """The channel in which Deep Agents keeps a summary of its own, with an index into `messages`."""
 _REASONING_TYPES = ("reasoning", "thinking", "redacted_thinking")
 _ROLES: dict[str, Role] = {"system": "system", "human": "user", "tool": "tool"}
-
-
-def _user_message(text: str) -> BaseMessage:
-    return HumanMessage(text, id=str(uuid4()), response_metadata={TURN_KEY: NO_TURN})
-
-
-def _assistant_message(text: str) -> BaseMessage:
-    return AIMessage(text, id=str(uuid4()), response_metadata={TURN_KEY: NO_TURN})
-
-
-def _without_text(message: BaseMessage) -> BaseMessage | None:
-    if not isinstance(message, AIMessage) or not message.tool_calls:
-        return None
-    if isinstance(message.content, str):
-        return message.model_copy(update={"content": ""})
-    kept = [part for part in message.content if isinstance(part, dict) and part.get("type") != "text"]
-    return message.model_copy(update={"content": kept})
 
 
 def _has_reasoning(message: BaseMessage) -> bool:
@@ -71,13 +52,13 @@ def _edit_content(message: BaseMessage, edit: Callable[[Any], Any]) -> BaseMessa
 
 
 DIALECT = Dialect[BaseMessage](
-    user_message=_user_message,
-    assistant_message=_assistant_message,
-    from_client=from_client,
+    from_chat=lambda messages: [*map(from_chat, messages)],
+    text_part=lambda text: {"type": "text", "text": text},
+    has_calls=lambda message: isinstance(message, AIMessage) and bool(message.tool_calls),
+    results=lambda messages: {each.tool_call_id: each.content for each in messages if isinstance(each, ToolMessage)},
     role=lambda message: _ROLES.get(message.type, "assistant"),
     contents=_contents,
     edit_content=_edit_content,
-    without_text=_without_text,
     has_reasoning=_has_reasoning,
     without_reasoning=_without_reasoning,
 )
@@ -98,8 +79,6 @@ def arrange(
     if checkpoint:
         last_turn = thread.turn_of(checkpoint)
         stored = _by_turn(old[len(system) :], last_turn.turn_position if last_turn else window.own_position)
-    elif thread.turns[-1].turn_start == "lost":
-        stored = _from_transcript(window)
     else:
         stored = {}
     # Turns that were left out are gone from the state. So the note stays, until another summary covers them.
@@ -108,6 +87,8 @@ def arrange(
     new = [*system, *window.arrange(stored, is_cut=is_cut)]
     if not old and not new:
         return set()
+    for message in new:
+        message.id = message.id or str(uuid4())
     channel.update([Overwrite(new)])
 
     has_moved = [each.content for each in old] != [each.content for each in new[: len(old)]]
@@ -137,25 +118,3 @@ def _by_turn(messages: Sequence[BaseMessage], last_position: int) -> dict[int, l
 
 def _marked(message: BaseMessage, position: int) -> BaseMessage:
     return message.model_copy(update={"response_metadata": message.response_metadata | {TURN_KEY: position}})
-
-
-def _from_transcript(window: ThreadWindow[BaseMessage]) -> dict[int, list[BaseMessage]]:
-    """Return the history's earlier turns as the transcript has them, for a graph whose own messages are gone."""
-    return {
-        turn.position: [_marked(_message(event), turn.position) for event in turn.events]
-        for turn in window.history.turns
-        if not turn.is_own
-    }
-
-
-def _message(event: ThreadEvent) -> BaseMessage:
-    message_id = str(uuid4())
-    if event.type == "user":
-        return HumanMessage(event.text or EMPTY, id=message_id)
-    if event.type == "tool":
-        return ToolMessage(event.text or EMPTY, tool_call_id=event.tool_call_id, id=message_id)
-    calls = [
-        {"id": call.id, "name": valid_tool_name(call.name), "args": json.loads(valid_arguments(call.arguments))}
-        for call in event.tool_calls
-    ]
-    return AIMessage(event.text or ("" if calls else EMPTY), tool_calls=calls, id=message_id)

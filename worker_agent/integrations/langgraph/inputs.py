@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
-from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, convert_to_messages
+from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMessage, convert_to_messages
 
-from worker_agent.sdk.adapter import Adapter, ClientMessage
+from worker_agent.sdk.adapter import Adapter
 
 TURN_KEY = "thread_turn"
 """In a message's `response_metadata`, which no provider is sent: the position of its turn, or NO_TURN."""
 NO_TURN = 0
-"""Marks what each turn makes anew: the summary, the notes, and a chat client's messages."""
+"""Marks what each turn makes anew: what comes from the transcript, or from a chat client."""
 
 
 async def with_thread_input(adapter: Adapter, input: Any) -> Any:
@@ -35,14 +36,24 @@ def with_client_history(adapter: Adapter, input: Any) -> Any:
     if [each.type for each in messages if each.type != "system"] != ["human"] or messages[-1].type != "human":
         return input
     *system, last = messages
-    history = map(from_client, adapter.client_history() or ())
+    history = [from_chat(each.as_chat()) for each in adapter.client_history() or ()]
     return input | {"messages": [*system, *history, _with_files(last, adapter.client_files())]}
 
 
-def from_client(message: ClientMessage) -> BaseMessage:
-    """Convert a chat client's message."""
-    kind = HumanMessage if message.role == "user" else AIMessage
-    return _with_files(kind(message.text, response_metadata={TURN_KEY: NO_TURN}), message.files)
+def from_chat(message: dict[str, Any]) -> BaseMessage:
+    """Convert a message of Chat Completions."""
+    content = message["content"]
+    metadata = {TURN_KEY: NO_TURN}
+    if message["role"] == "tool":
+        return ToolMessage(content, tool_call_id=message["tool_call_id"], response_metadata=metadata)
+    if message["role"] == "user":
+        blocks: Any = content if isinstance(content, str) else [*map(_content_block, content)]
+        return HumanMessage(blocks, response_metadata=metadata)
+    calls = [
+        {"id": call["id"], "name": call["function"]["name"], "args": json.loads(call["function"]["arguments"])}
+        for call in message.get("tool_calls", ())
+    ]
+    return AIMessage(content, tool_calls=calls, response_metadata=metadata)
 
 
 def as_messages(value: Any) -> list[BaseMessage]:

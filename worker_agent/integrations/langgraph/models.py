@@ -14,10 +14,10 @@ from langchain_core.messages import AIMessage, AIMessageChunk, BaseMessage, Tool
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.threads.history import valid_arguments, valid_tool_name
-from worker_agent.integrations.common.refusals import Corrector
 from worker_agent.integrations.langgraph.conversation import DIALECT
 from worker_agent.integrations.langgraph.inputs import TURN_KEY
 from worker_agent.integrations.langgraph.run import GraphRun, current_run
+from worker_agent.runtime.llm.fitting import ConversationSource, Fitting
 from worker_agent.sdk.adapter import block_on
 
 INVALID_CALL = "This tool call was not carried out, because its arguments are not valid JSON."
@@ -28,27 +28,31 @@ class _Prompt:
 
     def __init__(self, run: GraphRun, model: Any, messages: Sequence[BaseMessage]) -> None:
         name = model._get_ls_params().get("ls_model_name", "")
-        self._corrector = Corrector(run.adapter, DIALECT, model=name, source=run.conversation_source)
-        self.messages = _with_valid_calls(messages)
+        source = run.conversation_source
+        if source and not any(TURN_KEY in each.response_metadata for each in messages):
+            source = ConversationSource()  # A summary would not make this prompt shorter.
+        ctx = run.adapter.ctx
+        self._fitting = Fitting(DIALECT, ctx._resources, user=ctx.user, model=name, source=source)
+        self._original = _with_valid_calls(messages)
+        self.messages = self._original
 
     async def prepare(self) -> None:
         """Leave out what the model is known to refuse."""
-        self.messages = await self._corrector.before_request(self.messages)
+        self.messages = await self._fitting.fit(self._original)
 
     def prepare_blocking(self) -> None:
         """See `prepare`. A node that blocks the event loop goes without it."""
-        if self._corrector.knows_refusals:
+        if self._fitting.has_remedies:
             with suppress(InvalidRequest):
                 block_on(self.prepare())
 
     def accept(self) -> None:
         """Note that the provider has accepted the messages."""
-        self._corrector.after_success()
+        self._fitting.after_success()
 
     async def correct(self, error: Exception) -> bool:
         """Change the messages so that the provider may accept them. Return whether that is possible."""
-        has_history = any(TURN_KEY in each.response_metadata for each in self.messages)
-        corrected = await self._corrector.after_refusal(self.messages, error, has_history=has_history)
+        corrected = await self._fitting.after_refusal(self._original, error)
         self.messages = corrected or self.messages
         return bool(corrected)
 

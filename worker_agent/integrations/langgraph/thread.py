@@ -19,9 +19,6 @@ EDGES = "__edges__"
 VALUE = "__value__"
 """Names in `Row.refs`. The other names in a checkpoint's row are its channels."""
 
-TurnStart = Literal["empty", "continued", "lost"]
-"""The state from which a turn starts. It is "lost" if a rewind has gone back further than the stored checkpoints."""
-
 
 class WriteInfo(NamedTuple):
     """Which LangGraph task has written to which channel."""
@@ -52,7 +49,7 @@ class Row(NamedTuple):
     | question   | an interrupt | the names of the steps before it; see questions.py            |
     | result     | a tool call  | whether it has used `@task`s                                  |
     | run        | a run        | `RunInfo`; empty if the run has ended and has cut off no node |
-    | turn       | its position | `TurnStart`; see turns.py                                     |
+    | turn       | its position | `turn_since`; see turns.py                                    |
 
     Read `info` through the properties.
     """
@@ -99,10 +96,10 @@ class Row(NamedTuple):
         return int(self.id)
 
     @property
-    def turn_start(self) -> TurnStart:
-        """Of a turn: the state from which it starts."""
-        start: TurnStart = self.info[0]
-        return start
+    def turn_since(self) -> int:
+        """Of a turn: the position at which the graph's conversation begins. See `ThreadWindow.load`."""
+        # An earlier version stored a word here, and kept all that preceded the turn among the graph's messages.
+        return self.info[0] if isinstance(self.info[0], int) else self.turn_position
 
     @property
     def is_root_checkpoint(self) -> bool:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from worker_agent.integrations.common.window import ThreadWindow
-from worker_agent.integrations.langgraph.thread import Row, ThreadIndex, TurnStart
+from worker_agent.integrations.langgraph.thread import Row, ThreadIndex
 
 WithAncestors = Callable[[ThreadIndex, Sequence[Row]], list[Row]]
 """Returns some checkpoints, and those that are needed to load them."""
@@ -51,19 +51,21 @@ def without_summarized(thread: ThreadIndex, window: ThreadWindow[Any], with_ance
     return ThreadIndex(thread.pieces, [*earlier, first_turn, *thread.since(first_turn)])
 
 
-def turn_rows(position: int, *, stored: ThreadIndex, kept: ThreadIndex) -> list[Row]:
+def turn_rows(window: ThreadWindow[Any], *, stored: ThreadIndex, kept: ThreadIndex, is_main: bool) -> list[Row]:
     """Return the row that begins a turn, unless that turn has begun.
 
     Args:
         stored: The thread as the turn has found it.
         kept: What the turn keeps of that.
+        is_main: Whether its id is that of the task's thread. Under any other, a graph begins a conversation of its own.
     """
+    position = window.own_position
     if kept.turns and kept.turns[-1].turn_position == position:
         return []
-    start: TurnStart = "continued"
-    if "" not in kept.latest:
-        is_rewound = len(kept.turns) < len(stored.turns)
-        had_state = is_rewound and stored.turns[len(kept.turns)].turn_start != "empty"
-        is_still_lost = bool(kept.turns) and kept.turns[-1].turn_start == "lost"
-        start = "lost" if had_state or is_still_lost else "empty"
-    return [Row("turn", namespace="", id=str(position), info=[start], refs={})]
+    if kept.turns:
+        since = kept.turns[-1].turn_since
+    elif is_main or stored.turns:  # In the second case, a rewind has gone back further than the checkpoints.
+        since = 0
+    else:
+        since = window.history.latest_position + 1
+    return [Row("turn", namespace="", id=str(position), info=[since], refs={})]

@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Any
 from uuid import UUID, uuid4, uuid5
 
-from langchain_core.messages import AIMessage, HumanMessage, ToolCall, ToolMessage, convert_to_messages
+from langchain_core.messages import AIMessage, ToolCall, ToolMessage, convert_to_messages
 from langgraph._internal._constants import (
     CONFIG_KEY_REPLAY_STATE,
     CONFIG_KEY_RESUMING,
@@ -29,8 +29,8 @@ from langgraph.pregel._task_status import read_task_statuses
 from langgraph.types import Command, Send
 
 from coordinator.features.tasks.differences import Difference
+from coordinator.features.threads.history import OUTCOME_UNKNOWN
 from worker_agent.errors import NonDeterministic
-from worker_agent.integrations.common.history import shorten_prompt
 from worker_agent.integrations.langgraph.checkpointer import address_of, config_of
 from worker_agent.integrations.langgraph.conversation import arrange
 from worker_agent.integrations.langgraph.edges import edges_of, find_swapped
@@ -39,7 +39,6 @@ from worker_agent.integrations.langgraph.thread import EDGES, VALUE, Row
 from worker_agent.integrations.langgraph.tools import call_key
 
 NOT_RUN = "This tool call was not carried out: its turn stopped to wait for an approval or answer, and was abandoned."
-UNKNOWN = "Outcome unknown: this tool call was cut off, and may or may not have taken effect."
 _BRANCH = "branch:to:"
 _EDGE_CHANNELS = (_BRANCH, "join:", TASKS)
 
@@ -64,6 +63,9 @@ async def prepare(run: GraphRun, loop: Any) -> None:
     if wanted or not (unfinished or window):
         return
     inherited = await _from_subgraphs(run, loop.checkpointer, loop.nodes, unfinished) if unfinished else []
+    if window and "messages" in loop.specs:
+        turns = run.thread.turns
+        await window.load({each.turn_position for each in turns}, since=turns[-1].turn_since)
     first = loop._first  # It applies the new input, once the checkpoint is loaded.
 
     def complete_first(**options: Any) -> Any:
@@ -194,9 +196,6 @@ def _complete(
             continue
         for call in _open_calls(values, input.get(key, []) if isinstance(input, dict) else []):
             apply(_outcome(run, row, key, call))
-        if run.transcript and values and isinstance(values[-1], HumanMessage):
-            values[-1].content = shorten_prompt(values[-1].content)
-            changed.add(key)
     return changed
 
 
@@ -220,8 +219,6 @@ def _outcome(run: GraphRun, checkpoint: Row, key: str, call: ToolCall) -> list[W
     """Return the writes that give the model a result for a tool call that an earlier run left open."""
     rows = run.thread.since(checkpoint)
     own = [row for row in rows if row.kind in ("result", "answers") and row.id.endswith(call_key(call))]
-    turn = run.thread.turn_of(checkpoint)
-    withdrawn = run.window.withdrawn_results(turn.turn_position) if run.window and turn else {}
     if own and own[-1].kind == "result":
         result = run.load(own[-1].refs[VALUE])
         writes: list[Write] = []
@@ -233,11 +230,9 @@ def _outcome(run: GraphRun, checkpoint: Row, key: str, call: ToolCall) -> list[W
         if any(name == key for name, _ in writes):
             return writes
         text = "The tool ran, but its turn was abandoned."
-    elif call["id"] in withdrawn:
-        text = withdrawn[call["id"]]
     elif own:
-        text = NOT_RUN if own[-1].is_asking else UNKNOWN
+        text = NOT_RUN if own[-1].is_asking else OUTCOME_UNKNOWN
     else:
         runs = [row for row in rows if row.kind == "run" and row.id != run.id]
-        text = NOT_RUN if runs and runs[-1].has_ended_cleanly else UNKNOWN
+        text = NOT_RUN if runs and runs[-1].has_ended_cleanly else OUTCOME_UNKNOWN
     return [(key, [ToolMessage(text, tool_call_id=call["id"], name=call["name"], id=str(uuid4()))])]

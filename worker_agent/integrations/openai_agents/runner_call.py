@@ -14,9 +14,9 @@ from agents import Agent, RunConfig
 
 from worker_agent.integrations.common import snapshot
 from worker_agent.integrations.common.history import Json, TurnLog
-from worker_agent.integrations.common.refusals import ConversationSource
 from worker_agent.integrations.common.swaps import SwapCheck
 from worker_agent.integrations.common.transcript import ToolCallTracker
+from worker_agent.runtime.llm.fitting import ConversationSource
 from worker_agent.sdk.adapter import Adapter
 from worker_agent.sdk.context import Context
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import agents
@@ -12,10 +12,9 @@ from pydantic_core import to_jsonable_python
 from worker_agent.errors import PermanentError
 from worker_agent.integrations.common.carried import CarriedObject
 from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, Format, Json, MessageLog, TurnLog
-from worker_agent.integrations.common.messages import Dialect, Role
 from worker_agent.integrations.openai_agents.runner_call import RunnerCall
+from worker_agent.runtime.llm.dialect import Dialect, Role
 from worker_agent.runtime.replay.identity import digest
-from worker_agent.sdk.adapter import ClientMessage
 from worker_agent.sdk.context import Context
 
 
@@ -118,10 +117,19 @@ def with_files(text: str, files: list[Json]) -> Json:
     return {"role": "user", "content": content}
 
 
-def _from_client(message: ClientMessage) -> Json:
-    if message.files:
-        return with_files(message.text, message.files)
-    return {"role": message.role, "content": message.text}
+def _from_chat(messages: Sequence[Json]) -> list[Json]:
+    items: list[Json] = []
+    for message in messages:
+        content = message["content"]
+        if message["role"] == "tool":
+            items.append({"type": "function_call_output", "call_id": message["tool_call_id"], "output": content})
+        elif isinstance(content, list):
+            items.append(with_files("", content))
+        elif content:
+            items.append({"role": message["role"], "content": content})
+        calls = message.get("tool_calls", ())
+        items += [{"type": "function_call", "call_id": call["id"], **call["function"]} for call in calls]
+    return items
 
 
 def _find_agent(first: Agent[Any], name: str | None) -> Agent[Any]:
@@ -167,13 +175,13 @@ def _without_reasoning(item: Json) -> Json | None:
 
 
 DIALECT = Dialect[Json](
-    user_message=lambda text: {"role": "user", "content": text},
-    assistant_message=lambda text: {"role": "assistant", "content": text},
-    from_client=_from_client,
+    from_chat=_from_chat,
+    text_part=lambda text: {"type": "input_text", "text": text},
+    has_calls=lambda item: item.get("type") == "function_call",
+    results=results_of,
     role=_role,
     contents=lambda item: [item[field] for field in ("content", "output", "arguments") if field in item],
     edit_content=_edit_content,
-    without_text=lambda item: None if item.get("role") == "assistant" else item,
     has_reasoning=lambda item: item.get("type") == "reasoning",
     without_reasoning=_without_reasoning,
 )

@@ -31,7 +31,7 @@ from worker_agent.runtime.outages import find_outage
 from worker_agent.runtime.replay.identity import digest
 from worker_agent.runtime.values.payloads import ANY_TYPE, ResultType
 from worker_agent.sdk.adapter import Adapter, ToolCall
-from worker_agent.sdk.context import current_context
+from worker_agent.sdk.context import current_context, held_calls
 from worker_agent.sdk.front_end import FrontEnd
 from worker_agent.sdk.steps import Step
 
@@ -162,7 +162,7 @@ class _Invocation:
         ):
             # An agent's own calls are steps, and it may stop for an approval.
             if self._tool._is_agent_tool or hasattr(self._tool, _REPEATABLE):
-                return await self._run_outside_a_step()
+                return await self._run_outside_a_step(is_ordered=is_ordered)
             step = Step(f"tool {self._tool.qualified_name}", **options)
             shared = steps.Shared(self._context.context, "context", _REMEDY)
             if not is_ordered:
@@ -175,14 +175,19 @@ class _Invocation:
                 function_tool=self._tool, context=self._context, arguments=self._arguments
             )
 
-    async def _run_outside_a_step(self) -> _FunctionToolInvocationResult:
+    async def _run_outside_a_step(self, *, is_ordered: bool) -> _FunctionToolInvocationResult:
         current = self._current
-        with Adapter(current.ctx).acting_for_handler():
+        transcript = current.transcript
+        held = transcript.held_by(self._call_id, is_sequential=is_ordered) if transcript else held_calls.get()
+        with Adapter(current.ctx).acting_for_handler(), steps.setting(held_calls, held):
             result = await self._invoke()
+        if transcript and self._inner.has_failed:
+            transcript.fail(self._call_id)
         if current.turn:
-            await current.turn.report(self._for_history(result))
-        if current.transcript and self._inner.has_failed:
-            current.transcript.fail(self._call_id)
+            results = self._for_history(result)
+            # An agent may only have stopped for an approval, and a guardrail may still reject the result.
+            is_final = not self._tool._is_agent_tool and not self._tool.tool_output_guardrails
+            await current.turn.report(results, transcript.early_entries(results) if transcript and is_final else ())
         return result
 
     async def _run_as_step(self, step: Step, shared: steps.Shared) -> _FunctionToolInvocationResult:

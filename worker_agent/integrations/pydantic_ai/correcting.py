@@ -1,4 +1,4 @@
-"""Correct a prompt that the provider refuses. `Corrector` decides how."""
+"""Correct a prompt that the provider refuses. `Fitting` decides how."""
 
 from __future__ import annotations
 
@@ -11,9 +11,8 @@ from pydantic_ai.models import Model
 from pydantic_ai.models.wrapper import WrapperModel
 
 from worker_agent.integrations.common.history import Json
-from worker_agent.integrations.common.refusals import ConversationSource, Corrector
 from worker_agent.integrations.pydantic_ai.messages import DIALECT, dump
-from worker_agent.sdk.adapter import Adapter
+from worker_agent.runtime.llm.fitting import ConversationSource, Fitting
 from worker_agent.sdk.context import current_context
 
 T = TypeVar("T")
@@ -43,20 +42,15 @@ class Correcting(WrapperModel):
     async def _send(
         self, call: Callable[[list[parts.ModelMessage]], Awaitable[T]], messages: list[parts.ModelMessage]
     ) -> T:
-        corrector = Corrector(Adapter(current_context()), DIALECT, model=self.model_name, source=self._source)
-        if corrector.knows_refusals:  # Converting a long history takes time.
-            messages = _join_requests(await corrector.before_request(_split_requests(messages)))
-        while True:
+        ctx = current_context()
+        fitting = Fitting(DIALECT, ctx._resources, user=ctx.user, model=self.model_name, source=self._source)
+        if not fitting.has_remedies:  # Converting a long history takes time, so first try without.
             try:
-                result = await call(messages)
+                return await call(messages)
             except Exception as error:
-                corrected = await corrector.after_refusal(_split_requests(messages), error)
-                if not corrected:
+                if not await fitting.after_refusal(_split_requests(messages), error):
                     raise
-                messages = _join_requests(corrected)
-            else:
-                corrector.after_success()
-                return result
+        return await fitting.send(_split_requests(messages), lambda fitted: call(_join_requests(fitted)))
 
 
 def _split_requests(messages: list[parts.ModelMessage]) -> list[Json]:

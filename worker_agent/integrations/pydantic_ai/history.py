@@ -17,8 +17,8 @@ from pydantic_ai.models import Model
 from worker_agent.integrations.common import steps
 from worker_agent.integrations.common.carried import CarriedObject
 from worker_agent.integrations.common.history import Conversation, Format, MessageLog, TurnLog
-from worker_agent.integrations.common.refusals import ConversationSource
 from worker_agent.integrations.pydantic_ai.messages import DIALECT, answer_calls, dump, stable_digest
+from worker_agent.runtime.llm.fitting import ConversationSource
 from worker_agent.sdk.context import Context
 
 

@@ -10,10 +10,9 @@ from pydantic_ai import messages as parts
 from pydantic_core import to_jsonable_python
 
 from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, Json
-from worker_agent.integrations.common.messages import Dialect, Role
 from worker_agent.integrations.common.transcript import FAILED
+from worker_agent.runtime.llm.dialect import Dialect, Role
 from worker_agent.runtime.replay.identity import digest
-from worker_agent.sdk.adapter import ClientMessage
 
 _VOLATILE_FIELDS = frozenset({"timestamp", "run_id", "conversation_id", "instructions", "instruction_parts"})
 
@@ -34,6 +33,12 @@ def stored_content(result: Any) -> Any:
     value = result.return_value if isinstance(result, ToolReturn) else result
     [request] = dump([parts.ModelRequest([parts.ToolReturnPart("", value)])])
     return request["parts"][0]["content"]
+
+
+def shown_result(result: Any) -> str:
+    """Return a tool's result as the transcript shows it, which is without its files."""
+    value = result.return_value if isinstance(result, ToolReturn) else result
+    return parts.ToolReturnPart("", value).model_response_str()
 
 
 def tool_results(messages: Sequence[parts.ModelMessage]) -> Json:
@@ -59,15 +64,6 @@ def dump(messages: Sequence[parts.ModelMessage]) -> list[Json]:
     return list(parts.ModelMessagesTypeAdapter.dump_python(list(messages), mode="json"))
 
 
-def _assistant_message(text: str) -> Json:
-    return {"kind": "response", "parts": [{"part_kind": "text", "content": text}]}
-
-
-def _without_text(response: Json) -> Json | None:
-    kept = [part for part in response["parts"] if part["part_kind"] != "text"]
-    return response | {"parts": kept} if kept else None
-
-
 def _has_reasoning(response: Json) -> bool:
     # Gemini's signatures are among the details of any part.
     return any(
@@ -82,12 +78,31 @@ def _without_reasoning(response: Json) -> Json | None:
     return response | {"parts": kept} if kept else None
 
 
-def _from_client(message: ClientMessage) -> Json:
-    if message.role == "assistant":
-        return _assistant_message(message.text)
-    request = parts.ModelRequest([parts.UserPromptPart(message.text)])
-    attach_files(message.files, request)
-    return dump([request])[0]
+def _from_chat(messages: Sequence[Json]) -> list[Json]:
+    converted: list[Json] = []
+    tool_names: dict[str, str] = {}
+    for message in messages:
+        content = message["content"]
+        if message["role"] == "assistant":
+            said = [{"part_kind": "text", "content": content}] if content else []
+            for call in message.get("tool_calls", ()):
+                tool_names[call["id"]] = call["function"]["name"]
+                named = {"tool_name": call["function"]["name"], "tool_call_id": call["id"]}
+                said.append({"part_kind": "tool-call", "args": call["function"]["arguments"], **named})
+            converted.append({"kind": "response", "parts": said})
+        elif message["role"] == "tool":
+            named = {"tool_name": tool_names[message["tool_call_id"]], "tool_call_id": message["tool_call_id"]}
+            converted.append({"kind": "request", "parts": [{"part_kind": "tool-return", "content": content, **named}]})
+        elif isinstance(content, str):
+            converted.append({"kind": "request", "parts": [{"part_kind": "user-prompt", "content": content}]})
+        else:
+            converted += dump([parts.ModelRequest([parts.UserPromptPart([*map(_user_content, content)])])])
+    return converted
+
+
+def _results(messages: Sequence[Json]) -> Json:
+    given = [part for message in messages if message["kind"] == "request" for part in message["parts"]]
+    return {part["tool_call_id"]: part["content"] for part in given if part.get("tool_name") and "content" in part}
 
 
 def answer_calls(messages: list[Json], results: Json) -> list[Json]:
@@ -126,13 +141,15 @@ def _edit_content(message: Json, edit: Callable[[Any], Any]) -> Json:
 
 
 DIALECT = Dialect[Json](
-    user_message=lambda text: {"kind": "request", "parts": [{"part_kind": "user-prompt", "content": text}]},
-    assistant_message=_assistant_message,
-    from_client=_from_client,
+    from_chat=_from_chat,
+    text_part=str,
+    has_calls=lambda message: any(part["part_kind"] == "tool-call" for part in message["parts"]),
+    results=_results,
     role=_role,
-    contents=lambda message: [part.get("content") or part.get("args") for part in message["parts"]],
+    contents=lambda message: [
+        part.get("content") or part.get("args") for part in message["parts"] if part["part_kind"] != "system-prompt"
+    ],
     edit_content=_edit_content,
-    without_text=_without_text,
     has_reasoning=_has_reasoning,
     without_reasoning=_without_reasoning,
 )

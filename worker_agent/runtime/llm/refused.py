@@ -28,9 +28,11 @@ class RefusedParts:
     files_left_out: set[bytes] = field(default_factory=set)
     has_earlier_reasoning: bool = False
     """Whether it has refused the reasoning of earlier turns, which is signed for one key and one model."""
+    has_repeated_roles: bool = False
+    """Whether it has refused a conversation in which the user and the assistant do not take turns."""
 
     def __bool__(self) -> bool:
-        return bool(self.pdfs_as_text or self.files_left_out or self.has_earlier_reasoning)
+        return bool(self.pdfs_as_text or self.files_left_out or self.has_earlier_reasoning or self.has_repeated_roles)
 
 
 class Refusals:
@@ -58,6 +60,7 @@ class Refusals:
                 pdfs_as_text=known.pdfs_as_text | parts.pdfs_as_text,
                 files_left_out=known.files_left_out | parts.files_left_out,
                 has_earlier_reasoning=known.has_earlier_reasoning or parts.has_earlier_reasoning,
+                has_repeated_roles=known.has_repeated_roles or parts.has_repeated_roles,
             )
 
 

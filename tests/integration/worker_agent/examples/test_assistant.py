@@ -748,3 +748,30 @@ async def test_two_chats_and_a_loop_remember_at_the_same_time() -> None:
         )
         shown = "".join(part.text for part in (await assistant.say("Hi", thread="c")).parts)
     assert [shown.count(f"Likes {each}.") for each in ("tea", "jam", "soup")] == [1, 1, 1]
+
+
+async def test_no_note_is_taken_of_what_was_edited_away(assistant: Assistant) -> None:
+    await assistant.say("My salary is 90k.", thread="pay")
+    await assistant.say("I like tea.", thread="pay", replaces=1)
+    assistant.state["ann"]["take_notes"] = {"pay": 0}
+    await assistant.run("take_notes", user="ann")
+    assert "I like tea." in assistant.model.requests[-1].prompt
+    assert "90k" not in assistant.model.requests[-1].prompt
+
+
+@full
+async def test_a_model_that_needs_alternating_roles_answers() -> None:
+    """The notes are a further message in the user's role."""
+
+    def insist(request: ModelRequest) -> str | HttpError:
+        roles = [each["role"] for each in request.body["messages"] if not each.get("tool_calls")]
+        spoken = [each for each in roles if each in ("user", "assistant")]
+        is_valid = spoken == ["user", "assistant"] * (len(spoken) // 2) + ["user"]
+        return "Done." if is_valid else HttpError(400, "Conversation roles must alternate")
+
+    async with running(llm=LlmSettings(model="openai-chat:local")) as assistant:
+        await assistant.use(call("remember", fact="She has a dog."), call("remind", text="Tea", in_minutes=1))
+        await assistant.advance(120)
+        assistant.model.script += [insist] * 5
+        await assistant.say("hi")
+        await assistant.say("hi", thread="other")

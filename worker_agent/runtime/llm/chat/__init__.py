@@ -2,7 +2,6 @@
 
 request.py        checks what the author has asked for
 references.py     keeps URLs and file ids away from the provider
-fitting.py        changes a thread's conversation until the model accepts it
 fallback.py       tries one model after another
 ---------------   only the modules below import Pydantic AI, which takes seconds; loading.py says when
 client.py         sends one request, through the meter

@@ -36,7 +36,7 @@ def without_references(messages: list[dict[str, Any]]) -> list[dict[str, Any]]:
             "or pass allow_references=True if no user chooses the reference"
         )
         raise UserFacingError("I cannot open a linked file. Please attach the file itself.", code="linked_file")
-    return [_with_notes(each) if found else each for each, found in zip(messages, has_reference, strict=True)]
+    return [*map(with_notes, messages)]
 
 
 def _parts(message: dict[str, Any]) -> list[dict[str, Any]]:
@@ -46,6 +46,9 @@ def _parts(message: dict[str, Any]) -> list[dict[str, Any]]:
     return [part for part in content if isinstance(part, dict)]
 
 
-def _with_notes(message: dict[str, Any]) -> dict[str, Any]:
+def with_notes(message: dict[str, Any]) -> dict[str, Any]:
+    """Return a message in which a note replaces each reference."""
+    if not any(map(find_reference, _parts(message))):
+        return message
     note = {"type": "text", "text": LEFT_OUT}
     return message | {"content": [note if find_reference(part) else part for part in _parts(message)]}

@@ -37,7 +37,15 @@ _CALL_ID_CHARS_MAX = 256
 _TURN_FIELDS = {
     "assistant": ("text", "tool_calls", "attachments"),
     "tool": ("text", "tool_call_id", "is_error"),
-    "approval": ("text", "signal", "tool_calls", "outlasts_messages", "is_front_end_call", "takes_code"),
+    "approval": (
+        "text",
+        "signal",
+        "tool_calls",
+        "outlasts_messages",
+        "is_front_end_call",
+        "takes_code",
+        "held_call_ids",
+    ),
     "answer": ("signal", "value", "sender"),
     "question": ("signal", "text", "takes_code"),
     "long_history": ("value",),
@@ -100,7 +108,7 @@ class ThreadChanges:
         self._deletion = deletion
 
     def apply(self, attempt: OwnerAttempt, changes: Iterable[ThreadChange]) -> None:
-        """Store the changes of a running task, after it has added the output of the same write."""
+        """Store the changes of a running task, after it has added the output and the steps of the same write."""
         for change in changes:
             if change.deletes:
                 self._deletion.start(attempt.home, change.thread)
@@ -174,7 +182,10 @@ class ThreadChanges:
             if self._transcripts.append_message(edit, message, turn=turn, draft=draft):
                 attempt.entry.draft = Draft(rows.draft_id(turn), draft.end)
 
-        if event.type == "assistant" and event.tool_calls:
+        has_calls = event.type == "assistant" and event.tool_calls
+        if has_calls or event.type == "tool":
+            turn.reported_steps = attempt.row.steps + len(attempt.unsaved.steps)
+        if has_calls:
             _open_calls(turn, event)
         elif event.type == "long_history":
             turn.summary_arguments = event.value

@@ -6,8 +6,10 @@ A thread's head lists a turn from the write that accepts its task until the writ
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 
 import msgspec
+from google.protobuf.message import DecodeError
 
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.state_pb2 import Mutation
@@ -24,12 +26,15 @@ from worker_agent.tasks.owner.drafts import Draft
 from worker_agent.tasks.owner.store import journal
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.live import LiveTask, OwnerAttempt
+from worker_agent.tasks.owner.store.rows import STEPS
 from worker_agent.tasks.owner.threads import rows
 from worker_agent.tasks.owner.threads.summaries import Summaries
 from worker_agent.tasks.owner.threads.transcript import Transcripts
 
 WITHDRAWN_ERROR = ("withdrawn", "a later message has withdrawn its request for approval")
 """The code and the text of such a turn's end."""
+_STEP_NAMES_MAX = 100
+_STEP_NAME_CHARS_MAX = 100
 
 
 class Turns:
@@ -98,6 +103,8 @@ class Turns:
             finish_reason=task.finish_reason,
             elapsed_ms=max(0, edit.now_ms - task.submitted_unix_ms),
         )
+        if turn.open_calls and turn.reported_steps:
+            end.step_names.extend(_finished_steps(home, row, after=turn.reported_steps))
         if task.tokens or task.cost_usd or task.unpriced_calls or turn.HasField("resident_usage"):
             end.usage.tokens = task.tokens + turn.resident_usage.tokens
             end.usage.output_tokens = task.output_tokens + turn.resident_usage.output_tokens
@@ -174,6 +181,21 @@ def _last_message(home: Home, task: Task, *, turn: TurnRow, draft: Draft) -> Thr
         previous = rows.read_event(home, task.thread, turn.last_message).text if turn.stored_chars else ""
         message.text = drafts.with_result(message.text, returned, last_message=previous, stored_chars=turn.stored_chars)
     return message
+
+
+def _finished_steps(home: Home, row: TaskRow, *, after: int) -> list[str]:
+    """Return the names of the steps with an effect, from one page of a task's step log."""
+    names = []
+    for stored in journal.read_log(home, row, STEPS, after=after):
+        # An instance can send anything.
+        with suppress(DecodeError, msgspec.DecodeError, ValueError, TypeError, RecursionError):
+            entry = JournalEntry.FromString(stored)
+            _path, role, *details = msgspec.json.decode(entry.key)  # See runtime/replay/records.py.
+            # Only `ctx.step` records its inputs. An adapter's steps store their results, or carry out no call.
+            has_inputs = any(isinstance(each, dict) for each in details)
+            if entry.kind == "step" and role == "effect" and has_inputs:
+                names.append(entry.name[:_STEP_NAME_CHARS_MAX])
+    return names[:_STEP_NAMES_MAX]
 
 
 def _returned_text(task: Task) -> str:

@@ -14,6 +14,7 @@ from collections.abc import Callable
 
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.thread_pb2 import ThreadEvent, ThreadRow, TurnRow
+from coordinator.features.threads.history import QUESTION_CHARS_MAX, held_results
 from coordinator.features.threads.spans import Coverage
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.table import TaskTable
@@ -27,7 +28,6 @@ _STOPPED_AT_QUESTION = (
 )
 """For a turn's calls without a result, if its approval does not say which one it is for."""
 _OTHERS_UNKNOWN = " If this call is not what the question was about, its outcome is unknown."
-_QUESTION_CHARS_MAX = 500
 
 
 class Withdrawals:
@@ -94,16 +94,14 @@ def _has_untaken_answer(turn: TurnRow, row: TaskRow) -> bool:
 
 def _results_of(turn: TurnRow, approvals: list[ThreadEvent]) -> list[ThreadEvent]:
     """Return the results of the tool calls that have waited for some withdrawn approvals."""
-    call_ids = list(dict.fromkeys(call.id for approval in approvals for call in approval.tool_calls))
-    text = NOT_APPROVED
-    is_certain = True
-    if not call_ids:  # A handler with its own tool loop has used `ctx.wait_for`.
-        call_ids = list(turn.open_calls)
-        text = _STOPPED_AT_QUESTION.format(question=approvals[0].text[:_QUESTION_CHARS_MAX] or approvals[0].signal)
-        is_certain = len(call_ids) == 1
-        if not is_certain:
-            text += _OTHERS_UNKNOWN
+    texts = {call.id: NOT_APPROVED for approval in approvals for call in approval.tool_calls}
+    for approval in approvals:
+        texts |= {call_id: text for call_id, text in held_results(approval).items() if call_id in turn.open_calls}
+    is_certain = bool(texts) or len(turn.open_calls) == 1
+    if not texts:  # A handler with its own tool loop has used `ctx.wait_for`.
+        text = _STOPPED_AT_QUESTION.format(question=approvals[0].text[:QUESTION_CHARS_MAX] or approvals[0].signal)
+        texts = dict.fromkeys(turn.open_calls, text if is_certain else text + _OTHERS_UNKNOWN)
     return [
         ThreadEvent(type="tool", tool_call_id=call_id, text=text, is_error=True, is_withdrawn=is_certain)
-        for call_id in call_ids
+        for call_id, text in texts.items()
     ]

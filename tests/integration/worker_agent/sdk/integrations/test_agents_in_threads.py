@@ -229,7 +229,8 @@ async def test_an_oversized_message_fails_no_turn(
     await reply(tester, task, script(job, "ok"))
     await reply(tester, task, "x" * 600_000, attachments=files)
     await reply(tester, task, "short")
-    asked = [each["content"] for each in model.requests[-1]["input"] if each.get("role") == "user"]
+    request = [each for each in model.requests if "input" in each][-1]  # A summary has followed it.
+    asked = [each["content"] for each in request["input"] if each.get("role") == "user"]
     assert asked[-1] == "short"
     assert len(json.dumps(asked)) < 500_000
 

@@ -328,7 +328,7 @@ async def test_a_pdf_is_a_document_or_else_its_text(framework: str, monkeypatch:
         assert [part.kind for part in chat.request.parts].count("file") == 1
         chat.model.script.append(HttpError(400, "This model takes no files."))
         await chat.say("and now?")
-        assert "Rent is due" in chat.texts
+        assert any(each.endswith("Rent is due") for each in chat.texts)
 
 
 @each_framework

@@ -1,0 +1,296 @@
+"""`ctx.llm` and every adapter tell a model the same things, whatever has happened in a thread."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import pairwise
+from typing import Any
+
+import agents
+import pydantic_ai
+import pytest
+
+from coordinator.client import File
+from coordinator.features.threads.history import NOT_BEGUN, STOPPED, SUMMARY_OPENING, UNANSWERED
+from tests.integration.worker_agent.sdk.integrations.test_long_threads import TURNS, Chat, answer, look, pay
+from tests.support.apps.frameworks.threads import FRAMEWORKS, SYSTEM
+from tests.support.waiting import eventually
+from worker_agent import Context, PermanentError, current_context
+from worker_agent.integrations.common.approvals import DENIED
+from worker_agent.integrations.openai_agents import StateSession, repeatable, run
+from worker_agent.integrations.pydantic_ai import Durability
+from worker_agent.runtime import history
+from worker_agent.sdk import adapter
+from worker_agent.testing import Hold, HttpError, ModelReply, ModelRequest, StandInModel, ToolCall
+
+PHOTO = File(b"\x89PNG\r\n\x1a\n" + bytes(40), "image/png")
+TOOLS = [{"type": "function", "function": {"name": name}} for name in ("look", "pay")]
+PAYMENT = ToolCall("pay", {"amount": 5})
+ACTIONS = [
+    *("message", "photo", "tool", "long", "edit", "reset", "notice", "reminder", "canned", "stop", "refusal", "crash"),
+    *("approve", "deny", "withdraw", "stop at approval"),
+]
+each_caller = pytest.mark.parametrize("framework", [*FRAMEWORKS, "ctx.llm"])
+
+
+async def own_loop(ctx: Context, _message: str) -> None:
+    messages = [{"role": "system", "content": SYSTEM}, *await ctx.history()]
+    while (reply := await ctx.llm.chat(messages, tools=TOOLS, stream=True, model="openai:gpt-4o")).tool_calls:
+        messages.append(reply.message)
+        for call in reply.tool_calls:
+            if call["function"]["name"] == "look":
+                result = await ctx.step("look", look)
+            else:
+                decision = await adapter.Adapter(ctx).approval(
+                    "pay", [adapter.ToolCall(call["id"], **call["function"])]
+                )
+                result = pay(5) if decision and decision.value else DENIED
+            messages.append({"role": "tool", "tool_call_id": call["id"], "content": result})
+
+
+def make_turn(framework: str) -> Callable[[Context, str], Any]:
+    agent_turn = TURNS[framework]() if framework in TURNS else own_loop
+
+    async def turn(ctx: Context, message: str) -> None:
+        if not ctx.thread:
+            await ctx.threads.get("a").say(message, is_notice=message.startswith("notice"))
+        elif message.startswith("canned"):
+            await ctx.emit("We open at nine.")
+        else:
+            await agent_turn(ctx, message)
+        if message.startswith("crash"):
+            raise PermanentError("after the reply")
+
+    return turn
+
+
+async def post(chat: Chat, text: str, **options: Any) -> str:
+    return await chat.post("chat", text, user="ann", thread="a", **options)
+
+
+async def stop(chat: Chat) -> None:
+    """Stop the latest turn."""
+    turn = [each.turn for each in chat.transcript("a", user="ann") if each.type == "user"][-1]
+    chat.cancel(turn)
+    await chat.advance(0)
+
+
+async def stop_in_reply(chat: Chat, text: str) -> None:
+    hold = Hold()
+    chat.model.script.append(ModelReply("Once upon", hold=hold))
+    posting = asyncio.ensure_future(post(chat, text, attachments=[PHOTO]))
+    await hold.wait()
+    await eventually("text arrives", lambda: "Once" in str(chat.output))
+    await stop(chat)
+    await posting
+
+
+async def act(chat: Chat, action: str, number: int) -> None:
+    text = f"{action} {number}"
+    match action:
+        case "message" | "canned" | "crash":
+            await post(chat, text)
+        case "photo":
+            await post(chat, text, attachments=[PHOTO])
+        case "long":
+            await post(chat, text + " word" * 4_400)
+        case "tool":
+            chat.model.script.append(ToolCall("look"))
+            await post(chat, text)
+        case "edit":
+            positions = [
+                each.position for each in chat.transcript("a", user="ann", view="visible") if each.type == "user"
+            ]
+            await post(chat, text, replaces=random.Random(number).choice(positions[-3:] or [0]))
+        case "reset":
+            await chat.reset("a", user="ann")
+        case "notice" | "reminder":
+            await chat.run("chat", {"message": text}, user="ann")
+        case "stop":
+            await stop_in_reply(chat, text)
+        case "refusal":
+            chat.model.script.append(HttpError(403))
+            await post(chat, text, attachments=[PHOTO])
+        case _:
+            chat.model.script.append(PAYMENT)
+            turn = await post(chat, text)
+            if action == "stop at approval":
+                await stop(chat)
+            elif action == "withdraw":
+                await post(chat, "no")
+            else:
+                (signal,) = chat.waits_for(turn)
+                await chat.signal(turn, signal, action == "approve", sender="user")
+
+
+def outline(request: ModelRequest) -> list[str]:
+    """Return what a request says, apart from the layout of arguments and a framework's own words for a denial."""
+    lines = []
+    for part in request.parts:
+        if part.kind not in ("text", "file", "tool_call", "tool_result"):
+            continue
+        text = str(json.loads(part.text)) if part.kind == "tool_call" else part.text
+        text = DENIED if text.startswith("User rejected") else text
+        lines.append(f"{part.role} {part.kind} {text:.200} ({len(text)})")
+    return lines
+
+
+async def play(framework: str, actions: Sequence[str]) -> list[list[str]]:
+    """Return the agent's last request after each action."""
+    requests = []
+    async with Chat(partial(make_turn, framework), tokens_max=10_000, replay=False) as chat:
+        for number, action in enumerate(["message", *actions, "message"]):
+            await act(chat, action, number)
+            requests.append(outline(chat.request))
+        assert not chat.model.refusals
+    return requests
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(each, marks=pytest.mark.campaign) for each in range(1, 30))])
+async def test_every_model_reads_the_same(seed: int) -> None:
+    actions = [*ACTIONS, "long", "long"]
+    random.Random(seed).shuffle(actions)
+    expected = await play("ctx.llm", actions)
+    for framework in FRAMEWORKS:
+        for number, request in enumerate(await play(framework, actions)):
+            assert request == expected[number], f"{framework} after {actions[:number]}"
+
+
+@each_caller
+async def test_a_stopped_turn_keeps_its_message_its_photo_and_its_reply(framework: str) -> None:
+    async with Chat(partial(make_turn, framework)) as chat:
+        await stop_in_reply(chat, "x" * 17_500)
+        await act(chat, "stop at approval", 1)
+        await chat.say("shorter")
+        message, reply, _, result, _ = chat.texts
+        assert (len(message), reply[:4], result) == (17_500, "Once", UNANSWERED)
+        assert reply.endswith(STOPPED)
+        assert [part.kind for part in chat.request.parts].count("file") == 1
+
+
+@each_caller
+async def test_the_first_question_about_a_long_file_gets_all_of_it(framework: str) -> None:
+    async with Chat(partial(make_turn, framework), replay=False) as chat:
+        await chat.say("hi")
+        await chat.say("read this", attachments=[File(b"x" * 143_000, "text/plain")])
+        await chat.say("what does it say?")
+        assert chat.texts[0].startswith(SUMMARY_OPENING)
+        assert any("x" * 143_000 in each for each in chat.texts)
+
+
+@each_caller
+async def test_a_model_that_needs_alternating_roles_refuses_once(framework: str) -> None:
+    """As in Mistral's templates, tool calls and results do not count. NousResearch/hermes-agent 74087."""
+    refused = []
+
+    def insist(request: ModelRequest) -> str | HttpError:
+        roles = [each["role"] for each in request.body["input"] if each.get("role") in ("user", "assistant")]
+        if any(first == second for first, second in pairwise(["assistant", *roles])):
+            refused.append(roles)
+            return HttpError(400, "Conversation roles must alternate")
+        return "Fine."
+
+    async with Chat(partial(make_turn, framework), StandInModel(default=insist), replay=False) as chat:
+        for number, action in enumerate(["reminder", "notice", "photo", "reminder", "withdraw"]):
+            await act(chat, action, number)
+        await chat.say("hello?")
+        assert len(refused) == 1
+        assert [part.kind for part in chat.request.parts].count("file") == 1
+
+
+async def send(to: str) -> str:
+    """Send a mail, if the user approves it."""
+    ctx = current_context()
+    if to != "me":
+        await ctx.wait_for(to, senders="user", prompt=f"Send to {to}?")
+    return await ctx.step("send", lambda: "Sent.")
+
+
+def mail_turn(framework: str) -> Callable[[Context, str], Any]:
+    if framework == "openai_agents":
+        mailer = agents.Agent[None](name="a", model="gpt-4o", tools=[repeatable(agents.function_tool(send))])
+        return lambda ctx, message: run(ctx, mailer, message)
+    tools = [pydantic_ai.Tool(send, durable=False, sequential=True)]
+    agent = pydantic_ai.Agent("openai:gpt-4o", name="a", tools=tools, capabilities=[Durability()])
+    return lambda _, message: agent.run(message)
+
+
+@pytest.mark.parametrize("framework", ["pydantic_ai", "openai_agents"])
+@pytest.mark.parametrize("is_stopped", [False, True])
+async def test_drafts_that_were_not_approved_have_not_been_sent(framework: str, is_stopped: bool) -> None:
+    calls = [ToolCall("send", {"to": name}) for name in ("me", "bob", "eve")]
+    async with Chat(
+        partial(mail_turn, framework), StandInModel([ModelReply(tool_calls=calls)], default=answer)
+    ) as chat:
+        await post(chat, "write to us all")
+        if is_stopped:
+            await stop(chat)
+        await chat.say("be more polite")
+        _, sent, asked, waiting, _ = chat.texts
+        assert (sent, waiting) == ("Sent.", NOT_BEGUN)
+        assert "Send to bob?" in asked
+        assert asked.endswith("not approved and did not run.")
+
+
+async def test_a_finished_step_of_a_hand_written_loop_outlasts_a_stop() -> None:
+    """The step has not returned its tool's message."""
+    model = StandInModel([ModelReply(tool_calls=[ToolCall("look"), PAYMENT])], default=answer)
+    async with Chat(lambda: own_loop, model) as chat:
+        await post(chat, "look and pay")
+        await stop(chat)
+        await chat.say("well?")
+        _, looked, paid, _ = chat.texts
+        assert looked.endswith("have taken effect: look.")
+        assert paid == UNANSWERED
+
+
+@each_caller
+async def test_a_turn_that_has_read_an_earlier_view_goes_on(framework: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Chat(partial(make_turn, framework)) as chat:
+        with monkeypatch.context() as old:
+            old.setattr(history, "VIEW_VERSION", 1)
+            for number, action in enumerate(["crash", "stop at approval", "reminder"]):
+                await act(chat, action, number)
+            chat.model.script.append(PAYMENT)
+            turn = await post(chat, "pay")
+        before = chat.texts
+        await chat.advance(86_400)
+        await chat.signal(turn, *chat.waits_for(turn), sender="user")
+        await chat.result(turn)
+        assert chat.texts == [*before, "paid 5"]
+
+
+async def test_the_transcript_does_not_bring_back_a_cleared_conversation() -> None:
+    def clearing_turn() -> Callable[[Context, str], Any]:
+        agent_turn = TURNS["openai_agents"]()
+        return lambda ctx, text: StateSession(ctx).clear_session() if text == "forget" else agent_turn(ctx, text)
+
+    async with Chat(clearing_turn) as chat:
+        for text in "secret", "forget", "one", "two":
+            await chat.say(text)
+        assert chat.texts == ["one", "Fine.", "two"]
+
+
+async def test_an_older_claude_goes_on_after_a_call_whose_thinking_is_gone() -> None:
+    """It wants thinking at the start of an open tool loop, and the transcript has no signatures."""
+
+    def claude_turn() -> Callable[[Context, str], Any]:
+        agent = pydantic_ai.Agent(
+            "anthropic:claude-haiku-4-5",
+            name="a",
+            tools=[pydantic_ai.Tool(pay, requires_approval=True)],
+            model_settings={"thinking": "low"},
+            capabilities=[Durability()],
+        )
+        return lambda _, message: agent.run(message)
+
+    async with Chat(
+        claude_turn, StandInModel([ModelReply(reasoning="Hm.", tool_calls=[PAYMENT])], default=answer)
+    ) as chat:
+        await post(chat, "pay")
+        await chat.say("no")
+        assert chat.texts[-1] == "no"

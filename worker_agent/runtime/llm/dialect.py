@@ -1,0 +1,250 @@
+"""Measure, shorten and cut messages, whether they are those of `ctx.llm` or of a framework. Pure.
+
+A message's *content* is a string, a list of parts, or any other JSON value that a tool has returned. The frameworks'
+parts are alike enough for one set of functions.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Any, Generic, Literal, TypeAlias, TypeVar
+
+from coordinator.features.threads.budget import (
+    FILE_TOKENS,
+    MESSAGE_TOKENS,
+    fair_share,
+    first_kept,
+    shorten,
+    text_tokens,
+)
+from coordinator.features.threads.history import LEFT_OUT, SUMMARY_OPENING
+from worker_agent.runtime.llm.messages import shortened
+
+M = TypeVar("M")
+Json: TypeAlias = dict[str, Any]
+Role = Literal["system", "user", "assistant", "tool"]
+
+FILE_LEFT_OUT = "[A file is left out here.]"
+NO_MESSAGE = "(no message)"
+"""Stands for the side that has not spoken, if a model wants the two to take turns."""
+_FILE_TYPES = ("image", "image_url", "input_image", "file", "input_file", "audio", "input_audio", "video")
+_PDF_URL = "data:application/pdf;base64,"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Dialect(Generic[M]):
+    """How to read and make the messages of one framework."""
+
+    from_chat: Callable[[Sequence[Json]], list[M]]
+    """Converts messages of Chat Completions. Only those of the user have lists as their content."""
+    text_part: Callable[[str], Any]
+    role: Callable[[M], Role]
+    contents: Callable[[M], list[Any]]
+    """Returns all that the model reads of a message, including the arguments of its tool calls."""
+    has_calls: Callable[[M], bool]
+    results: Callable[[Sequence[M]], Json]
+    """Returns the contents of the tools' results, by the ids of their calls."""
+    edit_content: Callable[[M, Callable[[Any], Any]], M]
+    """Returns a copy of a user's or a tool's message, whose content has passed through a function."""
+    has_reasoning: Callable[[M], bool]
+    """Returns whether an assistant's message has reasoning or a signature, which only its provider can verify."""
+    without_reasoning: Callable[[M], M | None]
+    """Returns only the text and the tool calls of an assistant's message, or None if it has neither. The provider's ids
+    of its items go too, because OpenAI refuses one without the reasoning before it."""
+    shorten_reply: Callable[[M, int], M] | None = None
+    """Shortens an assistant's message. A framework's must stay as it is, because the provider has signed it."""
+
+    def message(self, role: Role, text: str) -> M:
+        """Return a text as a message of the user or the assistant."""
+        return self.from_chat([{"role": role, "content": text}])[0]
+
+    def tokens(self, messages: Sequence[M]) -> int:
+        """Estimate the size of some messages, without the texts of the system's."""
+        return MESSAGE_TOKENS * len(messages) + sum(self._sizes(messages))
+
+    def _sizes(self, messages: Sequence[M]) -> list[int]:
+        contents = [each for message in messages if self.role(message) != "system" for each in self.contents(message)]
+        return [size for content in contents for size in _content_sizes(content)]
+
+    def shortened(self, messages: Sequence[M], tokens_max: int) -> list[M]:
+        """Return messages whose longest texts are shortened, so that together they fit `tokens_max`."""
+        share = fair_share(self._sizes(messages), tokens_max)
+        edited = self._edited(messages, lambda content: _shorten_content(content, share))
+        if not self.shorten_reply:
+            return edited
+        return [self.shorten_reply(each, share) if self.role(each) == "assistant" else each for each in edited]
+
+    def without_files(self, messages: Sequence[M], is_left_out: Callable[[Any], bool] = lambda _: True) -> list[M]:
+        """Return messages in which a note replaces each file, or those of `files` that a function selects."""
+
+        def edit(content: Any) -> Any:
+            if not isinstance(content, list):
+                return content
+            return [self.text_part(FILE_LEFT_OUT) if _is_file(part) and is_left_out(part) else part for part in content]
+
+        return self._edited(messages, edit)
+
+    def files(self, messages: Sequence[M]) -> list[Any]:
+        """Return the parts of the user's and the tools' messages that are files."""
+        given = [each for each in messages if self.role(each) in ("user", "tool")]
+        lists = [each for message in given for each in self.contents(message) if isinstance(each, list)]
+        return [part for parts in lists for part in parts if _is_file(part)]
+
+    def pdfs(self, messages: Sequence[M]) -> set[str]:
+        """Return the PDFs among `files`, in base64."""
+        return {_pdf_data(part) for part in self.files(messages)} - {""}
+
+    def with_pdf_texts(self, messages: Sequence[M], texts: Mapping[str, str]) -> list[M]:
+        """Return messages in which PDFs are replaced with their texts. The keys of `texts` come from `pdfs`."""
+
+        def converted(part: Json) -> Any:
+            name = part.get("file", part).get("filename") or "without a name"
+            return self.text_part(f"[Attached file {name} (application/pdf)]\n{texts[_pdf_data(part)]}")
+
+        def edit(content: Any) -> Any:
+            if not isinstance(content, list):
+                return content
+            return [converted(part) if _pdf_data(part) in texts else part for part in content]
+
+        return self._edited(messages, edit)
+
+    def turn_starts(self, messages: Sequence[M]) -> list[int]:
+        """Return 0 and the indexes of the user's messages. One directly after a result may hold that tool's images."""
+        roles = enumerate(pairwise(map(self.role, messages)), start=1)
+        return [0, *(index for index, (previous, role) in roles if role == "user" and previous != "tool")]
+
+    def within_budget(self, messages: Sequence[M], budget_tokens: int) -> list[M]:
+        """Return a conversation of about `budget_tokens` at most.
+
+        Old turns are left out in large blocks, and long texts are shortened. The system's messages, the summary and the
+        last turn always stay.
+        """
+        if self.tokens(messages) <= budget_tokens:
+            return list(messages)
+        *starts, last_start = self.turn_starts(messages)
+        opening_end = next((index for index in range(last_start) if not self._is_opening(messages[index])), last_start)
+        opening = self.shortened(messages[:opening_end], budget_tokens // 4)
+        last_turn = self.shortened(messages[last_start:], budget_tokens * 5 // 8)
+        room = budget_tokens - self.tokens(opening + last_turn)
+
+        bounds = sorted({opening_end, last_start, *(each for each in starts if each > opening_end)})
+        turns = [self.shortened(messages[start:end], budget_tokens // 4) for start, end in pairwise(bounds)]
+        first = first_kept(bounds[:-1], [self.tokens(turn) for turn in turns], room)
+        if first:
+            opening += [each for turn in turns[:first] for each in turn if self.role(each) == "system"]
+            opening.append(self.message("user", LEFT_OUT))
+        return [*opening, *(each for turn in turns[first:] for each in turn), *last_turn]
+
+    def _is_opening(self, message: M) -> bool:
+        texts = [each for each in self.contents(message) if isinstance(each, str)]
+        return self.role(message) == "system" or any(each.startswith(SUMMARY_OPENING) for each in texts)
+
+    def alternating(self, messages: Sequence[M]) -> list[M]:
+        """Return a conversation that the user begins, and in which one reply follows each of their messages.
+
+        The chat templates of some open models insist on that. A tool loop counts as part of the reply that ends it.
+        """
+        runs: list[list[M]] = []
+        last: list[M] = []
+        """The latest run that is not the system's."""
+        for message in messages:
+            role = self.role(message)
+            last_role = self.role(last[0]) if last else None
+            if role == "user" and last_role == "user":
+                last.append(message)
+                continue
+            if role == "user" and last_role == "tool":
+                runs.append([self.message("assistant", NO_MESSAGE)])
+            elif role == "assistant" and (not last or (self._is_text_reply(last[0]) and self._is_text_reply(message))):
+                runs.append([self.message("user", NO_MESSAGE)])
+            runs.append([message])
+            if role != "system":
+                last = runs[-1]
+        return [run[0] if len(run) == 1 else self._joined(run) for run in runs]
+
+    def _is_text_reply(self, message: M) -> bool:
+        return self.role(message) == "assistant" and not self.has_calls(message) and any(self.contents(message))
+
+    def _joined(self, run: Sequence[M]) -> M:
+        contents = [each for message in run for each in self.contents(message) if each]
+        if all(isinstance(each, str) for each in contents):
+            return self.edit_content(run[-1], lambda _: "\n\n".join(contents))
+        parts = [part for each in contents for part in ([self.text_part(each)] if isinstance(each, str) else each)]
+        return self.edit_content(run[-1], lambda _: parts)
+
+    def _edited(self, messages: Sequence[M], edit: Callable[[Any], Any]) -> list[M]:
+        return [self.edit_content(each, edit) if self.role(each) in ("user", "tool") else each for each in messages]
+
+
+def _chat_contents(message: Json) -> list[Any]:
+    return [message.get("content"), *(message.get("tool_calls") or ())]
+
+
+CHAT = Dialect[Json](
+    from_chat=list,
+    text_part=lambda text: {"type": "text", "text": text},
+    role=lambda message: "system" if message["role"] == "developer" else message["role"],
+    contents=_chat_contents,
+    has_calls=lambda message: bool(message.get("tool_calls")),
+    results=lambda messages: {each["tool_call_id"]: each["content"] for each in messages if each["role"] == "tool"},
+    edit_content=lambda message, edit: message | {"content": edit(message.get("content"))},
+    has_reasoning=lambda _: False,  # `ctx.llm` sends none from earlier turns.
+    without_reasoning=lambda message: message,
+    shorten_reply=shortened,
+)
+"""The format of Chat Completions, which `ctx.llm` takes."""
+
+
+def _content_sizes(content: Any) -> list[int]:
+    """Return the estimated tokens of each text and file."""
+    if not content:
+        return []
+    if _has_parts(content):
+        return [size for part in content for size in _content_sizes(part)]
+    if _is_file(content):
+        return [FILE_TOKENS]
+    return [text_tokens(content["text"] if _is_text(content) else _as_text(content))]
+
+
+def _shorten_content(content: Any, tokens_max: int) -> Any:
+    if _is_file(content) or sum(_content_sizes(content)) <= tokens_max:
+        return content
+    if _is_text(content):
+        return content | {"text": shorten(content["text"], tokens_max)}
+    if _has_parts(content):
+        return [_shorten_content(part, tokens_max) for part in content]
+    return shorten(_as_text(content), tokens_max)
+
+
+def _has_parts(content: Any) -> bool:
+    return isinstance(content, list) and any(_is_file(part) or _is_text(part) for part in content)
+
+
+def _is_file(part: Any) -> bool:
+    return isinstance(part, dict) and (part.get("type") in _FILE_TYPES or part.get("kind") == "binary")
+
+
+def _is_text(part: Any) -> bool:
+    return isinstance(part, dict) and "type" in part and isinstance(part.get("text"), str)
+
+
+def _as_text(content: Any) -> str:
+    """Return a text as it is, and any other content as JSON."""
+    return content if isinstance(content, str) else json.dumps(content, ensure_ascii=False, default=str, skipkeys=True)
+
+
+def _pdf_data(part: Any) -> str:
+    """Return the base64 of a part that is a PDF, or else ""."""
+    match part:
+        case {"kind": "binary", "media_type": "application/pdf", "data": str(data)}:  # Pydantic AI
+            return data
+        case {"type": "file", "mime_type": "application/pdf", "base64": str(data)}:  # LangChain
+            return data
+        case {"type": "input_file", "file_data": str(url)} if url.startswith(_PDF_URL):  # The OpenAI Agents SDK
+            return url.removeprefix(_PDF_URL)
+        case {"type": "file", "file": {"file_data": str(url)}} if url.startswith(_PDF_URL):  # Chat Completions
+            return url.removeprefix(_PDF_URL)
+    return ""
