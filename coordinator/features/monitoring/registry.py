@@ -170,6 +170,7 @@ METRICS: dict[str, Metric] = {
         ("residents_awake", "", "sum", "Resident programs that have an instance. They hold no slot."),
         ("residents_waiting", "", "sum", "Resident programs that wait for an instance with enough memory."),
         ("resident_instances", "", "sum", "Instances that the memory of awake and waiting residents would fill."),
+        ("summary_failures", "", "max", "Attempts in a row that have failed to summarize a long thread."),
         ("residents_failing", "", "sum", "Resident programs that have had to back off, and have not worked since."),
         ("active_users", "", "sum", "Users with a task in the last five minutes. Estimated above 1,024."),
     ),

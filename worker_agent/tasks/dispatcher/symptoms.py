@@ -13,7 +13,7 @@ from typing import NamedTuple
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptResult
 from coordinator.features.monitoring.samples import EventWindow, Sample
-from coordinator.features.tasks.model import CLASSES
+from coordinator.features.tasks.model import CLASSES, SUMMARY_TASK_PREFIX
 from worker_agent.runtime.llm.errors import describe_fault
 from worker_agent.tasks.dispatcher.entries import QueueEntry
 from worker_agent.tasks.dispatcher.obstacles import Obstacles
@@ -21,6 +21,8 @@ from worker_agent.tasks.dispatcher.queues import Lane
 
 FAILURES_MIN = 5
 """More than the attempts of one task, so that a single bad input is not a failing handler."""
+SUMMARY_FAILURES_TTL_S = 12 * 3600
+"""Twice the longest delay before a thread's summary is tried again."""
 _EXCEPTION = re.compile(r"(?P<type>\w{1,60})(?::|$)")
 _OUTCOMES = {
     task_pb2.ATTEMPT_OUTCOME_TIMED_OUT: "times out",
@@ -35,6 +37,13 @@ class _Failures(NamedTuple):
     percent: float
     attempts: float
     name: str
+
+
+class _Streak(NamedTuple):
+    """The failures of one handler since its last success."""
+
+    attempts: int = 0
+    last_s: float = 0
 
 
 class _LastStart(NamedTuple):
@@ -53,6 +62,9 @@ class SymptomMeter:
         """By handler, 1 for each failure and 0 for each success."""
         self._last_failures: dict[str, str] = {}
         """How each handler last failed."""
+        self._summary_failures: dict[str, _Streak] = {}
+        """By handler. Summaries run too rarely for a rate."""
+        self._reported_s = now_s
         self._last_starts: dict[Lane, _LastStart] | None = None
         """None before the first report."""
 
@@ -60,9 +72,13 @@ class SymptomMeter:
         """Record an attempt that succeeded or failed, or with None a task that expired while it was waiting."""
         if result is not None and result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED:
             self._results.add(name, 0)
+            self._summary_failures.pop(name, None)
         else:
             self._results.add(name, 1)
             self._last_failures[name] = f"task {name} {_describe_failure(result)}"
+            if name.startswith(SUMMARY_TASK_PREFIX):
+                streak = self._summary_failures.get(name, _Streak())
+                self._summary_failures[name] = _Streak(streak.attempts + 1, self._reported_s)
 
     def report_failures(self, sample: Sample, now_s: float) -> None:
         """Add the error rate of the worst handler to a pool's sample, and say how the handlers fail."""
@@ -78,6 +94,13 @@ class SymptomMeter:
         if handlers:  # The pool's own rate is explained by the handler that adds most to it.
             most_frequent = max(handlers, key=lambda each: each.attempts)
             sample.notes["error_rate"] = self._last_failures[most_frequent.name]
+
+        self._reported_s = now_s
+        sample.values["summary_failures"] = 0
+        for name, streak in self._summary_failures.items():
+            if now_s - streak.last_s < SUMMARY_FAILURES_TTL_S:
+                sample.add("summary_failures", streak.attempts)
+                sample.notes["summary_failures"] = self._last_failures[name]
 
     def report_waits(
         self, sample: Sample, lanes: list[Lane], *, explain: Callable[[QueueEntry], str], now_ms: int

@@ -197,6 +197,14 @@ _SYMPTOMS = (
         1,
         "A resident program keeps failing. See `clusterctl residents list` and `clusterctl residents logs`.",
     ),
+    _rule(
+        "summaries_failing",
+        "summary_failures >= 3",
+        "pool",
+        1,
+        "Long threads are not summarized, so their models forget old turns. See `clusterctl queues dead`.",
+        inhibited_by=["provider_failing", "tasks_failing"],
+    ),
 )
 SYMPTOMS = tuple(rule.name for rule in _SYMPTOMS)
 """Rules that notice stuck work, whatever the reason. The status shows them while they are still pending."""

@@ -8,7 +8,9 @@ import pytest
 from immutables import Map
 
 from coordinator.api.v1.alert_types_pb2 import Alert
+from coordinator.api.v1.dispatch_pb2 import AttemptResult
 from coordinator.api.v1.metrics_pb2 import GetLatestFramesRequest
+from coordinator.api.v1.task_pb2 import ATTEMPT_OUTCOME_REJECTED, ATTEMPT_OUTCOME_SUCCEEDED
 from coordinator.common.model import WallMs
 from coordinator.features.monitoring import capacity
 from coordinator.features.monitoring.alerts.machine import ALERTS
@@ -16,8 +18,10 @@ from coordinator.features.monitoring.alerts.observation import observe
 from coordinator.features.monitoring.alerts.problems import alert_problems
 from coordinator.features.monitoring.alerts.rules import BUILT_IN
 from coordinator.features.monitoring.masters import MasterReports
+from coordinator.features.monitoring.samples import Sample
 from tests.support.drivers.owner import POOL
 from tests.unit.coordinator.features.monitoring.test_monitor import WORK, Leader, MeteredDriver
+from worker_agent.tasks.dispatcher.symptoms import SymptomMeter
 
 REFUSED = "ModelOutage: the model endpoint at llm.example returned HTTP 429: slow down, org-secret"
 
@@ -135,6 +139,18 @@ def test_one_bad_task_is_not_a_failing_handler(pool: Pool) -> None:
         pool.leader.check(WORK, handler_error_rate=100 * (count == 5))
     (seen,) = observe(pool.leader.monitor, pool.leader.state, BUILT_IN["tasks_failing"]).values()
     assert seen.cause == "task work raises ValueError"
+
+
+def test_summaries_that_always_fail_are_counted_however_rarely_they_run() -> None:
+    meter = SymptomMeter(0)
+    outcomes = [*[ATTEMPT_OUTCOME_REJECTED] * 3, ATTEMPT_OUTCOME_SUCCEEDED]
+    counts = []
+    for hour, outcome in enumerate(outcomes, start=1):
+        meter.on_result("summaries.chat", AttemptResult(outcome=outcome))
+        sample = Sample({})
+        meter.report_failures(sample, hour * 3_600)
+        counts.append(sample.values["summary_failures"])
+    assert counts == [1, 2, 3, 0]
 
 
 def test_an_idle_pool_differs_from_a_silent_one(pool: Pool) -> None:
