@@ -23,8 +23,9 @@ from typing import Generic, TypeVar
 
 from worker_agent.runtime.llm.dialect import Dialect, M
 from worker_agent.runtime.llm.documents import DocumentTexts
-from worker_agent.runtime.llm.errors import ModelError, ModelRefusal, says_too_long
+from worker_agent.runtime.llm.errors import ModelRefusal, says_too_long
 from worker_agent.runtime.llm.refused import Refusals, file_digest
+from worker_agent.runtime.outages import find_outage
 from worker_agent.runtime.resources import Resources
 
 T = TypeVar("T")
@@ -118,7 +119,7 @@ class Fitting(Generic[M]):
 
     async def after_refusal(self, prompt: Sequence[M], error: Exception) -> list[M]:
         """Return what to send of the original prompt after a call has failed, or nothing if no remedy is left."""
-        if isinstance(error, ModelError) and not isinstance(error, ModelRefusal):
+        if find_outage(error):  # An account without credit can get the status of a bad request.
             return []
         refused = await self.fit(prompt)
         remedies = self._shorten(refused) if says_too_long(str(error)) else self._simplify(prompt, error)
