@@ -51,7 +51,7 @@ CASES = [
     Case("cron_jobs_stalled", "cluster", "cron_stalled", 0, 1, 5, "warning", WARN),
     Case("users_near_limit", "cluster", "users_near_limit", 0, 1, 5, "warning", WARN),
     Case("budget_nearly_spent", "cluster", "budget_percent", 79, 80, 0, "warning", WARN),
-    Case("daily_tokens_high", "cluster", "uncached_tokens_today", 50_000_000, 50_000_001, 0, "warning", WARN),
+    Case("daily_cost_high", "cluster", "usd_today", 100, 101, 0, "warning", WARN),
     Case("daemons_starved", "cluster", "daemons_starved", 0, 1, 0.5, "critical", PAGE),
     Case("app_failing", "cluster", "apps_failing", 0, 1, 0.5, "critical", PAGE),
     Case("budget_spent", "cluster", "budgets_spent", 0, 1, 0.5, "critical", PAGE),

@@ -418,6 +418,8 @@ class ReserveTokens(Request[tuple[str, float, str, int]]):
     """As in `StartStep`."""
     is_sent: bool = False
     """The call has been made already, so no limit refuses it."""
+    is_model_call: bool = True
+    """If not, as for an SMS, only the limits in money apply."""
 
 
 class ReportUsage(Request[None]):

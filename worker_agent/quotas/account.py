@@ -6,6 +6,9 @@ rate and the limit is the burst. Held amounts do not drain, so a reservation can
 
 from __future__ import annotations
 
+from worker_agent.quotas.history import DAY_MS
+from worker_agent.quotas.charges import CACHED_TOKENS, OTHER_USD, UNPRICED_TOKENS
+from coordinator.features.quotas.model import OTHER_USD_PER_DAY, UNPRICED_PER_DAY
 import json
 import math
 from collections.abc import Iterator
@@ -17,7 +20,6 @@ from coordinator.common.model.clock import CLOCK_STEP_MS_MIN
 from coordinator.features.quotas.model import CONSUMABLES, GAUGES, MEASURED, UNCACHED_BUDGETS, USD_DIGITS, has_counter
 from coordinator.features.quotas.policy import Amounts, Subject
 
-DAY_MS = 86_400_000
 HELD_RETRY_MS = 500
 """The delay when only open reservations are in the way, because they may be settled at any time."""
 
@@ -27,9 +29,10 @@ _COUNTERS |= {name: (f"{name}_burst", f"{name}_per_day", f"{name}_per_month") fo
 _COUNTERS |= {name: (f"{name}_per_day", f"{name}_per_month") for name in MEASURED}
 # Only the reply tells how much of a prompt was cached, so a reservation counts in full against these too.
 _COUNTERS["tokens"] += UNCACHED_BUDGETS
-CACHED_TOKENS = "cached_tokens"
-"""In a charge, the part of "tokens" that `UNCACHED_BUDGETS` leave out."""
+_COUNTERS[UNPRICED_TOKENS] = (UNPRICED_PER_DAY,)
+_COUNTERS[OTHER_USD] = (OTHER_USD_PER_DAY,)
 _RATES = {f"{name}_burst": f"{name}_per_min" for name in CONSUMABLES}
+"""For each burst, the limit that says how fast its counter drains."""
 _encode = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
 
 
@@ -47,14 +50,15 @@ class Shortage(NamedTuple):
 
 def rounded(resource: str, amount: float) -> float:
     """Round a sum, so that holding and releasing fractions returns to zero."""
-    return round(amount, USD_DIGITS if resource == "usd" else 6)
+    return round(amount, USD_DIGITS if resource in ("usd", OTHER_USD) else 6)
 
 
 @lru_cache(64)
 def month_end_ms(day: int) -> int:
     """Return the end of the UTC month that contains a day, which is counted from the epoch."""
     date = datetime.fromtimestamp(day * DAY_MS / 1000, UTC)
-    return int(datetime(date.year + date.month // 12, date.month % 12 + 1, 1, tzinfo=UTC).timestamp()) * 1000
+    next_month = datetime(date.year + date.month // 12, date.month % 12 + 1, 1, tzinfo=UTC)
+    return 1000 * int(next_month.timestamp())
 
 
 class Account:
@@ -70,12 +74,15 @@ class Account:
     """By resource. Invariant: the sum over the subject's open reservations, without zeros."""
 
     def __init__(self, subject: Subject, limits: Amounts, row: bytes | None) -> None:
-        self.subject, self.limits = subject, limits
+        self.subject = subject
+        self.limits = limits
         self.time_ms, self.charged, self.held = json.loads(row) if row else (0, {}, {})
 
     def encode(self) -> bytes | None:
         """Return the row to store, or None if all counters are zero."""
-        return _encode((self.time_ms, self.charged, self.held)).encode() if self.charged or self.held else None
+        if not self.charged and not self.held:
+            return None
+        return _encode((self.time_ms, self.charged, self.held)).encode()
 
     def follow_step_back(self, now_ms: int) -> bool:
         """Count from `now_ms` if the clock was set back, and return whether it was. Otherwise no rate would drain."""
@@ -88,9 +95,10 @@ class Account:
         """Drain the rate counters, and reset the budgets whose period has ended."""
         if now_ms <= self.time_ms:
             return
+        elapsed_ms = now_ms - self.time_ms
         for name, value in list(self.charged.items()):
             if name in _RATES:
-                value -= self.limits.get(_RATES[name], math.inf) * (now_ms - self.time_ms) / 60_000
+                value -= self.limits.get(_RATES[name], math.inf) * elapsed_ms / 60_000
             elif now_ms >= self._period_end_ms(name):
                 value = 0
             if value > 0:
@@ -105,15 +113,24 @@ class Account:
             if resource in GAUGES or resource == CACHED_TOKENS:
                 continue
             for name in _COUNTERS[resource]:
-                change = amount - amounts.get(CACHED_TOKENS, 0) if name in UNCACHED_BUDGETS else amount
-                if change and (name not in _RATES or name in self.limits):
+                if name in _RATES and name not in self.limits:
+                    continue  # Without a rate, it would drain at once.
+                change = amount
+                if name in UNCACHED_BUDGETS:
+                    change -= amounts.get(CACHED_TOKENS, 0)
+                if change:
                     self.charged[name] = max(0, self.charged.get(name, 0) + change)
 
-    def hold(self, amounts: Amounts, sign: int) -> None:
-        """Add (1) or remove (-1) a reservation's amounts."""
+    def hold(self, amounts: Amounts) -> None:
+        """Add a reservation's amounts."""
         for resource, amount in amounts.items():
-            if (total := rounded(resource, self.held.pop(resource, 0) + sign * amount)) > 0:
+            total = rounded(resource, self.held.pop(resource, 0) + amount)
+            if total > 0:
                 self.held[resource] = total
+
+    def release(self, amounts: Amounts) -> None:
+        """Remove a reservation's amounts."""
+        self.hold({resource: -amount for resource, amount in amounts.items()})
 
     def available(self, resource: str) -> float:
         """Return how much of a resource the tightest limit has left."""
@@ -123,38 +140,53 @@ class Account:
         """Yield each limit that the amounts would exceed."""
         for resource, amount in amounts.items():
             for name in _COUNTERS[resource]:
-                if name in self.limits and has_counter(self.subject.scope, name):
-                    limit, usage = self._capacity(name), self._usage(resource, name)
-                    if (excess := rounded(resource, usage + amount - limit)) > 0:
-                        delay_ms = math.inf if amount > limit else self._delay_ms(resource, name, excess)
-                        yield Shortage(delay_ms, self.subject, name, limit, usage, amount)
+                if name not in self.limits or not has_counter(self.subject.scope, name):
+                    continue
+                limit = self._capacity(name)
+                usage = self._usage(resource, name)
+                excess = rounded(resource, usage + amount - limit)
+                if excess > 0:
+                    delay_ms = math.inf if amount > limit else self._delay_ms(resource, name, excess)
+                    yield Shortage(delay_ms, self.subject, limit_name=name, limit=limit, usage=usage, amount=amount)
 
     def usage(self) -> dict[str, float]:
         """Return what counts against each limit, without zeros."""
-        return {
-            name: value
-            for resource, names in _COUNTERS.items()
-            for name in names
-            if has_counter(self.subject.scope, name)
-            if (value := self._usage(resource, name)) and (name not in _RATES or name in self.limits)
-        }
+        usage = {}
+        for resource, names in _COUNTERS.items():
+            for name in names:
+                is_unlimited_rate = name in _RATES and name not in self.limits
+                value = self._usage(resource, name)
+                if value and not is_unlimited_rate and has_counter(self.subject.scope, name):
+                    usage[name] = value
+        return usage
 
     def _usage(self, resource: str, name: str) -> float:
         return self.charged.get(name, 0) + self.held.get(resource, 0)
 
     def _capacity(self, name: str) -> float:
-        if name in _RATES and not (rate := self.limits.get(_RATES[name])):
-            return math.inf if rate is None else 0
+        if name in _RATES:
+            rate_per_min = self.limits.get(_RATES[name])
+            if rate_per_min is None:
+                return math.inf
+            if rate_per_min == 0:  # It allows nothing, whatever the burst.
+                return 0
         return self.limits.get(name, math.inf)
 
     def _delay_ms(self, resource: str, name: str, excess: float) -> float:
-        certain_excess = rounded(resource, excess - self.held.get(resource, 0))
+        """Return when to try again. The excess that is only held may be released at any moment."""
+        charged_excess = rounded(resource, excess - self.held.get(resource, 0))
         if name not in _RATES:
-            return self._period_end_ms(name) - self.time_ms if certain_excess > 0 else HELD_RETRY_MS
-        if not (rate := self.limits[_RATES[name]]):
+            if charged_excess > 0:
+                return self._period_end_ms(name) - self.time_ms
+            return HELD_RETRY_MS
+
+        rate_per_min = self.limits[_RATES[name]]
+        if not rate_per_min:
             return math.inf
-        # A tiny rate must not overflow the response.
-        return min(365 * DAY_MS, max(certain_excess * 60_000 / rate, min(excess * 60_000 / rate, HELD_RETRY_MS)))
+        earliest_ms = charged_excess * 60_000 / rate_per_min
+        latest_ms = excess * 60_000 / rate_per_min
+        delay_ms = max(earliest_ms, min(latest_ms, HELD_RETRY_MS))
+        return min(delay_ms, 365 * DAY_MS)  # A tiny rate must not overflow the response.
 
     def _period_end_ms(self, name: str) -> int:
         day = self.time_ms // DAY_MS

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from coordinator.features.quotas.usage import add_model_call
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, MutableMapping
@@ -48,7 +49,7 @@ class Ledger(Protocol):
 
     def release(self, allocation_id: str) -> None: ...
 
-    async def reserve_tokens(self, request: ReserveQuota, tokens: float, cost_usd: float | None) -> str: ...
+    async def reserve(self, request: ReserveQuota) -> str: ...
 
     def report(self, reservation_id: str, usage: Usage) -> None: ...
 
@@ -76,28 +77,36 @@ class AttemptQuotas:
         self._grant = grant
         self._instance = instance
         self._assignment = assignment
+        self._overdraft_key = (assignment.user, assignment.name)
         self._allocation_id = ""
         self._calls: dict[str, _OpenCall] = {}
         self._settled = asyncio.Event()
         self._waits = 0
-        self.tokens_charged = self.output_tokens = self.cached_tokens = self.cost_usd = 0.0
+        self.tokens_charged = 0.0
+        self.output_tokens = 0.0
+        self.cached_tokens = 0.0
+        self.cost_usd = 0.0
         self.unpriced_calls = 0
 
     def close(self) -> None:
         """Return the allocation. Charge open calls what they last reported."""
         self._release()
-        for reservation_id, (usage, record, _) in list(self._calls.items()):
-            self.settle_tokens(reservation_id, usage, record and replace(record, error="the attempt ended first"))
+        for reservation_id, call in list(self._calls.items()):
+            record = replace(call.record, error="the attempt ended first") if call.record else None
+            self.settle_tokens(reservation_id, call.usage, record)
 
     async def allocate(self) -> None:
         """Reserve the task's allocation. See `InstanceQuotas.allocate`.
 
         No limit can stop a call that blocks the event loop, so after one has exceeded a limit, the task itself waits.
         """
-        if call := self._instance.overdrawn.get(key := (self._assignment.user, self._assignment.name)):
-            smallest = structs.replace(call, tokens=1, cost_usd=call.cost_usd and 10**-USD_DIGITS)
-            self._instance.settle(await self._reserve(smallest, is_forced=False), Usage())
-            self._instance.overdrawn.pop(key, None)
+        call = self._instance.overdrawn.get(self._overdraft_key)
+        if call:
+            # Reserving the least amount raises for as long as that limit is exceeded.
+            least_usd = 10**-USD_DIGITS if call.cost_usd else call.cost_usd
+            probe_id = await self._reserve(structs.replace(call, tokens=1, cost_usd=least_usd), is_forced=False)
+            self._instance.settle(probe_id, Usage())
+            self._instance.overdrawn.pop(self._overdraft_key, None)
         self._allocation_id = await self._instance.allocate(self._request(), CLASSES[self._assignment.priority].name)
 
     async def wait_unallocated(self, wait: Awaitable[T], continues: Callable[[T], bool] = lambda _: True) -> T:
@@ -105,77 +114,96 @@ class AttemptQuotas:
         self._release()
         self._waits += 1
         try:
-            if not continues(result := await wait):
+            result = await wait
+            if not continues(result):
                 return result
             while self._waits == 1 and not await self._try_allocate():  # noqa: ASYNC110  # The ledger sends no events.
                 await asyncio.sleep(REALLOCATE_S)
-            if self._waits > 1:
+            if self._waits > 1:  # Another wait has begun meanwhile.
                 self._release()
             return result
         finally:
             self._waits -= 1
 
     async def reserve_tokens(self, call: ReserveTokens) -> str:
-        """Reserve a model call and return the id. Raises QuotaExceeded once the attempt has no other call open.
+        """Reserve a paid call and return the id. Raises QuotaExceeded or QuotaTooSmall."""
+        if call.is_sent and call.is_model_call:
+            reservation_id = await self._reserve_afterwards(call)
+        else:
+            reservation_id = await self._reserve_in_turn(call)
+        self._calls[reservation_id] = _OpenCall(call.usage, call.record, time.time_ns() // 1_000_000)
+        return reservation_id
+
+    async def _reserve_afterwards(self, call: ReserveTokens) -> str:
+        """Reserve a model call that has been sent. If it exceeds a limit, note that for `allocate`."""
+        try:
+            return await self._reserve(call, is_forced=False)
+        except (QuotaExceeded, QuotaTooSmall):
+            self._instance.overdrawn[self._overdraft_key] = structs.replace(call, record=None)
+        return await self._reserve_in_turn(call)
+
+    async def _reserve_in_turn(self, call: ReserveTokens) -> str:
+        """Reserve a call. Raise QuotaExceeded only once the attempt has no other call open.
 
         Throttling the task earlier would abandon those calls, and one that fans out beyond a limit would never finish.
         """
-        is_forced = False
         while True:
             had_calls = bool(self._calls)
             try:
-                reservation_id = await self._reserve(call, is_forced)
-            except (QuotaExceeded, QuotaTooSmall) as error:
-                if call.is_sent and not is_forced:
-                    self._instance.overdrawn[self._assignment.user, self._assignment.name] = structs.replace(
-                        call, record=None
-                    )
-                    is_forced = True
-                elif isinstance(error, QuotaTooSmall):
-                    raise
-                elif self._calls:
+                return await self._reserve(call, is_forced=call.is_sent)
+            except QuotaExceeded as error:
+                if self._calls:
                     with suppress(TimeoutError):
                         async with asyncio.timeout(error.retry_after_s):
                             await self._settled.wait()
-                elif not had_calls:
+                elif not had_calls:  # Otherwise the last one has just been settled, which may have made room.
                     raise
-            else:
-                self._calls[reservation_id] = _OpenCall(call.usage, call.record, time.time_ns() // 1_000_000)
-                return reservation_id
 
     def report(self, reservation_id: str, usage: Usage) -> None:
         """Note what an open model call has used so far."""
-        if (call := self._calls.get(reservation_id)) and call.usage != usage:
+        call = self._calls.get(reservation_id)
+        if call and call.usage != usage:
             self._calls[reservation_id] = call._replace(usage=usage)
             self._instance.report(reservation_id, usage)
 
     def settle_tokens(self, reservation_id: str, usage: Usage, record: ModelCall | None) -> None:
-        """Close one of the attempt's model calls. Without an id, only record it."""
-        if call := self._calls.pop(reservation_id, None):
+        """Close one of the attempt's paid calls. Without an id, only record it."""
+        call = self._calls.pop(reservation_id, None)
+        if reservation_id and call is None:  # It has been settled already.
+            return
+        if call:
             self._instance.settle(reservation_id, usage)
-            self.tokens_charged += usage.tokens
-            self.output_tokens += usage.output_tokens
-            self.cached_tokens += usage.cached_tokens
-            self.cost_usd += usage.cost_usd or 0
-            self.unpriced_calls += usage.cost_usd is None
-            self._settled.set()
+            self._add_to_totals(usage)
+            self._settled.set()  # This wakes the calls that wait now, and no later one.
             self._settled.clear()
-        if record and (call or not reservation_id):
+        if record:
             now_ms = time.time_ns() // 1_000_000
-            self._on_call(
-                JournalEntry(
-                    kind="call",
-                    name=f"{record.operation} {record.model}",
-                    value=replace(record, usage=usage).to_json(),
-                    started_unix_ms=call.started_unix_ms if call else now_ms,
-                    finished_unix_ms=now_ms,
-                )
+            entry = JournalEntry(
+                kind="call",
+                name=f"{record.operation} {record.model}",
+                value=replace(record, usage=usage).to_json(),
+                started_unix_ms=call.started_unix_ms if call else now_ms,
+                finished_unix_ms=now_ms,
             )
+            self._on_call(entry)
 
-    async def _reserve(self, call: ReserveTokens, is_forced: bool) -> str:
+    def _add_to_totals(self, usage: Usage) -> None:
+        self.tokens_charged += usage.tokens
+        self.output_tokens += usage.output_tokens
+        self.cached_tokens += usage.cached_tokens
+        if usage.cost_usd is None:
+            self.unpriced_calls += 1
+        else:
+            self.cost_usd += usage.cost_usd
+
+    async def _reserve(self, call: ReserveTokens, *, is_forced: bool) -> str:
         usage = call.usage.to_proto()
         request = self._request(task=self._assignment.name, model=call.model, usage=usage, is_sent=is_forced)
-        return await self._instance.reserve_tokens(request, call.tokens, call.cost_usd)
+        if call.is_model_call:
+            add_model_call(request, call.tokens, call.cost_usd)
+        else:
+            request.hold["usd"] = call.cost_usd or 0
+        return await self._instance.reserve(request)
 
     def _request(self, **fields: Any) -> ReserveQuota:
         task = self._assignment

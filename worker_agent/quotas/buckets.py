@@ -35,7 +35,8 @@ class Buckets:
         """Return how long it takes until the backlog, or its part up to `place`, fits the burst."""
         self._drain(now_s)
         backlog = min(place, self.added[resource]) - self._drained[resource]
-        if (rate := self._rates_per_s.get(resource)) is None or backlog <= BURST_S * rate:
+        rate = self._rates_per_s.get(resource)
+        if rate is None or backlog <= BURST_S * rate:
             return 0
         return backlog / rate - BURST_S if rate else math.inf
 
@@ -45,7 +46,8 @@ class Buckets:
         self._rates_per_s = rates_per_s
 
     def _drain(self, now_s: float) -> None:
-        if (elapsed_s := now_s - self._time_s) > 0:
+        elapsed_s = now_s - self._time_s
+        if elapsed_s > 0:
             self._time_s = now_s
             for resource, total in list(self.added.items()):
                 drained = self._drained[resource] + elapsed_s * self._rates_per_s.get(resource, math.inf)

@@ -5,6 +5,9 @@ A user's own budget is left out: it stops nobody else, and notes must not name u
 
 from __future__ import annotations
 
+from typing import NamedTuple
+from coordinator.features.quotas.model import UNPRICED_PER_DAY, USD_PER_DAY
+from coordinator.features.quotas.policy import DEFAULT_UNPRICED_PER_DAY, DEFAULT_USD_PER_DAY
 from collections.abc import Iterable
 
 from coordinator.features.monitoring.samples import Sample
@@ -17,14 +20,21 @@ REFUSAL_MS = 300_000
 IDLE_MS = 3_600_000
 """An instance that has used nothing for this long may be gone, so its budget is no longer reported."""
 NEARLY_SPENT_SHARE = 0.8
+UNPRICED_TOKEN_USD = DEFAULT_USD_PER_DAY / DEFAULT_UNPRICED_PER_DAY
+"""Assumed in `usd_today`, so that its alert also watches models without a price."""
+
+
+class _Refusal(NamedTuple):
+    time_ms: int
+    amount: float
 
 
 class SharedBudgets:
     """Remembers what the shared budgets have refused. After a failover, the next refusal restores that."""
 
     def __init__(self) -> None:
-        self._refused: dict[tuple[Subject, str], tuple[int, float]] = {}
-        """The latest time and amount, by subject and limit."""
+        self._refused: dict[tuple[Subject, str], _Refusal] = {}
+        """The latest one, by subject and limit."""
 
     @property
     def subjects(self) -> set[Subject]:
@@ -35,41 +45,52 @@ class SharedBudgets:
         """Record all limits that a reservation would have exceeded."""
         for each in shortages:
             if each.subject.scope != "user" and each.limit_name in BUDGETS:
-                self._refused[each.subject, each.limit_name] = now_ms, each.amount
+                self._refused[each.subject, each.limit_name] = _Refusal(now_ms, each.amount)
 
     def measure(self, accounts: Iterable[Account], now_ms: int) -> Sample:
-        """Return `budget_percent`, `budgets_spent` and `uncached_tokens_today`, given the stored shared accounts."""
-        self._refused = {key: each for key, each in self._refused.items() if now_ms - each[0] < REFUSAL_MS}
-        sample, needed = Sample({"budget_percent": 0, "budgets_spent": 0}), self.subjects
+        """Return the metrics of the budgets and the cluster's totals, given the stored shared accounts."""
+        self._refused = {key: each for key, each in self._refused.items() if now_ms - each.time_ms < REFUSAL_MS}
+        sample = Sample({"budget_percent": 0, "budgets_spent": 0})
+        needed = self.subjects
         for account in sorted(accounts, key=lambda each: each.subject):  # The cluster is first.
             if account.subject not in needed and now_ms - account.time_ms >= IDLE_MS:
                 continue
             account.advance(now_ms)
             if account.subject == CLUSTER:
+                unpriced_usd = UNPRICED_TOKEN_USD * account.charged.get(UNPRICED_PER_DAY, 0)
+                sample.values["usd_today"] = account.charged.get(USD_PER_DAY, 0) + unpriced_usd
                 sample.values["uncached_tokens_today"] = account.charged.get(UNCACHED_PER_DAY, 0)
-            for name in (name for name in BUDGETS if name in account.limits):
-                used, limit = account.charged.get(name, 0), account.limits[name]
-                if limit and (percent := 100 * used / limit) > sample.values["budget_percent"]:
-                    sample.values["budget_percent"] = percent
-                    sample.notes["budget_percent"] = _describe(account, name, "is at")
-                if self._is_blocking(account, name):
-                    sample.add("budgets_spent", 1)
-                    sample.notes.setdefault("budgets_spent", _describe(account, name, "is spent, at"))
+            for name in BUDGETS:
+                if name in account.limits:
+                    self._add_budget(sample, account, name)
         return sample
+
+    def _add_budget(self, sample: Sample, account: Account, name: str) -> None:
+        limit = account.limits[name]
+        percent = 100 * account.charged.get(name, 0) / limit if limit else 0
+        if percent > sample.values["budget_percent"]:
+            sample.values["budget_percent"] = percent
+            sample.notes["budget_percent"] = _describe(account, name, "is at")
+        if self._is_blocking(account, name):
+            sample.add("budgets_spent", 1)
+            sample.notes.setdefault("budgets_spent", _describe(account, name, "is spent, at"))
 
     def _is_blocking(self, account: Account, name: str) -> bool:
         """Return whether a budget would refuse the same amount again, even with no reservation open."""
-        if (refused := self._refused.get((account.subject, name))) is None:
+        refusal = self._refused.get((account.subject, name))
+        if refusal is None:
             return False
-        used, limit, amount = account.charged.get(name, 0), account.limits[name], refused[1]
-        if amount > limit:  # A request for more than the whole budget is its caller's mistake.
+        used = account.charged.get(name, 0)
+        limit = account.limits[name]
+        if refusal.amount > limit:  # A request for more than the whole budget is its caller's mistake.
             return used >= NEARLY_SPENT_SHARE * limit
-        return rounded(name.partition("_")[0], used + amount - limit) > 0
+        resource = name.partition("_")[0]
+        return rounded(resource, used + refusal.amount - limit) > 0
 
 
 def _describe(account: Account, name: str, state: str) -> str:
-    owner, target = "the cluster", "cluster"
-    if account.subject != CLUSTER:
-        owner = target = f"instance {account.subject.name}"
+    is_cluster = account.subject == CLUSTER
+    target = "cluster" if is_cluster else f"instance {account.subject.name}"
+    owner = "the cluster" if is_cluster else target
     amounts = f"{format_amount(account.charged.get(name, 0))} of {format_amount(account.limits[name])}"
     return f"{owner}'s {name} {state} {amounts}, and `clusterctl quota set {target} {name}=AMOUNT` raises it"

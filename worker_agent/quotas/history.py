@@ -1,4 +1,4 @@
-"""The usage history: sums of model calls by UTC day. Pure.
+"""The usage history: sums of paid calls by UTC day. Pure.
 
 Its rows are committed with the settlement that changes them, so a call is counted exactly once. Each call is added to
 three rows, so that the common questions read few of them:
@@ -23,13 +23,35 @@ from coordinator.common.model import check_key
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.quotas.model import USD_DIGITS, check_amount, check_choice
 from coordinator.features.quotas.usage import COUNTERS, DIMENSIONS, ERASED_USER
-from worker_agent.quotas.account import DAY_MS
 
-DAYS, USERS, MONTHS = FAMILIES = ("usage/days/", "usage/users/", "usage/months/")
+DAY_MS = 86_400_000
+DAYS = "usage/days/"
+USERS = "usage/users/"
+MONTHS = "usage/months/"
+FAMILIES = (DAYS, USERS, MONTHS)
 
-Counts = Sequence[float]
-"""In the order of COUNTERS."""
-NOTHING: Counts = (0,) * len(COUNTERS)
+
+class Counts(NamedTuple):
+    """The fields of ModelUsage, in the order in which they are stored."""
+
+    calls: float = 0
+    input_tokens: float = 0
+    cached_tokens: float = 0
+    output_tokens: float = 0
+    cost_usd: float = 0
+    unpriced_calls: float = 0
+    estimated_calls: float = 0
+
+    def plus(self, other: Sequence[float]) -> Counts:
+        """Return the sum. It is rounded, so that taking a call back leaves zero."""
+        return Counts(*[round(own + added, USD_DIGITS) for own, added in zip(self, other, strict=True)])
+
+    def negated(self) -> Counts:
+        """Return what takes these counts back."""
+        return Counts(*[-count for count in self])
+
+
+NOTHING = Counts()
 
 
 class Labels(NamedTuple):
@@ -56,12 +78,7 @@ def read_counts(usage: ModelUsage) -> Counts:
     counts = [getattr(usage, name) for name in COUNTERS]
     for name, count in zip(COUNTERS, counts, strict=True):
         check_amount(name, count)
-    return counts
-
-
-def combine(first: Counts, second: Counts, sign: int = 1) -> Counts:
-    """Add or subtract counts."""
-    return [round(a + sign * b, USD_DIGITS) for a, b in zip(first, second, strict=True)]
+    return Counts(*counts)
 
 
 class Changes:
@@ -70,28 +87,30 @@ class Changes:
     def __init__(self) -> None:
         self.added: dict[str, Counts] = {}
 
-    def add(self, labels: Labels, counts: Counts, sign: int = 1) -> None:
-        """Count calls, or with a `sign` of -1 take them back."""
+    def add(self, labels: Labels, counts: Counts) -> None:
+        """Count calls."""
         day, user, task, model = labels
         for key in (
             f"{_prefix(DAYS, day, '')}{task}/{model}",
             f"{_prefix(USERS, day, user)}{task}/{model}",
             f"{_prefix(MONTHS, day[:7], user)}/",
         ):
-            self.added[key] = combine(self.added.get(key, NOTHING), counts, sign)
+            self.added[key] = self.added.get(key, NOTHING).plus(counts)
 
     def anonymize(self, rows: Iterable[tuple[str, bytes]]) -> None:
         """Move stored rows from under USERS to ERASED_USER."""
         for key, row in rows:
-            self.add(labels := _parse_key(key), counts := json.loads(row), -1)
+            labels = _parse_key(key)
+            counts = Counts(*json.loads(row))
+            self.add(labels, counts.negated())
             self.add(labels._replace(user=ERASED_USER), counts)
 
     def rows(self, stored: Sequence[bytes | None]) -> dict[str, bytes | None]:
         """Return the rows to write, given the stored ones for the keys of `added`. None deletes one without calls."""
         rows: dict[str, bytes | None] = {}
         for (key, added), row in zip(self.added.items(), stored, strict=True):
-            counts = combine(json.loads(row) if row else NOTHING, added)
-            rows[key] = json.dumps(counts, separators=(",", ":")).encode() if counts[0] > 0 else None
+            counts = added.plus(json.loads(row)) if row else added
+            rows[key] = json.dumps(counts, separators=(",", ":")).encode() if counts.calls > 0 else None
         return rows
 
 
@@ -105,21 +124,26 @@ def plan(request: GetUsageHistoryRequest, today: date) -> list[str]:
     """Return the prefixes of the rows that answer a query, in order. Raises InvalidRequest."""
     for name in request.by:
         check_choice("grouping", name, DIMENSIONS)
-    since, until = _parse_day(request.since, date.min), _parse_day(request.until, date.max)
+    since = _parse_day(request.since, date.min)
+    until = _parse_day(request.until, date.max)
     if since > until:
         raise InvalidRequest(f"the period starts on {since}, after its end on {until}; swap them")
     first = max(since, first_kept_day(today))
-    days = [first + timedelta(offset) for offset in range((min(until, today) - first).days + 1)]
+    last = min(until, today)
+    days = [first + timedelta(offset) for offset in range((last - first).days + 1)]
     if request.user:
         check_key(request.user, "user")
         return [_prefix(USERS, day.isoformat(), request.user) for day in days]
     if "user" not in request.by:
         return [f"{DAYS}{day}/" for day in days]
     prefixes = []
-    for start, group in groupby(days, lambda day: day.replace(day=1)):
-        end = (start + timedelta(31)).replace(day=1) - timedelta(1)
-        is_whole = set(request.by) == {"user"} and since <= start and end <= until
-        prefixes += [f"{MONTHS}{start:%Y-%m}/"] if is_whole else [f"{USERS}{day}/" for day in group]
+    for month_start, days_of_month in groupby(days, lambda day: day.replace(day=1)):
+        next_month_start = (month_start + timedelta(31)).replace(day=1)
+        is_whole_month = since <= month_start and next_month_start - timedelta(1) <= until
+        if is_whole_month and set(request.by) == {"user"}:  # A month's rows have no other label.
+            prefixes.append(f"{MONTHS}{month_start:%Y-%m}/")
+        else:
+            prefixes += [f"{USERS}{day}/" for day in days_of_month]
     return prefixes
 
 
@@ -133,18 +157,17 @@ class Sums:
     def add(self, rows: Iterable[tuple[str, bytes]]) -> None:
         """Add a page of rows."""
         for key, row in rows:
-            labels, counts = _parse_key(key), json.loads(row)
+            labels = _parse_key(key)
             group = tuple(getattr(labels, name) for name in self._by)
-            self._sums[group] = [a + b for a, b in zip(self._sums.get(group, NOTHING), counts, strict=True)]
+            self._sums[group] = self._sums.get(group, NOTHING).plus(json.loads(row))
 
     def groups(self) -> list[UsageGroup]:
         """Return the sums."""
-        return [
-            UsageGroup(
-                **dict(zip(self._by, group, strict=True)), usage=ModelUsage(**dict(zip(COUNTERS, counts, strict=True)))
-            )
-            for group, counts in self._sums.items()
-        ]
+        groups = []
+        for group, counts in self._sums.items():
+            labels = dict(zip(self._by, group, strict=True))
+            groups.append(UsageGroup(**labels, usage=ModelUsage(**counts._asdict())))
+        return groups
 
 
 def _prefix(family: str, period: str, user: str) -> str:
@@ -154,7 +177,9 @@ def _prefix(family: str, period: str, user: str) -> str:
 def _parse_key(key: str) -> Labels:
     _, _, period, rest = key.split("/", 3)
     length, _, rest = rest.partition(":")
-    return Labels(period, rest[: int(length)], *rest[int(length) + 1 :].split("/", 1))
+    user = rest[: int(length)]
+    task, model = rest.removeprefix(f"{user}/").split("/", 1)
+    return Labels(day=period, user=user, task=task, model=model)
 
 
 def _parse_day(text: str, default: date) -> date:

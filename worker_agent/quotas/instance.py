@@ -65,7 +65,9 @@ class InstanceQuotas:
     def spare_slots(self) -> int | None:
         """How many slots to offer beyond the tasks that hold allocations, or None for all."""
         since_s = self._clock.monotonic() - self._full_until_s
-        return 0 if since_s < 0 else 1 if since_s < CROWDED_S else None
+        if since_s < 0:
+            return 0
+        return 1 if since_s < CROWDED_S else None
 
     async def keep_renewing(self) -> None:
         """Renew the open reservations until cancelled."""
@@ -75,11 +77,12 @@ class InstanceQuotas:
             for reservation_id in self._open:
                 self._client.router.apply_soon(QuotaOperation(reservation_id=reservation_id, renew=RenewQuota()))
 
-    async def reserve_tokens(self, request: ReserveQuota, tokens: float, cost_usd: float | None) -> str:
-        """Reserve one model call and return the id. Raises QuotaExceeded, also while the ledger is unavailable."""
-        request.instance, request.ttl_s = self._id, self._ttl_s
+    async def reserve(self, request: ReserveQuota) -> str:
+        """Reserve one paid call and return the id. Raises QuotaExceeded, also while the ledger is unavailable."""
+        request.instance = self._id
+        request.ttl_s = self._ttl_s
         try:
-            return self._accept(await self._client.router.reserve_call(request, tokens, cost_usd))
+            return self._accept(await self._client.router.reserve(request))
         except (QuotaExceeded, QuotaTooSmall, GrantExpired):
             raise
         except CoordinatorError as error:
@@ -108,7 +111,8 @@ class InstanceQuotas:
         self.rates.admit(request.user)
         if not policy.is_limited(TASK_RESOURCES, request.user, self._id):
             return ""
-        request.instance, request.ttl_s = self._id, self._ttl_s
+        request.instance = self._id
+        request.ttl_s = self._ttl_s
         request.hold.update(policy.task_hold(request.user, self._id, priority))
         decision = await self._client.router.reserve(request)
         if decision.scope in ("instance", "unreserved"):
@@ -130,7 +134,8 @@ class InstanceQuotas:
             self._on_change()
 
     def _send_report(self, reservation_id: str) -> None:
-        if usage := self._unreported.pop(reservation_id, None):
+        usage = self._unreported.pop(reservation_id, None)
+        if usage:
             renew = RenewQuota(usage=usage.to_proto())
             self._client.router.apply_soon(QuotaOperation(reservation_id=reservation_id, renew=renew))
 

@@ -14,7 +14,7 @@ and recovers a new one from storage.
     account/SCOPE/NAME     an Account
     state/open/ID          a Reservation
     state/top/USER         "DAY TOKENS" of one of the day's top users
-    state/top-NAME/USER    the same for a measured resource
+    state/top-NAME/USER    the same for another resource
 """
 
 from __future__ import annotations
@@ -40,36 +40,23 @@ from coordinator.features.quotas import model
 from coordinator.features.quotas.model import format_amount
 from coordinator.features.quotas.policy import PRIORITY_MULTIPLIERS, Amounts, QuotaRules, Subject
 from coordinator.features.quotas.usage import COUNTERS, ERASED_USER, NAME_CHARS_MAX, check_model
-from worker_agent.quotas.account import CACHED_TOKENS, DAY_MS, Account, Shortage, rounded
+from coordinator.features.quotas.policy import has_built_in_budget
+from worker_agent.quotas.account import Account, Shortage, rounded
 from worker_agent.quotas.budgets import SharedBudgets
-from worker_agent.quotas.history import NOTHING, Changes, Counts, Labels, combine, day_of, read_counts
+from worker_agent.quotas.charges import built_in_hold, charges_of, correction
+from worker_agent.quotas.history import DAY_MS, NOTHING, Changes, Counts, Labels, day_of, read_counts
+from worker_agent.quotas.rankings import Ranking, Score
+from worker_agent.quotas.reservations import OPEN, OpenReservations, Reservation
 
-ACCOUNTS, STATE = "account/", "state/"
-OPEN = f"{STATE}open/"
-TOP = {"tokens": f"{STATE}top/", **{name: f"{STATE}top-{name}/" for name in model.MEASURED}}
+ACCOUNTS = "account/"
+STATE = "state/"
 RESERVATIONS_MAX = 100_000
 EXPIRY_SCAN_MS = 250
 SLICE_SHARE = 0.25
+"""A client may lease this much of what is left of a limit, so that other clients get some too."""
 LATE_SETTLEMENT_MS = 3_600_000
 
 _DONE = QuotaDecision(allowed=True)
-
-
-class Reservation(NamedTuple):
-    """An open reservation."""
-
-    expires_ms: int
-    ttl_ms: int
-    hold: Amounts
-    subjects: list[Subject]
-    labels: Labels | None = None
-    """Set for a model call."""
-    counts: Counts = NOTHING
-    """What a model call has used so far."""
-    has_expired: bool = False
-    """It holds nothing, its `counts` are charged, and it only awaits a late settlement."""
-    task_id: str = ""
-    claimed_unix_ms: int = 0
 
 
 def account_key(subject: Subject) -> str:
@@ -87,64 +74,74 @@ class Ledger:
     """Counts the usage of the whole cluster."""
 
     def __init__(self) -> None:
-        self._open: dict[str, Reservation] = {}
-        self._by_task: dict[str, set[str]] = {}
-        """The ids in `_open`, by task id."""
-        self._top: dict[str, dict[str, tuple[int, float]]] = {name: {} for name in TOP}
-        """Day and amount by resource and user. These pairs only grow, so keeping the largest is exact."""
-        self._top_floor = dict.fromkeys(TOP, (0, 0.0))
+        self.budgets = SharedBudgets()
+        self._open = OpenReservations()
+        self._rankings = {resource: Ranking(resource) for resource in model.RANKED}
         self._scanned_at_ms = 0
-        self._policy, self._now_ms = QuotaRules(), 0
+
+        # The rest belongs to the current tick.
+        self.history = Changes()
+        self._policy = QuotaRules()
+        self._now_ms = 0
         self._needed: list[Subject] = []
-        self._expired: list[str] = []
+        self._overdue_ids: list[str] = []
         self._accounts: dict[Subject, Account] = {}
         self._changed: set[Subject] = set()
-        self._rows: dict[str, bytes | None] = {}
-        self.budgets = SharedBudgets()
-        self.history = Changes()
-        """What the current tick adds to the usage history."""
+        self._swept_keys: list[str] = []
 
     def recover(self, key: str, row: bytes) -> None:
         """Load one stored row from under `STATE`."""
         if key.startswith(OPEN):
-            stored = Reservation(*json.loads(row))
-            subjects, labels = [Subject(*each) for each in stored.subjects], stored.labels and Labels(*stored.labels)
-            self._remember(key.removeprefix(OPEN), stored._replace(subjects=subjects, labels=labels))
-        for resource, prefix in TOP.items():
-            if key.startswith(prefix):
-                day, amount = row.split()
-                self._top[resource][key.removeprefix(prefix)] = int(day), float(amount)
+            self._open.recover(key, row)
+        for ranking in self._rankings.values():
+            if key.startswith(ranking.prefix):
+                ranking.recover(key, row)
+
+    # A tick
 
     def begin(
         self, policy: QuotaRules, now_ms: int, requests: Iterable[QuotaOperation | GetQuotaUsageRequest]
     ) -> list[str]:
         """Start a tick, and return the keys of the rows that it needs."""
-        self._policy, self._now_ms, self._expired, self.history = policy, now_ms, [], Changes()
-        if abs(now_ms - self._scanned_at_ms) >= EXPIRY_SCAN_MS:
-            expired = [id_ for id_, each in self._open.items() if each.expires_ms <= now_ms]
-            self._expired = expired[: model.OPERATIONS_MAX]
-            self._scanned_at_ms = now_ms if len(expired) <= model.OPERATIONS_MAX else 0
-        needed = {subject for id_ in self._expired for subject in self._open[id_].subjects}
+        self._policy = policy
+        self._now_ms = now_ms
+        self.history = Changes()
+        self._overdue_ids = self._find_overdue()
+
+        needed: set[Subject] = set()
+        touched_ids = list(self._overdue_ids)
         for request in requests:
             if isinstance(request, GetQuotaUsageRequest):
                 needed.update(self._queried_subjects(request))
             elif request.HasField("reserve"):
-                needed.update(self._subjects(request.reserve))
-                needed.update(*(each.subjects for each in self._superseded(request.reserve).values()))
-            elif reservation := self._open.get(request.reservation_id):
-                needed.update(reservation.subjects)
+                reserve = request.reserve
+                needed.update(self._subjects(reserve))
+                touched_ids += self._open.of_earlier_attempts(reserve.task_id, reserve.claimed_unix_ms)
+            elif request.reservation_id in self._open.by_id:
+                touched_ids.append(request.reservation_id)
+        for reservation_id in touched_ids:
+            needed.update(self._open.by_id[reservation_id].subjects)
         self._needed = list(needed)
         return list(map(account_key, self._needed))
+
+    def _find_overdue(self) -> list[str]:
+        """Return the ids of as many overdue reservations as fit one commit."""
+        if abs(self._now_ms - self._scanned_at_ms) < EXPIRY_SCAN_MS:
+            return []
+        overdue_ids = [key for key, each in self._open.by_id.items() if each.expires_ms <= self._now_ms]
+        if len(overdue_ids) <= model.OPERATIONS_MAX:  # Otherwise the next tick scans again.
+            self._scanned_at_ms = self._now_ms
+        return overdue_ids[: model.OPERATIONS_MAX]
 
     def supply(self, rows: Sequence[bytes | None]) -> None:
         """Load the rows that `begin` named, and expire overdue reservations."""
         for subject, row in zip(self._needed, rows, strict=True):
             self._accounts[subject] = Account(subject, self._policy.limits(subject), row)
-        for reservation_id in self._expired:
-            reservation = self._open[reservation_id]
+        for reservation_id in self._overdue_ids:
+            reservation = self._open.by_id[reservation_id]
             for subject in reservation.subjects:  # An idle ledger has no ticks, so the expiry may be long past.
                 self._accounts[subject].advance(reservation.expires_ms)
-            self._expire(reservation_id, reservation)
+            self._expire(reservation_id)
         for subject, account in self._accounts.items():
             if account.follow_step_back(self._now_ms):
                 self._changed.add(subject)  # Even if it only refuses, or it would never start to drain.
@@ -156,24 +153,35 @@ class Ledger:
             account = read_account(self._policy, key, row)
             account.advance(self._now_ms)
             if not account.charged and not account.held:
-                self._rows[key] = None  # `take_rows` overrides this if the tick changes the account.
+                self._swept_keys.append(key)  # `take_rows` overrides this if the tick changes the account.
 
     def anonymize(self, user: str) -> None:
         """Count a user's open model calls under ERASED_USER."""
-        for reservation_id, each in self._open.items():
+        for reservation_id, each in self._open.by_id.items():
             if each.labels and each.labels.user == user:
-                self._store(reservation_id, each._replace(labels=each.labels._replace(user=ERASED_USER)))
+                self._open.put(reservation_id, each._replace(labels=each.labels._replace(user=ERASED_USER)))
 
     def take_rows(self) -> dict[str, bytes | None]:
         """End the tick, and return the rows to write. None deletes a row."""
-        rows = self._rows
+        rows = self._open.take_rows()
+        for key in self._swept_keys:
+            rows[key] = None
         for subject in self._changed:
             account = self._accounts[subject]
             rows[account_key(subject)] = account.encode()
-            for resource in TOP if subject.scope == "user" else ():
-                if amount := account.charged.get(f"{resource}_per_day"):
-                    self._rank(resource, subject.name, (account.time_ms // DAY_MS, amount))
-        self._rows, self._accounts, self._changed = {}, {}, set()
+            if subject.scope == "user":
+                rows |= self._rank(account)
+        self._swept_keys.clear()
+        self._accounts.clear()
+        self._changed.clear()
+        return rows
+
+    def _rank(self, account: Account) -> dict[str, bytes | None]:
+        rows: dict[str, bytes | None] = {}
+        for resource, ranking in self._rankings.items():
+            amount = account.charged.get(f"{resource}_per_day")
+            if amount:
+                rows |= ranking.update(account.subject.name, Score(account.time_ms // DAY_MS, amount))
         return rows
 
     def apply(self, operation: QuotaOperation) -> QuotaDecision:
@@ -194,80 +202,94 @@ class Ledger:
             return QuotaDecision(error=encode_error(error))
         return _DONE
 
+    # Queries
+
     def describe(self, request: GetQuotaUsageRequest) -> quota_pb2.GetQuotaUsageResponse:
         """Answer one of the tick's queries."""
         policy = self._policy
-        count = sum(not each.has_expired for each in self._open.values())
-        response = quota_pb2.GetQuotaUsageResponse(profile=policy.profile, open_reservations=count)
+        open_count = sum(not each.has_expired for each in self._open.by_id.values())
+        response = quota_pb2.GetQuotaUsageResponse(profile=policy.profile, open_reservations=open_count)
         for subject in self._queried_subjects(request):
-            account, (scope, name) = self._accounts[subject], subject
-            tier = policy.tier(name) if scope == "user" else ""
-            response.accounts.add(scope=scope, name=name, tier=tier, limits=account.limits, usage=account.usage())
-        for priority in () if request.top else PRIORITY_MULTIPLIERS:
-            requested, granted = policy.allocate(request.user, request.instance, priority)
-            response.allocations.add(priority=priority, requested=requested, granted=granted)
+            account = self._accounts[subject]
+            response.accounts.add(
+                scope=subject.scope,
+                name=subject.name,
+                tier=policy.tier(subject.name) if subject.scope == "user" else "",
+                limits=account.limits,
+                usage=account.usage(),
+            )
+        if not request.top:
+            for priority in PRIORITY_MULTIPLIERS:
+                requested, granted = policy.allocate(request.user, request.instance, priority)
+                response.allocations.add(priority=priority, requested=requested, granted=granted)
         return response
-
-    def _subjects(self, request: ReserveQuota) -> list[Subject]:
-        return self._policy.subjects(request.user or None, request.instance or None)
-
-    def _superseded(self, request: ReserveQuota) -> dict[str, Reservation]:
-        return {
-            id_: each
-            for id_ in sorted(self._by_task.get(request.task_id, ()))
-            if (each := self._open[id_]).claimed_unix_ms < request.claimed_unix_ms and not each.has_expired
-        }
 
     def _queried_subjects(self, request: GetQuotaUsageRequest) -> list[Subject]:
         if not request.top:
             return self._policy.subjects(request.user, request.instance)
-        top = self._top[request.top_by or "tokens"]
-        today = sorted((-amount, user) for user, (day, amount) in top.items() if day >= self._now_ms // DAY_MS)
-        return [Subject("user", user) for _, user in today[: request.top]]
+        users = self._rankings[request.top_by or "tokens"].users(self._now_ms // DAY_MS)
+        return [Subject("user", user) for user in users[: request.top]]
+
+    # Opening a reservation
+
+    def _subjects(self, request: ReserveQuota) -> list[Subject]:
+        return self._policy.subjects(request.user or None, request.instance or None)
 
     def _reserve(self, reservation_id: str, request: ReserveQuota) -> QuotaDecision:
-        spend, hold = _read_amounts(request.spend, model.CONSUMABLES), _read_amounts(request.hold, model.RESOURCES)
-        subjects = self._subjects(request)
-        for scope, name in subjects:
-            if name:
-                check_key(name, scope)
-        if request.task_id:
-            check_key(request.task_id, "task id")
-        if not 0 <= request.ttl_s <= model.TTL_S_MAX:
-            raise InvalidRequest(f"ttl_s is {request.ttl_s:g}; use 0 to {model.TTL_S_MAX:g}")
-        labels, counts = self._labels(request), read_counts(request.usage)
-        if existing := self._open.get(reservation_id):
-            if existing.subjects[0] != subjects[0]:
+        spend = _read_amounts(request.spend, model.CONSUMABLES)
+        reservation = self._read_reservation(request)
+        existing = self._open.by_id.get(reservation_id)
+        if existing:  # The request is a retry.
+            if existing.subjects[0] != reservation.subjects[0]:
                 raise InvalidRequest(f"reservation {reservation_id!r} belongs to another user; choose a unique id")
             return QuotaDecision(allowed=True, reservation_id=reservation_id, held=existing.hold)
-        for id_, superseded in self._superseded(request).items():
-            self._expire(id_, superseded)
-        accounts, required = [self._accounts[subject] for subject in subjects], dict(spend)
-        limited = [] if request.is_sent else [account for account in accounts if account.limits]
-        if request.usage.unpriced_calls:
-            _refuse_unpriced(limited, request.model)
-        # Only a model call's prompt must fit. Otherwise the end of a budget, and all of a small one, would be unusable.
-        # It still holds room for its reply, so that no further call starts beside one that may overdraw.
-        least = _charges(counts) if labels else {}
-        for resource, amount in hold.items():
-            if request.is_slice:
-                left = min(account.available(resource) for account in accounts) - spend.get(resource, 0)
-                hold[resource] = math.floor(max(0, min(amount, SLICE_SHARE * left)))
-            else:
-                required[resource] = spend.get(resource, 0) + min(amount, least.get(resource, amount))
-        if shortages := [each for account in limited for each in account.shortages(required)]:
-            self.budgets.on_refusal(shortages, self._now_ms)
-            return self._refuse(max(shortages, key=lambda shortage: shortage.delay_ms))
-        if len(self._open) >= RESERVATIONS_MAX:
+        for earlier_id in self._open.of_earlier_attempts(request.task_id, request.claimed_unix_ms):
+            self._expire(earlier_id)
+
+        accounts = [self._accounts[subject] for subject in reservation.subjects]
+        if request.is_slice:
+            reservation = reservation._replace(hold=_slice(accounts, wanted=reservation.hold, spend=spend))
+        if not request.is_sent:
+            if reservation.counts.unpriced_calls:
+                _refuse_unpriced(accounts, request.model)
+            required = spend if request.is_slice else _required(reservation, spend)
+            shortages = [each for account in accounts if account.limits for each in account.shortages(required)]
+            if shortages:
+                self.budgets.on_refusal(shortages, self._now_ms)
+                return self._refuse(max(shortages, key=lambda shortage: shortage.delay_ms))
+        if len(self._open.by_id) >= RESERVATIONS_MAX:
             raise Overloaded(f"{RESERVATIONS_MAX} quota reservations are open; try again later")
+
         for account in accounts:
             account.charge(spend)
-            account.hold(hold, 1)
-        self._changed.update(subjects)
+            account.hold(reservation.hold)
+        self._changed.update(reservation.subjects)
+        self._open.put(reservation_id, reservation)
+        return QuotaDecision(allowed=True, reservation_id=reservation_id, held=reservation.hold)
+
+    def _read_reservation(self, request: ReserveQuota) -> Reservation:
+        """Return the reservation that a request asks for. Raises InvalidRequest."""
+        for what, name in (("user", request.user), ("instance", request.instance), ("task id", request.task_id)):
+            if name:
+                check_key(name, what)
+        if not 0 <= request.ttl_s <= model.TTL_S_MAX:
+            raise InvalidRequest(f"ttl_s is {request.ttl_s:g}; use 0 to {model.TTL_S_MAX:g}")
         ttl_ms = math.ceil(1000 * (request.ttl_s or model.DEFAULT_TTL_S))
-        opened = Reservation(self._now_ms + ttl_ms, ttl_ms, hold, subjects, labels, counts)
-        self._store(reservation_id, opened._replace(task_id=request.task_id, claimed_unix_ms=request.claimed_unix_ms))
-        return QuotaDecision(allowed=True, reservation_id=reservation_id, held=hold)
+        labels = self._labels(request)
+        estimate = read_counts(request.usage)
+        hold = _read_amounts(request.hold, model.RESOURCES)
+        if labels:
+            hold |= built_in_hold(hold, estimate)
+        return Reservation(
+            expires_ms=self._now_ms + ttl_ms,
+            ttl_ms=ttl_ms,
+            hold=hold,
+            subjects=self._subjects(request),
+            labels=labels,
+            counts=estimate,
+            task_id=request.task_id,
+            claimed_unix_ms=request.claimed_unix_ms,
+        )
 
     def _labels(self, request: ReserveQuota) -> Labels | None:
         if not request.HasField("usage"):
@@ -275,33 +297,8 @@ class Ledger:
         check_model(request.model)
         if len(request.task) > NAME_CHARS_MAX or "/" in request.task or not request.task.isprintable():
             raise InvalidRequest(f"invalid task name {request.task[:60]!r}; use the name of a handler")
-        return Labels(day_of(self._now_ms).isoformat(), request.user, request.task, request.model)
-
-    def _renew(self, reservation_id: str, request: quota_pb2.RenewQuota) -> None:
-        if (reservation := self._find(reservation_id)).has_expired:
-            raise Refused(RefusalReason.NOT_FOUND, f"reservation {reservation_id!r} has expired; settle it")
-        counts = read_counts(request.usage) if request.HasField("usage") else reservation.counts
-        self._store(reservation_id, reservation._replace(expires_ms=self._now_ms + reservation.ttl_ms, counts=counts))
-
-    def _settle(self, reservation_id: str, request: quota_pb2.SettleQuota) -> None:
-        used, counts = _read_amounts(request.used, (*model.CONSUMABLES, *model.MEASURED)), read_counts(request.usage)
-        reservation = self._find(reservation_id)
-        if reservation.has_expired:
-            counts = combine(counts, reservation.counts, -1)
-        if request.HasField("usage") or reservation.has_expired:
-            used = _charges(counts)
-        if request.usage.unpriced_calls and "usd" in reservation.hold:  # Omitting the cost must not escape a budget.
-            used["usd"] = reservation.hold["usd"]
-        self._close(reservation_id, used, counts)
-
-    def _expire(self, reservation_id: str, reservation: Reservation) -> None:
-        if reservation.has_expired or not reservation.labels:
-            self._close(reservation_id, reservation.hold, NOTHING)
-            return
-        self._close(reservation_id, _charges(reservation.counts), reservation.counts)
-        if reservation.labels.task:  # Its worker may only be cut off, or the ledger may have been down.
-            late = reservation._replace(expires_ms=self._now_ms + LATE_SETTLEMENT_MS, hold={}, has_expired=True)
-            self._store(reservation_id, late)
+        day = day_of(self._now_ms).isoformat()
+        return Labels(day=day, user=request.user, task=request.task, model=request.model)
 
     def _refuse(self, shortage: Shortage) -> QuotaDecision:
         limit = f"{shortage.limit_name} of {shortage.subject} is {format_amount(shortage.limit)}"
@@ -321,57 +318,82 @@ class Ledger:
             reason=f"{limit}, with {format_amount(shortage.usage)} used and {amount} requested",
         )
 
-    def _find(self, reservation_id: str) -> Reservation:
-        if reservation := self._open.get(reservation_id):
-            return reservation
-        message = f"reservation {reservation_id!r} is not open; it was settled or has expired"
-        raise Refused(RefusalReason.NOT_FOUND, message)
+    # Renewing and closing a reservation
 
-    def _remember(self, reservation_id: str, reservation: Reservation) -> None:
-        self._open[reservation_id] = reservation
-        if reservation.task_id:
-            self._by_task.setdefault(reservation.task_id, set()).add(reservation_id)
+    def _renew(self, reservation_id: str, request: quota_pb2.RenewQuota) -> None:
+        reservation = self._open.find(reservation_id)
+        if reservation.has_expired:
+            raise Refused(RefusalReason.NOT_FOUND, f"reservation {reservation_id!r} has expired; settle it")
+        counts = read_counts(request.usage) if request.HasField("usage") else reservation.counts
+        expires_ms = self._now_ms + reservation.ttl_ms
+        self._open.put(reservation_id, reservation._replace(expires_ms=expires_ms, counts=counts))
 
-    def _store(self, reservation_id: str, reservation: Reservation) -> None:
-        self._remember(reservation_id, reservation)
-        self._rows[OPEN + reservation_id] = json.dumps(reservation).encode()
+    def _settle(self, reservation_id: str, request: quota_pb2.SettleQuota) -> None:
+        used = _read_amounts(request.used, (*model.CONSUMABLES, *model.MEASURED))
+        counts = read_counts(request.usage)
+        reservation = self._open.find(reservation_id)
+        if reservation.has_expired:
+            used = correction(charged=reservation.counts, actual=counts)
+            counts = counts.plus(reservation.counts.negated())
+        elif request.HasField("usage"):
+            used = charges_of(counts)
+            if counts.unpriced_calls and "usd" in reservation.hold:  # Omitting the cost must not escape a budget.
+                used["usd"] = reservation.hold["usd"]
+        self._close(reservation_id, used, counts)
+
+    def _expire(self, reservation_id: str) -> None:
+        reservation = self._open.by_id[reservation_id]
+        if reservation.has_expired or not reservation.labels:
+            self._close(reservation_id, reservation.hold, NOTHING)
+            return
+        self._close(reservation_id, charges_of(reservation.counts), reservation.counts)
+        if reservation.labels.task:  # Its worker may only be cut off, or the ledger may have been down.
+            late = reservation._replace(expires_ms=self._now_ms + LATE_SETTLEMENT_MS, hold={}, has_expired=True)
+            self._open.put(reservation_id, late)
 
     def _close(self, reservation_id: str, used: Amounts, counts: Counts) -> None:
-        reservation = self._find(reservation_id)
+        """Release a reservation. Add `used` to its accounts, and `counts` to the history."""
+        reservation = self._open.remove(reservation_id)
         if reservation.labels and any(counts):
             self.history.add(reservation.labels, counts)
         for subject in reservation.subjects:
-            self._accounts[subject].hold(reservation.hold, -1)
-            self._accounts[subject].charge(used)
+            account = self._accounts[subject]
+            account.release(reservation.hold)
+            account.charge(used)
         self._changed.update(reservation.subjects)
-        del self._open[reservation_id]
-        if others := self._by_task.pop(reservation.task_id, set()) - {reservation_id}:
-            self._by_task[reservation.task_id] = others
-        self._rows[OPEN + reservation_id] = None
-
-    def _rank(self, resource: str, user: str, score: tuple[int, float]) -> None:
-        top, prefix = self._top[resource], TOP[resource]
-        if score <= top.get(user, self._top_floor[resource]):
-            return
-        top[user], self._rows[prefix + user] = score, b"%d %r" % score
-        if len(top) > model.TOP_USERS_MAX:
-            last = min(top, key=top.__getitem__)
-            self._top_floor[resource], self._rows[prefix + last] = top.pop(last), None
 
 
-def _charges(counts: Counts) -> dict[str, float]:
-    usage = dict(zip(COUNTERS, counts, strict=True))
-    return {
-        "tokens": usage["input_tokens"] + usage["output_tokens"],
-        CACHED_TOKENS: usage["cached_tokens"],
-        "usd": usage["cost_usd"],
-    }
+def _required(reservation: Reservation, spend: Amounts) -> Amounts:
+    """Return what must fit the limits for a reservation to open.
+
+    Only a model call's prompt must fit. Otherwise the end of a budget, and all of a small one, would be unusable.
+    It still holds room for its reply, so that no further call starts beside one that may overdraw.
+    """
+    prompt = charges_of(reservation.counts) if reservation.labels else {}
+    required = dict(spend)
+    for resource, held in reservation.hold.items():
+        required[resource] = spend.get(resource, 0) + min(held, prompt.get(resource, held))
+    if reservation.counts.unpriced_calls:
+        required.setdefault("usd", 0)  # Its reply may name a price, so an overdrawn budget in money must stop it.
+    return required
+
+
+def _slice(accounts: Sequence[Account], *, wanted: Amounts, spend: Amounts) -> Amounts:
+    """Return how much of what a client wants to lease it may have."""
+    granted = {}
+    for resource, amount in wanted.items():
+        left = min(account.available(resource) for account in accounts) - spend.get(resource, 0)
+        granted[resource] = math.floor(max(0, min(amount, SLICE_SHARE * left)))
+    return granted
 
 
 def _refuse_unpriced(accounts: Iterable[Account], model_name: str) -> None:
-    """Raise QuotaTooSmall if a limit in money applies, because a call without a price would escape it."""
+    """Raise QuotaTooSmall if an operator's limit in money applies, because a call without a price would escape it."""
     for account in accounts:
-        if name := next((name for name in account.limits if name.startswith("usd_")), ""):
+        for name in account.limits:
+            is_built_in = name == model.USD_PER_DAY and has_built_in_budget(account.limits)
+            if is_built_in or not name.startswith("usd_"):
+                continue
             what = f"the price of model {model_name!r} is unknown" if model_name else "the call has no price"
             raise QuotaTooSmall(
                 f"{name} of {account.subject} is {format_amount(account.limits[name])}, but {what}; "

@@ -20,11 +20,13 @@ def limit_process(child: RunProcess, instance_id: str, cpu_cores: float | None, 
     process: beyond it, allocations fail with MemoryError.
     """
     with suppress(psutil.Error):  # The process may exit at any time.
-        worker, process = psutil.Process(), psutil.Process(child.process_id)
+        worker = psutil.Process()
+        process = psutil.Process(child.process_id)
         if sys.platform == "linux":
             soft, hard = worker.rlimit(psutil.RLIMIT_DATA)
             if memory_gb:
-                soft = min(int(memory_gb * 2**30), sys.maxsize if soft == psutil.RLIM_INFINITY else soft)
+                worker_bytes = sys.maxsize if soft == psutil.RLIM_INFINITY else soft
+                soft = min(int(memory_gb * 2**30), worker_bytes)
             process.rlimit(psutil.RLIMIT_DATA, (soft, hard))
             cpus = _choose_cpus(worker.cpu_affinity(), instance_id, cpu_cores)
             for thread in process.threads():  # Linux sets the affinity per thread.
@@ -37,4 +39,5 @@ def limit_process(child: RunProcess, instance_id: str, cpu_cores: float | None, 
 
 def _choose_cpus(cpus: list[int], instance_id: str, cpu_cores: float | None) -> list[int]:
     """Choose by hash, so that instances on one machine do not all use the first CPUs."""
-    return sorted(cpus, key=lambda cpu: key_hash(f"{instance_id}/{cpu}"))[: math.ceil(cpu_cores or len(cpus))]
+    shuffled = sorted(cpus, key=lambda cpu: key_hash(f"{instance_id}/{cpu}"))
+    return shuffled[: math.ceil(cpu_cores or len(cpus))]

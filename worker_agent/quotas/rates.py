@@ -61,7 +61,9 @@ class UserRates:
 
     def admit(self, user: str) -> None:
         """Raise QuotaExceeded if a user's next task must wait for what earlier ones have used."""
-        for resource in MEASURED if user in self._users else ():
+        if user not in self._users:
+            return
+        for resource in MEASURED:
             if self.buckets(user).delay_s(resource, self._clock.monotonic()) > BEHIND_S_MAX:
                 raise QuotaExceeded(f"user {user!r} is over the limit {MEASURED[resource].limit}", BEHIND_S_MAX)
 

@@ -68,11 +68,12 @@ class MemoryLedger:
     def release(self, allocation_id: str) -> None:
         """See `Ledger`."""
 
-    async def reserve_tokens(self, request: ReserveQuota, tokens: float, cost_usd: float | None) -> str:
+    async def reserve(self, request: ReserveQuota) -> str:
         """See `Ledger`."""
         user = request.user
+        tokens = request.hold.get("tokens", 0)
         needed = self._test.tokens_used[user] + request.usage.input_tokens + request.usage.output_tokens
-        is_over_budget = needed > self._test.token_budgets.get(user, math.inf)
+        is_over_budget = "tokens" in request.hold and needed > self._test.token_budgets.get(user, math.inf)
         if is_over_budget and not request.is_sent:
             raise QuotaExceeded(f"the token budget of user {user!r} is used up", retry_after_s=1.0)
         self._test.tokens_used[user] += tokens

@@ -46,7 +46,9 @@ PURGE_KEY = f"{SYSTEM_PREFIX}user/purge"
 """A write of this hidden key makes each replica rewrite its shard's file without the deleted rows, like an erasure."""
 HASH_SPACE = 1 << 64
 """Number of key hashes; the `hi` of the last shard."""
-SYSTEM_USER = re.compile(r"channels\.(directory\.[0-9]+|[a-z][a-z0-9-]*\.(poll|sender\.[0-9a-f]+))")
+STRANGERS_USER = "channels.strangers"
+"""The system user that pays for the phone calls of numbers that are not linked."""
+SYSTEM_USER = re.compile(r"channels\.(strangers|directory\.[0-9]+|[a-z][a-z0-9-]*\.(poll|sender\.[0-9a-f]+))")
 """Fully matches the users as which the channels work for many people: their directory, and the checks of new mail.
 
 No token may act as one. They have no user quotas, and their tasks keep no arguments or steps after they have succeeded.

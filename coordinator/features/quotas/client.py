@@ -22,7 +22,7 @@ from coordinator.features.quotas import router
 from coordinator.features.quotas.leases import ALLOWED, Leases
 from coordinator.features.quotas.model import CONSUMABLES, DEFAULT_TTL_S, TOP_USERS_MAX, check_amount, check_choice
 from coordinator.features.quotas.policy_cache import PolicyCache
-from coordinator.features.quotas.usage import DIMENSIONS, ERASED_USER, UsageTotal, usage_of_total
+from coordinator.features.quotas.usage import DIMENSIONS, ERASED_USER, UsageTotal, add_model_call, usage_of_total
 
 REFRESH_TIMEOUT_S = 2.0
 _ALLOWED = from_proto(records.QuotaDecision, ALLOWED)
@@ -109,7 +109,7 @@ class AsyncQuotasClient(Namespace):
 
         Args:
             limit: The most users to return.
-            by: The resource: "tokens", "disk_mb", "network_mb" or "program_cpu_s".
+            by: The resource: "tokens", "usd", "disk_mb", "network_mb" or "program_cpu_s".
 
         Raises:
             InvalidRequest: The limit is not from 1 to 100, or the resource is unknown.
@@ -181,7 +181,8 @@ class AsyncQuotasClient(Namespace):
         """
         usage = usage_of_total(tokens, cost_usd, is_estimate=True).to_proto()
         request = quota_pb2.ReserveQuota(user=user, instance=instance, ttl_s=ttl_s, usage=usage, model=model)
-        return from_proto(records.QuotaDecision, await self.router.reserve_call(request, tokens, cost_usd))
+        add_model_call(request, tokens, cost_usd)
+        return from_proto(records.QuotaDecision, await self.router.reserve(request))
 
     async def settle(self, reservation_id: str, tokens: float, *, cost_usd: float | None = None) -> None:
         """Close a reservation and charge what was used.

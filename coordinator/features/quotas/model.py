@@ -27,13 +27,18 @@ MEASURED = {
 }
 """Resources that each worker measures, and throttles to a user's rate. The ledger keeps daily and monthly totals."""
 USER_RATES = tuple(rate.limit for rate in MEASURED.values())
-RANKED = ("tokens", *MEASURED)
+RANKED = ("tokens", "usd", *MEASURED)
 """The resources whose top users are known."""
 CONSUMABLES = ("tokens", "usd", "requests", "submissions")
 """Resources that are used up. Each has a rate, a burst, and daily and monthly budgets."""
 UNCACHED_PER_DAY = "uncached_tokens_per_day"
 UNCACHED_BUDGETS = (UNCACHED_PER_DAY, "uncached_tokens_per_month")
 """Further budgets of the resource "tokens". They leave out the input that a provider has read from its cache."""
+USD_PER_DAY = "usd_per_day"
+UNPRICED_PER_DAY = "unpriced_tokens_per_day"
+"""Part of the built-in budget, for the tokens of models without a price. A rule cannot set it."""
+OTHER_USD_PER_DAY = "other_usd_per_day"
+"""Part of the built-in budget, for what has no tokens, such as SMS and phone calls. A rule cannot set it."""
 TASK_RESOURCES = ("tasks", "cpu_cores", "memory_gb", "disk_mb_per_s", "network_mbps")
 """What a task holds while it runs."""
 GAUGES = ("concurrency", *TASK_RESOURCES)
@@ -45,9 +50,10 @@ LIMITS = (
     *GAUGES,
     "program_cores",
 )
-SHOWN = (*LIMITS, *(f"{name}_per_{period}" for name in MEASURED for period in ("day", "month")))
+_ALL_LIMITS = (*LIMITS, UNPRICED_PER_DAY, OTHER_USD_PER_DAY)
+SHOWN = (*_ALL_LIMITS, *(f"{name}_per_{period}" for name in MEASURED for period in ("day", "month")))
 """The limits and counters of an account, in the order of display."""
-BUDGETS = tuple(name for name in LIMITS if name.endswith(("_per_day", "_per_month")))
+BUDGETS = tuple(name for name in _ALL_LIMITS if name.endswith(("_per_day", "_per_month")))
 
 AMOUNT_MAX = 1e13
 USD_DIGITS = 10

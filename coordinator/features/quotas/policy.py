@@ -1,7 +1,8 @@
 """Derive effective limits and task allocations from the profile, the rules and the tiers. Pure.
 
 Later layers override earlier ones: the profile, the scope's rule, the tier multiplier (for users), and the rule for one
-user or instance. A layer that sets a rate without a burst sets the burst to one minute of that rate.
+user or instance. A layer that sets a rate without a burst sets the burst to one minute of that rate. A layer
+that sets a budget replaces the built-in one.
 """
 
 from __future__ import annotations
@@ -12,14 +13,16 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from coordinator.api.v1.quota_types_pb2 import QuotaRule
-from coordinator.common.model.keys import SYSTEM_USER
+from coordinator.common.model.keys import STRANGERS_USER, SYSTEM_USER
 from coordinator.features.quotas.model import (
     BUDGETS,
     CONSUMABLES,
     MEASURED,
     TASK_RESOURCES,
     UNCACHED_BUDGETS,
-    UNCACHED_PER_DAY,
+    UNPRICED_PER_DAY,
+    USD_PER_DAY,
+    OTHER_USD_PER_DAY,
     USER_RATES,
     format_amount,
 )
@@ -46,16 +49,21 @@ _DEFAULT_USER_RATES = {
     "network_mbps": 20,
     "program_cores": 1,
 }
+DEFAULT_USD_PER_DAY = 10
 # This fits a busy day of a resident OpenClaw. Its prompt of 57 KiB is 15,000 tokens, or 40,000 with a conversation.
 # Assume that the provider's cache has expired before each turn, and serves only the turn's later calls:
 #   48 heartbeats and a nightly job, of 40,000 each                  1,960,000
 #   50 messages, of 40,000 and 10,000 for tool results and replies   2,500,000
-#   in all                                                           4,460,000
-DEFAULT_UNCACHED_PER_DAY = 5_000_000
+#   a tenth of the 40,000 cached tokens of 100 later calls             400,000
+#   in all                                                           4,860,000
+DEFAULT_UNPRICED_PER_DAY = 5_000_000
+_BUILT_IN_BUDGET = {USD_PER_DAY: DEFAULT_USD_PER_DAY, UNPRICED_PER_DAY: DEFAULT_UNPRICED_PER_DAY}
+_MONEY_BUDGETS = frozenset({USD_PER_DAY, "usd_per_month"})
+_TOKEN_BUDGETS = frozenset({"tokens_per_day", "tokens_per_month", *UNCACHED_BUDGETS})
 DEV_PROFILE = "dev"
 """The profile of `clusterctl dev`, where one developer plays every user."""
 PROFILES: dict[str, dict[str, Amounts]] = {
-    "default": {"user": {**_DEFAULT_USER_RATES, UNCACHED_PER_DAY: DEFAULT_UNCACHED_PER_DAY}},
+    "default": {"user": {**_DEFAULT_USER_RATES, **_BUILT_IN_BUDGET}},
     DEV_PROFILE: {"user": _DEFAULT_USER_RATES},
     # Without the bursts, 200 tokens per minute would refuse almost every real prompt permanently.
     "reference": {
@@ -145,6 +153,8 @@ class QuotaRules:
             whole, reserve = self.limits(Subject("instance", subject.name)), self._scopes["reserve"]
             return {name: max(0, round(value - reserve.get(name, 0), 6)) for name, value in whole.items()}
         if subject.scope == "user" and SYSTEM_USER.fullmatch(subject.name):
+            if subject.name == STRANGERS_USER:  # What users may spend says nothing about strangers.
+                return self._override(_BUILT_IN_BUDGET, subject)
             return {}  # It works for many people, and a stranger could use up what they share.
         inherited = self._tiers[self.tier(subject.name)] if subject.scope == "user" else self._scopes[subject.scope]
         return self._override(inherited, subject) if subject.name else inherited
@@ -197,7 +207,27 @@ class QuotaRules:
         for resource in CONSUMABLES:
             if (rate := own.get(f"{resource}_per_min")) is not None:
                 own.setdefault(f"{resource}_burst", rate if resource == "usd" else rate and max(1, rate))
-        return {name: value for name, value in {**inherited, **own}.items() if value != math.inf}
+        limits = _without_replaced_budget(inherited, own) | own
+        return {name: value for name, value in limits.items() if value != math.inf}
+
+
+def has_built_in_budget(limits: Amounts) -> bool:
+    """Return whether the `usd_per_day` of some effective limits is the built-in one, and not an operator's."""
+    return UNPRICED_PER_DAY in limits
+
+
+def _without_replaced_budget(inherited: Amounts, own: Amounts) -> dict[str, float]:
+    """Return the inherited limits, without those parts of the built-in budget that a rule's own limits replace."""
+    limits = dict(inherited)
+    sets_money = not _MONEY_BUDGETS.isdisjoint(own)
+    sets_tokens = not _TOKEN_BUDGETS.isdisjoint(own)
+    if has_built_in_budget(limits) and (sets_money or sets_tokens):
+        del limits[UNPRICED_PER_DAY]
+        # A budget in tokens alone would leave SMS and phone calls without any bound.
+        limits[OTHER_USD_PER_DAY] = limits.pop(USD_PER_DAY)
+    if sets_money:
+        limits.pop(OTHER_USD_PER_DAY, None)
+    return limits
 
 
 def describe_user_budget(limits: Amounts) -> str:

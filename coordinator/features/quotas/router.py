@@ -75,12 +75,6 @@ class LedgerRouter:
             self.settle_soon(reservation_id, {})
             raise
 
-    async def reserve_call(self, request: ReserveQuota, tokens: float, cost_usd: float | None) -> QuotaDecision:
-        """Like `reserve`, for a model call: adds one request, one concurrent call, and its tokens and cost."""
-        request.spend["requests"] = 1
-        request.hold.update({"tokens": tokens, "concurrency": 1} | ({"usd": cost_usd} if cost_usd else {}))
-        return await self.reserve(request)
-
     async def apply(self, operation: QuotaOperation) -> QuotaDecision:
         """Apply an operation and wait until it is durable. Raises CoordinatorError."""
         reply: asyncio.Future[QuotaDecision | CoordinatorError] = asyncio.get_running_loop().create_future()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from coordinator.api.v1.quota_pb2 import ModelUsage
+from coordinator.api.v1.quota_pb2 import ModelUsage, ReserveQuota
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.common.model.usage import Usage
@@ -30,6 +30,15 @@ def usage_of_total(tokens: float, cost_usd: float | None, is_estimate: bool = Fa
     if cost_usd is not None:
         check_amount("cost_usd", cost_usd)
     return Usage(tokens, cost_usd=cost_usd if tokens else cost_usd or 0, is_estimate=is_estimate)
+
+
+def add_model_call(request: ReserveQuota, tokens: float, cost_usd: float | None) -> None:
+    """Make a request reserve one model request, one concurrent call, and its tokens and cost."""
+    request.spend["requests"] = 1
+    request.hold["concurrency"] = 1
+    request.hold["tokens"] = tokens
+    if cost_usd:
+        request.hold["usd"] = cost_usd
 
 
 @dataclass(frozen=True)

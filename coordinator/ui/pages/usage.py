@@ -39,7 +39,8 @@ async def _usage(view: View) -> Context:
         period = charted_days(since, until, today)
         priced = [each.model for each in models if each.cost_usd]
         context["cost_figure"] = priced and daily_figure(context["days"], priced, *period, is_cost=True)
-        context["token_figure"] = daily_figure(context["days"], [each.model for each in models], *period, is_cost=False)
+        with_tokens = [each.model for each in models if each.input_tokens or each.output_tokens]
+        context["token_figure"] = daily_figure(context["days"], with_tokens, *period, is_cost=False)
     return context | {"numbers": numbers, "notes": notes}
 
 

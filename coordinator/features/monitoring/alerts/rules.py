@@ -225,11 +225,11 @@ _BUILT_IN = (
     ),
     # Ten users' default budgets. A budget for each user does not bound the total if strangers can sign up.
     _rule(
-        "daily_tokens_high",
-        "uncached_tokens_today > 50000000",
+        "daily_cost_high",
+        "usd_today > 100",
         "cluster",
         0,
-        "The cluster has used many model tokens today. See `clusterctl quota top`, and set a limit with "
+        "The cluster has spent a lot today. See `clusterctl quota top --by usd`, and set a limit with "
         "`clusterctl quota set cluster`, or raise this rule's threshold if the use is expected.",
         inhibited_by=["budget_spent"],
     ),

@@ -17,8 +17,8 @@ USAGE_COLUMNS = (Column("SCOPE"), Column("LIMIT"), Column("USED", right=True), C
 RULE_COLUMNS = (Column("SCOPE"), Column("NAME"), Column("SETTINGS", wrap=True))
 _MODEL_COUNTERS = {
     "Tokens today": "tokens_per_day",
-    "Uncached today": "uncached_tokens_per_day",
-    "This month": "tokens_per_month",
+    "USD today": "usd_per_day",
+    "USD this month": "usd_per_month",
     "Requests today": "requests_per_day",
     "Open calls": "concurrency",
 }
@@ -27,7 +27,7 @@ _MEASURED_COUNTERS = {
     "Network today (MB)": "network_mb_per_day",
     "Program CPU today (s)": "program_cpu_s_per_day",
 }
-TOP_COUNTERS = {"tokens": _MODEL_COUNTERS, **dict.fromkeys(MEASURED, _MEASURED_COUNTERS)}
+TOP_COUNTERS = {"tokens": _MODEL_COUNTERS, "usd": _MODEL_COUNTERS, **dict.fromkeys(MEASURED, _MEASURED_COUNTERS)}
 """The columns of each ranking."""
 
 
@@ -70,6 +70,8 @@ def set_quota(
 ) -> None:
     """Change limits, a user's tier or the cluster's profile.
 
+    A daily or monthly budget for users replaces the built-in one of $10 a day.
+
     \b
     Scopes:
       user      each user, or the user NAME
@@ -88,7 +90,7 @@ def set_quota(
 
     \b
     Examples:
-      clusterctl quota set user uncached_tokens_per_day=2e6 concurrency=4
+      clusterctl quota set user usd_per_day=2 concurrency=4
       clusterctl quota set cluster usd_per_month=5000
       clusterctl quota set user ann --tier premium
       clusterctl quota set cluster --profile reference
@@ -115,7 +117,7 @@ def top(session: Session, limit: int, by: str) -> None:
 
     \b
     Examples:
-      clusterctl quota top --limit 5
+      clusterctl quota top --by usd --limit 5
       clusterctl quota top --by network_mb
     """
     response, counters = session.client(QuotasClient).top(limit, by=by), TOP_COUNTERS[by]

@@ -1,4 +1,4 @@
-"""clusterctl quota usage: the tokens and money that model calls have used."""
+"""clusterctl quota usage: the tokens and money that models, SMS and phone calls have used."""
 
 from __future__ import annotations
 
@@ -48,10 +48,11 @@ def _now() -> datetime:
 def usage(
     session: Session, by: tuple[str, ...], since: date | None, until: date | None, user: str, is_csv: bool
 ) -> None:
-    """Show the tokens and money that model calls have used.
+    """Show the tokens and money that models, SMS and phone calls have used.
 
     DAY is a UTC date or an age such as 7d. Whole days are counted, and kept for a year. CACHED is the share
-    of INPUT that the provider read from its prompt cache.
+    of INPUT that the provider read from its prompt cache. SMS and phone minutes are listed as the models
+    "sms" and "phone".
 
     \b
     Examples:
@@ -97,11 +98,11 @@ def notes(total: UsageTotal) -> list[str]:
 def usage_table(totals: Sequence[UsageTotal], by: Sequence[str], period: str) -> str:
     """Format groups with their sum."""
     if not totals:
-        return f"No model calls {period}."
+        return f"No usage {period}."
     rows = [[*(getattr(total, name) or NOTHING for name in by), *numbers(total)] for total in totals]
     rows.append(["TOTAL", *[""] * (len(by) - 1), *numbers(whole := UsageTotal.of(totals))])
     columns = [*(Column(name.upper()) for name in by), *(Column(title, right=True) for title in NUMBER_TITLES)]
-    return join_sections(f"Model calls {period}:", table(columns, rows), paragraph(" ".join(notes(whole))))
+    return join_sections(f"Usage {period}:", table(columns, rows), paragraph(" ".join(notes(whole))))
 
 
 def csv_text(totals: Sequence[UsageTotal], by: Sequence[str]) -> str:

@@ -38,7 +38,7 @@ def test_one_machine_serves_and_keeps_its_data(machine: Served) -> None:
     machine.start("--app", APP, "--host", machine.host)
     said = machine.wait_serving()
     assert "ONE" in said
-    assert "each user has uncached_tokens_per_day=5,000,000" in said
+    assert "each user has usd_per_day=10" in said
     assert (machine.directory / "token").read_text() not in said
     assert machine.chat("ann", "first", token="wrong")[0] == 401
     assert machine.chat("ann", "first")[0] == 200

@@ -15,7 +15,7 @@ from coordinator.features.monitoring.registry import Subject
 from coordinator.features.monitoring.samples import Sample
 from tests.unit.coordinator.features.monitoring.test_monitor import Leader
 from tests.unit.worker_agent.quotas.test_ledger import Driver
-from worker_agent.quotas.account import DAY_MS
+from worker_agent.quotas.history import DAY_MS
 from worker_agent.quotas.budgets import IDLE_MS, REFUSAL_MS
 from worker_agent.quotas.ledger import ACCOUNTS, account_key, read_account
 
@@ -117,11 +117,11 @@ def test_many_users_within_their_budgets_raise_an_alert(tmp_path: Path) -> None:
         leader.monitor.on_heartbeat("w1", Heartbeat(samples=[measure(driver).to_proto(Subject("node"))]))
         leader.clock.advance(1)
         leader.monitor.refresh(leader.state)
-        return observe(leader.monitor, leader.state, BUILT_IN["daily_tokens_high"])["cluster"].holds
+        return observe(leader.monitor, leader.state, BUILT_IN["daily_cost_high"])["cluster"].holds
 
     for number in range(13):
         assert is_high() is False
-        assert driver.call(Usage(4_500_000, cached_tokens=500_000), f"stranger{number}").allowed
+        assert driver.call(Usage(4_500_000, cached_tokens=500_000, cost_usd=8 if number % 2 else None), f"stranger{number}").allowed
     assert is_high()
     driver.now_ms += DAY_MS
     assert is_high() is False

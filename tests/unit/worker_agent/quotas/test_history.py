@@ -14,8 +14,9 @@ from coordinator.common.model.usage import Usage
 from coordinator.features.quotas.usage import ERASED_USER
 from tests.unit.worker_agent.quotas.test_ledger import Driver
 from worker_agent.quotas import history
-from worker_agent.quotas.account import DAY_MS
-from worker_agent.quotas.ledger import LATE_SETTLEMENT_MS, OPEN
+from worker_agent.quotas.history import DAY_MS
+from worker_agent.quotas.ledger import LATE_SETTLEMENT_MS
+from worker_agent.quotas.reservations import OPEN
 
 PROMPT = Usage(7, cost_usd=0.07, is_estimate=True)
 USED = Usage(6, 2, 10, 0.16)

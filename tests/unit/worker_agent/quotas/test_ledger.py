@@ -23,7 +23,8 @@ from coordinator.api.v1.quota_pb2 import (
 from coordinator.common.model.usage import Usage
 from coordinator.features.quotas.model import TOP_USERS_MAX
 from coordinator.features.quotas.policy import QuotaRules, Rule, Subject
-from worker_agent.quotas.account import DAY_MS, Account
+from worker_agent.quotas.account import Account
+from worker_agent.quotas.history import DAY_MS
 from worker_agent.quotas.ledger import ACCOUNTS, STATE, Ledger
 
 
@@ -68,7 +69,10 @@ class Driver:
 
     def call(self, usage: Usage, user: str = "ann") -> QuotaDecision:
         """Make a model call. Like a real one, it learns what was cached only from the reply."""
-        decision = self.reserve(usage.input_tokens + 32_768, user, usage=Usage(usage.input_tokens).to_proto())
+        hold = {"tokens": usage.input_tokens + 32_768} if usage.tokens else {}
+        if usage.cost_usd:
+            hold["usd"] = usage.cost_usd
+        decision = self.reserve(0, user, hold=hold, usage=Usage(usage.input_tokens, cost_usd=usage.cost_usd).to_proto())
         if decision.allowed:
             self.apply(decision.reservation_id, settle=SettleQuota(usage=usage.to_proto()))
         return decision
@@ -84,7 +88,7 @@ class Driver:
 
 
 def test_the_defaults_admit_a_long_conversation() -> None:
-    """An agent can send 200,000 tokens every 6 s, and only the new ones count towards its daily budget."""
+    """An agent can send 200,000 tokens every 6 s, and only the new ones count as uncached."""
     quota = Driver()
     for _ in range(200):
         assert quota.call(Usage(199_000, cached_tokens=195_000, output_tokens=1_000)).allowed
@@ -96,21 +100,59 @@ def test_the_defaults_admit_a_long_conversation() -> None:
 def test_the_default_budget_fits_a_day_of_openclaw() -> None:
     """It makes 49 turns of its own, and answers 50 messages with three calls each."""
     quota = Driver()
-    first = Usage(40_000, output_tokens=200)
-    later = Usage(44_000, cached_tokens=40_000, output_tokens=1_000)
+    first = Usage(40_000, output_tokens=200, cost_usd=None)
+    later = Usage(44_000, cached_tokens=40_000, output_tokens=1_000, cost_usd=None)
     for usage in [first] * 49 + [first, later, later] * 50:
         assert quota.call(usage).allowed
         quota.now_ms += 60_000
 
 
-def test_the_default_budget_stops_one_user_until_the_next_day() -> None:
-    """It lasts through a failover, and affects nobody else."""
+def calls_allowed(quota: Driver, usage: Usage) -> int:
+    """Make a call each minute until one is refused, and return how many were not."""
+    for number in range(600):
+        quota.now_ms += 60_000
+        if not quota.call(usage).allowed:
+            return number
+    return 600
+
+
+def test_an_operators_budget_replaces_the_built_in_one() -> None:
+    """One in tokens leaves it in place for what has no tokens, and one in money needs a price."""
+    model_call = Usage(1_000, cost_usd=1)
+    sms = Usage(cost_usd=1)
+    assert calls_allowed(Driver(user={"usd_per_month": 30}), sms) == 30
+    assert calls_allowed(Driver(user={"usd_per_day": 10}), Usage(1_000, cost_usd=None)) == 0
+    assert calls_allowed(Driver(user={"requests_per_day": 30}), model_call) == 10
+    in_tokens = Driver(user={"tokens_per_day": 30_000})
+    assert calls_allowed(in_tokens, model_call) == 30
+    assert calls_allowed(in_tokens, sms) == 10
+
+
+def test_a_price_that_only_the_reply_names_counts() -> None:
+    """Such a call is reserved in tokens and charged in money, and must not slip between the two budgets."""
     quota = Driver()
-    usage = Usage(100_000)
-    assert [quota.call(usage).allowed for _ in range(51)] == [True] * 50 + [False]
+    unpriced = Usage(1_000, cost_usd=None).to_proto()
+    first = quota.reserve(1_000, usage=unpriced)
+    quota.apply(first.reservation_id, settle=SettleQuota(usage=Usage(1_000, cost_usd=11).to_proto()))
+    assert quota.reserve(1_000, usage=unpriced).limit_name == "usd_per_day"
+
+
+@pytest.mark.parametrize(
+    ("usage", "calls", "limit"),
+    [
+        (Usage(100_000, cached_tokens=100_000, cost_usd=0.05), 200, "usd_per_day"),
+        (Usage(cost_usd=0.1), 100, "usd_per_day"),
+        (Usage(100_000, cost_usd=None), 50, "unpriced_tokens_per_day"),
+        (Usage(500_000, cached_tokens=500_000, cost_usd=None), 91, "unpriced_tokens_per_day"),
+    ],
+)
+def test_the_default_budget_stops_one_user_until_the_next_day(usage: Usage, calls: int, limit: str) -> None:
+    """It covers cached tokens and phone minutes, lasts through a failover, and affects nobody else."""
+    quota = Driver()
+    assert calls_allowed(quota, usage) == calls
     quota.restart()
     refusal = quota.call(usage)
-    assert refusal.limit_name == "uncached_tokens_per_day"
+    assert refusal.limit_name == limit
     assert quota.call(usage, "bob").allowed
     quota.now_ms += refusal.throttle_delay_ms
     assert quota.call(usage).allowed

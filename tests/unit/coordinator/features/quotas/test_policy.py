@@ -66,7 +66,7 @@ def test_rules_merge_and_survive_a_snapshot(draft: Draft) -> None:
     change(draft, name="ann", tier="free", unlimited=["tokens_per_min"])
     policy = change(draft, name="ann", limits={"tasks": 6})
     rates = {"disk_mb_per_s": 10, "network_mbps": 10, "program_cores": 0.5}
-    budgets = {"tokens_per_day": 50, "uncached_tokens_per_day": 2_500_000}
+    budgets = {"tokens_per_day": 50, "other_usd_per_day": 5}
     assert policy.limits(Subject("user", "ann")) == {"concurrency": 1, "tasks": 6, **budgets, **rates}
     assert [policy.is_limited(TASK_RESOURCES, user, "w1") for user in ("ann", "bob", "")] == [True, False, False]
     assert RULES.of(decode_snapshot(encode_snapshot(draft.finish()))) == RULES.of(draft)
@@ -100,6 +100,6 @@ def test_the_budget_that_is_shown_at_start_follows_the_rules(draft: Draft) -> No
     def shown(policy: QuotaRules) -> str:
         return describe_user_budget(policy.limits(Subject("user")))
 
-    assert "uncached_tokens_per_day=5,000,000;" in shown(QuotaRules())
+    assert "usd_per_day=10 and unpriced_tokens_per_day=5,000,000;" in shown(QuotaRules())
     assert "no daily or monthly budget" in shown(change(draft, "cluster", profile="dev"))
     assert "each user has usd_per_month=20;" in shown(change(draft, limits={"usd_per_month": 20}))
