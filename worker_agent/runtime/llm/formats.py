@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from worker_agent.runtime.metering.files import estimate_files
 from collections.abc import Mapping
 from typing import Any
 
@@ -31,7 +32,6 @@ RESERVED_REPLY_TOKENS = 4_096
 _COUNTS = (*LIMIT_NAMES, "n", "best_of")
 _CONTENT = ("system", "instructions", "messages", "input", "prompt")
 _DEFINITIONS = ("tools", "functions", "response_format", "text", "output_config", "prediction", "suffix")
-_GEMINI_MEDIA = frozenset({"inlineData", "inline_data", "fileData", "file_data"})
 
 # For media whose tokens the provider does not count.
 IMAGE_TOKENS = 4_160
@@ -56,8 +56,9 @@ def describe(api: str, url: str, body: Mapping[str, Any], reply_tokens: int, upl
     """
     operation = OPERATIONS[api]
     prompt = PromptSize([body.get(name) for name in (*_CONTENT, *_DEFINITIONS)])
-    input_tokens = prompt.tokens(TOKEN_BYTES_TYPICAL)
-    input_tokens_max = prompt.tokens()
+    files = estimate_files(prompt.files)
+    input_tokens = prompt.text_tokens(TOKEN_BYTES_TYPICAL) + files.typical
+    input_tokens_max = prompt.text_tokens() + files.generous
     limit = max(_count(body, name) for name in LIMIT_NAMES) or reply_tokens
     replies = max(1, _count(body, "n"), _count(body, "best_of"))
     units: dict[str, float] = {}
@@ -93,6 +94,7 @@ def describe(api: str, url: str, body: Mapping[str, Any], reply_tokens: int, upl
         output_tokens_max=replies * limit,
         output_tokens_reserved=replies * reserved,
         units=units,
+        file_margin_tokens=files.generous - files.typical,
     )
 
 
@@ -115,8 +117,17 @@ def gemini_as_chat(body: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _gemini_parts(content: Any) -> list[Any]:
-    """Return the parts of a turn, with a placeholder for each file so that its encoding is not counted as text."""
-    return [{"type": "file"} if part.keys() & _GEMINI_MEDIA else part for part in _as_list(content.get("parts"))]
+    return [_gemini_part(part) for part in _as_list(content.get("parts"))]
+
+
+def _gemini_part(part: Any) -> Any:
+    """Return a file in Anthropic's form, which the meter can estimate, and any other part as it is."""
+    file = part.get("inlineData") or part.get("inline_data") or part.get("fileData") or part.get("file_data")
+    if not file:
+        return part
+    media_type = file.get("mimeType") or file.get("mime_type") or ""
+    source = {"type": "base64", "media_type": media_type, "data": file["data"]} if "data" in file else {"type": "url"}
+    return {"type": "image" if media_type.startswith("image/") else "file", "source": source}
 
 
 def _as_list(value: object) -> list[Any]:

@@ -20,7 +20,7 @@ TOKEN_BYTES_TYPICAL = 4
 TOKEN_BYTES_CAUTIOUS = 3
 FRAMING_TOKENS = 4
 ATTACHMENT_TOKENS = 1_000
-"""The cost of an image, a sound or a file has little to do with the length of its encoding."""
+"""For trimming a history. The meter looks into each file instead; see metering/files.py."""
 PRIVATE_FIELD = "private_parts"
 """The field of an assistant's message that holds `Reply.private_parts`."""
 
@@ -85,13 +85,15 @@ def estimate_tokens(value: object, token_bytes: int = TOKEN_BYTES_CAUTIOUS) -> i
         value: A string or a JSON value.
         token_bytes: The assumed bytes per token.
     """
-    return PromptSize(value).tokens(token_bytes)
+    size = PromptSize(value)
+    return size.text_tokens(token_bytes) + ATTACHMENT_TOKENS * len(size.files)
 
 
 class PromptSize:
     """Measures a text or a JSON value once, for any number of estimates. Every call does so with its whole history."""
 
     def __init__(self, value: object) -> None:
+        self.files: list[Mapping[str, Any]] = []
         self._fixed_tokens = 0
         self._texts_bytes: list[int] = []
         pending = [value]
@@ -103,15 +105,15 @@ class PromptSize:
                 pending += item
             elif isinstance(item, (dict, Mapping)):  # The first is much quicker to check.
                 if item.get("type") in ATTACHMENT_TYPES and "role" not in item:
-                    self._fixed_tokens += ATTACHMENT_TOKENS
+                    self.files.append(item)
                 else:
                     self._fixed_tokens += FRAMING_TOKENS
                     pending += [each for name, each in item.items() if name != PRIVATE_FIELD]
             elif item is not None:
                 pending.append(str(item))
 
-    def tokens(self, token_bytes: int = TOKEN_BYTES_CAUTIOUS) -> int:
-        """Return the estimate for an assumed number of bytes per token."""
+    def text_tokens(self, token_bytes: int = TOKEN_BYTES_CAUTIOUS) -> int:
+        """Return the estimate without the files, for an assumed number of bytes per token."""
         return self._fixed_tokens + sum([math.ceil(each / token_bytes) for each in self._texts_bytes])
 
 

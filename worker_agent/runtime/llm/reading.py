@@ -95,7 +95,7 @@ class PartialReply:
         """Return the tokens used so far. What the provider has not counted is estimated."""
         if not self.is_billable:
             return Usage()
-        counted = self.counted or Usage(self.request.input_tokens)
+        counted = self.counted or Usage(self.request.input_tokens + self.request.file_margin_tokens)
         if self.is_counted:
             return counted
         reply = self.reply

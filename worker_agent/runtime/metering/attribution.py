@@ -24,6 +24,8 @@ class ChargedAttempt:
     refuses_unattributed: bool = False
     context: object = None
     meter: Meter | None = None
+    has_ended: bool = False
+    """Whether it was a task's attempt, which is over."""
 
 
 PROCESS = ChargedAttempt()
@@ -52,6 +54,7 @@ def owned_by(owner: ChargedAttempt) -> Iterator[None]:
     try:
         yield
     finally:
+        owner.has_ended = owner.meter is not None
         owner.context = None
         owner.meter = None
         current_owner.reset(token)

@@ -26,13 +26,15 @@ class ModelRequest:
     """In the format of the Chat Completions API."""
     parameters: Mapping[str, Any]
     input_tokens: int
-    """The best estimate, which is charged if nothing more becomes known."""
+    """The best estimate, which must fit the limits."""
     input_tokens_max: int
     output_tokens_max: int
     output_tokens_reserved: int
     """What the quota holds for the reply while the call runs. A longer reply is charged afterwards."""
     units: Mapping[str, float] = field(default_factory=dict)
     """Estimates of other priced amounts, by their names in genai-prices, such as "audio_seconds"."""
+    file_margin_tokens: int = 0
+    """What its files may have beyond `input_tokens`. Both are charged if the provider's count never arrives."""
     quota_wait_s: float = 0
     """How long to wait in place for a reservation, before the task is throttled."""
 

@@ -24,6 +24,8 @@ _FIELDS = {
         "input_tokens_details.cached_tokens",  # Responses
         "prompt_cache_hit_tokens",  # DeepSeek
         "cached_tokens",  # Moonshot, Together
+        "num_cached_tokens",  # Mistral
+        "prompt_token_details.cached_tokens",  # Mistral
     ),
     "cache_write_tokens": (
         "cache_creation_input_tokens",  # Anthropic
@@ -42,6 +44,13 @@ _FIELDS = {
     "audio_seconds": ("seconds",),
 }
 """Where each unit can be in a `usage` object. A gateway may repeat a number under two names, so the first counts."""
+
+_COST_UNITS_PER_USD = {
+    "cost": 1,  # OpenRouter, LiteLLM
+    "cost.total_cost": 1,  # Perplexity
+    "estimated_cost": 1,  # DeepInfra
+    "cost_in_usd_ticks": 10**10,  # xAI
+}
 
 _SEPARATE_ITERATIONS = ("compaction", "advisor_message")
 """The kinds of Anthropic's `iterations` that its totals leave out."""
@@ -80,6 +89,8 @@ class ProviderCounts:
             self._read_gemini(response["usageMetadata"])
         elif isinstance(response.get("usage"), dict):
             self._read_usage(response["usage"])
+        elif "x_groq" in response and isinstance(_value(response, "x_groq.usage"), dict):
+            self._read_usage(response["x_groq"]["usage"])
         else:
             return
         self.units |= _hosted_searches(response)
@@ -165,14 +176,20 @@ def _hosted_searches(response: Mapping[str, Any]) -> dict[str, float]:
 
 
 def _billed_usd(reported: Mapping[str, Any]) -> float | None:
-    """Return the cost in OpenRouter's format. With the customer's own key, `cost` is only its fee."""
-    cost = reported.get("cost")
-    if not isinstance(cost, int | float) or not 0 <= cost < COUNT_MAX:
-        return None
-    upstream_cost = _value(reported, "cost_details.upstream_inference_cost")
-    if reported.get("is_byok") and isinstance(upstream_cost, int | float) and 0 < upstream_cost < COUNT_MAX:
-        return cost + upstream_cost
-    return cost
+    """Return the cost that a `usage` object names, if any."""
+    for path, units_per_usd in _COST_UNITS_PER_USD.items():
+        cost = _value(reported, path)
+        if isinstance(cost, int | float) and 0 <= cost < COUNT_MAX * units_per_usd:
+            return cost / units_per_usd + _upstream_usd(reported)
+    return None
+
+
+def _upstream_usd(reported: Mapping[str, Any]) -> float:
+    """Return what the customer's own key was billed behind OpenRouter, whose `cost` is then only its fee."""
+    cost = _value(reported, "cost_details.upstream_inference_cost")
+    if reported.get("is_byok") and isinstance(cost, int | float) and 0 < cost < COUNT_MAX:
+        return cost
+    return 0
 
 
 def _count(reported: Mapping[str, Any], *paths: str) -> int:

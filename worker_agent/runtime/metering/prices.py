@@ -1,6 +1,6 @@
 """Price model calls. Nothing is downloaded.
 
-The first of these that knows a call decides: `[[llm.prices]]`, OpenRouter's own bill, the table in genai-prices.
+The first of these that knows a call decides: `[[llm.prices]]`, the cost in its response, the table in genai-prices.
 """
 
 from __future__ import annotations
@@ -79,9 +79,11 @@ class Prices:
             searches_usd = self._listed_cost_usd(request, response, searches) if searches else None
             return _overridden_cost_usd(override, amounts) + (searches_usd or 0)
 
-        # Its price depends on the host that it chose. Another server's `cost` could be in any currency.
-        if response.billed_usd is not None and self.provider(request.url) == "openrouter":
+        if response.billed_usd:
             return response.billed_usd
+        # OpenRouter has free models. Other gateways also report 0 for a model whose price they do not know.
+        if response.billed_usd == 0 and self.provider(request.url) == "openrouter":
+            return 0
 
         cost_usd = self._listed_cost_usd(request, response, amounts)
         if cost_usd is None:

@@ -173,6 +173,13 @@ def _check_api(api: str, transport: str) -> None:
 def _count_unattributed(reason: str) -> None:
     if holds_reservation():  # The app charges it.
         return
+    if current_owner.get().has_ended:  # Otherwise a user whose budget has ended the task would get the rest for free.
+        refusal = CallRefused(
+            "a model call was made by code that has outlived its task, so nobody can be charged for it; "
+            "await that code, submit it as a task, or start it in @app.on_startup if it serves all users"
+        )
+        _log.warning("%s", refusal)
+        raise refusal
     if current_owner.get().refuses_unattributed:
         refusal = CallRefused(
             f"{reason}, and llm.refuse_unattributed is set; make the call in a task, and if it cannot be metered, "

@@ -1,5 +1,6 @@
 """Model calls run from any ordinary code. They are charged to the task that makes them, or counted as unattributed."""
 
+from concurrent.futures import Future
 import asyncio
 import json
 import threading
@@ -149,29 +150,32 @@ async def test_requests_keeps_its_own_errors(tasks: Tasks, provider: Provider) -
     assert tasks.tokens_used["ann"] == 0
 
 
-async def test_a_thread_that_outlives_its_task_is_unattributed(
-    tasks: Tasks, strict: Tasks, provider: Provider, blocking: openai.OpenAI
+async def test_a_branch_that_outlives_its_task_cannot_call_a_model(
+    tasks: Tasks, provider: Provider, blocking: openai.OpenAI
 ) -> None:
-    """The operator can have its calls refused instead."""
-    outcomes: list[object] = []
+    """`gather` leaves it running when the budget stops its sibling, and nobody would pay for it."""
+    call = callers(provider, blocking)[-1]
+    has_ended = threading.Event()
+    outcome: Future[object] = Future()
 
-    def later(ended: threading.Event) -> None:
-        ended.wait()
+    def later() -> None:
+        has_ended.wait()
         try:
-            outcomes.append(callers(provider, blocking)[-1]())
+            outcome.set_result(call())
         except InvalidRequest as error:
-            outcomes.append("outside a running task" in str(error))
+            outcome.set_result(error)
 
-    def leave(ended: threading.Event) -> threading.Thread:
-        (thread := threading.Thread(target=later, args=[ended])).start()
-        return thread
+    async def handler() -> None:
+        await asyncio.gather(asyncio.to_thread(call), asyncio.to_thread(later))
 
-    metrics.drain()
-    for each in (tasks, strict):
-        thread = await each.call(partial(leave, ended := threading.Event()))
-        ended.set()
-        await asyncio.to_thread(thread.join)
-    assert (outcomes, unattributed(), tasks.tokens_used["ann"]) == (["HI", True], 1, 0)
+    tasks.token_budgets["ann"] = 0
+    try:
+        with pytest.raises(Throttled):
+            await tasks.call(handler)
+    finally:
+        has_ended.set()
+    assert "outlived its task" in str(await asyncio.wrap_future(outcome))
+    assert provider.requests == []
 
 
 async def test_what_cannot_be_metered_is_unattributed_unless_the_app_reserves(

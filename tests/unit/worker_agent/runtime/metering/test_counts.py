@@ -154,12 +154,22 @@ def test_a_stream_keeps_the_counts_of_its_first_event() -> None:
     assert charge(CLAUDE, first, last) == charge(CLAUDE, usage(**CLAUDE_CACHE))
 
 
-def test_openrouter_is_paid_what_it_bills() -> None:
-    """Its `cost` counts even for an unknown model, but not from another server, and not against an override."""
+def test_groq_and_mistral_have_fields_of_their_own() -> None:
+    """Groq ends a stream with its usage in an extension, and Mistral names the cached tokens differently."""
+    expected = charge(GPT, chat(prompt_tokens_details={"cached_tokens": 9_000}))
+    assert charge(GPT, {"x_groq": {"id": "1"}}, {"usage": None, "x_groq": chat(cached_tokens=9_000)}) == expected
+    assert charge(GPT, chat(num_cached_tokens=9_000)) == expected
+
+
+def test_a_provider_is_paid_what_it_bills() -> None:
+    """Its `cost` counts even for an unknown model, but not against an override."""
     assert charge("new/model", chat(cost=0.25), url=OPENROUTER).cost_usd == 0.25
     own_key = chat(cost=0.25, is_byok=True, cost_details={"upstream_inference_cost": 5})
     assert charge("new/model", own_key, url=OPENROUTER).cost_usd == 5.25
-    assert charge("new/model", chat(cost=0.25)).cost_usd is None
+    not_own_key = chat(cost=0.25, cost_details={"upstream_inference_cost": 0.25})
+    for response in not_own_key, chat(cost={"total_cost": 0.25}), chat(cost_in_usd_ticks=2_500_000_000):
+        assert charge(GPT, response).cost_usd == 0.25
+    assert charge(GPT, chat(cost=0)) == charge(GPT, chat())
     assert charge("new/model", chat(cost=0.25), url=OPENROUTER, price=PriceSettings("new/model", 0, 0)).cost_usd == 0
 
 
