@@ -6,9 +6,6 @@ rate and the limit is the burst. Held amounts do not drain, so a reservation can
 
 from __future__ import annotations
 
-from worker_agent.quotas.history import DAY_MS
-from worker_agent.quotas.charges import CACHED_TOKENS, OTHER_USD, UNPRICED_TOKENS
-from coordinator.features.quotas.model import OTHER_USD_PER_DAY, UNPRICED_PER_DAY
 import json
 import math
 from collections.abc import Iterator
@@ -17,8 +14,19 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from coordinator.common.model.clock import CLOCK_STEP_MS_MIN
-from coordinator.features.quotas.model import CONSUMABLES, GAUGES, MEASURED, UNCACHED_BUDGETS, USD_DIGITS, has_counter
+from coordinator.features.quotas.model import (
+    CONSUMABLES,
+    GAUGES,
+    MEASURED,
+    OTHER_USD_PER_DAY,
+    UNCACHED_BUDGETS,
+    UNPRICED_PER_DAY,
+    USD_DIGITS,
+    has_counter,
+)
 from coordinator.features.quotas.policy import Amounts, Subject
+from worker_agent.quotas.charges import CACHED_TOKENS, OTHER_USD, UNPRICED_TOKENS
+from worker_agent.quotas.history import DAY_MS
 
 HELD_RETRY_MS = 500
 """The delay when only open reservations are in the way, because they may be settled at any time."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from coordinator.features.quotas.usage import add_model_call
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, MutableMapping
@@ -19,6 +18,7 @@ from coordinator.common.model.errors import CoordinatorError, QuotaExceeded, Quo
 from coordinator.common.model.usage import Usage
 from coordinator.common.rpc.retry import may_retry
 from coordinator.features.quotas.model import USD_DIGITS
+from coordinator.features.quotas.usage import add_model_call
 from coordinator.features.tasks.model import CLASSES
 from coordinator.features.tasks.model_calls import ModelCall
 from worker_agent.protocol.requests import ReserveTokens

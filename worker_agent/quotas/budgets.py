@@ -5,14 +5,12 @@ A user's own budget is left out: it stops nobody else, and notes must not name u
 
 from __future__ import annotations
 
-from typing import NamedTuple
-from coordinator.features.quotas.model import UNPRICED_PER_DAY, USD_PER_DAY
-from coordinator.features.quotas.policy import DEFAULT_UNPRICED_PER_DAY, DEFAULT_USD_PER_DAY
 from collections.abc import Iterable
+from typing import NamedTuple
 
 from coordinator.features.monitoring.samples import Sample
-from coordinator.features.quotas.model import BUDGETS, UNCACHED_PER_DAY, format_amount
-from coordinator.features.quotas.policy import CLUSTER, Subject
+from coordinator.features.quotas.model import BUDGETS, UNCACHED_PER_DAY, UNPRICED_PER_DAY, USD_PER_DAY, format_amount
+from coordinator.features.quotas.policy import CLUSTER, DEFAULT_UNPRICED_PER_DAY, DEFAULT_USD_PER_DAY, Subject
 from worker_agent.quotas.account import Account, Shortage, rounded
 
 REFUSAL_MS = 300_000

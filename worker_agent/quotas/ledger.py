@@ -19,10 +19,8 @@ and recovers a new one from storage.
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Iterable, Sequence
-from typing import NamedTuple
 
 from coordinator.api.v1 import quota_pb2
 from coordinator.api.v1.quota_pb2 import GetQuotaUsageRequest, QuotaDecision, QuotaOperation, ReserveQuota
@@ -38,9 +36,8 @@ from coordinator.common.model.errors import (
 from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.features.quotas import model
 from coordinator.features.quotas.model import format_amount
-from coordinator.features.quotas.policy import PRIORITY_MULTIPLIERS, Amounts, QuotaRules, Subject
-from coordinator.features.quotas.usage import COUNTERS, ERASED_USER, NAME_CHARS_MAX, check_model
-from coordinator.features.quotas.policy import has_built_in_budget
+from coordinator.features.quotas.policy import PRIORITY_MULTIPLIERS, Amounts, QuotaRules, Subject, has_built_in_budget
+from coordinator.features.quotas.usage import ERASED_USER, NAME_CHARS_MAX, check_model
 from worker_agent.quotas.account import Account, Shortage, rounded
 from worker_agent.quotas.budgets import SharedBudgets
 from worker_agent.quotas.charges import built_in_hold, charges_of, correction

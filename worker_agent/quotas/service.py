@@ -2,15 +2,8 @@
 
 from __future__ import annotations
 
-from worker_agent.quotas.host import LedgerHost
 import asyncio
-from collections import deque
-from collections.abc import Callable, Sequence
 from contextlib import suppress
-from copy import copy
-from datetime import date
-from itertools import dropwhile
-from typing import Any, NamedTuple
 
 from coordinator.api.v1.quota_pb2 import (
     ApplyQuotaRequest,
@@ -25,22 +18,20 @@ from coordinator.api.v1.quota_pb2 import (
     QuotaOperation,
 )
 from coordinator.api.v1.quota_pb2_grpc import QuotaServiceServicer
-from coordinator.common.model import Clock, key_hash
-from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidRequest, OutcomeUnknown, Overloaded
-from coordinator.common.runtime.grpc.errors import encode_error, log_internal_error
+from coordinator.common.model import Clock
+from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidRequest
+from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.common.runtime.grpc.handlers import Context
 from coordinator.common.tls import audit
 from coordinator.common.tls.interceptor import instance_of
 from coordinator.features.auth.keys.grants import Grants
 from coordinator.features.monitoring.samples import Sample
 from coordinator.features.quotas.client import AsyncQuotasClient
-from coordinator.features.quotas.model import LEDGER_KEY, OPERATIONS_MAX, RANKED, check_choice
-from worker_agent.data.state.embedded import EmbeddedStore, locate_primary
+from coordinator.features.quotas.model import OPERATIONS_MAX, RANKED, check_choice
 from worker_agent.data.state.interface import ShardHost
 from worker_agent.data.state.writes import check_user
 from worker_agent.quotas import history
-from worker_agent.quotas.budgets import SharedBudgets
-from worker_agent.quotas.ledger import ACCOUNTS, STATE, Ledger, account_key, read_account
+from worker_agent.quotas.host import LedgerHost
 
 REFRESH_TIMEOUT_S = 1.0
 MEASURE_TIMEOUT_S = 2.0

@@ -209,8 +209,8 @@ class ReserveQuota(_message.Message):
     @_builtins.property
     def usage(self) -> Global___ModelUsage:
         """Set for a model call, which enters the usage history. Expiry then charges this, or the last renewal's, instead of
-        `hold`. Only this much of the tokens and money in `hold` must fit the limits. An unpriced call is refused if a
-        limit in money applies.
+        `hold`. Only this much of the tokens and money in `hold` must fit the limits. An unpriced call is refused if an
+        operator's limit in money applies.
         """
 
     def __init__(
@@ -558,7 +558,7 @@ class GetQuotaUsageRequest(_message.Message):
     is_routed: _builtins.bool
     """See QuotaService."""
     top_by: _builtins.str
-    """What `top` ranks by: tokens (default), disk_mb, network_mb or program_cpu_s."""
+    """What `top` ranks by: tokens (default), usd, disk_mb, network_mb or program_cpu_s."""
     def __init__(
         self,
         *,

@@ -211,6 +211,7 @@ class TaskSubmission(_message.Message):
     CREDENTIAL_FIELD_NUMBER: _builtins.int
     NONCE_FIELD_NUMBER: _builtins.int
     PRIORITY_MAX_FIELD_NUMBER: _builtins.int
+    FAILS_OVER_BUDGET_FIELD_NUMBER: _builtins.int
     ON_BUSY_FIELD_NUMBER: _builtins.int
     IS_CHECK_FIELD_NUMBER: _builtins.int
     SCHEDULE_FIELD_NUMBER: _builtins.int
@@ -253,6 +254,8 @@ class TaskSubmission(_message.Message):
     """Random. Set by the router if there is no idempotency key, so that its retries apply once."""
     priority_max: _catalog_pb2.TaskPriority.ValueType
     """The most urgent class of this task and its descendants. A more urgent default class is lowered to it."""
+    fails_over_budget: _builtins.bool
+    """Fail instead of waiting for a daily or monthly budget to renew. It is always set for a user's token."""
     on_busy: _catalog_pb2.OnBusy.ValueType
     """Overrides the definition's."""
     is_check: _builtins.bool
@@ -317,6 +320,7 @@ class TaskSubmission(_message.Message):
         credential: Global___TaskCredential | None = ...,
         nonce: _builtins.str = ...,
         priority_max: _catalog_pb2.TaskPriority.ValueType = ...,
+        fails_over_budget: _builtins.bool = ...,
         on_busy: _catalog_pb2.OnBusy.ValueType = ...,
         is_check: _builtins.bool = ...,
         schedule: _builtins.str = ...,
@@ -332,7 +336,7 @@ class TaskSubmission(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "credential", b"credential", "generation", b"generation", "message", b"message", "pipeline", b"pipeline", "rewind", b"rewind"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "after_nonce", b"after_nonce", "arguments", b"arguments", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "credential", b"credential", "deadline_s", b"deadline_s", "delay_s", b"delay_s", "generation", b"generation", "id", b"id", "idempotency_key", b"idempotency_key", "is_check", b"is_check", "is_committed", b"is_committed", "is_counted", b"is_counted", "is_interactive", b"is_interactive", "message", b"message", "name", b"name", "nonce", b"nonce", "on_busy", b"on_busy", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "remember_s", b"remember_s", "rewind", b"rewind", "schedule", b"schedule", "thread", b"thread", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "after_nonce", b"after_nonce", "arguments", b"arguments", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "credential", b"credential", "deadline_s", b"deadline_s", "delay_s", b"delay_s", "fails_over_budget", b"fails_over_budget", "generation", b"generation", "id", b"id", "idempotency_key", b"idempotency_key", "is_check", b"is_check", "is_committed", b"is_committed", "is_counted", b"is_counted", "is_interactive", b"is_interactive", "message", b"message", "name", b"name", "nonce", b"nonce", "on_busy", b"on_busy", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "remember_s", b"remember_s", "rewind", b"rewind", "schedule", b"schedule", "thread", b"thread", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__generation: _TypeAlias = _typing.Literal["generation"]  # noqa: Y015
     _WhichOneofArgType__generation: _TypeAlias = _typing.Literal["_generation", b"_generation"]  # noqa: Y015
@@ -1155,6 +1159,7 @@ class Task(_message.Message):
     NEXT_TASK_ID_FIELD_NUMBER: _builtins.int
     WAITING_REASON_FIELD_NUMBER: _builtins.int
     PRIORITY_MAX_FIELD_NUMBER: _builtins.int
+    FAILS_OVER_BUDGET_FIELD_NUMBER: _builtins.int
     WAIT_FIELD_NUMBER: _builtins.int
     SIGNALS_FIELD_NUMBER: _builtins.int
     TAKER_ID_FIELD_NUMBER: _builtins.int
@@ -1241,6 +1246,8 @@ class Task(_message.Message):
     waiting_reason: _builtins.str
     """Why it is not running. Computed by GetTask and ListTasks."""
     priority_max: _catalog_pb2.TaskPriority.ValueType
+    """See TaskSubmission."""
+    fails_over_budget: _builtins.bool
     """See TaskSubmission."""
     taker_id: _builtins.str
     """The task that has taken this one with `ctx.take_pending`. Its outcome and output are also this task's."""
@@ -1362,6 +1369,7 @@ class Task(_message.Message):
         next_task_id: _builtins.str = ...,
         waiting_reason: _builtins.str = ...,
         priority_max: _catalog_pb2.TaskPriority.ValueType = ...,
+        fails_over_budget: _builtins.bool = ...,
         wait: Global___WakeCondition | None = ...,
         signals: _abc.Iterable[Global___TaskSignal] | None = ...,
         taker_id: _builtins.str = ...,
@@ -1390,7 +1398,7 @@ class Task(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["difference", b"difference", "pipeline", b"pipeline", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_differences", b"accepted_differences", "arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "awaited_resident", b"awaited_resident", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "cost_usd", b"cost_usd", "difference", b"difference", "due_unix_ms", b"due_unix_ms", "error", b"error", "error_code", b"error_code", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finish_reason", b"finish_reason", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "has_output", b"has_output", "id", b"id", "interruptions", b"interruptions", "is_listener", b"is_listener", "is_serial_in_thread", b"is_serial_in_thread", "isolate", b"isolate", "last_signal_id", b"last_signal_id", "latency_origin_unix_ms", b"latency_origin_unix_ms", "losses", b"losses", "name", b"name", "next_task_id", b"next_task_id", "outage_unix_ms", b"outage_unix_ms", "output_offset", b"output_offset", "output_tokens", b"output_tokens", "outputs", b"outputs", "parent_id", b"parent_id", "pauses", b"pauses", "pending_app_version", b"pending_app_version", "pending_differences", b"pending_differences", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "priority_max", b"priority_max", "questions", b"questions", "resident_memory_mb", b"resident_memory_mb", "restarts", b"restarts", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "serial", b"serial", "signals", b"signals", "started_unix_ms", b"started_unix_ms", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "thread", b"thread", "thread_position", b"thread_position", "timeout_s", b"timeout_s", "tokens", b"tokens", "trace_context", b"trace_context", "unpriced_calls", b"unpriced_calls", "user", b"user", "wait", b"wait", "waiting_reason", b"waiting_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_differences", b"accepted_differences", "arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "awaited_resident", b"awaited_resident", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "cost_usd", b"cost_usd", "difference", b"difference", "due_unix_ms", b"due_unix_ms", "error", b"error", "error_code", b"error_code", "expires_unix_ms", b"expires_unix_ms", "fails_over_budget", b"fails_over_budget", "failures", b"failures", "finish_reason", b"finish_reason", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "has_output", b"has_output", "id", b"id", "interruptions", b"interruptions", "is_listener", b"is_listener", "is_serial_in_thread", b"is_serial_in_thread", "isolate", b"isolate", "last_signal_id", b"last_signal_id", "latency_origin_unix_ms", b"latency_origin_unix_ms", "losses", b"losses", "name", b"name", "next_task_id", b"next_task_id", "outage_unix_ms", b"outage_unix_ms", "output_offset", b"output_offset", "output_tokens", b"output_tokens", "outputs", b"outputs", "parent_id", b"parent_id", "pauses", b"pauses", "pending_app_version", b"pending_app_version", "pending_differences", b"pending_differences", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "priority_max", b"priority_max", "questions", b"questions", "resident_memory_mb", b"resident_memory_mb", "restarts", b"restarts", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "serial", b"serial", "signals", b"signals", "started_unix_ms", b"started_unix_ms", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "thread", b"thread", "thread_position", b"thread_position", "timeout_s", b"timeout_s", "tokens", b"tokens", "trace_context", b"trace_context", "unpriced_calls", b"unpriced_calls", "user", b"user", "wait", b"wait", "waiting_reason", b"waiting_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

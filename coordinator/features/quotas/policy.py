@@ -18,11 +18,11 @@ from coordinator.features.quotas.model import (
     BUDGETS,
     CONSUMABLES,
     MEASURED,
+    OTHER_USD_PER_DAY,
     TASK_RESOURCES,
     UNCACHED_BUDGETS,
     UNPRICED_PER_DAY,
     USD_PER_DAY,
-    OTHER_USD_PER_DAY,
     USER_RATES,
     format_amount,
 )

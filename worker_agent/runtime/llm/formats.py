@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from worker_agent.runtime.metering.files import estimate_files
 from collections.abc import Mapping
 from typing import Any
 
 from worker_agent.runtime.llm.messages import TOKEN_BYTES_TYPICAL, PromptSize
 from worker_agent.runtime.metering.call import CallRefused, ModelRequest
 from worker_agent.runtime.metering.counts import COUNT_MAX
+from worker_agent.runtime.metering.files import estimate_files
 
 OPERATIONS = {
     "chat/completions": "chat",

@@ -24,6 +24,7 @@ from coordinator.common.model.scope import Scope
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX, parse_reference
 from coordinator.features.blobs.transfer import load_value, store_value
 from coordinator.features.tasks.model import user_error
+from coordinator.features.tasks.notices import OVER_BUDGET, QUOTA_TOO_SMALL
 from coordinator.features.tasks.router import TaskRouter, task_result
 from coordinator.features.threads.calls import ThreadCalls
 from coordinator.features.threads.model import check_thread_id
@@ -270,7 +271,9 @@ class _Reply:
     async def _result(self, task: task_pb2.TaskInfo) -> str | None:
         """Return the result of a finished task. Raises TaskError."""
         if task.state == task_pb2.TASK_STATE_FAILED:
-            _, message = user_error(task)  # A chat client shows it as it is.
+            code, message = user_error(task)  # A chat client shows it as it is.
+            if code in (OVER_BUDGET, QUOTA_TOO_SMALL):
+                raise replies.InsufficientQuota(message)
             raise TaskFailed(message)
         stored = task_result(task)
         large = parse_reference(stored)
@@ -340,6 +343,8 @@ async def _report_errors(handler: Handler, request: web.Request) -> web.StreamRe
     except Exception as error:
         status, body = replies.describe_chat_error(error)
         count_if_unserved(request, status, started_s)
+        if isinstance(error, replies.InsufficientQuota):
+            return json_response(body, status, {"X-Should-Retry": "false"})
         # Without a key, the retry would be refused, and that would hide this error.
         is_safe = request.method == "GET" or has_own_key(request.headers)
         should_retry = is_safe and status in (429, 503, 504)

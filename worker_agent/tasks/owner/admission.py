@@ -66,6 +66,7 @@ def admit(
         pool=definition.pool,
         priority=priority,
         priority_max=submission.priority_max,
+        fails_over_budget=submission.fails_over_budget,
         state=task_pb2.TASK_STATE_WAITING,
         arguments=submission.arguments or "{}",
         attempts_max=submission.attempts_max or definition.attempts_max or settings.attempts_max,

@@ -343,6 +343,7 @@ def next_stage(task: Task, now_ms: int) -> task_pb2.TaskSubmission:
         user=task.user,
         priority=task.priority,
         priority_max=task.priority_max,
+        fails_over_budget=task.fails_over_budget,
         deadline_s=time_left_s(task, now_ms) if task.has_deadline else 0,
         idempotency_key=f"{task.id}/{task.sequence}",
         trace_context=task.trace_context,

@@ -113,6 +113,7 @@ class Caller(NamedTuple):
         submission.priority_max = model.parse_priority(self.scope.priority_max)
         if self.scope.user is not None:
             self._check_user_token(submission, catalog, settings)
+            submission.fails_over_budget = True  # A backlog would spend the next budget after the token has expired.
             if submission.idempotency_key:  # A user could otherwise take a key that the application is about to use.
                 submission.idempotency_key = f"{SYSTEM_PREFIX}user/{submission.idempotency_key}"
 

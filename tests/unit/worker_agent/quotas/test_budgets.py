@@ -15,8 +15,8 @@ from coordinator.features.monitoring.registry import Subject
 from coordinator.features.monitoring.samples import Sample
 from tests.unit.coordinator.features.monitoring.test_monitor import Leader
 from tests.unit.worker_agent.quotas.test_ledger import Driver
-from worker_agent.quotas.history import DAY_MS
 from worker_agent.quotas.budgets import IDLE_MS, REFUSAL_MS
+from worker_agent.quotas.history import DAY_MS
 from worker_agent.quotas.ledger import ACCOUNTS, account_key, read_account
 
 
@@ -121,7 +121,9 @@ def test_many_users_within_their_budgets_raise_an_alert(tmp_path: Path) -> None:
 
     for number in range(13):
         assert is_high() is False
-        assert driver.call(Usage(4_500_000, cached_tokens=500_000, cost_usd=8 if number % 2 else None), f"stranger{number}").allowed
+        assert driver.call(
+            Usage(4_500_000, cached_tokens=500_000, cost_usd=8 if number % 2 else None), f"stranger{number}"
+        ).allowed
     assert is_high()
     driver.now_ms += DAY_MS
     assert is_high() is False

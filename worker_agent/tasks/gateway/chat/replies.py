@@ -5,11 +5,15 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from coordinator.common.model.errors import QuotaExceeded
+from coordinator.common.model.errors import QuotaExceeded, TaskFailed
 from worker_agent.tasks.gateway.chat.request import InvalidParameter
 from worker_agent.tasks.gateway.responses import describe_error
 
 _ERROR_TYPES = {401: "authentication_error", 403: "permission_error", 429: "rate_limit_error"}
+
+
+class InsufficientQuota(TaskFailed):
+    """A budget has ended the turn, so trying again soon is useless."""
 
 
 @dataclass(frozen=True)
@@ -91,6 +95,8 @@ class ChatError:
 
 def describe_chat_error(error: Exception) -> tuple[int, ChatError]:
     """Return the HTTP status and body for an error."""
+    if isinstance(error, InsufficientQuota):  # As OpenAI answers when an account has no credit left.
+        return 429, ChatError(ChatProblem(str(error), type="insufficient_quota", param=None, code="insufficient_quota"))
     status, described = describe_error(error)
     code = described.code
     parameter = None

@@ -35,8 +35,8 @@ class Budgets:
         self._residents = residents
 
     def is_awaited_by_user(self, task: task_pb2.Task) -> bool:
-        """Return whether a task is a turn of a conversation, or may be a chat client's or an MCP client's call."""
-        if task.thread:
+        """Return whether a task is a turn, comes from a user's token, or may be a chat or MCP client's call."""
+        if task.thread or task.fails_over_budget:
             return True
         definition = self._context.catalog.tasks.get(task.name)
         is_offered = definition is not None and bool(definition.chat or definition.mcp)

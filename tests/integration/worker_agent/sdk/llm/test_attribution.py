@@ -1,13 +1,12 @@
 """Model calls run from any ordinary code. They are charged to the task that makes them, or counted as unattributed."""
 
-from concurrent.futures import Future
 import asyncio
 import json
 import threading
 import urllib.request
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from typing import Any
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 import requests
-from openai import InternalServerError, OpenAI
+from openai import OpenAI, RateLimitError
 
 from coordinator.client import TaskCancelled
 from coordinator.dev.local_cluster import LocalCluster
@@ -129,7 +129,7 @@ def test_a_user_over_budget_is_told_when_it_renews(cluster: LocalCluster) -> Non
     with chat_client(cluster, "eve") as client:
         client.chat.completions.create(model="ask", messages=[{"role": "user", "content": "spend"}])
         for task in "ask", "delegate":  # The second one awaits a child that calls the model.
-            with pytest.raises(InternalServerError, match=r"It renews on 1 \w+ at 00:00 UTC"):
+            with pytest.raises(RateLimitError, match=r"It renews on 1 \w+ at 00:00 UTC"):
                 client.chat.completions.create(model=task, messages=[HI])
 
 

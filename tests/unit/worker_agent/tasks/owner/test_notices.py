@@ -109,6 +109,12 @@ def test_a_used_up_budget_ends_a_turn_and_delays_other_tasks(fleet: Fleet) -> No
     assert model.user_error(fleet.task(tasks[0])) == ("over_budget", "Wait until 2 January at 00:00 UTC.")
 
 
+def test_a_task_of_a_users_token_does_not_wait_for_the_next_budget(fleet: Fleet) -> None:
+    task = fleet.submit(user="bob", fails_over_budget=True)
+    run_out_of_budget(fleet.assigned[0])
+    assert fleet.task(task).error_code == "over_budget"
+
+
 def run_out_of_budget(attempt: Attempt) -> None:
     attempt.finish("RELEASED", throttle=THROTTLE_SCOPE_USER, retry_after_s=10, budget_renews_unix_ms=86_400_000)
 
