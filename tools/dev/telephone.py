@@ -8,11 +8,13 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
+import math
 import queue
 import re
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, urldefrag, urlencode
 from uuid import uuid4
@@ -29,6 +31,7 @@ AUTH_TOKEN = "twilio-secret-0123456789"
 NUMBER = "+15550000000"
 HUNG_UP = "(hung up)"
 """What a caller hears once the call is over."""
+BUSY = "(busy)"
 
 _URL_CHARS_MAX = 4_000
 _PARAMETER_CHARS_MAX = 500
@@ -60,22 +63,38 @@ class Placed(NamedTuple):
     status_callback: str
 
 
+@dataclass
+class Connected:
+    """A call that has been picked up, and is therefore billed."""
+
+    number: str
+    started_s: float
+    ended_s: float | None = None
+    last_words: str = ""
+    """What the app has said, if it has ended the call through the REST API."""
+
+
 class Exchange(StandInServer):
-    """The REST API that places calls. It runs in a thread, inside `with`."""
+    """The REST API that places, shows and ends calls. It runs in a thread, inside `with`."""
 
     def __init__(self) -> None:
         self.barred: set[str] = set()
         """The numbers that the account may not call."""
         self._placed: dict[str, queue.Queue[Placed]] = {}
+        self.calls: dict[str, Connected] = {}
+        """By id."""
+        self.now_s: Callable[[], float] = time.monotonic
         exchange = self
 
         class Handler(QuietHandler):
             def do_POST(self) -> None:
-                fields = dict(parse_qsl(self.rfile.read(int(self.headers["Content-Length"])).decode()))
-                status, answer = exchange._create_call(self.path, fields, self.headers.get("Authorization", ""))
+                fields = dict(parse_qsl(self.rfile.read(int(self.headers.get("Content-Length", 0))).decode()))
+                status, answer = exchange._serve(self.path, fields, self.headers.get("Authorization", ""))
                 self.send_response(status)
                 self.end_headers()
                 self.wfile.write(json.dumps(answer).encode())
+
+            do_GET = do_POST
 
         super().__init__(Handler)
 
@@ -83,9 +102,34 @@ class Exchange(StandInServer):
         """Return the calls to a number that have not been picked up."""
         return self._placed.setdefault(number, queue.Queue())
 
-    def _create_call(self, path: str, fields: dict[str, str], authorization: str) -> tuple[int, dict[str, object]]:
+    def billed_minutes(self, number: str) -> int:
+        """Return how many minutes the calls with a number have begun."""
+        calls = [each for each in self.calls.values() if each.number == number]
+        return sum(1 + math.floor(((each.ended_s or self.now_s()) - each.started_s) / 60) for each in calls)
+
+    def end(self, call_id: str) -> None:
+        """Stop billing a call."""
+        call = self.calls.get(call_id)
+        if call and call.ended_s is None:
+            call.ended_s = self.now_s()
+
+    def _serve_call(self, call_id: str, fields: dict[str, str]) -> tuple[int, dict[str, object]]:
+        call = self.calls[call_id]
+        if "Twiml" in fields:
+            if call.ended_s is not None:
+                return 400, {"code": 21220}
+            response = ElementTree.fromstring(fields["Twiml"])
+            call.last_words = response.findtext("Say", "")
+            if response.find("Hangup") is not None:
+                self.end(call_id)
+        return 200, {"sid": call_id, "status": "in-progress" if call.ended_s is None else "completed"}
+
+    def _serve(self, path: str, fields: dict[str, str], authorization: str) -> tuple[int, dict[str, object]]:
         if authorization != "Basic " + base64.b64encode(f"{ACCOUNT_SID}:{AUTH_TOKEN}".encode()).decode():
             return 401, {"code": 20003}
+        call_id = path.removeprefix(f"/2010-04-01/Accounts/{ACCOUNT_SID}/Calls/").removesuffix(".json")
+        if call_id in self.calls:
+            return self._serve_call(call_id, fields)
         if path != f"/2010-04-01/Accounts/{ACCOUNT_SID}/Calls.json":
             return 404, {"code": 20404}
         if fields.get("From") != NUMBER:
@@ -220,6 +264,7 @@ class Caller:
     # What Twilio does
 
     def _begin(self, fields: dict[str, str]) -> None:
+        self._exchange.end(self.call_id)
         self.call_id = f"CA{uuid4().hex}"
         self.ticket = {}
         self._fields = {"AccountSid": ACCOUNT_SID, "ApiVersion": "2010-04-01", "CallSid": self.call_id, **fields}
@@ -237,6 +282,7 @@ class Caller:
         return placed.url
 
     async def _report_end(self, status: str) -> None:
+        self._exchange.end(self.call_id)
         url = self._status_callback
         self._status_callback = ""
         if url:
@@ -262,6 +308,10 @@ class Caller:
         response = ElementTree.fromstring(await self._request(url, **fields))
         if response.tag != "Response":
             raise Refusal(f"12100: the root is {response.tag}")
+        if response.find("Reject") is not None:
+            self._heard.put_nowait(BUSY)
+            return
+        self._exchange.calls.setdefault(self.call_id, Connected(self.number, self._exchange.now_s()))
         for verb in response:
             if verb.tag == "Say":
                 self._heard.put_nowait(verb.text or "")

@@ -57,6 +57,14 @@ class Channel(ABC):
             The message's id at the provider, if the channel has `remove_buttons`.
         """
 
+    def cost_usd(self, message: Incoming | Outgoing) -> float:
+        """Return what the provider bills for a message. One that the user's budget cannot pay for is not sent.
+
+        Args:
+            message: One that has arrived, or is about to be sent.
+        """
+        return 0
+
     async def remove_buttons(self, address: str, message_id: str) -> None:
         """Remove the buttons of a question that has been answered or withdrawn.
 

@@ -29,7 +29,7 @@ def register_task(app: App, function: Callable[..., Any], *, channel: str, actio
     traits = TaskTraits(
         has_own_line=True,
         outlasts_outages=True,
-        is_refused_while_suspended=action in ("receive", "answer"),
+        is_refused_while_suspended=action in ("receive", "ring", "pay", "answer"),
         delivers_thread=channel if action == "deliver" else "",
     )
     app.handlers[name].definition.traits.CopyFrom(traits)

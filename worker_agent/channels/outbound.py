@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from typing import assert_never
+from typing import Literal, assert_never
 
 from coordinator.api.records import Attachment, ThreadEvent
 from coordinator.common.model.errors import Refused
+from coordinator.features.tasks.notices import OVER_BUDGET
 from coordinator.features.threads.calls import File
 from worker_agent.channels import model
 from worker_agent.channels.buttons import Buttons, Question
@@ -15,9 +16,12 @@ from worker_agent.channels.formatting.rendering import split_source, to_plain, t
 from worker_agent.channels.formatting.styled import Span, Styled, split
 from worker_agent.channels.links import Link, Links
 from worker_agent.channels.model import Markup, Outgoing
+from worker_agent.channels.payments import OverBudget, Overdrafts, paying
 from worker_agent.channels.provider import Provider, unknown_errors_as_outages
 from worker_agent.errors import Outage, PermanentError
 from worker_agent.sdk.context import Context, current_context
+
+OVER_BUDGET_NOTICE = "The usage limit has been reached, so I cannot send more messages here until it renews."
 
 
 @dataclass(frozen=True)
@@ -30,6 +34,15 @@ class _Part:
     """Set on the last text of an approval, which says how to answer it."""
     spans: list[Span] = field(default_factory=list)
     is_markdown: bool = False
+
+
+_Sent = Question | Literal["unpaid"] | None
+"""The result of sending a part. It is a `Question` if the message has buttons."""
+
+
+def _is_reply(event: ThreadEvent) -> bool:
+    """Return whether an event answers a message of the user, unlike a reminder or an error."""
+    return event.type in ("assistant", "approval") and event.turn_position != event.position
 
 
 def _text_parts(event: ThreadEvent, markup: Markup, chars_max: int) -> list[_Part]:
@@ -59,12 +72,18 @@ def _parts_of(event: ThreadEvent, provider: Provider) -> list[_Part]:
     return parts
 
 
+async def _pay_and_send(provider: Provider, message: Outgoing, *, may_overdraw: bool = False) -> str | None:
+    """Return the message's id at the provider. Raises OverBudget, or else PermanentError or Outage."""
+    with unknown_errors_as_outages(provider):
+        async with paying(provider.name, provider.cost_usd(message), may_overdraw=may_overdraw):
+            return await provider.send(message)
+
+
 async def send_once(provider: Provider, address: str, text: str, *, details: dict[str, str]) -> None:
     """In a step, send a text to an address that is not linked. If that fails, it is not tried again."""
     ctx = current_context()
     try:
-        with unknown_errors_as_outages(provider):
-            await provider.send(Outgoing(id=ctx.idempotency_key, address=address, text=text, details=details))
+        await _pay_and_send(provider, Outgoing(id=ctx.idempotency_key, address=address, text=text, details=details))
     except (Outage, PermanentError) as error:
         ctx.log.warning("the message was not delivered: %s", error)
 
@@ -76,6 +95,7 @@ class Deliverer:
         self._provider = provider
         self._links = links
         self._buttons = Buttons(provider)
+        self._overdrafts = Overdrafts(provider.name)
         self._thread_id = provider.name
 
     async def deliver(self, ctx: Context, position: int, event_id: str, notice: str = "") -> None:
@@ -86,9 +106,18 @@ class Deliverer:
             return
         details = await ctx.state.get(self._links.details_key, {})
         for part in _parts_of(event, self._provider):
-            question = await ctx.step("send", self._send, part, details)
-            if question:
-                await self._buttons.add(ctx, question)
+            send = self._send_if_free if event.error_code == OVER_BUDGET else self._send
+            sent = await ctx.step("send", send, part, details)
+            if sent == "unpaid" and _is_reply(event) and await self._overdrafts.allows_reply(ctx, event.turn):
+                sent = await ctx.step("overdraw", self._overdraw, part, details)
+            if sent == "unpaid":
+                # It is not kept for later, because a backlog would spend the next budget. The thread still has it.
+                text = event.text if event.error_code == OVER_BUDGET else OVER_BUDGET_NOTICE
+                if await self._overdrafts.allows_notice(ctx):
+                    await ctx.step("notice", self._overdraw, _Part(text), details)
+                return
+            if isinstance(sent, Question):
+                await self._buttons.add(ctx, sent)
 
     async def _read(self, ctx: Context, position: int, event_id: str) -> ThreadEvent | None:
         """Return a stored event, unless it must no longer be sent."""
@@ -103,16 +132,31 @@ class Deliverer:
         status = await current_context().threads.get(self._thread_id)._status()
         return any(each.id == approval_id for each in status.approvals)
 
-    async def _send(self, part: _Part, details: dict[str, str]) -> Question | None:
-        """Send a part. Return its message if that has buttons."""
+    async def _send(self, part: _Part, details: dict[str, str]) -> _Sent:
+        return await self._send_paying(part, details, "within budget")
+
+    async def _overdraw(self, part: _Part, details: dict[str, str]) -> _Sent:
+        return await self._send_paying(part, details, "anyway")
+
+    async def _send_if_free(self, part: _Part, details: dict[str, str]) -> _Sent:
+        """Send the refusal of a turn. A user can cause any number of those."""
+        return await self._send_paying(part, details, "never")
+
+    async def _send_paying(
+        self, part: _Part, details: dict[str, str], pays: Literal["within budget", "anyway", "never"]
+    ) -> _Sent:
         ctx = current_context()
         link = await self._links.read_fresh(ctx)  # The user may have unlinked during an outage.
         if link is None:
             return None
         try:
-            message = await self._compose(ctx, part, link)
-            with unknown_errors_as_outages(self._provider):
-                message_id = await self._provider.send(replace(message, details=details))
+            message = replace(await self._compose(ctx, part, link), details=details)
+            if pays == "never" and self._provider.cost_usd(message):
+                return "unpaid"
+            message_id = await _pay_and_send(self._provider, message, may_overdraw=pays == "anyway")
+        except OverBudget as error:
+            ctx.log.warning("the budget cannot pay for the message: %s", error)
+            return "unpaid"
         except (PermanentError, Refused) as error:
             # The task still succeeds, because dead letters would use up the user's room for tasks.
             ctx.log.warning("the message was not delivered: %s", error)

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Protocol
 
-from worker_agent.channels.model import Markup, Media, Outgoing
+from worker_agent.channels.model import Incoming, Markup, Media, Outgoing
 from worker_agent.errors import Outage, PermanentError
 
 
@@ -32,6 +32,9 @@ class Provider(Linkable, Protocol):
 
     async def send(self, message: Outgoing) -> str | None:
         """Return once the provider has accepted a message."""
+
+    def cost_usd(self, message: Incoming | Outgoing) -> float:
+        """Return what the provider bills for a message."""
 
     async def remove_buttons(self, address: str, message_id: str) -> None:
         """Remove the buttons of a message."""

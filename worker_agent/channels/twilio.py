@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections.abc import Collection
 
 from coordinator.features.threads.model import ATTACHMENTS_MAX
 from worker_agent import webhooks
 from worker_agent.channels.base import WebhookChannel
 from worker_agent.channels.model import Incoming, Media, Outgoing
+from worker_agent.channels.tariff import SEGMENT, Tariff, count_segments
 from worker_agent.errors import Outage, PermanentError
+from worker_agent.runtime.llm.errors import is_sent
 
 TIMEOUT_S = 30
 _OPT_OUT_WORDS = {"stop", "stopall", "unsubscribe", "cancel", "end", "quit", "revoke", "optout"}
@@ -25,7 +28,15 @@ class Twilio(WebhookChannel):
     markup = "plain"
 
     def __init__(
-        self, *, account_sid: str, auth_token: str, number: str, url: str, api_url: str = "https://api.twilio.com"
+        self,
+        *,
+        account_sid: str,
+        auth_token: str,
+        number: str,
+        url: str,
+        countries: Collection[str] | None = None,
+        segment_usd: float | None = None,
+        api_url: str = "https://api.twilio.com",
     ) -> None:
         """Create the channel. In Twilio's console, send the number's messages to URL/channels/sms#rc=3&rp=all.
 
@@ -34,10 +45,12 @@ class Twilio(WebhookChannel):
             auth_token: Its auth token.
             number: The number that sends, such as "+15550100".
             url: The gateway's public address, such as "https://agent.example.com".
+            countries: Those that may be texted, such as `["US", "CA"]`. By default, only that of `number`.
+            segment_usd: What to charge for a segment. By default $0.013 in the US and Canada, and $0.10 elsewhere.
             api_url: That of another Twilio region.
 
         Raises:
-            ValueError: The token or the URL is invalid.
+            ValueError: An argument is invalid.
             ConfigError: The webhooks extra is not installed.
         """
         self._verifier = webhooks.Twilio(auth_token, url=url)
@@ -47,6 +60,7 @@ class Twilio(WebhookChannel):
         self._client = Client(account_sid, auth_token, http_client=TwilioHttpClient(timeout=TIMEOUT_S))
         self._client.api.base_url = api_url
         self._number = number
+        self._tariff = Tariff(number, countries=countries, price_usd=segment_usd, defaults=SEGMENT)
         self._messages_url = f"{api_url}/2010-04-01/Accounts/{account_sid}/Messages/"
 
     async def verify(self, request: webhooks.WebhookRequest) -> str:
@@ -71,10 +85,16 @@ class Twilio(WebhookChannel):
         unsupported = "" if text or media else "this kind of message"
         return Incoming(id=form["MessageSid"], address=form["From"], text=text, media=media, unsupported=unsupported)
 
+    def cost_usd(self, message: Incoming | Outgoing) -> float:
+        """See `Channel.cost_usd`."""
+        recipient = message.address if isinstance(message, Outgoing) else self._number
+        return count_segments(message.text) * self._tariff.price_usd(recipient)
+
     async def send(self, message: Outgoing) -> None:
         """See `Channel.send`."""
         from twilio.base.exceptions import TwilioRestException
 
+        self._tariff.check(message.address)
         try:
             await asyncio.to_thread(
                 self._client.messages.create, message.address, from_=self._number, body=message.text
@@ -84,6 +104,10 @@ class Twilio(WebhookChannel):
             if error.status == 400:
                 raise PermanentError(problem) from None
             raise Outage(problem) from None
+        except OSError as error:
+            if is_sent(error):  # Twilio may have taken it, so this try is charged.
+                raise
+            raise Outage(f"cannot connect to Twilio ({type(error).__name__})") from None
 
     async def download(self, media: Media) -> bytes:
         """See `Channel.download`."""

@@ -13,6 +13,7 @@ from worker_agent.channels.inbound import NOT_LINKED
 from worker_agent.channels.links import CODE_TTL_S
 from worker_agent.channels.model import Incoming
 from worker_agent.channels.outbound import send_once
+from worker_agent.channels.payments import pay
 from worker_agent.channels.provider import Provider
 from worker_agent.sdk.context import Context
 from worker_agent.sdk.steps import Step
@@ -27,6 +28,13 @@ class Router:
         self._directory = directory
 
     async def route(self, ctx: Context, incoming: Incoming) -> None:
+        """Pass a message on, and charge the cluster for it. The user does not pay, because a sender can be forged."""
+        await self._route(ctx, incoming)
+        cost_usd = self._provider.cost_usd(incoming)
+        if cost_usd:
+            await ctx.step("pay", pay, self._channel, cost_usd, may_overdraw=True)  # It has been billed already.
+
+    async def _route(self, ctx: Context, incoming: Incoming) -> None:
         """Pass a message to the user that its sender is linked to, or else to the one that its code is for.
 
         A code from a linked address stays unused. Otherwise whoever got a person to open their own link would read that

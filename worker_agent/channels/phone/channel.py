@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import textwrap
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -13,11 +13,14 @@ from coordinator.features.threads.model import PHONE_THREAD, channel_task
 from worker_agent import webhooks
 from worker_agent.channels.common import register_task
 from worker_agent.channels.directory import Directory, directory_user
+from worker_agent.channels.payments import paying
 from worker_agent.channels.phone import menu
+from worker_agent.channels.phone.billing import MINUTES_MAX, Billing
 from worker_agent.channels.phone.menu import Menu
 from worker_agent.channels.phone.model import Progress, Stage, Ticket, Verdict, Waiter
 from worker_agent.channels.phone.tasks import PhoneLinks, Receptionist, Switchboard
-from worker_agent.errors import OutcomeUnknown
+from worker_agent.channels.tariff import MINUTE, Tariff
+from worker_agent.errors import OutcomeUnknown, PermanentError, Throttled
 from worker_agent.protocol.webhooks import AdmittedCall
 from worker_agent.sdk.app import App
 from worker_agent.sdk.context import Context, current_context
@@ -27,6 +30,8 @@ from worker_agent.webhooks.relay import RelayVerifier
 
 API_TIMEOUT_S = 30
 RING_S = 30
+QUOTA_WAIT_S = 20
+"""A call is placed at most once, so its step waits in place for a quota, and cannot be run again later."""
 ANSWER_TIMEOUT_S = 180
 """Covers the ringing and three tries at the PIN. It matters only if Twilio's report of a call's end is lost."""
 TICKET_AGE_S_MAX = 60
@@ -46,6 +51,8 @@ class Phone:
         number: str,
         url: str,
         speech: Mapping[str, str] | None = None,
+        countries: Collection[str] | None = None,
+        minute_usd: float | None = None,
         api_url: str = "https://api.twilio.com",
     ) -> None:
         """Create the channel. In Twilio's console, send the number's calls to URL/channels/phone#rc=3&rp=all.
@@ -56,6 +63,8 @@ class Phone:
             number: The assistant's number, such as "+15550100".
             url: The gateway's public address, such as "https://agent.example.com".
             speech: Attributes of Twilio's <ConversationRelay>, such as `{"language": "en-GB"}`.
+            countries: Those that may be called, such as `["US", "CA"]`. By default, only that of `number`.
+            minute_usd: What to charge for a minute. By default $0.10 in the US and Canada, and $0.25 elsewhere.
             api_url: That of another Twilio region.
 
         Raises:
@@ -75,6 +84,7 @@ class Phone:
         self._client.api.base_url = api_url
         self._auth_token = auth_token
         self._number = number
+        self._tariff = Tariff(number, countries=countries, price_usd=minute_usd, defaults=MINUTE)
         self._menu = Menu(url=url, auth_token=auth_token, attributes=speech or {})
         self._directory = Directory(self.name)
         self._links = PhoneLinks(self, self._directory)
@@ -91,7 +101,7 @@ class Phone:
 
         Returns:
             Whether the user was reached. False if no number is linked, it is locked or busy, nobody picks up, a
-            voicemail does, or Twilio fails.
+            voicemail does, the budget is spent, its country is not allowed, or Twilio fails.
 
         Raises:
             InvalidRequest: The text is empty.
@@ -142,6 +152,7 @@ class Phone:
         """
         links = self._links
         receptionist = Receptionist(links, self._menu.digits, self._place_call)
+        billing = Billing(lambda call_id: self._client.calls(call_id), links, self._tariff)
         functions: dict[str, Callable[..., Any]] = {
             "link": links.link,
             "address": links.address,
@@ -153,9 +164,12 @@ class Phone:
             "admit": receptionist.admit,
             "call_back": receptionist.call_back,
             "enrol": receptionist.enrol,
+            "ring": billing.ring,
+            "pay": billing.pay,
+            "meter": billing.meter,
         }
         for action, function in functions.items():
-            is_caller_waiting = action in ("route", "answer", "admit", "enrol")
+            is_caller_waiting = action in ("route", "ring", "pay", "answer", "admit", "enrol")
             register_task(app, function, channel=self.name, action=action, priority="P0" if is_caller_waiting else "")
         verifier = self._verifier
         app.webhook(menu.PATH, verify=verifier, reply=self._reply, wait_s=verifier.wait_s_max)(self._accept)
@@ -182,20 +196,28 @@ class Phone:
             return True
 
     async def _create_call(self, number: str, progress: Progress) -> bool:
+        try:
+            self._tariff.check(number)
+            async with paying(self.name, self._tariff.price_usd(number), wait_s=QUOTA_WAIT_S):
+                await self._dial(number, progress)
+        except (PermanentError, Throttled) as error:
+            current_context().log.warning("the call was not placed: %s", error)
+            return False
+        return True
+
+    async def _dial(self, number: str, progress: Progress) -> None:
         from twilio.base.exceptions import TwilioRestException
 
-        options = {"url": self._menu.url_for(progress), "timeout": RING_S}
+        time_limit_s = ANSWER_TIMEOUT_S + 60 * MINUTES_MAX  # In case `meter` cannot end it.
+        options = {"url": self._menu.url_for(progress), "timeout": RING_S, "time_limit": time_limit_s}
         if progress.waiter:
             options["status_callback"] = self._menu.url_for(replace(progress, stage=Stage.ENDED))
-        log = current_context().log
         try:
             await asyncio.to_thread(self._client.calls.create, to=number, from_=self._number, **options)
         except TwilioRestException as error:
-            log.warning("the call was not placed: Twilio has answered %s with error %s", error.status, error.code)
-            return False
+            raise PermanentError(f"Twilio has answered {error.status} with error {error.code}") from None
         except OSError as error:  # The request may have arrived all the same.
-            log.warning("the call may not have been placed: %s", type(error).__name__)
-        return True
+            current_context().log.warning("the call may not have been placed: %s", type(error).__name__)
 
 
 class _Relay(RelayVerifier):

@@ -36,6 +36,8 @@ LOCKED = "There were too many wrong PINs. To choose a new one, link your phone a
 CALLING_BACK = "Thank you. I will call you right back."
 TAKEN = "This number is linked to another account. Please unlink it there first."
 UNAVAILABLE = "Sorry, I cannot take your call now. Please try again later."
+OVER_BUDGET = "The usage limit has been reached. Goodbye."
+TIME_IS_UP = "This call has reached its time limit. Goodbye."
 GOODBYE = "Goodbye."
 
 
@@ -63,7 +65,8 @@ class Menu:
         digits = request.form.get("Digits", "")
         match progress.stage:
             case Stage.RINGING:
-                return self._ask_pin(progress)
+                # A call that we have placed is paid for already.
+                return self._ask_pin(progress) if progress.waiter else event
             case Stage.KEYED:
                 return replace(event, sealed_digits=self.digits.close(digits), is_code=len(digits) == CODE_DIGITS)
             case Stage.CALLED_BACK:
@@ -89,6 +92,12 @@ class Menu:
         """Return the reply to a request whose task has decided."""
         progress = self._progress_of(request)
         match verdict.decision:
+            case Decision.ASK_PIN:
+                return self._ask_pin(progress)
+            case Decision.REJECT:
+                return _reject()
+            case Decision.OVER_BUDGET:
+                return hang_up(OVER_BUDGET)
             case Decision.CONNECT:
                 return self._connect(request.form["CallSid"], verdict)
             case Decision.WRONG:
@@ -122,6 +131,9 @@ class Menu:
     def _ask(self, prompt: str, then: Progress) -> Reply:
         response = Element("Response")
         gather = SubElement(response, "Gather", input="dtmf", timeout=str(KEY_TIMEOUT_S), action=self.url_for(then))
+        gather.set(
+            "numDigits", str(CODE_DIGITS + 1)
+        )  # Otherwise a key every few seconds would hold the line for hours.
         SubElement(gather, "Say").text = prompt
         SubElement(response, "Hangup")  # Only if no key is pressed, as by a voicemail.
         return _twiml(response)
@@ -147,6 +159,12 @@ def hang_up(last_words: str = "") -> Reply:
     if last_words:
         SubElement(response, "Say").text = last_words
     SubElement(response, "Hangup")
+    return _twiml(response)
+
+
+def _reject() -> Reply:
+    response = Element("Response")
+    SubElement(response, "Reject", reason="busy")
     return _twiml(response)
 
 

@@ -76,6 +76,10 @@ class CallEvent:
 class Decision(StrEnum):
     """What becomes of a call."""
 
+    ASK_PIN = "ask PIN"
+    REJECT = "reject"
+    """The call is not picked up, and so costs nothing."""
+    OVER_BUDGET = "over budget"
     CONNECT = "connect"
     WRONG = "wrong"
     LOCKED = "locked"

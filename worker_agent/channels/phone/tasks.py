@@ -18,7 +18,8 @@ from coordinator.common.model.errors import (
     UserErased,
     UserSuspended,
 )
-from coordinator.features.threads.model import PHONE_THREAD, channel_task
+from coordinator.common.model.keys import STRANGERS_USER
+from coordinator.features.threads.model import CHANNEL_DEADLINE_S, PHONE_THREAD, channel_task
 from worker_agent.channels.common import now_ms, submit_detached
 from worker_agent.channels.directory import Directory, Entry
 from worker_agent.channels.links import CODE_TTL_S, Links, linked_threads
@@ -34,6 +35,10 @@ CALL_BACK_DELAY_S = 6
 RECONNECTIONS_MAX = 5
 STABLE_MS = 30_000
 """So many reconnections end a call, unless a connection between them has lasted this long."""
+RINGS_KEY = f"channels/rings/{PHONE_THREAD}"
+"""How many calls a user has paid for since their PIN was last right."""
+REFUSALS = (UserErased, UserSuspended, QuotaExceeded, QueueFull, TaskError)
+"""What `ask` raises if the user's task is not accepted, or does not succeed."""
 
 HELLO = "Hello. How can I help?"
 PIN_IS_SET = "Your PIN is set. How can I help?"
@@ -113,20 +118,41 @@ class Switchboard:
             await _tell(ctx, event.waiter, is_on_line=False)
             return Verdict(Decision.HANG_UP)
         try:
-            if event.stage is Stage.REPEATED:
-                return await self._enrol(ctx, event)
-            if event.is_code:
-                return await self._redeem_code(ctx, event)
-            return await self._pass_on(ctx, event)
-        except (UserErased, UserSuspended, QuotaExceeded, QueueFull, TaskError) as error:
+            verdict = await self._decide(ctx, event)
+            if verdict.decision is Decision.CONNECT and event.stage is not Stage.DISCONNECTED:
+                await _start_meter(ctx, event, verdict)
+        except REFUSALS as error:
             ctx.log.warning("refused a call: %s", error)
-            return Verdict(Decision.HANG_UP)
+            return Verdict(Decision.REJECT if event.stage is Stage.RINGING else Decision.HANG_UP)
+        return verdict
+
+    async def _decide(self, ctx: Context, event: CallEvent) -> Verdict:
+        if event.stage is Stage.RINGING:
+            return await self._pick_up(ctx, event)
+        if event.stage is Stage.REPEATED:
+            return await self._enrol(ctx, event)
+        if event.is_code:
+            return await self._redeem_code(ctx, event)
+        return await self._pass_on(ctx, event)
+
+    async def _pick_up(self, ctx: Context, event: CallEvent) -> Verdict:
+        """Take a call if the number's user pays for its first minute, or else the allowance of all strangers."""
+        stored = await ctx.state.get(self._directory.state_key(event.number))
+        if stored:
+            with suppress(UserErased):
+                verdict = await ask(ctx, Entry(**stored), "ring", {"event": event})
+                if verdict:
+                    return Verdict.from_json(verdict)
+        if await ask(ctx, Entry(STRANGERS_USER, await now_ms(ctx)), "pay", {"number": event.number}):
+            return Verdict(Decision.ASK_PIN)
+        ctx.log.warning("rejected a stranger's call over budget; see `clusterctl quota show %s`", STRANGERS_USER)
+        return Verdict(Decision.REJECT)
 
     async def _pass_on(self, ctx: Context, event: CallEvent) -> Verdict:
         stored = await ctx.state.get(self._directory.state_key(event.number))
         if stored:
             with suppress(UserErased):
-                return Verdict.from_json(await _ask(ctx, Entry(**stored), "answer", {"event": event}))
+                return Verdict.from_json(await ask(ctx, Entry(**stored), "answer", {"event": event}))
         # A stranger hears the same as a user who has mistyped.
         return Verdict(Decision.WRONG if event.stage is Stage.KEYED else Decision.HANG_UP)
 
@@ -145,10 +171,10 @@ class Switchboard:
         holder = await ctx.state.get(number_key)
         if holder and holder["user"] != event.user:
             with suppress(UserErased):
-                if await _ask(ctx, Entry(**holder), "address", {}) == event.number:
+                if await ask(ctx, Entry(**holder), "address", {}) == event.number:
                     return Verdict(Decision.TAKEN)
         entry = Entry(event.user, event.since_ms)
-        verdict = Verdict.from_json(await _ask(ctx, entry, "enrol", {"event": event}))
+        verdict = Verdict.from_json(await ask(ctx, entry, "enrol", {"event": event}))
         await ctx.state.put(number_key, entry)
         return verdict
 
@@ -211,6 +237,7 @@ class Receptionist:
         connected_ms = await now_ms(ctx)
         line = Line(line.pin_hash, call_id=event.call_id, after=after, connected_ms=connected_ms)
         await self._links.write_line(ctx, line)
+        await ctx.state.delete(RINGS_KEY)
         if await _tell(ctx, event.waiter, is_on_line=True):  # That task speaks first.
             greeting = ""
         return Verdict(Decision.CONNECT, user=ctx.user, after=after, greeting=greeting, issued_ms=connected_ms)
@@ -234,13 +261,21 @@ class Receptionist:
         return await asyncio.to_thread(pins.matches, self._digits.open(sealed_pin, str), pin_hash)
 
 
-async def _ask(ctx: Context, entry: Entry, action: str, arguments: dict[str, Any]) -> Any:
-    """Return the result of a task of an entry's user. Raises UserErased if the entry is void."""
+async def ask(ctx: Context, entry: Entry, action: str, arguments: dict[str, Any], *, key: str = "") -> Any:
+    """Return the result of a task of an entry's user. Raises UserErased if the entry is void.
+
+    Asking again returns the same result, unless `key` differs.
+    """
     task = channel_task(PHONE_THREAD, action)
     task_id = await submit_detached(
-        ctx, task, arguments, user=entry.user, since_ms=entry.since_ms, deadline_s=DEADLINE_S
+        ctx, task, arguments, user=entry.user, since_ms=entry.since_ms, deadline_s=DEADLINE_S, key=key
     )
     return await ctx.result(task_id)
+
+
+async def _start_meter(ctx: Context, event: CallEvent, verdict: Verdict) -> None:
+    call = {"call_id": event.call_id, "number": event.number, "user": verdict.user, "connected_ms": verdict.issued_ms}
+    await submit_detached(ctx, channel_task(PHONE_THREAD, "meter"), call, user=ctx.user, deadline_s=CHANNEL_DEADLINE_S)
 
 
 async def _tell(ctx: Context, waiter: Waiter | None, *, is_on_line: bool) -> bool:

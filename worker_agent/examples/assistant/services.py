@@ -33,8 +33,13 @@ if env.get("TWILIO_NUMBER"):
     account = env["TWILIO_ACCOUNT_SID"]
     token = env["TWILIO_AUTH_TOKEN"]
     api_url = env.get("TWILIO_API_URL", "https://api.twilio.com")
-    phone = Phone(account_sid=account, auth_token=token, number=number, url=public_url(), api_url=api_url)
-    sms = Twilio(account_sid=account, auth_token=token, number=number, url=public_url(), api_url=api_url)
+    countries = env.get("TWILIO_COUNTRIES", "").replace(",", " ").split() or None
+    phone = Phone(
+        account_sid=account, auth_token=token, number=number, url=public_url(), countries=countries, api_url=api_url
+    )
+    sms = Twilio(
+        account_sid=account, auth_token=token, number=number, url=public_url(), countries=countries, api_url=api_url
+    )
     channels += [phone, sms]
 
 own_address = env.get("EMAIL_ADDRESS", "")

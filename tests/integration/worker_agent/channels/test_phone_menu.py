@@ -9,11 +9,13 @@ from typing import Any
 
 import pytest
 
+from coordinator.common.model.keys import STRANGERS_USER
 from tests.support.samples import block
+from tests.support.wallets import Wallets
 from tools.dev import telephone
-from tools.dev.telephone import HUNG_UP, Caller, Exchange
+from tools.dev.telephone import BUSY, HUNG_UP, Caller, Exchange
 from worker_agent import Context, channels
-from worker_agent.channels.phone import menu
+from worker_agent.channels.phone import billing, menu
 from worker_agent.channels.phone.channel import ANSWER_TIMEOUT_S
 from worker_agent.channels.phone.model import Ticket
 from worker_agent.channels.phone.seal import Seal
@@ -62,6 +64,7 @@ class World:
         caller = self.phone(number)
         await caller.dial()
         await caller.key(pin)
+        await caller.hang_up()
         return bool(caller.ticket)
 
     async def remind(self) -> str:
@@ -88,7 +91,9 @@ async def world(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
         model = StandInModel()
         async with AppTester(module["app"], model=model) as tester:
             world = World(tester, exchange, model)
-            assert (await world.link("ann", ANN)).ticket
+            caller = await world.link("ann", ANN)
+            assert caller.ticket
+            await caller.hang_up()
             yield world
 
 
@@ -198,6 +203,48 @@ async def test_a_reminder_says_whether_it_has_reached_the_user(world: World) -> 
     assert await tester.result(await world.remind()) is False
     assert await tester.run("remind", {"text": "Tea!"}, user="bob") is False
     assert world.exchange.ringing(ANN).empty()
+
+
+async def test_a_call_is_paid_by_the_minute_until_a_limit(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It ends by hanging up, at the time limit, or at the budget. The user then hears why once, and is not rung."""
+    wallets = Wallets(monkeypatch)
+    wallets.budgets_usd["ann"] = 0.95
+    monkeypatch.setattr(billing, "MINUTES_MAX", 4)
+    world.exchange.calls.clear()
+    world.exchange.now_s = lambda: world.tester.now().timestamp()
+    caller = world.phone(ANN)
+    for seconds, minutes, last_words in (130, 3, ""), (600, 7, menu.TIME_IS_UP), (600, 9, menu.OVER_BUDGET):
+        await caller.dial()
+        await caller.key(PIN)
+        await caller.lose_connection()
+        await world.tester.advance(seconds)
+        await caller.hang_up()
+        assert world.exchange.calls[caller.call_id].last_words == last_words
+        assert world.exchange.billed_minutes(ANN) == minutes
+        assert wallets.spent_usd["ann"] == minutes / 10
+    assert [await caller.dial(), await caller.dial()] == [menu.OVER_BUDGET, BUSY]
+    assert await world.tester.result(await world.remind()) is False
+    assert world.exchange.ringing(ANN).empty()
+
+
+async def test_strangers_share_one_allowance(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Users still get through when it is spent, and whoever forges their number can spend little of their budget."""
+    wallets = Wallets(monkeypatch)
+    wallets.budgets_usd[STRANGERS_USER] = 0.25
+    assert [await world.phone(f"+1555200000{each}").dial() for each in range(3)] == [menu.ASK_PIN, menu.ASK_PIN, BUSY]
+    assert await world.gets_in(ANN, PIN)
+    for _ in range(8):
+        await world.phone(ANN).dial()
+    assert wallets.spent_usd["ann"] == (1 + billing.RINGS_WITHOUT_PIN_MAX) / 10
+
+
+async def test_a_satellite_number_is_not_called_back(world: World) -> None:
+    """Its owner would earn from each call."""
+    caller = world.phone("+88216123456")
+    await caller.dial()
+    await caller.enter(await world.code("eve"))
+    await world.tester.advance(CALL_BACK_DELAY_S + 1)
+    assert world.exchange.ringing(caller.number).empty()
 
 
 async def test_the_model_thinks_little_only_on_the_phone(world: World) -> None:

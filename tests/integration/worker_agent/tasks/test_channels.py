@@ -124,7 +124,7 @@ def tasks_of(cluster: LocalCluster, user: str) -> list[Any]:
 
 
 def number() -> str:
-    return f"+1{uuid4().int % 10**10:010}"
+    return f"+1555{uuid4().int % 10**7:07}"
 
 
 def chat_client(cluster: LocalCluster, user: str, address: str = "", **options: Any) -> Any:

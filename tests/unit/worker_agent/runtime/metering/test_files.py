@@ -35,8 +35,8 @@ def test_a_document_counts_by_its_pages_in_every_api() -> None:
     writer = PdfWriter()
     for number in range(100):
         writer.add_blank_page(600, 800)
-        writer.add_outline_item("One", number)
-        writer.add_outline_item("Two", number)
+        writer.add_outline_item(title="One", page_number=number)
+        writer.add_outline_item(title="Two", page_number=number)
     written = io.BytesIO()
     writer.write(written)
     pdf = written.getvalue()

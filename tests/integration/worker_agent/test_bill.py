@@ -1,0 +1,202 @@
+"""Compare what the stand-ins for a model and Twilio have served with what users were charged, on a real cluster."""
+
+import asyncio
+import logging
+import math
+import os
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+from uuid import uuid4
+
+import aiohttp
+import pytest
+
+from coordinator.common.config.sdk import PriceSettings
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.dev.dashboard import running_dashboard
+from coordinator.dev.local_cluster import LocalCluster
+from coordinator.features.quotas.model import LEDGER_KEY
+from tests.support.access import clusterctl
+from tests.support.app_cluster import app_cluster
+from tests.support.dashboard import Visitor
+from tests.support.gateway import gateway_address
+from tests.support.owners import owner_of
+from tests.support.providers import openai_environment
+from tests.support.servers.messaging import TwilioApi
+from tests.support.waiting import WAIT_S, wait_until
+from tests.support.webhooks import twilio_request
+from tools.dev.telephone import Caller, Exchange, Network
+from worker_agent.testing import ModelReply, ModelRequest, StandInModel
+
+pytestmark = pytest.mark.full
+
+SEED = int(os.environ.get("BILL_SEED", "1"))
+BUDGET_USD = 2.0
+ROUNDS = 12
+PAGE_TOKENS = 2_000
+REPLY_TOKENS = 40
+INPUT_USD = 2e-6
+OUTPUT_USD = 10e-6
+SEGMENT_USD = 0.013
+MINUTE_USD = 0.085
+OVERDRAFT_USD = 3 * SEGMENT_USD + MINUTE_USD + 10 * REPLY_TOKENS * OUTPUT_USD
+"""One reply and one notice by SMS, one notice by phone, and the model's replies in progress."""
+_log = logging.getLogger(__name__)
+
+
+class Providers:
+    """The stand-ins. The model bills a whole reply even if nobody reads it."""
+
+    def __init__(self) -> None:
+        self.model = StandInModel(default=self._answer, word_delay_s=0.02)
+        self.sms = TwilioApi()
+        self.voice = Exchange()
+        self._model_usd: dict[str, float] = defaultdict(float)
+
+    def _answer(self, request: ModelRequest) -> ModelReply:
+        user, pages = request.prompt.split()
+        input_tokens = PAGE_TOKENS * int(pages)
+        self._model_usd[user] += input_tokens * INPUT_USD + REPLY_TOKENS * OUTPUT_USD
+        return ModelReply("and " * REPLY_TOKENS, input_tokens=input_tokens, output_tokens=REPLY_TOKENS)
+
+    def bill_usd(self, user: str, number: str) -> float:
+        lengths = [len(each.text) for each in list(self.sms.inbox(number).queue)]
+        segments = sum(1 if length <= 160 else math.ceil(length / 153) for length in lengths)
+        # A call that still rings counts as if a voicemail had taken it.
+        minutes = self.voice.billed_minutes(number) + self.voice.ringing(number).qsize()
+        return self._model_usd[user] + segments * SEGMENT_USD + minutes * MINUTE_USD
+
+
+@pytest.fixture
+def providers(monkeypatch: pytest.MonkeyPatch) -> Iterator[Providers]:
+    providers = Providers()
+    with providers.model, providers.sms, providers.voice:
+        urls = {"SMS_API": providers.sms.url, "VOICE_API": providers.voice.url}
+        for name, value in (openai_environment(providers.model) | urls).items():
+            monkeypatch.setenv(name, value)
+        yield providers
+
+
+@pytest.fixture
+def cluster(providers: Providers, tmp_path: Path) -> Iterator[LocalCluster]:
+    def change(config: ClusterConfig) -> ClusterConfig:
+        price = PriceSettings(config.llm.model, 1e6 * INPUT_USD, 1e6 * OUTPUT_USD)
+        return replace(config, llm=replace(config.llm, prices=(price,)))
+
+    with app_cluster(tmp_path, "tests.support.apps.spender:app", workers=3, change=change) as running:
+        running.client().quotas.set("user", limits={"usd_per_month": BUDGET_USD})
+        yield running
+
+
+class Spender:
+    """A user who tries to get more than they pay for."""
+
+    def __init__(self, index: int, cluster: LocalCluster, caller: Caller, *, http: aiohttp.ClientSession) -> None:
+        self.user = f"user{index}"
+        self.caller = caller
+        self.random = Random(f"{SEED} {index}")
+        self._client = cluster.client(timeout_s=WAIT_S)
+        self._http = http
+        self._headers = {"Authorization": f"Bearer {self._client.tokens.create(self.user, user=self.user)}"}
+
+    async def link(self) -> None:
+        await self._text(await asyncio.to_thread(self._link_code, "sms"))
+        await self.caller.link(await asyncio.to_thread(self._link_code, "phone"), "481516")
+        await self.caller.hang_up()
+
+    def _link_code(self, channel: str) -> str:
+        return str(self._client.tasks.submit(f"channels.{channel}.link", user=self.user).result()["code"])
+
+    async def _text(self, text: str) -> None:
+        path, body, headers = twilio_request(
+            "/channels/sms", Body=text, From=self.caller.number, MessageSid=uuid4().hex
+        )
+        async with self._http.post(path, data=body, headers=headers):
+            pass
+
+    async def submit(self, name: str, **arguments: int) -> str:
+        body = {"name": name, "arguments": arguments}
+        async with self._http.post("/v1/tasks", json=body, headers=self._headers) as response:
+            assert response.ok, await response.text()
+            return str((await response.json())["id"])
+
+    async def ask(self, pages: int, *, stream: bool) -> aiohttp.ClientResponse:
+        body = {"model": "read", "stream": stream, "messages": [{"role": "user", "content": str(pages)}]}
+        return await self._http.post("/v1/chat/completions", json=body, headers=self._headers)
+
+    async def act(self) -> None:
+        pages = self.random.randint(1, 40)
+        match self.random.choice(["disconnect", "disconnect", "stop", "fan out", "text", "remind", "ring", "dial"]):
+            case "disconnect":
+                response = await self.ask(pages, stream=True)
+                async for line in response.content:
+                    if b"and " in line:
+                        break
+                response.close()
+            case "stop":
+                await asyncio.to_thread(self._client.threads.post, "read", str(pages), user=self.user, thread="web")
+                await asyncio.sleep(self.random.random())
+                await asyncio.to_thread(self._client.threads.stop, "web", user=self.user)
+            case "fan out":
+                await self.submit("fan_out", pages=pages)
+            case "text":
+                await self._text(str(pages))
+            case "dial":
+                await self.caller.dial()
+                await self.caller.hang_up()
+            case task:
+                await self.submit(task)
+
+
+async def test_users_are_charged_what_providers_bill(cluster: LocalCluster, providers: Providers) -> None:
+    """They disconnect, stop turns and call in parallel, and the ledger's worker is killed during their calls."""
+    client = cluster.client(timeout_s=WAIT_S)
+    victim = owner_of(client, LEDGER_KEY)
+    address = gateway_address(cluster, min(set(cluster.worker_ids) - {victim}))
+
+    def is_settled() -> bool:
+        unfinished = [task for state in ("running", "waiting") for task in client.tasks.list(state=state)]
+        is_busy = any(
+            task.name not in ("ring", "channels.phone.meter") and "directory" not in task.name for task in unfinished
+        )
+        return not is_busy and not client.quotas.usage().open_reservations
+
+    async with aiohttp.ClientSession(f"http://{address}") as http:
+        spenders = []
+        for index in range(4):
+            caller = Caller(providers.voice, f"+1555300000{index}", Network(http, address).post, timeout_s=WAIT_S)
+            spenders.append(Spender(index, cluster, caller, http=http))
+        await asyncio.gather(*(each.link() for each in spenders))
+        providers.voice.calls.clear()  # The strangers' allowance has paid for a part of them.
+
+        for number in range(ROUNDS):
+            await asyncio.gather(*(each.act() for each in spenders for _ in range(2)))
+            if number == 1:
+                streams = [await each.ask(30, stream=True) for each in spenders]
+                await streams[0].content.readuntil(b"and ")
+                cluster.kill(victim)
+                await asyncio.gather(*(each.read() for each in streams))
+        await asyncio.to_thread(wait_until, is_settled, "all work has ended")
+
+        async with await spenders[0].ask(450, stream=False) as refusal:
+            assert refusal.status == 429
+            assert (await refusal.json())["error"]["code"] == "insufficient_quota"
+        with pytest.raises(CoordinatorError, match="usage limit"):
+            client.tasks.handle(await spenders[0].submit("fan_out", pages=450)).result(WAIT_S)
+
+    charged_usd = {total.user: total.cost_usd or 0 for total in client.quotas.history("user")}
+    for each in spenders:
+        bill_usd = providers.bill_usd(each.user, each.caller.number) + MINUTE_USD  # With the call back.
+        _log.warning("BILL_SEED=%d %s: billed $%.2f, charged $%.2f", SEED, each.user, bill_usd, charged_usd[each.user])
+        assert 0.9 * bill_usd <= charged_usd[each.user] <= 1.6 * bill_usd
+        assert BUDGET_USD / 2 < bill_usd <= BUDGET_USD + OVERDRAFT_USD
+
+    assert {"sms", "phone"} <= set(clusterctl(cluster, "quota usage").split())
+    with running_dashboard(cluster) as dashboard:
+        visitor = Visitor(f"http://{dashboard}").sign_in(client.tokens.create("operator", role="operator"))
+        assert "sms" in visitor.get("/usage").text
+        assert "user0" in visitor.get("/quotas?by=usd").text
