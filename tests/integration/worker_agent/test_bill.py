@@ -119,8 +119,7 @@ class Spender:
             pass
 
     async def submit(self, name: str, **arguments: int) -> str:
-        body = {"name": name, "arguments": arguments}
-        async with self._http.post("/v1/tasks", json=body, headers=self._headers) as response:
+        async with self._http.post(f"/v1/tasks/{name}", json=arguments, headers=self._headers) as response:
             assert response.ok, await response.text()
             return str((await response.json())["id"])
 
@@ -159,10 +158,9 @@ async def test_users_are_charged_what_providers_bill(cluster: LocalCluster, prov
     address = gateway_address(cluster, min(set(cluster.worker_ids) - {victim}))
 
     def is_settled() -> bool:
-        unfinished = [task for state in ("running", "waiting") for task in client.tasks.list(state=state)]
-        is_busy = any(
-            task.name not in ("ring", "channels.phone.meter") and "directory" not in task.name for task in unfinished
-        )
+        unfinished = client.tasks.list(states=["running", "waiting"], limit=1_000).tasks
+        # The others only sleep, for a minute or longer.
+        is_busy = any(task.user.startswith("user") and task.name != "ring" for task in unfinished)
         return not is_busy and not client.quotas.usage().open_reservations
 
     async with aiohttp.ClientSession(f"http://{address}") as http:

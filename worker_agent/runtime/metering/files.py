@@ -103,4 +103,5 @@ def _estimate_document(encoded: str) -> FileTokens:
         return FileTokens(typical, WINDOW_TOKENS)
     # Tiny print can put a book on one page.
     by_text = size.pages * IMAGE.typical + _estimate_text(size.text_bytes).generous
-    return FileTokens(typical, max(size.pages * PAGE.generous, by_text))
+    by_size = size.read_bytes // 16  # For text that is encoded as numbers.
+    return FileTokens(typical, max(size.pages * PAGE.generous, by_text, by_size))

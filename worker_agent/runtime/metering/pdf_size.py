@@ -17,14 +17,15 @@ READ_BYTES_MAX = 4 << 20
 """Of objects and page contents, after inflating. A page of text has about 20 kB. Images and fonts are not read."""
 STREAMS_MAX = 5_000
 MATCHES_MAX = 20_000
-"""Of the patterns that need Python code for each match."""
+"""Of each pattern. No model reads a document with that many pages."""
 
 _STREAM_START = re.compile(rb"stream(?<!endstream)[ \t]*+(?:\r\n|\r|\n)")
 _ESCAPED_LETTER = re.compile(rb"#([4-7][0-9a-fA-F])")
 _PAGE = re.compile(rb"/Page(?![A-Za-z])")
 _COUNT = re.compile(rb"/Count\s++\+?0*+(\d{1,9})")
 _KIDS = re.compile(rb"/Kids\s*+\[([\dR\s]*+)")
-_TEXT = re.compile(rb"(?<=\()[^()]++(?=\))|(?<=<)[0-9a-fA-F]++(?=>)")
+_LAYOUT_BYTES = b"0123456789.- \r\n[]()<>"
+"""What a page has besides these is mostly its text. Finding each string would take a hundred times as long."""
 _NOT_TEXT = re.compile(rb"/Subtype\s*+/(?:Image|Type1C|CIDFontType0C|OpenType|XML)|/Length1|/XRef")
 _OTHER_ENCODING = re.compile(rb"/Predictor|/(?!Flate)\w{1,12}Decode|/Filter\s*+(?:\d|\[\s*+/\w++\s*+/)")
 
@@ -35,6 +36,7 @@ class PdfSize:
 
     pages: int = 0
     text_bytes: int = 0
+    read_bytes: int = 0
     is_complete: bool = True
     """False if there may be more, as in an encrypted or a very large file."""
 
@@ -84,7 +86,7 @@ class _Scan:
         elif not _NOT_TEXT.search(description):
             content = self._inflate(stream.content) or self._take(stream.content)
             if b"BT" in content:  # This operator begins a text.
-                self.size.text_bytes += len(content) - len(_TEXT.sub(b"", content))
+                self.size.text_bytes += len(content.translate(None, _LAYOUT_BYTES))
 
     def _add_object_stream(self, content: memoryview, description: bytes) -> None:
         """Read a stream that holds other objects, and so may hold pages."""
@@ -125,14 +127,22 @@ class _Scan:
 
     def finish(self) -> PdfSize:
         objects = b"\n".join(self._objects)
-        kid_lists = [each[1].split()[::3] for each in islice(_KIDS.finditer(objects), MATCHES_MAX)]  # Of "7 0 R".
-        largest_count = max(map(int, _COUNT.findall(objects)), default=0)
+        counts = [int(each[1]) for each in islice(_COUNT.finditer(objects), MATCHES_MAX)]
+        page_objects = list(islice(_PAGE.finditer(objects), MATCHES_MAX))
+        kid_count = 0
+        repeats_pages = False  # Each level of the tree could then multiply them.
+        for listed in _KIDS.finditer(objects):
+            kids = listed[1].split(maxsplit=3 * MATCHES_MAX)[::3]  # Each is like "7 0 R".
+            repeats_pages |= len(set(kids)) < len(kids)
+            kid_count += max(1, len(kids))
+            if kid_count >= MATCHES_MAX:
+                break
         # A page need not say that it is one. Bookmarks have a /Count too, and forms have /Kids, but pages need both.
-        pages_in_tree = min(largest_count, sum(map(len, kid_lists)))
-        self.size.pages = max(len(_PAGE.findall(objects)), pages_in_tree)
+        pages_in_tree = min(max(counts, default=0), kid_count)
+        self.size.pages = max(len(page_objects), pages_in_tree)
+        self.size.read_bytes = READ_BYTES_MAX - self.bytes_left
 
-        repeats_pages = any(len(set(kids)) < len(kids) for kids in kid_lists)  # Each level of the tree multiplies them.
-        is_cut_short = self.bytes_left <= 0 or not self._escapes_left or len(kid_lists) == MATCHES_MAX
+        is_cut_short = self.bytes_left <= 0 or not self._escapes_left or max(len(counts), kid_count) >= MATCHES_MAX
         if repeats_pages or is_cut_short or not self.size.pages:
             self.size.is_complete = False
         return self.size
