@@ -188,7 +188,8 @@ assert {each.__module__ for each in tasks.values()} == {"mine.chat", "mine.loops
 @full
 def test_each_channel_is_on_with_its_variables() -> None:
     variables = {"PUBLIC_URL": "https://a.example", "TELEGRAM_TOKEN": "1:a", "TELEGRAM_SECRET": "a" * 16}
-    variables |= dict.fromkeys(["TWILIO_NUMBER", "TWILIO_ACCOUNT_SID", "TWILIO_AUTH_TOKEN"], "a" * 32)
+    variables["TWILIO_NUMBER"] = "+15550000000"
+    variables |= dict.fromkeys(["TWILIO_ACCOUNT_SID", "TWILIO_AUTH_TOKEN"], "a" * 32)
     variables |= {"EMAIL_ADDRESS": "a@b", "EMAIL_PASSWORD": "a", "PIPER_VOICE": "a", "WINDOWS_USERS": "ann"}
     variables |= {"GOOGLE_CLIENT_ID": "a", "GOOGLE_CLIENT_SECRET": "a", "MCP_SERVERS": "notes=https://b.example/mcp"}
     program = "from worker_agent.examples.assistant import app; print(*app.submittable())"
