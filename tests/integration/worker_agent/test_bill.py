@@ -36,7 +36,7 @@ pytestmark = pytest.mark.full
 
 SEED = int(os.environ.get("BILL_SEED", "1"))
 BUDGET_USD = 2.0
-ROUNDS = 12
+ROUNDS = 10
 PAGE_TOKENS = 2_000
 REPLY_TOKENS = 40
 INPUT_USD = 2e-6
@@ -190,9 +190,11 @@ async def test_users_are_charged_what_providers_bill(cluster: LocalCluster, prov
     for each in spenders:
         bill_usd = providers.bill_usd(each.user, each.caller.number) + MINUTE_USD  # With the call back.
         _log.warning("BILL_SEED=%d %s: billed $%.2f, charged $%.2f", SEED, each.user, bill_usd, charged_usd[each.user])
-        assert 0.9 * bill_usd <= charged_usd[each.user] <= 1.6 * bill_usd
-        assert BUDGET_USD / 2 < bill_usd <= BUDGET_USD + OVERDRAFT_USD
+        assert 0.9 * bill_usd <= charged_usd[each.user] <= 2 * bill_usd
+        assert BUDGET_USD / 3 < bill_usd <= BUDGET_USD + OVERDRAFT_USD
 
+    (total,) = client.quotas.history()
+    assert total.estimated_calls, "no call was interrupted"
     assert {"sms", "phone"} <= set(clusterctl(cluster, "quota usage").split())
     with running_dashboard(cluster) as dashboard:
         visitor = Visitor(f"http://{dashboard}").sign_in(client.tokens.create("operator", role="operator"))

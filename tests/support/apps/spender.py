@@ -12,6 +12,9 @@ from tools.dev.telephone import ACCOUNT_SID, AUTH_TOKEN, NUMBER, PUBLIC_URL
 from worker_agent import App, Context
 from worker_agent.channels import Phone, Twilio
 
+MODEL = "openai:gpt-6.1-terra"
+"""Without the prefix, a server other than OpenAI would get only the text of a PDF."""
+
 app = App()
 account: dict[str, Any] = {"account_sid": ACCOUNT_SID, "auth_token": AUTH_TOKEN, "number": NUMBER, "url": PUBLIC_URL}
 phone = Phone(**account, api_url=os.environ["VOICE_API"])
@@ -27,7 +30,7 @@ def prompt(user: str, pages: int) -> list[dict[str, Any]]:
 
 @app.task(serial="thread", chat=True)
 async def read(ctx: Context, message: str) -> str:
-    return (await ctx.llm.chat(prompt(ctx.user, int(message)), stream=True)).text
+    return (await ctx.llm.chat(prompt(ctx.user, int(message)), model=MODEL, stream=True)).text
 
 
 @app.task

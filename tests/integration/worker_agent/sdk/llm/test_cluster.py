@@ -176,7 +176,7 @@ def test_cost_is_shown_exported_and_erased(cluster: LocalCluster, client: Cluste
 @pytest.mark.full
 def test_a_budget_in_money_refuses_dear_and_unpriced_calls(client: ClusterClient, provider: Provider) -> None:
     client.quotas.set("user", "eve", limits={"usd_per_day": 0.001})
-    wait_until(lambda: client.quotas.usage("eve").accounts[0].limits.get("usd_per_day"), "the limit applies")
+    wait_until(lambda: client.quotas.usage("eve").accounts[0].limits.get("usd_per_day") == 0.001, "the limit applies")
     provider.requests.clear()
     for model, message in (
         ("own", "usd_per_day of user 'eve' is 0.001, so 0.00"),
