@@ -96,8 +96,7 @@ def _recover_from_backup(
         f"{'would recover' if dry_run else 'recovered'} shard {shard} on {response.node_id} from backup {backup.id} "
         f"of cluster {header.cluster_name}, taken {local_time(header.taken_unix_ms)}; later writes are lost"
     )
-    text = "; ".join(filter(None, [text, backup.skipped_note]))
-    plain = to_plain(response) | {"backup_id": backup.id, "skipped_tasks": backup.skipped_tasks}
+    plain = to_plain(response) | {"backup_id": backup.id}
     session.show(plain, lambda: paragraph(text))
 
 

@@ -22,7 +22,7 @@ from coordinator.common.console.progress import Progress
 from coordinator.common.console.session import Command, Group, Session, pass_session
 from coordinator.common.console.structure import Plain, to_plain
 from coordinator.common.console.table import facts, paragraph
-from coordinator.common.model.errors import ConfigError, CoordinatorError, InvalidRequest
+from coordinator.common.model.errors import ConfigError, CoordinatorError
 from coordinator.common.model.extras import check_extra
 from coordinator.common.rpc.locator import StrPath
 from coordinator.core.machine.backup import (
@@ -51,7 +51,6 @@ def _summary(file: BackupFile) -> list[tuple[str, str]]:
         ("taken", f"{local_time(header.taken_unix_ms)} by {header.master_id}, version {header.software_version}"),
         ("contents", f"{len(state.nodes)} workers, {len(state.shards)} shards, {len(JOBS.of(state))} cron jobs"),
         ("user state", f"{file.users} users, {file.keys} keys" if file.sections else "not included"),
-        *([("tasks", file.skipped_note)] if file.skipped_note else []),
         *([("files", ", ".join(sorted(header.files)))] if header.files else []),
         ("encryption", "age" if file.identities else "none; the file is unencrypted (see `backup create --recipient`)"),
         ("file", f"{file.path}, {size(file.path.stat().st_size)}, verified"),
@@ -200,7 +199,6 @@ def _show(session: Session, result: BackupFile) -> None:
         "has_user_state": bool(result.sections),
         "users": result.users,
         "keys": result.keys,
-        "skipped_tasks": result.skipped_tasks,
     }
     plain["files"] = [*sorted(result.masters.header.files)]  # Only their names: they hold keys.
     session.show(to_plain(result.masters.header) | plain, lambda: facts(_summary(result)))
@@ -270,8 +268,6 @@ def restore(
         source = read_backup(file, progress.update, identity_path)
     if user_state:
         source.require_user_state()
-    elif source.skipped_note:
-        raise InvalidRequest(f"{file} is from an earlier version, whose workers' disks are unusable; add --user-state")
     options = RestoreOptions(user_state=user_state)
     cluster_id = cluster_id or restored_id(source.masters, make_nonce(time.time(), secrets.token_bytes()), options)
     check_restored_id(source.masters, cluster_id, options)
@@ -302,11 +298,10 @@ def _load(session: Session, file: Path, identity_path: Path | None) -> None:
     with Progress() as progress:
         source = read_backup(file, progress.update, identity_path)
         shards, keys = load_user_state(client, source, progress.update)
-    text = "; ".join(filter(None, [f"loaded {keys} keys into {shards} shards", source.skipped_note]))
-    lines = [paragraph(text)]
+    lines = [f"loaded {keys} keys into {shards} shards"]
     if client.status().settings.is_on_hold:
         lines += [HOLD_NOTE, _resume_step(session.config_path)]
-    session.show({"shards": shards, "keys": keys, "skipped_tasks": source.skipped_tasks}, lambda: join_lines(*lines))
+    session.show({"shards": shards, "keys": keys}, lambda: join_lines(*lines))
 
 
 @click.command(cls=Command)

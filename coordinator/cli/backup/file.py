@@ -27,7 +27,7 @@ from typing import BinaryIO
 from xxhash import xxh3_64_intdigest
 
 from coordinator.api.v1 import state_pb2
-from coordinator.cli.backup import encryption, old_tasks
+from coordinator.cli.backup import encryption
 from coordinator.cli.backup.encryption import Identity, Recipient
 from coordinator.common.model import HASH_SPACE, key_hash
 from coordinator.common.model.errors import CoordinatorError, CorruptData, InvalidRequest, OutcomeUnknown
@@ -75,18 +75,6 @@ class BackupFile:
     """Empty for a masters-only backup."""
     users: int = 0
     keys: int = 0
-    skipped_tasks: int = 0
-    """The unfinished tasks that it holds in a form that cannot be loaded."""
-
-    @property
-    def skipped_note(self) -> str:
-        """What a load leaves out, or ""."""
-        if not (self.masters.has_old_tasks and self.sections):
-            return ""
-        return (
-            f"the backup is from an earlier version, so a load skips its {self.skipped_tasks} unfinished "
-            f"task{'' if self.skipped_tasks == 1 else 's'}, its results and its dead letters"
-        )
 
     @property
     def id(self) -> str:
@@ -126,8 +114,7 @@ class UserReader:
                     self._frames = _FrameReader(self._opened.enter_context(_open(path, self._backup.identities)), path)
                 self._frames.skip_to(section)
                 for batch in self._frames.section():
-                    pages = [page for page in batch.users if lo <= key_hash(page.user) < hi]
-                    yield old_tasks.without_tasks(pages) if self._backup.masters.has_old_tasks else pages
+                    yield [page for page in batch.users if lo <= key_hash(page.user) < hi]
 
 
 class FullBackupWriter:
@@ -182,16 +169,15 @@ def _verify(path: Path, identities: Sequence[Identity], report: Report) -> Backu
         frames = _FrameReader(file, path, len(prefix))
         masters = decode_backup(frames.read(), str(path))
         sections: list[Section] = []
-        lo = users = keys = skipped = 0
+        lo = users = keys = 0
         while lo < HASH_SPACE:
-            offset, seed, before = frames.offset, frames.checksum, (users, keys, skipped)
+            offset, seed, before = frames.offset, frames.checksum, (users, keys)
             previous_user, hi = "", 0
             for batch in frames.section():
                 report(f"verifying {path.name}: {lo / HASH_SPACE:.0%}, {keys} keys")
                 for page in batch.users:
                     users += page.user != previous_user and not page.user.startswith(SYSTEM_PREFIX)
                     keys += len(page.items)
-                    skipped += old_tasks.count_unfinished(page)
                     previous_user = page.user
                 if batch.HasField("through_hash"):
                     hi = batch.through_hash + 1
@@ -199,10 +185,10 @@ def _verify(path: Path, identities: Sequence[Identity], report: Report) -> Backu
                 sections.append(Section(lo, hi, offset, seed))
                 lo = hi
             else:
-                users, keys, skipped = before
+                users, keys = before
         if file.read(1):
             raise CorruptData(f"{path}: unexpected data after the end of the backup; use another backup")
-    return BackupFile(path, masters, identities, tuple(sections), users, keys, skipped)
+    return BackupFile(path, masters, identities, tuple(sections), users, keys)
 
 
 def write_backup(

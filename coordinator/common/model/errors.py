@@ -357,9 +357,8 @@ class UpgradeRequired(CoordinatorError):
         """Return the error for a data directory of format 1."""
         return cls(
             f"{directory} was written by an earlier version, which stored tasks in a form that this one cannot read. "
-            "Your data is intact. Run the cluster with that version, let its tasks finish, and take a backup with "
-            "`clusterctl backup create FILE`. Then move all data directories away, and run this version's "
-            "`clusterctl restore FILE --all --user-state`"
+            "Your data is intact. Run the cluster with that version and save each user with `clusterctl users export`. "
+            "Then move all data directories away, and run this version's `clusterctl users import`"
         )
 
 

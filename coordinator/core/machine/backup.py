@@ -57,7 +57,6 @@ NONCE_DIGITS = 16
 _TIME_DIGITS = 8
 MAGIC = b"FCBKUP"
 _VERSION = 2
-"""Version 1 has the same form, but comes from a cluster that stored its tasks in other rows."""
 _HEADER = struct.Struct(">6sHIQI")
 _DIGEST_DIGITS = 16
 
@@ -70,8 +69,6 @@ class Backup:
     state: State
     digest: str
     """Truncated SHA-256 of the encoded form, in hex. It serves as the backup ID."""
-    has_old_tasks: bool = False
-    """Its version is 1."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,7 +106,9 @@ def decode_backup(data: bytes, name: str) -> Backup:
     if len(data) < _HEADER.size:
         raise CorruptData(f"{name}: truncated after {len(data)} bytes; use another backup")
     _, version, header_bytes, body_bytes, checksum = _HEADER.unpack_from(data)
-    if not 1 <= version <= _VERSION:
+    if version < _VERSION:
+        raise CorruptData(f"{name}: version {version} of the format is from before release 0.1; use a later backup")
+    if version > _VERSION:
         raise CorruptData(f"{name}: version {version} of the format, but {_VERSION} is supported; upgrade `clusterctl`")
     found, wanted = len(data) - _HEADER.size, header_bytes + body_bytes
     if found != wanted:
@@ -126,7 +125,7 @@ def decode_backup(data: bytes, name: str) -> Backup:
         raise CorruptData(f"{name}: {error}") from None
     if (header.index, header.cluster_id) != (state.index, state.cluster_id) or not state.cluster_id:
         raise CorruptData(f"{name}: the header does not match the state; use another backup")
-    return Backup(header, state, hashlib.sha256(data).hexdigest()[:_DIGEST_DIGITS], has_old_tasks=version == 1)
+    return Backup(header, state, hashlib.sha256(data).hexdigest()[:_DIGEST_DIGITS])
 
 
 def make_nonce(now_s: float, random_bytes: bytes) -> str:
