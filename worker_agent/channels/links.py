@@ -7,7 +7,7 @@ import secrets
 from dataclasses import dataclass
 
 from coordinator.common.model.errors import UserErased
-from coordinator.features.threads.model import PHONE_THREAD, channel_link_key, channel_task
+from coordinator.features.threads.model import PHONE_THREAD, channel_details_key, channel_link_key, channel_task
 from worker_agent.channels.common import now_ms, submit_detached
 from worker_agent.channels.directory import Directory, Entry
 from worker_agent.channels.provider import Linkable, unknown_errors_as_outages
@@ -50,7 +50,7 @@ class Links:
         self._provider = provider
         self._directory = directory
         self._link_key = channel_link_key(provider.name)
-        self.details_key = f"channels/details/{provider.name}"
+        self.details_key = channel_details_key(provider.name)
         """The state key of the `Incoming.details` of the user's latest message."""
 
     def new_code(self) -> str:
@@ -82,7 +82,7 @@ class Links:
         await self._release_address(ctx, link)
 
     async def reindex(self, ctx: Context) -> bool:
-        """Enter an imported link in the directory, and return whether the user is linked.
+        """Enter the user's link in the directory after an import, and return whether the user is linked.
 
         If another user has the address, as the original of a copy does, that user keeps it and this link is dropped.
         """

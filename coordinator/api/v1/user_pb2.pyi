@@ -29,23 +29,23 @@ class UserGeneration(_message.Message):
 
     NUMBER_FIELD_NUMBER: _builtins.int
     IS_ERASING_FIELD_NUMBER: _builtins.int
-    KEEPS_SECRETS_FIELD_NUMBER: _builtins.int
+    KEEPS_ACCESS_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """Writes and tasks of lower generations are refused. It is about the Unix time of the erasure in milliseconds."""
     is_erasing: _builtins.bool
     """Rows are still being deleted, so all other writes are refused."""
-    keeps_secrets: _builtins.bool
-    """Every request of the unfinished erasure has had `keeps_secrets`."""
+    keeps_access: _builtins.bool
+    """Every request of the unfinished erasure has had `keeps_access`."""
     def __init__(
         self,
         *,
         number: _builtins.int = ...,
         is_erasing: _builtins.bool = ...,
-        keeps_secrets: _builtins.bool = ...,
+        keeps_access: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_erasing", b"is_erasing", "keeps_secrets", b"keeps_secrets", "number", b"number"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_erasing", b"is_erasing", "keeps_access", b"keeps_access", "number", b"number"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -59,23 +59,25 @@ class EraseUserRequest(_message.Message):
 
     USER_FIELD_NUMBER: _builtins.int
     ABOVE_FIELD_NUMBER: _builtins.int
-    KEEPS_SECRETS_FIELD_NUMBER: _builtins.int
+    KEEPS_ACCESS_FIELD_NUMBER: _builtins.int
     user: _builtins.str
     """The user."""
     above: _builtins.int
     """At least the generation that the caller has read. A late copy of the request therefore erases nothing."""
-    keeps_secrets: _builtins.bool
-    """Leave the user's secrets, for an import. An erasure without this that is under way still deletes them."""
+    keeps_access: _builtins.bool
+    """Leave the user's secrets, connections, channel links and suspension, for an import. An erasure without this that
+    is under way still deletes them.
+    """
     def __init__(
         self,
         *,
         user: _builtins.str = ...,
         above: _builtins.int = ...,
-        keeps_secrets: _builtins.bool = ...,
+        keeps_access: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["above", b"above", "keeps_secrets", b"keeps_secrets", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["above", b"above", "keeps_access", b"keeps_access", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -26,7 +26,7 @@ from coordinator.common.console.progress import Progress
 from coordinator.common.console.session import Session, pass_session
 from coordinator.common.model.errors import CoordinatorError, RefusalReason, Refused
 from coordinator.common.model.keys import GENERATION_KEY, IMPORT_KEY, key_hash
-from coordinator.features.users.cli.commands import FILE, imported_text, users
+from coordinator.features.users.cli.commands import FILE, imported_text, replace_option, users, with_links_option
 from coordinator.features.users.client import UsersClient
 from coordinator.features.users.export import export_rows
 
@@ -76,7 +76,7 @@ def _export(backup: BackupFile, user: str, scratch: Path) -> Path:
         is_erasing = any(UserGeneration.FromString(each.value).is_erasing for each in rows.get(user, [GENERATION_KEY]))
         if is_erasing or rows.get(user, [IMPORT_KEY]):
             problem = f"user {user!r} was being erased or imported when {backup.path.name} was taken"
-            raise Refused(RefusalReason.PRECONDITION, f"{problem}; use another backup")
+            raise Refused(RefusalReason.PRECONDITION, f"{problem}; choose an earlier one with --name")
         try:
             asyncio.run(export_rows(rows, user, path))
         except Refused:
@@ -92,7 +92,8 @@ def _export(backup: BackupFile, user: str, scratch: Path) -> Path:
 @click.option("--name", default="", metavar="FILE", help="Use this backup in LOCATION instead of the newest.")
 @click.option("--ca", type=FILE, help="Your copy of the cluster's authority.crt. Refuses a forged scheduled backup.")
 @click.option("--to", "target", default="", metavar="USER", help="Create this user instead, and leave USER as it is.")
-@click.option("--replace", is_flag=True, help="Erase an existing user first, except for secrets.")
+@replace_option
+@with_links_option
 @pass_session
 def restore_user(
     session: Session,
@@ -103,11 +104,13 @@ def restore_user(
     ca: Path | None,
     target: str,
     replace: bool,
+    with_links: bool,
 ) -> None:
     """Import USER as they were in a backup, into the running cluster. No other user is changed.
 
-    LOCATION is a backup file, or the cluster's backup.url. As with `users import`, no tasks or secrets are restored,
-    and the schedules are paused. The backup is verified first. If the command is interrupted, repeat it.
+    LOCATION is a backup file, or the cluster's backup.url. As with `users import`, no tasks are restored, and the
+    schedules are paused. Channel links, the PIN, secrets, connections and a suspension stay as they are now. The backup
+    is verified first. If the command is interrupted, repeat it.
 
     While it runs, the user's data is unencrypted in a private directory in $TMPDIR.
 
@@ -126,7 +129,7 @@ def restore_user(
             )
             path = _export(backup, user, scratch)
             progress.update("importing the user")
-            contents = client.import_(target, path, replace=replace)
+            contents = client.import_(target, path, replace=replace, with_links=with_links)
     except (OSError, sqlite3.Error) as error:
         raise CoordinatorError(f"cannot restore user {user!r}: {error}; check the paths and $TMPDIR") from None
     source = f"from {backup.path.name}, taken {local_time(backup.masters.header.taken_unix_ms)}"

@@ -118,6 +118,11 @@ def channel_link_key(channel: str) -> str:
     return f"channels/links/{channel}"
 
 
+def channel_details_key(channel: str) -> str:
+    """Return the state key of what belongs to a link, such as the phone's PIN. With "", return their prefix."""
+    return f"channels/details/{channel}"
+
+
 def channel_task(channel: str, action: str) -> str:
     """Return the name of one of a channel's tasks. The channel's name is also the id of its threads."""
     return f"channels.{channel}.{action}"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,7 @@ from coordinator.api.v1.state_pb2 import DescribeUserRequest, ScanRequest
 from coordinator.api.v1.task_pb2 import ListTasksRequest
 from coordinator.api.v1.thread_pb2 import ThreadTotals
 from coordinator.api.v1.user_pb2 import ResumeUserRequest, SuspendUserRequest
-from coordinator.common.model.errors import CoordinatorError, InvalidRequest, RefusalReason, Refused
+from coordinator.common.model.errors import CoordinatorError, CorruptData, InvalidRequest, RefusalReason, Refused
 from coordinator.common.model.keys import IMPORT_KEY, SUSPENDED_KEY, SYSTEM_PREFIX, check_key
 from coordinator.common.rpc.blocking import blocking
 from coordinator.common.rpc.connection import BlockingNamespace, Namespace
@@ -27,9 +28,16 @@ from coordinator.features.secrets.client import AsyncSecretsClient
 from coordinator.features.tasks.client import open_router
 from coordinator.features.tasks.model import LIST_TASKS_MAX, state_name
 from coordinator.features.threads.model import TOTALS as THREAD_TOTALS
-from coordinator.features.users.erase import call_owner, erase, find_remains, read_generation, read_hidden
+from coordinator.features.users.erase import (
+    call_owner,
+    erase,
+    erase_for_import,
+    find_remains,
+    read_generation,
+    read_hidden,
+)
 from coordinator.features.users.export import export
-from coordinator.features.users.load import load, verify
+from coordinator.features.users.load import check_limits, load, verify
 from coordinator.features.users.model import Contents, UserSummary
 
 
@@ -51,7 +59,11 @@ class AsyncUsersClient(Namespace):
         _check_user(user)
         connection = self._connection
         generation = await read_generation(connection, user)
-        is_importing = await read_hidden(connection, user, IMPORT_KEY)
+        unfinished = ""
+        if generation.is_erasing:
+            unfinished = "import" if generation.keeps_access else "erase"
+        elif await read_hidden(connection, user, IMPORT_KEY):
+            unfinished = "import"
         about: Any = await connection.state_calls.call(DescribeUserRequest(user=user), self._masters.timeout_s)
         blobs = connection.shared(AsyncBlobsClient)
         schedules = await connection.shared(AsyncSchedulesClient).list(user=user)
@@ -75,7 +87,7 @@ class AsyncUsersClient(Namespace):
             has_more_tasks=page.is_truncated,
             usage=UsageTotal.of(await connection.shared(AsyncQuotasClient).history(user=user)),
             generation=generation.number,
-            unfinished="erase" if generation.is_erasing else "import" if is_importing else "",
+            unfinished=unfinished,
             is_suspended=bool(await read_hidden(connection, user, SUSPENDED_KEY)),
         )
 
@@ -114,34 +126,52 @@ class AsyncUsersClient(Namespace):
             raise Refused(RefusalReason.PRECONDITION, f"the import of user {user!r} is unfinished; repeat it first")
         return await export(self._connection, user, Path(path))
 
-    async def import_(self, user: str, path: StrPath, *, replace: bool = False) -> Contents:
+    async def import_(self, user: str, path: StrPath, *, replace: bool = False, with_links: bool = False) -> Contents:
         """Create a user from an export, with no tasks and with paused schedules. Repeat it if it fails.
 
-        A channel link is kept unless another user has its address. `links` in the result has the outcomes.
+        The user's channel links, PIN, secrets, connections and suspension stay as they are.
 
         Args:
             user: The user's id.
             path: A file that `export` wrote.
-            replace: Erase an existing user first, except for secrets. An unfinished import is always erased.
+            replace: Erase an existing user's data and tasks first. An unfinished import is always erased.
+            with_links: Also import the file's channel links and PIN, except where another user has the address.
+                `links` in the result has the outcomes.
 
         Raises:
             CorruptData: The file is cut off or corrupt. Nothing has changed.
-            Refused: The user exists. Nothing has changed.
+            Refused: The user exists, or the file exceeds this cluster's limits. Nothing has changed.
         """
         _check_user(user)
-        contents = await asyncio.to_thread(verify, Path(path))
+        connection = self._connection
+        file = await asyncio.to_thread(verify, Path(path))
+        with suppress(CorruptData):  # The limits come with the present sizes, whose rows may be what is to be replaced.
+            await check_limits(connection, user, file)
+        if await self._must_erase(user, may_replace=replace):
+            generation = await erase_for_import(connection, user)
+            state = "The user's earlier data is erased, and the new data is incomplete"
+        else:
+            generation = (await read_generation(connection, user)).number
+            state = "The user's data is incomplete"
+        try:
+            file.contents.links = await load(connection, file, user, generation=generation, with_links=with_links)
+        except CoordinatorError as error:
+            problem = f"the import of user {user!r} is unfinished ({error})"
+            raise CoordinatorError(f"{problem}. {state} until you repeat the command") from error
+        return file.contents
+
+    async def _must_erase(self, user: str, *, may_replace: bool) -> bool:
+        """Return whether an import has to erase a user first. Raises Refused if it may not."""
+        if may_replace:
+            # `show` needs other shards too, and fails at the corrupt row that this import may be meant to replace.
+            scan = ScanRequest(user=user, limit=1, keys_only=True, include_hidden=True)
+            page: Any = await self._connection.state_calls.call(scan, self._masters.timeout_s)
+            return bool(page.items)
         found = await self.show(user)
-        if found.has_data and not (replace or found.unfinished):
+        if found.has_data and not found.unfinished:
             message = f"user {user!r} already exists; use another id, or ask to replace the user"
             raise Refused(RefusalReason.ALREADY_EXISTS, message)
-        if found.has_data:
-            await erase(self._connection, user, keeps_secrets=True)
-        generation = await read_generation(self._connection, user)
-        try:
-            contents.links = await load(self._connection, Path(path), user, generation.number)
-        except CoordinatorError as error:
-            raise CoordinatorError(f"the import of user {user!r} is unfinished ({error}); repeat it") from error
-        return contents
+        return found.has_data
 
     async def erase(self, user: str) -> None:
         """Delete everything that the cluster holds for a user. It cannot be undone, and is safe to repeat.

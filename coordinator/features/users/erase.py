@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -12,6 +13,7 @@ from coordinator.api.v1.state_pb2 import ReadRequest
 from coordinator.api.v1.user_pb2_grpc import UserServiceStub
 from coordinator.common.model.errors import (
     CoordinatorError,
+    DefiniteError,
     ErasureIncomplete,
     Forbidden,
     InvalidRequest,
@@ -45,12 +47,18 @@ async def read_generation(connection: Connection, user: str) -> user_pb2.UserGen
     return user_pb2.UserGeneration.FromString(await read_hidden(connection, user, GENERATION_KEY))
 
 
-async def erase(connection: Connection, user: str, *, keeps_secrets: bool = False) -> None:
+async def erase(connection: Connection, user: str) -> None:
     """See `AsyncUsersClient.erase`."""
     above = (await read_generation(connection, user)).number
-    erased = await _erase_rows(
-        connection, user_pb2.EraseUserRequest(user=user, above=above, keeps_secrets=keeps_secrets)
-    )
+    try:
+        erased = await _erase_rows(connection, user_pb2.EraseUserRequest(user=user, above=above))
+    except (Forbidden, InvalidRequest):
+        raise
+    except CoordinatorError as error:
+        raise ErasureIncomplete(
+            f"the erasure of user {user!r} was interrupted ({error}); erase the user again, who may be unable to write "
+            "until then"
+        ) from None
     problems = {"the bucket": erased.bucket_problem} if erased.bucket_problem else {}
     await _note(problems, "the usage history", connection.shared(AsyncQuotasClient).erase_history(user))
     await _note(problems, "the channels' directory", delete_directory_entries(connection, user, erased.generation))
@@ -65,6 +73,32 @@ async def erase(connection: Connection, user: str, *, keeps_secrets: bool = Fals
         )
     if unrevoked:
         raise ErasureIncomplete(f"user {user!r} is erased, but {unrevoked}")
+
+
+async def erase_for_import(connection: Connection, user: str) -> int:
+    """Delete a user's data and tasks, but not their access or usage history. Return the new generation.
+
+    This needs only the user's shard. The generation voids whatever other workers have kept.
+    """
+    before = await read_generation(connection, user)
+    request = user_pb2.EraseUserRequest(user=user, above=before.number, keeps_access=True)
+    try:
+        return (await _erase_rows(connection, request)).generation
+    except (Forbidden, InvalidRequest):
+        raise
+    except CoordinatorError as error:
+        outcome = "The user's data may already be erased"
+        if isinstance(error, DefiniteError) and not before.is_erasing:
+            with suppress(CoordinatorError):
+                if await read_generation(connection, user) == before:
+                    outcome = "Nothing was changed"
+        raise CoordinatorError(f"cannot replace user {user!r} ({error}). {outcome}; repeat the command") from error
+
+
+async def erase_reachable_caches(connection: Connection, user: str, generation: int) -> None:
+    """Have the workers that answer drop what they have cached for a user."""
+    with suppress(CoordinatorError):
+        await _erase_caches(connection, user, generation, problems={})
 
 
 def _describe_unrevoked(problems: Mapping[str, str]) -> str:
@@ -84,17 +118,9 @@ async def _note(problems: dict[str, str], place: str, work: Awaitable[Any]) -> A
 async def _erase_rows(connection: Connection, request: user_pb2.EraseUserRequest) -> user_pb2.EraseUserResponse:
     user, response = request.user, user_pb2.EraseUserResponse()
     call, timeout_s = partial(_call, "EraseUser", request), max(connection.masters.timeout_s, CALL_S_MIN)
-    try:
-        while not response.generation:
-            # Merged, because only the first answer has the problems of revocation.
-            response.MergeFrom(await connection.state_calls.call_primary(key_hash(user), call, timeout_s))
-    except (Forbidden, InvalidRequest):
-        raise
-    except CoordinatorError as error:
-        raise ErasureIncomplete(
-            f"the erasure of user {user!r} was interrupted ({error}); erase the user again, who may be unable to write "
-            "until then"
-        ) from None
+    while not response.generation:
+        # Merged, because only the first answer has the problems of revocation.
+        response.MergeFrom(await connection.state_calls.call_primary(key_hash(user), call, timeout_s))
     return response
 
 

@@ -17,7 +17,7 @@ from coordinator.features.threads.model import channel_directory_users, channel_
 from coordinator.features.users.model import LinkOutcome
 
 
-async def reindex_links(connection: Connection, user: str) -> dict[str, LinkOutcome]:
+async def reindex_links(connection: Connection, user: str, *, is_suspended: bool) -> dict[str, LinkOutcome]:
     """Have each channel route the user's address to the user, or drop the link. Return the outcomes by channel."""
     prefix = channel_link_key("")
     timeout_s = connection.masters.timeout_s
@@ -25,11 +25,11 @@ async def reindex_links(connection: Connection, user: str) -> dict[str, LinkOutc
     outcomes: dict[str, LinkOutcome] = {}
     for link in links.items:
         channel = link.key.removeprefix(prefix)
-        outcomes[channel] = await _reindex(connection, user, channel)
+        outcomes[channel] = await _reindex(connection, user, channel, is_suspended=is_suspended)
     return outcomes
 
 
-async def _reindex(connection: Connection, user: str, channel: str) -> LinkOutcome:
+async def _reindex(connection: Connection, user: str, channel: str, *, is_suspended: bool) -> LinkOutcome:
     tasks = connection.shared(AsyncTasksClient)
     timeout_s = connection.masters.timeout_s
     name = channel_task(channel, "reindex")
@@ -41,6 +41,8 @@ async def _reindex(connection: Connection, user: str, channel: str) -> LinkOutco
         await connection.state_calls.call(request, timeout_s)
         return "no_channel"
     task = await tasks.submit(name, user=user)
+    if is_suspended:
+        return "pending"
     try:
         is_linked = await task.result(timeout_s)
     except TimedOut:  # The cluster is on hold, or no instance is free. The task is durable, and runs later.

@@ -5,26 +5,38 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from google.protobuf.json_format import ParseDict, ParseError
 
 from coordinator.api.v1.schedule_pb2 import ScheduleDefinition, ScheduleStatus
-from coordinator.api.v1.state_pb2 import LogChange, Mutation, WriteRequest
+from coordinator.api.v1.state_pb2 import DescribeUserRequest, LogChange, Mutation, WriteRequest
 from coordinator.api.v1.thread_pb2 import RewindsRow, ThreadPage, ThreadRow, ThreadTotals
-from coordinator.common.model.errors import InvalidRequest
-from coordinator.common.model.keys import IMPORT_KEY, SCHEDULE_PREFIX, SCHEDULE_STATUS_PREFIX, SYSTEM_PREFIX, check_key
+from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
+from coordinator.common.model.keys import (
+    IMPORT_KEY,
+    SCHEDULE_PREFIX,
+    SCHEDULE_STATUS_PREFIX,
+    SUSPENDED_KEY,
+    SYSTEM_PREFIX,
+    check_key,
+)
 from coordinator.common.model.logs import WRITE_ENTRIES_MAX, check_count
 from coordinator.common.rpc.connection import Connection
 from coordinator.common.rpc.masters import new_request_id
+from coordinator.features.blobs.client import AsyncBlobsClient
 from coordinator.features.blobs.reference import RESIDENT_PREFIX, WORKSPACE_KEY, Reference, name_key, parse_reference
 from coordinator.features.blobs.remote import RemoteBlobs
+from coordinator.features.blobs.transfer import sha256
 from coordinator.features.schedules.model import check_definition, check_name
 from coordinator.features.schedules.rate import check_rate, runs_per_minute
 from coordinator.features.schedules.status import timer_key
 from coordinator.features.threads import model as threads
 from coordinator.features.threads.spans import REWIND_TYPES, index_entry
+from coordinator.features.users.access import LINK_PREFIXES
+from coordinator.features.users.erase import erase_reachable_caches, read_hidden
 from coordinator.features.users.file import Record, corrupt, decode_data, read_records
 from coordinator.features.users.links import reindex_links
 from coordinator.features.users.model import Contents, LinkOutcome
@@ -48,18 +60,64 @@ _Step = list[Mutation] | _Part | _Finish
 """A write, a part to upload, or a blob to finish."""
 
 
-def verify(path: Path) -> Contents:
-    """Read a whole file, and return what it holds. Blocks. Raises CorruptData or InvalidRequest."""
+@dataclass
+class VerifiedFile:
+    """An export that has been read to its end. The sizes are lower bounds of what it needs."""
+
+    path: Path
+    contents: Contents = field(default_factory=Contents)
+    keys: set[str] = field(default_factory=set)
+    """Of its values and logs."""
+    state_bytes: int = 0
+    blob_bytes: int = 0
+
+
+def verify(path: Path) -> VerifiedFile:
+    """Read a whole file. Blocks. Raises CorruptData or InvalidRequest."""
+    file = VerifiedFile(path)
     rates: dict[str, float] = {}
-    for step in _steps(path, contents := Contents()):
-        if isinstance(step, list) and step[0].key.startswith(SCHEDULE_PREFIX):
+    parts: defaultdict[str, set[int]] = defaultdict(set)
+    chunk_bytes: dict[str, int] = {}  # By hash, because equal parts are stored once.
+    for step in _steps(path, file.contents):
+        if isinstance(step, _Part):
+            parts[step.blob_id].add(step.number)
+            chunk_bytes[sha256(step.data)] = len(step.data)
+        elif isinstance(step, _Finish):
+            if len(parts[step.reference.id]) != step.reference.parts:
+                raise corrupt(path, ValueError(f"blob {step.reference.id} is incomplete"))
+        elif step[0].key.startswith(SCHEDULE_PREFIX):
             rates[step[0].key] = runs_per_minute(step[0].put)
+        elif not step[0].key.startswith(SYSTEM_PREFIX):
+            for mutation in step:
+                if mutation.key not in file.keys:
+                    file.keys.add(mutation.key)
+                    file.state_bytes += len(mutation.key.encode())
+                file.state_bytes += len(mutation.put) + sum(map(len, mutation.log.values))
     check_rate({}, rates)
-    return contents
+    file.blob_bytes = sum(chunk_bytes.values())
+    return file
 
 
-async def load(connection: Connection, path: Path, user: str, generation: int) -> dict[str, LinkOutcome]:
-    """Write a verified file to a user who has no data, and return what became of the user's channel links.
+async def check_limits(connection: Connection, user: str, file: VerifiedFile) -> None:
+    """Raise Refused if a file is too large for one user of this cluster."""
+    limits: Any = await connection.state_calls.call(DescribeUserRequest(user=user), connection.masters.timeout_s)
+    _check_limit("state.user_keys_max", len(file.keys), limits.keys_max)
+    _check_limit("state.user_bytes_max", file.state_bytes, limits.bytes_max)
+    if file.blob_bytes:
+        usage = await connection.shared(AsyncBlobsClient).usage(user)
+        _check_limit("blobs.user_bytes_max", file.blob_bytes, usage.bytes_max)
+
+
+def _check_limit(option: str, needed: int, limit: int) -> None:
+    if needed > limit:
+        problem = f"{option} is {limit:,}, but the user's data needs {needed:,}"
+        raise Refused(RefusalReason.PRECONDITION, f"{problem}. Nothing was changed; raise the limit first")
+
+
+async def load(
+    connection: Connection, file: VerifiedFile, user: str, *, generation: int, with_links: bool
+) -> dict[str, LinkOutcome]:
+    """Write a file to a user who has no data, and return what became of the file's and the user's channel links.
 
     Raises:
         UserErased: The user was erased meanwhile.
@@ -77,8 +135,10 @@ async def load(connection: Connection, path: Path, user: str, generation: int) -
         if blob_id != open_id:
             await blobs.open_as(open_id := blob_id, generation=generation)
 
-    steps = _steps(path, Contents())
+    steps = _steps(file.path, Contents())
     await write(Mutation(key=IMPORT_KEY, put=b"unfinished", expected_version=0))  # Refuses a concurrent import.
+    if generation:  # This can be slow, so it comes after the write that marks the import as unfinished.
+        await erase_reachable_caches(connection, user, generation)
     while (step := await asyncio.to_thread(next, steps, None)) is not None:
         if isinstance(step, _Part):
             await open_blob(step.blob_id)
@@ -87,8 +147,16 @@ async def load(connection: Connection, path: Path, user: str, generation: int) -
             await open_blob(step.reference.id)
             await blobs.finish(*step)
         else:
-            await write(*step)
-    links = await reindex_links(connection, user)
+            wanted = [each for each in step if with_links or not each.key.startswith(LINK_PREFIXES)]
+            if wanted:
+                await write(*wanted)
+
+    is_suspended = bool(await read_hidden(connection, user, SUSPENDED_KEY))
+    links = await reindex_links(connection, user, is_suspended=is_suspended)
+    link_prefix = threads.channel_link_key("")
+    for key in sorted(file.keys):
+        if key.startswith(link_prefix):
+            links.setdefault(key.removeprefix(link_prefix), "skipped")
     await write(Mutation(key=IMPORT_KEY, delete=True))
     return links
 

@@ -8,9 +8,9 @@ from typing import Literal
 from coordinator.features.quotas.usage import UsageTotal
 from coordinator.features.users.file import Record
 
-LinkOutcome = Literal["linked", "pending", "taken", "no_channel"]
-"""What became of an imported channel link: it works, its task has yet to run, or it was dropped because another user
-has the address or the app lacks the channel."""
+LinkOutcome = Literal["linked", "pending", "taken", "no_channel", "skipped"]
+"""A channel link after an import: it works, its task has yet to run, it was dropped because another user has the
+address or the app lacks the channel, or it is only in the file and was not asked for."""
 
 
 @dataclass(frozen=True)

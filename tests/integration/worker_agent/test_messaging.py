@@ -150,7 +150,7 @@ def test_a_user_is_restored_from_a_backup_with_a_working_link(world: World, tmp_
 
     assert "has no data of user 'nobody'" in clusterctl("users", "restore", "nobody", backup, "--to", user, "--replace")
     assert "already exists" in clusterctl("users", "restore", user, backup)
-    assert "belongs to another user" in clusterctl("users", "restore", user, backup, "--to", copy)
+    assert "belongs to another user" in clusterctl("users", "restore", user, backup, "--to", copy, "--with-links")
     assert exported(copy) == original
     assert world.run("channels.telegram.address", copy) is None
     assert world.ask(chat, "still").text == "echo: still"
@@ -164,11 +164,31 @@ def test_a_user_is_restored_from_a_backup_with_a_working_link(world: World, tmp_
     world.settle()
     world.client.users.export(user, tmp_path / "moved")
     world.client.users.erase(user)
-    assert world.client.users.import_(copy, tmp_path / "moved", replace=True).links == {"telegram": "linked"}
+    moved = world.client.users.import_(copy, tmp_path / "moved", replace=True, with_links=True)
+    assert moved.links == {"telegram": "linked"}
     assert world.ask(chat, "moved").text == "echo: moved"
     assert world.said(copy) == ["before", "again", "moved"]
     assert not world.client.users.show(user).exists
     assert "no scheduled backups" in clusterctl("backup", "list")
+
+
+def test_an_import_leaves_access_as_it_is(world: World, tmp_path: Path) -> None:
+    """A stolen account gets neither the user nor a copy back. The new link and a suspension stay."""
+    users = world.client.users
+    user, stolen = world.linked()
+    world.settle()
+    users.export(user, tmp_path / "export")
+    _, chat = world.linked(user)
+    world.settle()
+    users.suspend(user)
+
+    assert users.import_(unique_name("copy"), tmp_path / "export").links == {"telegram": "skipped"}
+    assert users.import_(user, tmp_path / "export", replace=True).links == {"telegram": "pending"}
+    assert users.show(user).is_suspended
+    users.resume(user)
+    assert world.run("channels.telegram.reindex", user)  # It is serial, so the import's has ended too.
+    assert world.ask(stolen, "/start").text == NOT_LINKED
+    assert world.ask(chat, "mine").text == "echo: mine"
 
 
 def test_link_list_and_unlink_with_the_cli(world: World) -> None:

@@ -35,5 +35,5 @@ def refusal(request: WriteRequest, reader: Reader) -> CoordinatorError | None:
 
 def being_erased(user: str) -> Overloaded:
     """Return the error for a request that must wait for the end of an erasure."""
-    message = f"user {user[:100]!r} is being erased; if this lasts, finish it with `clusterctl users erase`"
+    message = f"user {user[:100]!r} is being erased or replaced; if this lasts, see `clusterctl users show`"
     return Overloaded(message, retry_after_s=0.2)

@@ -18,15 +18,16 @@ from coordinator.api.v1.blob_pb2 import BlobChunk
 from coordinator.api.v1.state_pb2 import Item, Mutation, ReadRequest, ScanRequest, WriteRequest
 from coordinator.api.v1.user_pb2 import UserGeneration
 from coordinator.common.model.errors import VersionConflict
-from coordinator.common.model.keys import GENERATION_KEY, SECRET_PREFIX
+from coordinator.common.model.keys import GENERATION_KEY
 from coordinator.features.blobs.layout import CHUNK, TRASH, USAGE
+from coordinator.features.users.access import ACCESS_PREFIXES
 
 STEP_ROWS = 250
 Send = Callable[[Any], Awaitable[Any]]
 """Makes a state request."""
 
 
-async def erase_step(send: Send, user: str, above: int, now_ms: int, *, keeps_secrets: bool = False) -> int:
+async def erase_step(send: Send, user: str, above: int, now_ms: int, *, keeps_access: bool = False) -> int:
     """Take one step towards an erasure with a generation over `above`. Return that generation, or 0 to be called again.
 
     Raises the errors of the state client.
@@ -35,13 +36,12 @@ async def erase_step(send: Send, user: str, above: int, now_ms: int, *, keeps_se
     old = UserGeneration.FromString(item.value)
     if old.number > above and not old.is_erasing:
         return old.number
-    keeps_secrets &= old.keeps_secrets or not old.is_erasing
-    deletions = (
-        await _deletions(send, user, (TRASH, SECRET_PREFIX) if keeps_secrets else (TRASH,)) if old.is_erasing else []
-    )
+    keeps_access &= old.keeps_access or not old.is_erasing
+    kept = (GENERATION_KEY, TRASH, *ACCESS_PREFIXES) if keeps_access else (GENERATION_KEY, TRASH)
+    deletions = await _deletions(send, user, kept) if old.is_erasing else []
     number = old.number if deletions else max(old.number + 1, above + 1, now_ms)
     new = UserGeneration(number=number, is_erasing=bool(deletions) or not old.is_erasing)
-    new.keeps_secrets = keeps_secrets and new.is_erasing
+    new.keeps_access = keeps_access and new.is_erasing
     row = Mutation(key=GENERATION_KEY, put=new.SerializeToString(), expected_version=item.version)
     with suppress(VersionConflict):
         await send(WriteRequest(user=user, mutations=[row, *deletions], include_hidden=True))
@@ -49,15 +49,21 @@ async def erase_step(send: Send, user: str, above: int, now_ms: int, *, keeps_se
 
 
 async def _deletions(send: Send, user: str, kept: tuple[str, ...]) -> list[Mutation]:
-    async def scan(prefix: str = "", from_key: str = "") -> list[Mutation]:
-        request = ScanRequest(user=user, prefix=prefix, from_key=from_key, limit=STEP_ROWS, include_hidden=True)
-        request.keys_only = prefix != CHUNK
-        found = []
-        for item in (await send(request)).items:
-            if item.key != GENERATION_KEY and not item.key.startswith(kept):
-                found.append(Mutation(key=item.key, delete=True))
-            if name := BlobChunk.FromString(item.value).object:
-                found.append(Mutation(key=TRASH + name, put=b"0"))
-        return found
+    """Return the next write's mutations; none if only rows with the `kept` prefixes are left."""
+    mutations = []
+    chunks = await send(ScanRequest(user=user, prefix=CHUNK, limit=STEP_ROWS, include_hidden=True))
+    for item in chunks.items:
+        mutations.append(Mutation(key=item.key, delete=True))
+        object_name = BlobChunk.FromString(item.value).object
+        if object_name:
+            mutations.append(Mutation(key=TRASH + object_name, put=b"0"))
 
-    return await scan(CHUNK) or await scan() or await scan(from_key=USAGE)  # The last scan starts after the trash.
+    request = ScanRequest(user=user, limit=STEP_ROWS, keys_only=True, include_hidden=True)
+    while not mutations:
+        page = await send(request)
+        mutations = [Mutation(key=item.key, delete=True) for item in page.items if not item.key.startswith(kept)]
+        if not page.next_key:
+            break
+        # The trash can have many pages, and USAGE is the first key after it.
+        request.from_key = USAGE if page.next_key.startswith(TRASH) else page.next_key
+    return mutations

@@ -70,9 +70,11 @@ class UserService(user_pb2_grpc.UserServiceServicer):
 
     async def EraseUser(self, request: user_pb2.EraseUserRequest, context: Context) -> user_pb2.EraseUserResponse:
         _check(request.user, request.above)
-        await self._owners.at(key_hash(request.user))
+        owner = await self._owners.at(key_hash(request.user))
+        if request.keeps_access:  # A filling disk accepts the erasure, but would refuse the import that follows it.
+            self._owners.check_space_for_import(owner)
         end_s = asyncio.get_running_loop().time() + WORK_S  # A slow service must not make the call time out.
-        problems = {} if request.keeps_secrets else await self._revoke_grants(request.user)
+        problems = {} if request.keeps_access else await self._revoke_grants(request.user)
         response = await self._erase(request, end_s)
         response.revocation_problems.update(problems)
         return response
@@ -88,13 +90,15 @@ class UserService(user_pb2_grpc.UserServiceServicer):
     async def _erase(self, request: user_pb2.EraseUserRequest, end_s: float) -> user_pb2.EraseUserResponse:
         user = request.user
         loop = asyncio.get_running_loop()
-        step = partial(erase_step, self._core.send, user, request.above, keeps_secrets=request.keeps_secrets)
+        step = partial(erase_step, self._core.send, user, request.above, keeps_access=request.keeps_access)
         while not (generation := await step(self._blobs.clock.wall_ms())):
             if loop.time() >= end_s:
                 return user_pb2.EraseUserResponse()
         if self._has_issuer:  # Its tokens count whole seconds, and one that is issued after the erasure must work.
             await asyncio.sleep(min(1, (generation + -generation % 1000 - self._blobs.clock.wall_ms()) / 1000))
         response = user_pb2.EraseUserResponse(generation=generation)
+        if request.keeps_access:  # The user has no data until the import goes on. The collector empties the trash.
+            return response
         async for page in self._blobs.pages(user, TRASH):
             # A row with a later time belongs to an upload that may still arrive. The collector deletes it then.
             for trash in (each for each in page if int(each.value) <= self._blobs.clock.wall_ms()):

@@ -253,8 +253,13 @@ class Owners:
         owner = self._owner_of(user)
         if owner is None or not owner.shard.is_loaded:  # An owner that is loading would miss the write.
             raise NotPrimary(f"shard {shard.shard_id} is still loading its tasks")
+        row = UserGeneration.FromString(generation)
+        corrupt = self.node.context.corrupt
+        if user in corrupt and row.is_erasing:
+            return  # The owner has nothing of this user in memory, and cannot read the rows until they are deleted.
+        corrupt.pop(user, None)
         self.driver.flush()
-        self.driver.apply(owner.erase, user, UserGeneration.FromString(generation))
+        self.driver.apply(owner.erase, user, row)
 
     def _owner_of(self, user: str) -> Owner | None:
         """Return a user's owner if it is here, even while it loads."""
@@ -292,6 +297,10 @@ class Owners:
         self._core.check_writable(shard)
         if adds_tasks:
             self._core.check_space(shard)
+
+    def check_space_for_import(self, owner: Owner) -> None:
+        """Raise Overloaded if the disks of an owner's shard refuse large writes."""
+        self._core.check_space(locate_primary(self._shards, owner.first_hash), is_large=True)
 
     async def confirmed(self) -> list[Owner]:
         """Return the loaded owners whose shards confirm in time that they have no other primary."""

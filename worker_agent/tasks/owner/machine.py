@@ -325,7 +325,8 @@ class Owner:
         home = self.homes.get(user)
         was_erasing = home.generation.is_erasing
         home.generation = generation
-        home.is_suspended = False
+        if generation.is_erasing and not generation.keeps_access:
+            home.is_suspended = False
         self.homes.forget_totals(home)
         if was_erasing:  # This is a later write of the same erasure.
             return

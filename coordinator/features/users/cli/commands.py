@@ -24,10 +24,13 @@ PURGE_WAIT_S = 15.0
 PURGE_POLL_S = 0.5
 LINK_TEXTS: dict[LinkOutcome, str] = {
     "linked": "linked",
-    "pending": "the link is restored by a task that has not run yet; see `clusterctl tasks list`",
+    "pending": "linked as soon as the user's tasks can run; see `clusterctl tasks list`",
     "taken": "not linked, because the address belongs to another user",
     "no_channel": "not linked, because the app has no such channel; add it, then link the user again",
+    "skipped": "not linked; link the user again, or use --with-links if the old address is still theirs",
 }
+replace_option = click.option("--replace", is_flag=True, help="Erase an existing user's data and tasks first.")
+with_links_option = click.option("--with-links", is_flag=True, help="Also bring back the old channel links and PIN.")
 
 
 def summary_text(found: UserSummary) -> str:
@@ -53,7 +56,8 @@ def summary_text(found: UserSummary) -> str:
     if found.is_suspended:
         rows.append(("suspended", "yes, until `clusterctl users resume`"))
     if found.unfinished:
-        rows.append(("unfinished", f"`clusterctl users {found.unfinished}` is running, or must be repeated"))
+        command = "`clusterctl users erase`" if found.unfinished == "erase" else "an import or a restore"
+        rows.append(("unfinished", f"{command} is running, or must be repeated"))
     return facts(rows)
 
 
@@ -120,7 +124,7 @@ def show_user(session: Session, user: str) -> None:
       clusterctl users show ann
     """
     found = session.client(UsersClient).show(user)
-    if found.generation and found.unfinished != "erase":
+    if found.generation and not found.unfinished:
         _show_with_remains(session, user, asdict(found), summary_text(found))
     else:
         session.show(asdict(found), lambda: summary_text(found))
@@ -174,19 +178,21 @@ def export_user(session: Session, user: str, file: Path) -> None:
 @users.command("import", short_help="Create USER from an export.")
 @click.argument("user")
 @click.argument("file", type=FILE)
-@click.option("--replace", is_flag=True, help="Erase an existing USER first, except for secrets.")
+@replace_option
+@with_links_option
 @pass_session
-def import_user(session: Session, user: str, file: Path, replace: bool) -> None:
+def import_user(session: Session, user: str, file: Path, replace: bool, with_links: bool) -> None:
     """Create USER from an export of any user. The copy has no tasks, and its schedules are paused.
 
-    A corrupt file changes nothing. If the import is interrupted, repeat it.
+    The channel links, PIN, secrets, connections and suspension of USER stay as they are. A corrupt file changes
+    nothing. If the import is interrupted, repeat it.
 
     \b
     Examples:
       clusterctl users import ann-copy ann.jsonl.gz
       clusterctl users import ann ann.jsonl.gz --replace
     """
-    contents = session.client(UsersClient).import_(user, file, replace=replace)
+    contents = session.client(UsersClient).import_(user, file, replace=replace, with_links=with_links)
     session.show(asdict(contents), lambda: imported_text(user, contents, is_replacement=replace))
 
 

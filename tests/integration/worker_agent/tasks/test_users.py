@@ -14,7 +14,7 @@ from click.testing import CliRunner
 from coordinator.api.v1.state_pb2 import ScanRequest
 from coordinator.cli.main import cli
 from coordinator.client import ClusterClient, CoordinatorError, CorruptData, ErasureIncomplete, Refused, TaskNotFound
-from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig, StateSettings
 from coordinator.common.model.keys import GENERATION_KEY
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.tasks.settings import PoolSettings
@@ -147,7 +147,18 @@ def test_a_copy_has_the_data_and_paused_schedules(cluster: LocalCluster, client:
 
     lines = gzip.decompress(path.read_bytes()).splitlines(keepends=True)
     cut.write_bytes(gzip.compress(b"".join(each for each in lines if json.loads(each)["type"] != "part")))
-    with pytest.raises(CoordinatorError, match="unfinished"):
+    with pytest.raises(CorruptData, match="is incomplete"):
+        client.users.import_("twin", cut, replace=True)
+    values = [
+        b'{"type": "value", "key": "%d", "value": ""}\n' % number for number in range(StateSettings().user_keys_max)
+    ]
+    cut.write_bytes(gzip.compress(b"".join([lines[0], *values, *lines[1:]]), 1))
+    with pytest.raises(Refused, match="user_keys_max"):
+        client.users.import_("twin", cut, replace=True)
+    assert client.users.show("twin").generation == 0
+
+    cut.write_bytes(gzip.compress(b"".join([lines[0], values[0], values[0], lines[-1]])))  # Only the shard refuses it.
+    with pytest.raises(CoordinatorError, match=r"unfinished.*earlier data is erased"):
         client.users.import_("twin", cut, replace=True)
     assert client.users.show("twin").unfinished == "import"
     client.users.import_("twin", path)

@@ -122,9 +122,10 @@ class Home:
                 self.totals.ParseFromString(item.value)
             else:
                 self.generation.ParseFromString(item.value)
-        if self.generation.is_erasing:  # The other two rows are about to be deleted.
-            self.is_suspended = False
+        if self.generation.is_erasing:  # Ignore the rows that are about to be deleted.
             self.totals.Clear()
+            if not self.generation.keeps_access:
+                self.is_suspended = False
 
     def task_id(self, token: str) -> str:
         """Return the id of the task that has a token here."""

@@ -9,7 +9,7 @@ from coordinator.api.v1.state_pb2 import LogChange, Mutation, WriteRequest
 from coordinator.api.v1.task_pb2 import TaskUpdate
 from coordinator.api.v1.user_pb2 import UserGeneration
 from coordinator.common.model.errors import Overloaded, UserErased
-from coordinator.common.model.keys import GENERATION_KEY, SECRET_PREFIX
+from coordinator.common.model.keys import GENERATION_KEY, SECRET_PREFIX, SUSPENDED_KEY
 from coordinator.features.blobs.layout import CHUNK, TRASH, USAGE
 from coordinator.features.schedules.model import define
 from tests.support.drivers.owner import DAY_S, Fleet
@@ -30,8 +30,8 @@ class Shard(Fleet):
     async def write(self, *mutations: Mutation, **fields: Any) -> None:
         await self.state.send(WriteRequest(user="ann", mutations=mutations, include_hidden=True, **fields))
 
-    async def step(self, *, keeps_secrets: bool = False) -> int:
-        generation = await erase_step(self.state.send, "ann", 0, self.clock.wall_ms(), keeps_secrets=keeps_secrets)
+    async def step(self, *, keeps_access: bool = False) -> int:
+        generation = await erase_step(self.state.send, "ann", 0, self.clock.wall_ms(), keeps_access=keeps_access)
         self.settle()
         return generation
 
@@ -72,12 +72,28 @@ async def test_secrets_stay_only_if_every_request_keeps_them(shard: Shard, first
     for number in range(STEP_ROWS + 1):
         await shard.write(Mutation(key=f"{CHUNK}{number}", put=BlobChunk(object=str(number)).SerializeToString()))
     await shard.write(Mutation(key=USAGE, put=b""))
-    await shard.step(keeps_secrets=first)
-    await shard.step(keeps_secrets=second)
-    while not await shard.step(keeps_secrets=True):
+    await shard.step(keeps_access=first)
+    await shard.step(keeps_access=second)
+    while not await shard.step(keeps_access=True):
         pass
     left = [key for key in shard.rows.keys("ann", 1000) if not key.startswith(TRASH)]
     assert len(left) == 1 + 100 * (first and second)
+
+
+@pytest.mark.parametrize("keeps_access", [False, True])
+@pytest.mark.parametrize("has_failover", [False, True])
+async def test_only_an_import_keeps_links_and_a_suspension(
+    shard: Shard, has_failover: bool, keeps_access: bool
+) -> None:
+    """The data is deleted even behind more than a page of kept rows."""
+    access = [SUSPENDED_KEY, "channels/details/phone", *(f"channels/links/{number}" for number in range(STEP_ROWS))]
+    await shard.write(*(Mutation(key=key, put=b"1") for key in [*access, "note"]))
+    await shard.step(keeps_access=keeps_access)
+    if has_failover:
+        shard.failover()
+    while not await shard.step(keeps_access=keeps_access):
+        assert shard.worker.owner.home("ann").is_suspended == keeps_access
+    assert set(shard.rows.keys("ann", 1000)) - {GENERATION_KEY} == (set(access) if keeps_access else set())
 
 
 @pytest.mark.parametrize("has_failover", [False, True])
