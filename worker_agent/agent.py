@@ -420,6 +420,7 @@ class WorkerAgent:
             lambda address: self._state.expect(address),
             self._accepted_cluster_id,
             slowdown=self._session.lateness.slowdown,
+            on_repaired=lambda shard: self._owners.on_repaired(shard),
         )
         self._replication = Replication(
             node.id,

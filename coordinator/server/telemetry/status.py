@@ -421,8 +421,8 @@ def _positions(copies: Iterable[types_pb2.ShardCopy]) -> str:
 def _corruption_problems(corrupt_copies: Sequence[CorruptCopy]) -> list[str]:
     found = [
         f"the last copy of shard {copy.shard_id}, on {copy.node_id}, is corrupt ({copy.corruption}); intact data "
-        "is still served; start a worker that previously held the shard, or overwrite or delete the key if one "
-        "is named"
+        "is still served; start a worker that previously held the shard, overwrite a named key, or use "
+        "`clusterctl users restore --replace` for a named user; an index or a log repairs itself"
         for copy in corrupt_copies[:NAMES_SHOWN]
     ]
     if len(corrupt_copies) > NAMES_SHOWN:

@@ -94,6 +94,8 @@ class ShardContext:
     on_serving: Callable[[HostedShard, bool], None]
     """Called synchronously and in order when a shard starts or stops serving."""
     idle: IdleShards
+    on_repaired: Callable[[HostedShard], None] = lambda shard: None
+    """Called when a last copy can read rows or index entries again that were corrupt."""
     slowdown: Callable[[], float] = lambda: 1
     """Returns the factor for this worker's timeouts."""
     is_crowded: bool = False

@@ -84,6 +84,7 @@ class Shards:
         restored_cluster_id: str = "",
         commits: CommitLoop | None = None,
         slowdown: Callable[[], float] = lambda: 1,
+        on_repaired: Callable[[HostedShard], None] = lambda shard: None,
     ) -> None:
         """Create a host with no shards.
 
@@ -136,6 +137,7 @@ class Shards:
             on_changed=self._on_changed,
             changed=self.changed,
             on_serving=on_serving,
+            on_repaired=on_repaired,
             idle=IdleShards(replica_settings, self._find_replica, self._advance, self._send),
             slowdown=slowdown,
         )

@@ -2,7 +2,11 @@
 
 If another copy exists, a corrupt replica is abandoned: it reports LOST, its files are not reused, and it is replaced
 from another worker. The last copy keeps serving its intact rows and reports the corruption to the leader, which shows
-it to operators. It is abandoned once another worker has a copy, or cleared after a full scrub round finds nothing.
+it to operators. It is abandoned once another worker has a copy.
+
+Until then, it repairs what can be derived from its rows: it rebuilds an index, and drops applied log records. A corrupt
+row must be overwritten or deleted, so its batch is read again every few seconds. The report ends after a whole pass
+during which nobody has found corruption.
 
 Scrubs, requests and copies can all find corruption. A last copy is fully verified before it is copied or split.
 Otherwise a receiver could replace a good older copy with it, or a split could lose half a shard to one bad page.
@@ -20,7 +24,8 @@ from typing import TypeVar
 from coordinator.api.v1 import session_pb2
 from coordinator.common.model import Monotonic
 from coordinator.common.model.errors import CorruptData
-from worker_agent.data.storage.files import ADVICE
+from worker_agent.data.storage.files import ADVICE, CorruptIndex
+from worker_agent.data.storage.interface import StoreFull
 from worker_agent.data.storage.queue import StoreQueue
 from worker_agent.data.storage.scan import SCRUB_BYTES, SCRUB_ROWS, is_past_rows
 from worker_agent.data.storage.store import ShardStore
@@ -30,6 +35,8 @@ VERIFICATION_ERROR_TTL_S = 5.0
 """How long a successful and a failed verification of a last copy remain valid."""
 FAILURES_MAX = 50
 RETRY_DELAY_S = 0.1
+RECHECK_S = 5.0
+"""How often a last copy reads a corrupt batch again."""
 
 Result = TypeVar("Result")
 
@@ -71,9 +78,11 @@ class StoreIntegrity:
         self,
         shard_id: int,
         scrub_stats: ScrubStats,
+        *,
         queue: Callable[[], StoreQueue | None],
         is_last_copy: Callable[[], bool],
         abandon: Callable[[CorruptData], None],
+        on_repaired: Callable[[], None],
     ) -> None:
         """Create a tracker. `queue` returns the store's queue while it is in use; `abandon` stops the replica."""
         self._shard_id = shard_id
@@ -81,6 +90,7 @@ class StoreIntegrity:
         self._queue = queue
         self._is_last_copy = is_last_copy
         self._abandon = abandon
+        self._on_repaired = on_repaired
         self.corruption = ""
         """Describes the known corruption of a last copy; empty if there is none."""
         self.is_abandoned = False
@@ -91,8 +101,10 @@ class StoreIntegrity:
         """When the latest verification expires."""
         self._verification: asyncio.Task[None] | None = None
         self._on_verified: list[Callable[[], None]] = []
-        self._found_this_round = False
-        """Corruption was found during this scrub round, possibly in rows that it had already checked."""
+        self._repair: asyncio.Task[None] | None = None
+        self._found_this_pass = False
+        """Corruption was found during the repair's current pass, possibly in rows that it had already checked."""
+        self._has_corrupt_index = False
 
     def report_corruption(self, error: CorruptData) -> bool:
         """Handle corruption. Returns True if the replica is abandoned, or False for a last copy."""
@@ -101,7 +113,11 @@ class StoreIntegrity:
             message = str(error).removesuffix(f"; {ADVICE}")  # The advice assumes another copy.
             if not self.corruption:
                 _log.error("shard %d: the last copy is corrupt and stays in service: %s", self._shard_id, message)
-            self.corruption, self._found_this_round = message, True
+            self.corruption = message
+            self._found_this_pass = True
+            self._has_corrupt_index |= isinstance(error, CorruptIndex)
+            if self._repair is None or self._repair.done():
+                self._repair = asyncio.create_task(self._repair_last_copy(), name=f"repair shard {self._shard_id}")
             return False
         if not self.is_abandoned:
             _log.error("shard %d is corrupt: %s", self._shard_id, error)
@@ -116,10 +132,45 @@ class StoreIntegrity:
 
     def reset(self) -> None:
         """Forget all findings and cancel a running verification, because the store is being replaced."""
+        self.stop_repair()
         if self._verification is not None:
             self._verification.cancel()
         self._verification, self._on_verified = None, []
         self.corruption, self.is_abandoned, self._verification_error, self._verified_until_s = "", False, "", 0.0
+
+    def stop_repair(self) -> None:
+        """Cancel the repair of a last copy, because its store is being closed."""
+        if self._repair is not None:
+            self._repair.cancel()
+            self._repair = None
+
+    async def _repair_last_copy(self) -> None:
+        while self._found_this_pass:
+            await asyncio.sleep(RECHECK_S)
+            self._found_this_pass = False
+            cursor = await self._pass_batch(b"")
+            while cursor:
+                cursor = await self._pass_batch(cursor)
+        _log.info("shard %d: no corruption remains", self._shard_id)
+        self.corruption = ""
+        self._scrub_stats.record_intact(self._shard_id)
+        self._on_repaired()
+
+    async def _pass_batch(self, cursor: bytes) -> bytes:
+        """Wait until a batch is intact, repairing what needs no operator. Return the next cursor."""
+        while True:
+            if self._has_corrupt_index:
+                _log.warning("shard %d: rebuilding its indexes", self._shard_id)
+                self._has_corrupt_index = False
+                if await self._query(lambda queue: queue.call(_rebuild_indexes)):
+                    self._on_repaired()  # Timers must not wait for a corrupt row elsewhere.
+            next_cursor = await self._check_batch(cursor)
+            if next_cursor is not None:
+                return next_cursor
+            is_in_log = bool(cursor) and is_past_rows(cursor)
+            if is_in_log:
+                await self._query(lambda queue: queue.call(ShardStore.drop_applied_log))
+            await asyncio.sleep(RECHECK_S)
 
     async def _query(self, query: Callable[[StoreQueue], Awaitable[Result]]) -> Result | None:
         """Run `query` on the store's queue. Returns None if the store is unavailable or corrupt."""
@@ -128,7 +179,7 @@ class StoreIntegrity:
             return None
         try:
             return await query(queue)
-        except OSError as error:
+        except (OSError, StoreFull) as error:
             _log.warning("shard %d cannot be read now: %s", self._shard_id, error)
         except CorruptData as error:
             if queue is self._queue():
@@ -206,14 +257,19 @@ class StoreIntegrity:
 
     async def scrub(self, cursor: bytes) -> bytes:
         """Check one batch and return the next cursor, which is empty at the end."""
-        self._found_this_round = self._found_this_round and bool(cursor)
+        return await self._check_batch(cursor) or b""
+
+    async def _check_batch(self, cursor: bytes) -> bytes | None:
+        """Return the cursor after a batch, or None if it is corrupt or cannot be read now."""
         checked = await self._query(lambda queue: queue.read(lambda store: store.scrub_batch(cursor)))
         if checked is None:
-            return b""
+            return None
         next_cursor, size = checked
         self._scrub_stats.bytes += size
-        if not next_cursor and self.corruption and not self._found_this_round:
-            _log.info("shard %d: scrub found no remaining corruption", self._shard_id)
-            self.corruption = ""
-            self._scrub_stats.record_intact(self._shard_id)
         return next_cursor
+
+
+def _rebuild_indexes(store: ShardStore) -> bool:
+    """Return True, because None stands for a call that was dropped or has failed."""
+    store.rebuild_indexes()
+    return True

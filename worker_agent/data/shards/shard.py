@@ -67,7 +67,12 @@ class LocalShard:
         self._record_time = RecordTime()
         self._waiting: dict[int, asyncio.Future[int]] = {}
         self.integrity = StoreIntegrity(
-            view.shard_id, context.scrub_stats, self.active_queue, self._is_last_copy, self._abandon
+            view.shard_id,
+            context.scrub_stats,
+            queue=self.active_queue,
+            is_last_copy=self._is_last_copy,
+            abandon=self._abandon,
+            on_repaired=lambda: context.on_repaired(self),
         )
         self._published: tuple[object, ...] = ()
         self._summary: object = None
@@ -145,6 +150,7 @@ class LocalShard:
     async def close(self, *, checkpoints: bool = True) -> None:
         """Stop the replica and close its store. Pending requests fail with OutcomeUnknown."""
         self._is_closed = True
+        self.integrity.stop_repair()
         self._replica = None
         self._publish_state()
         self._set_timer(None)

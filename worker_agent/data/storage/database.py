@@ -43,7 +43,7 @@ from google.protobuf.message import DecodeError
 from coordinator.common.model.keys import HASH_SPACE
 from coordinator.common.runtime.files import PRIVATE_FILE_MODE
 from worker_agent.data.storage.codec import size_proof, to_stored, user_hash
-from worker_agent.data.storage.files import corruption_error, sidecar_path
+from worker_agent.data.storage.files import CorruptIndex, corruption_error, sidecar_path
 from worker_agent.data.storage.interface import LogRecord, StoreFull
 from worker_agent.data.storage.key_index import INDEX_SCHEMA
 from worker_agent.data.storage.space import require_space
@@ -94,6 +94,8 @@ UNPURGED_SCHEMA = "CREATE TABLE IF NOT EXISTS unpurged(user BLOB PRIMARY KEY, se
 """The users who were erased since the file was last rewritten. An empty name stands for any user."""
 
 _SYNC_FAILED = {sqlite3.SQLITE_IOERR_FSYNC, sqlite3.SQLITE_IOERR_DIR_FSYNC}
+_CORRUPT_INDEX = 779
+"""SQLITE_CORRUPT_INDEX, which Python defines only with a recent SQLite."""
 _NO_SPACE = {errno.ENOSPC, errno.EDQUOT} if hasattr(errno, "EDQUOT") else {errno.ENOSPC}
 _NOT_CORRUPTION = {
     sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY, sqlite3.SQLITE_PERM,
@@ -225,6 +227,8 @@ def translate_sqlite_error(path: Path, error: sqlite3.Error) -> Exception:
             return SyncFailed(errno.EIO, f"fsync failed ({error}); the store will be reopened", str(path))
         case sqlite3.SQLITE_IOERR if _is_disk_full(path):
             return _store_full(path)
+        case sqlite3.SQLITE_CORRUPT if code == _CORRUPT_INDEX:
+            return CorruptIndex(f"{path}: an index does not match its table")
         case primary if primary in _NOT_CORRUPTION:
             return OSError(errno.EIO, f"{error} ({error.sqlite_errorname})", str(path))
     return corruption_error(path, f"{error} ({error.sqlite_errorname})")

@@ -33,6 +33,7 @@ from typing import BinaryIO, NamedTuple
 from zlib import crc32
 
 from coordinator.common.model.errors import CorruptData, DefiniteError
+from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.common.runtime.files import replace_file, sync_directory, sync_file, write_durably
 from coordinator.common.runtime.lock import lock_file
 
@@ -63,6 +64,17 @@ class StoreInUse(DefiniteError):
 def corruption_error(path: Path, problem: str) -> CorruptData:
     """Build the error for a corrupt store."""
     return CorruptData(f"{path}: {problem}; {ADVICE}")
+
+
+class CorruptIndex(CorruptData):
+    """An index does not match its table, from which it can be rebuilt."""
+
+
+def describe_row(user: bytes, key: bytes) -> str:
+    """Name a row for an operator, who cannot overwrite or delete a hidden key."""
+    if key.startswith(SYSTEM_PREFIX.encode()):
+        return f"an internal row of user {user!r}"
+    return f"key {key!r} of user {user!r}"
 
 
 def store_path(directory: Path, shard_id: int) -> Path:

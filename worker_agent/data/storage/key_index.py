@@ -7,7 +7,7 @@ SQLite writes it in the same transaction as the rows. So it is in no log record,
 of a split and restored shard derives its own. A store without it builds it when it is opened.
 
 An entry has no value and no checksum. Read the value with `Reader.get`, which verifies it. The scrub finds a row that
-the index lacks.
+the index lacks, and a last copy then rebuilds it.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from worker_agent.data.storage.codec import from_stored, request_digest, row_digest, size_digest, to_stored, user_hash
 from worker_agent.data.storage.database import connect_reader, execute_batched, read_meta, translate_errors
-from worker_agent.data.storage.files import corruption_error
+from worker_agent.data.storage.files import corruption_error, describe_row
 from worker_agent.data.storage.interface import StateItem, UserSize
 from worker_agent.data.storage.key_index import FROM_INDEX, IndexedKey, check_indexed
 
@@ -193,7 +193,7 @@ class StoreReader:
 
     def _check(self, user: bytes, key: bytes, version: int, value: bytes | None, digest: int) -> None:
         if row_digest(user, key, version, value) != from_stored(digest):
-            raise corruption_error(self._path, f"key {key!r} of user {user!r} does not match its checksum")
+            raise corruption_error(self._path, f"{describe_row(user, key)} does not match its checksum")
 
     def size(self, user: str, *, is_exact: bool = True) -> UserSize:
         """Return a user's key count and total size."""

@@ -22,7 +22,7 @@ from worker_agent.data.storage.codec import (
     user_hash,
 )
 from worker_agent.data.storage.database import read_meta
-from worker_agent.data.storage.files import corruption_error
+from worker_agent.data.storage.files import CorruptIndex, corruption_error, describe_row
 from worker_agent.data.storage.key_index import FROM_INDEX, INDEXED_PREFIXES
 from worker_agent.data.storage.log import log_records
 from worker_agent.data.storage.rows import UserTotals, sum_users
@@ -42,7 +42,7 @@ _ENTRIES_OF_USERS = (
     "SELECT hash, user, key, version, value, digest FROM entries WHERE (hash, user) > (?, ?) ORDER BY hash, user, key"
 )
 _USERS = "SELECT hash, user, keys, bytes, digest, proof FROM users WHERE (hash, user) > (?, ?) ORDER BY hash, user"
-_INDEX_ENTRY = f"SELECT 1 {FROM_INDEX} AND key = ? AND user = ?"
+_INDEX_ENTRY = f"SELECT 1 {FROM_INDEX} AND key = ? AND user = ? AND hash = ?"
 _INDEXED_PREFIXES = tuple(prefix.encode() for prefix in INDEXED_PREFIXES)
 
 
@@ -89,16 +89,17 @@ def _scrub_users(connection: sqlite3.Connection, path: Path, after_hash: int, af
             is_end = False
             break
         if row_digest(user, key, version, value) != from_stored(digest) or user_hash(user) != stored_hash:
-            raise corruption_error(path, f"key {key!r} of user {user!r} does not match its checksum")
+            raise corruption_error(path, f"{describe_row(user, key)} does not match its checksum")
         if (stored_hash, user, key) <= last_key:
-            raise corruption_error(path, f"key {key!r} of user {user!r} is out of order")
+            raise corruption_error(path, f"{describe_row(user, key)} is out of order")
         last_key, rows = (stored_hash, user, key), rows + 1
         checked += ROW_BYTES + len(user) + len(key) + (0 if value is None else len(value))
         size = totals.setdefault((stored_hash, user), UserTotals())
         if value is not None:
             size.change(1, len(key) + len(value), from_stored(digest))
-            if key.startswith(_INDEXED_PREFIXES) and not connection.execute(_INDEX_ENTRY, (key, user)).fetchone():
-                raise corruption_error(path, f"key {key!r} of user {user!r} is missing from the key index")
+            is_indexed = key.startswith(_INDEXED_PREFIXES)
+            if is_indexed and not connection.execute(_INDEX_ENTRY, (key, user, stored_hash)).fetchone():
+                raise CorruptIndex(f"{path}: a row of user {user!r} is missing from the key index")
     for stored_hash, user, keys, size_bytes, digest, checksum in connection.execute(_USERS, (after_hash, after_user)):
         if not is_end and (stored_hash, user) > last_key[:2]:
             break

@@ -498,6 +498,20 @@ class ShardStore:
         with self._writer.transaction(is_durable=True) as connection:
             write_meta(connection, self._meta)
 
+    # Repair
+
+    def rebuild_indexes(self) -> None:
+        """Derive all indexes from their tables again."""
+        with self._writer.transaction(is_durable=True) as connection:
+            connection.execute("REINDEX")
+
+    def drop_applied_log(self) -> None:
+        """Delete the applied log records. A replica that lacks them then gets a full copy."""
+        with self._writer.transaction(is_durable=True) as connection:
+            delete_through(connection, self._meta.applied)
+        self._first = self._meta.applied + 1
+        self._log_bytes = 0
+
     # Deleted data
 
     def shrink(self) -> bool:

@@ -154,6 +154,15 @@ class Owners:
                 self.driver.discard(self._owners[shard], f"shard {shard.shard_id} stopped serving")
             self._unapplied.pop(shard, None)
 
+    def on_repaired(self, shard: HostedShard) -> None:
+        """Replace a shard's owner, which may have missed timers or skipped users because of corruption."""
+        if shard in self._owners:
+            self.driver.discard(self._owners[shard], f"shard {shard.shard_id} was repaired")
+        corrupt = self.node.context.corrupt
+        for name in list(corrupt):
+            if shard.lo <= key_hash(name) < shard.hi:
+                del corrupt[name]
+
     async def _follow_lag(self) -> None:
         """Start fewer tasks while this worker lags. Their instances may be idle, but their writes all come here."""
         while await self.has_new_tasks.wait():

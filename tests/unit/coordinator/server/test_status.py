@@ -299,7 +299,8 @@ def test_quarantined_lost_and_uninitialized_shards_are_reported() -> None:
     corrupted = replace(ALL_WELL, corrupt_copies=[CorruptCopy(1, "w1", "key 'a' does not match its checksum")])
     assert problems(state, corrupted)[0] == (
         "the last copy of shard 1, on w1, is corrupt (key 'a' does not match its checksum); intact data is still "
-        "served; start a worker that previously held the shard, or overwrite or delete the key if one is named"
+        "served; start a worker that previously held the shard, overwrite a named key, or use "
+        "`clusterctl users restore --replace` for a named user; an index or a log repairs itself"
     )
     assert problems(state, lost) == [
         "shard 2 is lost: corrupt; surviving copies: none; first start any stopped worker that held it; if no worker "

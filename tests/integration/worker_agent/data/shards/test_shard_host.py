@@ -17,11 +17,14 @@ from coordinator.api.v1 import replication_pb2, session_pb2
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model import HASH_SPACE, Monotonic, SystemClock
 from coordinator.common.model.errors import CorruptData, OutcomeUnknown
+from coordinator.common.model.keys import TIMER_PREFIX
+from tests.integration.worker_agent.data.shards.test_scrub_repair import flip
 from tests.support.drivers.commit_loop import commit_loop
 from tests.support.waiting import WAIT_S
 from worker_agent.data.replication import core, follower
 from worker_agent.data.replication.idle import IdleShards
 from worker_agent.data.replication.interface import PeerConnected, PeerMessage, ReplicaRole, ReplicaSettings, ShardView
+from worker_agent.data.shards import integrity
 from worker_agent.data.shards import shard as shard_module
 from worker_agent.data.shards.context import CopyRate, ShardContext
 from worker_agent.data.shards.host import Shards
@@ -49,6 +52,7 @@ class RecordedShard:
     path: Path
     shard: LocalShard
     serving: list[bool] = field(default_factory=list)
+    repairs: list[int] = field(default_factory=list)
     reports: list[session_pb2.ReplicaReport] = field(default_factory=list)
     sent: list[replication_pb2.ShardMessage] = field(default_factory=list)
     recorded: asyncio.Event = field(default_factory=asyncio.Event)
@@ -126,6 +130,7 @@ async def hosting(tmp_path: Path) -> AsyncIterator[RecordedShard]:
             on_changed=lambda: made.changed.set(),
             changed=lambda: made.next_change(),
             on_serving=lambda shard, is_serving: made.serving.append(is_serving),
+            on_repaired=lambda shard: made.record(made.repairs, shard.shard_id),
             idle=IdleShards(ReplicaSettings(), lambda shard_id: None, lambda shard_id: None, lambda *message: None),
         )
         shard = LocalShard(ALONE, tmp_path / "1.sqlite", context, Monotonic(0.0))
@@ -244,30 +249,43 @@ async def test_a_corrupt_last_copy_stays_in_service(hosting: RecordedShard, capl
     assert (hosting.scrub_stats.found, hosting.scrub_stats.repaired) == (1, 0)
 
 
-async def test_overwriting_a_corrupt_row_repairs_the_copy(hosting: RecordedShard) -> None:
-    """A clean scrub round clears the report to the leader."""
+async def test_overwriting_a_corrupt_row_repairs_the_copy(
+    hosting: RecordedShard, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The report to the leader ends without another scrub round, even if the row's log record is corrupt too."""
+    monkeypatch.setattr(integrity, "RECHECK_S", 0.01)
     await hosting.put("a")
     hosting.flip()
+    with closing(sqlite3.connect(hosting.path)) as connection, connection:
+        assert connection.execute("UPDATE log SET crc = crc + 1").rowcount
     await hosting.scrub()
     assert await hosting.corruption_reported()
     assert hosting.scrub_stats.bytes == 0, "what is damaged does not count as checked"
     await hosting.put("a")
-    await hosting.scrub()
+    await hosting.until(lambda: bool(hosting.repairs))
     assert await hosting.corruption_reported() == ""
     assert (hosting.scrub_stats.found, hosting.scrub_stats.repaired) == (1, 1)
-    assert hosting.scrub_stats.bytes > len("annavalue")
+    await hosting.put("b")
 
 
-async def test_corruption_found_during_a_scrub_round_is_cleared_only_by_the_next(hosting: RecordedShard) -> None:
-    """The current round may already have passed the corrupt row."""
-    await hosting.put("a")
-    cursor = await hosting.shard.integrity.scrub(b"")
-    assert not hosting.shard.report_corruption(CorruptData("key 'a' does not match"))
-    while cursor:
-        cursor = await hosting.shard.integrity.scrub(cursor)
-    assert await hosting.corruption_reported()
+async def test_a_last_copy_takes_writes_again_after_one_has_met_a_corrupt_index(
+    hosting: RecordedShard, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """SQLite refuses to change a row whose index entry it cannot find."""
+    monkeypatch.setattr(integrity, "RECHECK_S", 0.01)
+    monkeypatch.setattr(core, "WRITE_PROBE_INTERVAL_S", 0.1)
+    key = f"{TIMER_PREFIX}1"
+    await hosting.put(key)
+    assert flip([hosting.path, hosting.path.with_suffix(".sqlite-wal")], f"{key}ann".encode())
+    await hosting.put(key)
     await hosting.scrub()
-    assert await hosting.corruption_reported() == ""
+    await hosting.until(lambda: bool(hosting.scrub_stats.repaired))
+    async with asyncio.timeout(WAIT_S):
+        while hosting.shard.problem:  # noqa: ASYNC110 - there is no event for this
+            await asyncio.sleep(0.01)
+    await hosting.put("b")
+    assert hosting.shard.reader is not None
+    assert [entry.user for entry in hosting.shard.reader.scan_index(TIMER_PREFIX, 9)] == ["ann"]
 
 
 async def test_a_corrupt_last_copy_is_abandoned_once_another_is_in_sync(hosting: RecordedShard) -> None:

@@ -78,3 +78,6 @@ def test_the_scrub_finds_a_row_that_the_index_lacks(path: Path) -> None:
     path.write_bytes(content.replace(entry, entry[:-1] + b"x"))
     with pytest.raises(CorruptData, match="missing from the key index"):
         timers_in(path)
+    with closing(ShardStore(path)) as store:
+        store.rebuild_indexes()
+    assert timers_in(path) == TIMERS
