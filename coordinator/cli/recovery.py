@@ -16,6 +16,7 @@ from coordinator.common.console.progress import Progress
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.console.structure import to_plain
 from coordinator.common.console.table import paragraph
+from coordinator.common.model.errors import Refused
 
 
 def describe_copy(copy: records.ShardCopy) -> str:
@@ -53,6 +54,7 @@ def recover(
 
     `clusterctl shards show` lists the surviving copies. Any copy that has newer writes than the one you choose is set
     aside, not deleted. Tasks go back in time with their users' state: later ones are lost, and steps may run again.
+    If --from-backup is interrupted, repeat the command.
 
     \b
     Examples:
@@ -86,9 +88,17 @@ def _recover_from_backup(
     with Progress() as progress:
         backup = read_backup(path, progress.update, identity_path)
         backup.require_user_state()
-        response = client.shards.recover(
-            shard, empty=True, backup_id=backup.id, dry_run=dry_run, accept_data_loss=accept_data_loss
-        )
+        try:
+            response = client.shards.recover(
+                shard, empty=True, backup_id=backup.id, dry_run=dry_run, accept_data_loss=accept_data_loss
+            )
+        except Refused:
+            # After an interrupted run of this command, the shard is no longer lost, but waits for the rest of the load.
+            shards = client.shards.list().shards
+            loading = next((each for each in shards if each.id == shard and each.restoring_from == backup.id), None)
+            if loading is None:
+                raise
+            response = records.RecoverShardResponse(node_id=loading.primary)
         if not dry_run:
             load_user_state(client, backup, progress.update, shard_id=shard)
     header = backup.masters.header
@@ -97,7 +107,7 @@ def _recover_from_backup(
         f"of cluster {header.cluster_name}, taken {local_time(header.taken_unix_ms)}; later writes are lost"
     )
     plain = to_plain(response) | {"backup_id": backup.id}
-    session.show(plain, lambda: paragraph(text))
+    session.show(plain, lambda: join_lines(paragraph(text), *backup.warnings))
 
 
 def _describe_recovery(shard: int, response: records.RecoverShardResponse, *, empty: bool, dry_run: bool) -> str:

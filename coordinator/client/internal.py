@@ -34,7 +34,7 @@ class AsyncInternalClient(Namespace):
         """
 
         async def start(link: WorkerLink, attempt_s: float) -> tuple[str, Any, state_pb2.ExportUsersResponse]:
-            stream = link.state.ExportUsers(state_pb2.ExportUsersRequest(from_hash=from_hash))
+            stream = link.state.ExportUsers(state_pb2.ExportUsersRequest(from_hash=from_hash, accepts_gaps=True))
             return link.address, stream, await _read_export(link.address, stream, attempt_s)
 
         timeout_s = self._masters.timeout_s

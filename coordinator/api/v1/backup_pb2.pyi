@@ -28,6 +28,8 @@ class ScheduledBackup(_message.Message):
     CLUSTER_FIELD_NUMBER: _builtins.int
     TAKEN_UNIX_MS_FIELD_NUMBER: _builtins.int
     IS_UNFINISHED_FIELD_NUMBER: _builtins.int
+    IS_PARTIAL_FIELD_NUMBER: _builtins.int
+    IS_BESIDE_DATA_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Its name."""
     cluster: _builtins.str
@@ -36,6 +38,10 @@ class ScheduledBackup(_message.Message):
     """When it was begun."""
     is_unfinished: _builtins.bool
     """It is still being taken, and may yet fail."""
+    is_partial: _builtins.bool
+    """It lacks data that was corrupt."""
+    is_beside_data: _builtins.bool
+    """It is on the file system of its master's data. Set only by a master with `backup.warn_if_missing`."""
     def __init__(
         self,
         *,
@@ -43,10 +49,12 @@ class ScheduledBackup(_message.Message):
         cluster: _builtins.str = ...,
         taken_unix_ms: _builtins.int = ...,
         is_unfinished: _builtins.bool = ...,
+        is_partial: _builtins.bool = ...,
+        is_beside_data: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "is_unfinished", b"is_unfinished", "name", b"name", "taken_unix_ms", b"taken_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "is_beside_data", b"is_beside_data", "is_partial", b"is_partial", "is_unfinished", b"is_unfinished", "name", b"name", "taken_unix_ms", b"taken_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -899,20 +899,50 @@ class ExportUsersRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     FROM_HASH_FIELD_NUMBER: _builtins.int
+    ACCEPTS_GAPS_FIELD_NUMBER: _builtins.int
     from_hash: _builtins.int
     """Lowest key hash to export."""
+    accepts_gaps: _builtins.bool
+    """The caller reads `gaps`. Otherwise the first one fails the export."""
     def __init__(
         self,
         *,
         from_hash: _builtins.int = ...,
+        accepts_gaps: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_hash", b"from_hash"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_gaps", b"accepts_gaps", "from_hash", b"from_hash"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ExportUsersRequest: _TypeAlias = ExportUsersRequest  # noqa: Y015
+
+@_typing.final
+class ExportGap(_message.Message):
+    """Data that an export lacks, because its only copy is corrupt."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    USER_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
+    """Empty if the list of users is corrupt, so that whole users are missing."""
+    key: _builtins.str
+    """Empty if the list of the user's keys is corrupt."""
+    def __init__(
+        self,
+        *,
+        user: _builtins.str = ...,
+        key: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExportGap: _TypeAlias = ExportGap  # noqa: Y015
 
 @_typing.final
 class ExportUsersResponse(_message.Message):
@@ -922,21 +952,27 @@ class ExportUsersResponse(_message.Message):
 
     USERS_FIELD_NUMBER: _builtins.int
     THROUGH_HASH_FIELD_NUMBER: _builtins.int
+    GAPS_FIELD_NUMBER: _builtins.int
     through_hash: _builtins.int
     """Set only in the last batch: the highest key hash that the export covers."""
     @_builtins.property
     def users(self) -> _containers.RepeatedCompositeFieldContainer[Global___UserItems]:
         """Users ordered by key hash."""
 
+    @_builtins.property
+    def gaps(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExportGap]:
+        """What was left out."""
+
     def __init__(
         self,
         *,
         users: _abc.Iterable[Global___UserItems] | None = ...,
         through_hash: _builtins.int | None = ...,
+        gaps: _abc.Iterable[Global___ExportGap] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_through_hash", b"_through_hash", "through_hash", b"through_hash"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_through_hash", b"_through_hash", "through_hash", b"through_hash", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_through_hash", b"_through_hash", "gaps", b"gaps", "through_hash", b"through_hash", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__through_hash: _TypeAlias = _typing.Literal["through_hash"]  # noqa: Y015
     _WhichOneofArgType__through_hash: _TypeAlias = _typing.Literal["_through_hash", b"_through_hash"]  # noqa: Y015

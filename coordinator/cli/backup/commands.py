@@ -11,6 +11,7 @@ import click
 from coordinator.cli.backup.create import back_up_cluster, back_up_directory
 from coordinator.cli.backup.encryption import parse_recipient
 from coordinator.cli.backup.file import BackupFile, read_backup
+from coordinator.cli.backup.gaps import describe_gaps, summarize_gaps
 from coordinator.cli.backup.load import load_user_state
 from coordinator.cli.backup.options import identity_option
 from coordinator.cli.backup.recover import recover
@@ -51,6 +52,7 @@ def _summary(file: BackupFile) -> list[tuple[str, str]]:
         ("taken", f"{local_time(header.taken_unix_ms)} by {header.master_id}, version {header.software_version}"),
         ("contents", f"{len(state.nodes)} workers, {len(state.shards)} shards, {len(JOBS.of(state))} cron jobs"),
         ("user state", f"{file.users} users, {file.keys} keys" if file.sections else "not included"),
+        *([("missing", summarize_gaps(file.gaps))] if file.gaps else []),
         *([("files", ", ".join(sorted(header.files)))] if header.files else []),
         ("encryption", "age" if file.identities else "none; the file is unencrypted (see `backup create --recipient`)"),
         ("file", f"{file.path}, {size(file.path.stat().st_size)}, verified"),
@@ -87,7 +89,8 @@ def create(session: Session, file: Path, keys: tuple[str, ...], masters_only: bo
 
     The cluster stays online. The backup contains every write acknowledged before it started, and each user's keys are
     from one point in time. It fails if a shard is unavailable. An existing FILE is replaced only after the new backup
-    has been verified. It includes all blobs, also those in a bucket.
+    has been verified. It includes all blobs, also those in a bucket. If some data is corrupt, the rest
+    is saved with ".partial" in its name, and the command fails.
 
     A backup holds users' data and secrets. With --recipient it is encrypted with age, and the private key of any one
     recipient can restore it.
@@ -109,6 +112,11 @@ def create(session: Session, file: Path, keys: tuple[str, ...], masters_only: bo
                 session.client(ClusterClient), file, recipients, masters_only=masters_only, report=progress.update
             )
     _show(session, result)
+    if result.gaps:
+        raise CoordinatorError(
+            f"the backup lacks data that is corrupt, so it was saved as {result.path} instead of {file}; "
+            "keep your last complete backup, and restore the named users from it"
+        )
 
 
 @backup.command()
@@ -166,7 +174,7 @@ def recover_here(
 
     LOCATION is the old cluster's backup.url, or one file from there. The result is a stopped cluster of one master and
     one worker, with the old one's data, settings, tokens and CA. Writes made after the backup are lost. It runs nothing
-    and sends nothing until `clusterctl resume`.
+    and sends nothing until `clusterctl resume`. If the command is interrupted, repeat it.
 
     \b
     Examples:
@@ -182,12 +190,19 @@ def recover_here(
     config, taken = directory / CONFIG_NAME, local_time(source.masters.header.taken_unix_ms)
     text = join_lines(
         f"restored {source.users} users from {source.path.name}, taken {taken}",
+        *source.warnings,
         *([] if ca else ["Without --ca, nothing shows who wrote this backup."]),
         f"next: clusterctl serve --dir {directory} --host ADDRESS --app MODULE:APP",
         HOLD_NOTE,
         _resume_step(config),
     )
-    session.show({"file": source.path.name, "users": source.users, "config": str(config)}, lambda: text)
+    plain: dict[str, Plain] = {
+        "file": source.path.name,
+        "users": source.users,
+        "config": str(config),
+        "missing": [*describe_gaps(source.gaps)],
+    }
+    session.show(plain, lambda: text)
 
 
 def _show(session: Session, result: BackupFile) -> None:
@@ -199,6 +214,7 @@ def _show(session: Session, result: BackupFile) -> None:
         "has_user_state": bool(result.sections),
         "users": result.users,
         "keys": result.keys,
+        "missing": [*describe_gaps(result.gaps)],
     }
     plain["files"] = [*sorted(result.masters.header.files)]  # Only their names: they hold keys.
     session.show(to_plain(result.masters.header) | plain, lambda: facts(_summary(result)))
@@ -298,7 +314,7 @@ def _load(session: Session, file: Path, identity_path: Path | None) -> None:
     with Progress() as progress:
         source = read_backup(file, progress.update, identity_path)
         shards, keys = load_user_state(client, source, progress.update)
-    lines = [f"loaded {keys} keys into {shards} shards"]
+    lines = [f"loaded {keys} keys into {shards} shards", *source.warnings]
     if client.status().settings.is_on_hold:
         lines += [HOLD_NOTE, _resume_step(session.config_path)]
     session.show({"shards": shards, "keys": keys}, lambda: join_lines(*lines))

@@ -10,6 +10,8 @@ Each checksum is the XXH3-64 of the payload, seeded with the previous checksum, 
 detected. Users are ordered by key hash. A frame with `through_hash` ends a section, which is the snapshot of one
 shard. A file is complete only if its sections cover the whole hash space, so truncation is detected at any offset.
 
+Each payload is compressed with Zstandard, except in version 1. A *partial* backup has frames with `gaps`.
+
 Either kind of file may be encrypted with age. An encrypted stream cannot seek, so a section whose export was
 interrupted stays in the file. It ends with a frame whose payload is one zero byte, and readers skip it.
 """
@@ -19,25 +21,31 @@ from __future__ import annotations
 import os
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import BinaryIO
 
+import psutil
 from xxhash import xxh3_64_intdigest
 
 from coordinator.api.v1 import state_pb2
 from coordinator.cli.backup import encryption
 from coordinator.cli.backup.encryption import Identity, Recipient
+from coordinator.cli.backup.gaps import summarize_gaps
 from coordinator.common.model import HASH_SPACE, key_hash
 from coordinator.common.model.errors import CoordinatorError, CorruptData, InvalidRequest, OutcomeUnknown
 from coordinator.common.model.keys import SYSTEM_PREFIX
+from coordinator.common.runtime.compression import zstd
 from coordinator.common.runtime.files import replace_file, sync_directory, sync_file, touch_private
 from coordinator.core.machine.backup import MAGIC as MASTERS_MAGIC
 from coordinator.core.machine.backup import Backup, decode_backup
+from coordinator.features.backups.location import PARTIAL_SUFFIX
 
 _MAGIC = b"FCFULL"
-_PREFIX = _MAGIC + struct.pack(">H", 1)
+_PREFIX = _MAGIC + struct.pack(">H", 2)
+_UNCOMPRESSED_PREFIX = _MAGIC + struct.pack(">H", 1)
 _FRAME = struct.Struct(">IIQ")
 _LENGTH_MASK = 0xFFFF_FFFF
 _ABANDONED = b"\0"
@@ -75,6 +83,14 @@ class BackupFile:
     """Empty for a masters-only backup."""
     users: int = 0
     keys: int = 0
+    is_compressed: bool = False
+    gaps: tuple[state_pb2.ExportGap, ...] = ()
+    """What it lacks, because the only copy was corrupt."""
+
+    @property
+    def warnings(self) -> list[str]:
+        """The lines that every restore of it must show."""
+        return [f"warning: the backup is partial, and lacks {summarize_gaps(self.gaps)}"] if self.gaps else []
 
     @property
     def id(self) -> str:
@@ -111,7 +127,8 @@ class UserReader:
             if section.lo < hi and lo < section.hi:
                 if self._frames is None or self._frames.offset > section.offset:
                     self.close()
-                    self._frames = _FrameReader(self._opened.enter_context(_open(path, self._backup.identities)), path)
+                    file = self._opened.enter_context(_open(path, self._backup.identities))
+                    self._frames = _FrameReader(file, path, is_compressed=self._backup.is_compressed)
                 self._frames.skip_to(section)
                 for batch in self._frames.section():
                     yield [page for page in batch.users if lo <= key_hash(page.user) < hi]
@@ -142,7 +159,8 @@ class FullBackupWriter:
             self._write(_ABANDONED)
             raise
 
-    def _write(self, payload: bytes) -> None:
+    def _write(self, content: bytes) -> None:
+        payload = zstd.compress(content)
         self._checksum = xxh3_64_intdigest(payload, self._checksum)
         self.size_bytes += _FRAME.size + len(payload)
         self._file.writelines((_FRAME.pack(len(payload), len(payload) ^ _LENGTH_MASK, self._checksum), payload))
@@ -164,16 +182,20 @@ def _verify(path: Path, identities: Sequence[Identity], report: Report) -> Backu
         if not prefix.startswith(_MAGIC):
             rest = file.read() if prefix.startswith(MASTERS_MAGIC) else b""
             return BackupFile(path, decode_backup(prefix + rest, str(path)), identities)
-        if not _PREFIX.startswith(prefix):
+        is_compressed = prefix != _UNCOMPRESSED_PREFIX
+        if is_compressed and not _PREFIX.startswith(prefix):
             raise CorruptData(f"{path}: unsupported backup format version; use a newer clusterctl")
-        frames = _FrameReader(file, path, len(prefix))
+        frames = _FrameReader(file, path, is_compressed=is_compressed, offset=len(prefix))
         masters = decode_backup(frames.read(), str(path))
         sections: list[Section] = []
+        gaps: list[state_pb2.ExportGap] = []
         lo = users = keys = 0
         while lo < HASH_SPACE:
             offset, seed, before = frames.offset, frames.checksum, (users, keys)
             previous_user, hi = "", 0
+            section_gaps: list[state_pb2.ExportGap] = []
             for batch in frames.section():
+                section_gaps += map(deepcopy, batch.gaps)  # The original would keep its whole batch in memory.
                 report(f"verifying {path.name}: {lo / HASH_SPACE:.0%}, {keys} keys")
                 for page in batch.users:
                     users += page.user != previous_user and not page.user.startswith(SYSTEM_PREFIX)
@@ -183,12 +205,22 @@ def _verify(path: Path, identities: Sequence[Identity], report: Report) -> Backu
                     hi = batch.through_hash + 1
             if hi:
                 sections.append(Section(lo, hi, offset, seed))
+                gaps += section_gaps
                 lo = hi
             else:
                 users, keys = before
         if file.read(1):
             raise CorruptData(f"{path}: unexpected data after the end of the backup; use another backup")
-    return BackupFile(path, masters, identities, tuple(sections), users, keys)
+    return BackupFile(
+        path,
+        masters,
+        identities,
+        sections=tuple(sections),
+        users=users,
+        keys=keys,
+        is_compressed=is_compressed,
+        gaps=tuple(gaps),
+    )
 
 
 def write_backup(
@@ -197,6 +229,7 @@ def write_backup(
     """Create a private backup file atomically: `write` fills a temporary file, which is synced, verified and renamed.
 
     With `recipients`, the file is encrypted to them, and to a key that exists only in memory and verifies the file.
+    A partial backup gets another name, so that it never replaces a complete one.
 
     Raises:
         CoordinatorError: The backup failed. An existing file at `path` is unchanged.
@@ -204,6 +237,7 @@ def write_backup(
     temporary = path.with_name(f".{path.name}.{os.getpid()}.tmp")
     recipient, identity = encryption.temporary_key()
     try:
+        _delete_leftovers(path)
         temporary.unlink(missing_ok=True)  # An existing file would keep its permissions.
         touch_private(temporary, exist_ok=False)
         with temporary.open("wb") as file:
@@ -212,6 +246,8 @@ def write_backup(
             file.flush()
             sync_file(file.fileno())
         backup = _verify(temporary, [identity] if recipients else (), report)
+        if backup.gaps:
+            path = path.with_stem(path.stem + PARTIAL_SUFFIX)
         replace_file(temporary, path)
         sync_directory(path.parent)
     except OSError as error:
@@ -219,6 +255,15 @@ def write_backup(
     finally:
         temporary.unlink(missing_ok=True)
     return replace(backup, path=path)
+
+
+def _delete_leftovers(path: Path) -> None:
+    """Delete the temporary files of the commands that were killed while they wrote to `path`."""
+    for leftover in path.parent.glob(".*.tmp"):
+        process_id = leftover.stem.removeprefix(f".{path.name}.")
+        if process_id.isdecimal() and not psutil.pid_exists(int(process_id)):
+            with suppress(OSError):  # It may belong to another account.
+                leftover.unlink()
 
 
 @contextmanager
@@ -240,6 +285,7 @@ def _open(path: Path, identities: Sequence[Identity]) -> Iterator[BinaryIO]:
 class _FrameReader:
     file: BinaryIO
     path: Path
+    is_compressed: bool
     offset: int = 0
     checksum: int = 0
 
@@ -256,7 +302,8 @@ class _FrameReader:
             payload = self._read_exactly(length)
             if xxh3_64_intdigest(payload, self.checksum) == checksum:
                 self.checksum = checksum
-                return payload
+                with suppress(zstd.ZstdError):
+                    return zstd.decompress(payload) if self.is_compressed else payload
         raise CorruptData(f"{self.path}: checksum mismatch at offset {offset}; use another backup")
 
     def section(self) -> Iterator[state_pb2.ExportUsersResponse]:

@@ -11,6 +11,7 @@ from contextlib import closing
 
 from coordinator.api import records
 from coordinator.cli.backup.file import BackupFile, Report, UserReader, ignore_progress
+from coordinator.cli.backup.gaps import without_broken_tasks
 from coordinator.client import ClusterClient
 from coordinator.common.model import HASH_SPACE
 from coordinator.common.model.errors import CoordinatorError, RefusalReason, Refused
@@ -43,7 +44,8 @@ def load_user_state(
     with closing(UserReader(backup)) as reader:
         for number, shard in enumerate(sorted(shards, key=lambda shard: shard.lo), 1):
             try:
-                for users in reader.batches(shard.lo, shard.hi or HASH_SPACE):
+                for batch in reader.batches(shard.lo, shard.hi or HASH_SPACE):
+                    users = without_broken_tasks(batch, backup.gaps)
                     report(f"loading user state: shard {number} of {len(shards)}, {keys} keys")
                     client.internal.import_users(shard, users, timeout_s=SHARD_WAIT_S)
                     keys += sum(len(page.items) for page in users)

@@ -9,8 +9,12 @@ from __future__ import annotations
 import secrets
 import tempfile
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
+
+import psutil
 
 from coordinator.cli.backup.choice import read_chosen
 from coordinator.cli.backup.file import BackupFile, Report
@@ -20,11 +24,13 @@ from coordinator.common.config.loader import CONFIG_NAME, parse, render
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest
-from coordinator.common.runtime.files import make_private_directory, remove_tree, write_durably
+from coordinator.common.runtime.files import make_private_directory, remove_tree, sync_directory, write_durably
+from coordinator.common.runtime.lock import lock_file
 from coordinator.core.machine.backup import RestoreOptions, make_nonce, restored_id, restored_state, restored_term
 from coordinator.core.raft.storage.restore import IGNORED_NAMES, require_empty, restore_data_directory
-from coordinator.dev.local_cluster import LocalCluster, make_config
-from coordinator.dev.machine import Machine
+from coordinator.dev.daemons import STOP_TIMEOUT_S, running_with
+from coordinator.dev.local_cluster import LocalCluster, make_config, wait_until
+from coordinator.dev.machine import RECOVERING_NAME, Machine
 from coordinator.features.deployments.environment import read_llm
 from coordinator.features.deployments.machine import current_release, history_of
 
@@ -35,22 +41,57 @@ def recover(
     url: str, name: str, identity_path: Path | None, ca_path: Path | None, directory: Path, report: Report
 ) -> BackupFile:
     """Restore a file, or the named or newest backup in a directory or bucket. A failure leaves `directory` empty."""
-    require_empty(directory)
-    (machine := Machine(directory, "1")).create()
-    try:
-        with tempfile.TemporaryDirectory(dir=directory) as scratch:
-            backup = read_chosen(
-                url, name, scratch=Path(scratch), identity_path=identity_path, ca_path=ca_path, report=report
-            )
-            config = _write_master(backup, machine)
-            _load(backup, config, directory, report)
+    with _claiming(directory), tempfile.TemporaryDirectory(dir=directory) as scratch:
+        machine = Machine(directory, "1")
+        machine.create()
+        backup = read_chosen(
+            url, name, scratch=Path(scratch), identity_path=identity_path, ca_path=ca_path, report=report
+        )
+        config = _write_master(backup, machine)
+        _load(backup, config, directory, report)
         write_durably(machine.config_path, render(config, all_secrets=True).encode())
-    except BaseException:
-        for path in list(directory.iterdir()):
-            if path.name not in IGNORED_NAMES:
-                remove_tree(path) if path.is_dir() else path.unlink()
-        raise
     return backup
+
+
+@contextmanager
+def _claiming(directory: Path) -> Iterator[None]:
+    """Mark a directory as unfinished during a block. It must be empty, or have the mark of a run that was killed."""
+    marker = directory / RECOVERING_NAME
+    if not marker.exists():
+        require_empty(directory)
+    make_private_directory(directory)
+    with marker.open("ab") as file:
+        try:
+            lock_file(file)
+        except BlockingIOError:
+            raise InvalidRequest(f"another command is restoring into {directory}; wait for it, or stop it") from None
+        sync_directory(directory)
+        _clear(directory)
+        try:
+            yield
+        except BaseException:
+            _clear(directory)
+            file.close()  # Windows cannot delete an open file.
+            marker.unlink()
+            raise
+    marker.unlink()
+    sync_directory(directory)
+
+
+def _clear(directory: Path) -> None:
+    """Remove the daemons and the files of an unfinished run."""
+    config_path = directory / CONFIG_NAME
+    for process_id, _ in running_with(config_path):
+        with suppress(psutil.NoSuchProcess):
+            psutil.Process(process_id).kill()
+    wait_until(lambda: not any(running_with(config_path)), STOP_TIMEOUT_S, "the daemons of an earlier run have ended")
+    for path in list(directory.iterdir()):
+        if path.name in (*IGNORED_NAMES, RECOVERING_NAME):
+            continue
+        if path.is_dir():
+            remove_tree(path)
+        else:
+            path.unlink()
 
 
 def _write_master(backup: BackupFile, machine: Machine) -> ClusterConfig:

@@ -18,7 +18,7 @@ from coordinator.common.runtime.files import remove_tree
 from coordinator.common.runtime.space import measure_space
 from coordinator.common.tls.certificates import Identity, Role, issue
 from coordinator.common.tls.credentials import PLAINTEXT, client_credentials
-from coordinator.features.backups.location import Location
+from coordinator.features.backups.location import Location, expired_backups
 
 CERTIFICATE_DAYS = 2
 
@@ -30,9 +30,8 @@ def take_backup(config_text: bytes, master_id: str, cluster: str, name: str) -> 
     files = {path.name: path.read_bytes() for path in Path(config.security.directory).glob("authority*")}
     remove_tree(scratch := Path(config.data_directory, master_id, "backup"))
     directory = location.directory or scratch
-    if not directory.parent.is_dir():  # Creating it could put the backups on the very disk that they are to replace.
-        raise CoordinatorError(f"the parent of {directory} does not exist; mount or create it, or change backup.url")
-    directory.mkdir(exist_ok=True)
+    location.require_present()
+    scratch.mkdir(exist_ok=True)
     for leftover in directory.glob(f".{cluster}-*.tmp"):
         leftover.unlink()
 
@@ -48,13 +47,14 @@ def take_backup(config_text: bytes, master_id: str, cluster: str, name: str) -> 
             issue(Path(config.security.directory), identity, datetime.now(UTC), CERTIFICATE_DAYS, to=scratch)
         with ClusterClient(masters, credentials=client_credentials(config, directory=scratch)) as client:
             files[CONFIG_NAME] = config_text
-            back_up_cluster(client, directory / name, recipients, files=files, report=check_space)
+            written = back_up_cluster(client, directory / name, recipients, files=files, report=check_space)
         if location.directory is None:
-            location.upload(directory / name)
+            location.upload(written.path)
     finally:
         remove_tree(scratch)
-    others = [backup for backup in location.backups() if backup.cluster == cluster and backup.name != name]
-    for backup in others[::-1][config.backup.keep - 1 :]:
+    own = [backup for backup in location.backups() if backup.cluster == cluster]
+    own.sort(key=lambda backup: backup.name == written.path.name)  # The new one is last, whatever the clock has done.
+    for backup in expired_backups(own, config.backup.keep):
         location.delete(backup.name)
 
 

@@ -19,6 +19,7 @@ from coordinator.api.v1.state_pb2 import Item, UserItems
 from coordinator.api.v1.user_pb2 import UserGeneration
 from coordinator.cli.backup.choice import read_chosen
 from coordinator.cli.backup.file import BackupFile, UserReader
+from coordinator.cli.backup.gaps import summarize_gaps
 from coordinator.cli.backup.options import identity_option
 from coordinator.common.console.formatting import local_time
 from coordinator.common.console.output import join_lines
@@ -127,11 +128,17 @@ def restore_user(
             backup = read_chosen(
                 location, name, scratch=scratch, identity_path=identity_path, ca_path=ca, report=progress.update
             )
+            missing = summarize_gaps([gap for gap in backup.gaps if gap.user == user])
+            if missing and replace:
+                advice = "use a complete backup (see `clusterctl backup list` and --name), or restore --to a new user"
+                raise Refused(RefusalReason.PRECONDITION, f"{backup.path.name} lacks {missing}; {advice}")
             path = _export(backup, user, scratch)
             progress.update("importing the user")
             contents = client.import_(target, path, replace=replace, with_links=with_links)
     except (OSError, sqlite3.Error) as error:
         raise CoordinatorError(f"cannot restore user {user!r}: {error}; check the paths and $TMPDIR") from None
     source = f"from {backup.path.name}, taken {local_time(backup.masters.header.taken_unix_ms)}"
-    plain = asdict(contents) | {"file": backup.path.name}
+    if missing:
+        source += f", which lacks {missing}"
+    plain = asdict(contents) | {"file": backup.path.name, "missing": missing}
     session.show(plain, lambda: join_lines(source, imported_text(target, contents, is_replacement=replace)))

@@ -7,6 +7,7 @@ import logging
 import sys
 from asyncio.subprocess import PIPE
 from contextlib import suppress
+from pathlib import Path
 
 from coordinator.api.v1.backup_pb2 import (
     BackupDestination,
@@ -63,11 +64,23 @@ class OwnDestination:
             return []
         running = self._running
         try:
-            stored = await asyncio.to_thread(lambda: Location(self._url).backups(self._master.config.name))
+            stored = await asyncio.to_thread(self._list_stored)
         except CoordinatorError as error:
             raise Refused(RefusalReason.PRECONDITION, str(error)) from None
         if running and all(each.name != running.name for each in stored):
             return [*stored, running]
+        return stored
+
+    def _list_stored(self) -> list[ScheduledBackup]:
+        config = self._master.config
+        location = Location(self._url)
+        location.require_present()
+        stored = location.backups(config.name)
+        if config.backup.warn_if_missing and location.shares_disk_with(
+            Path(config.data_directory, self._master.self_id)
+        ):
+            for backup in stored:
+                backup.is_beside_data = True
         return stored
 
     async def take(self) -> ScheduledBackup:
@@ -90,9 +103,13 @@ class OwnDestination:
             raise Refused(RefusalReason.PRECONDITION, f"cannot start its process: {error}") from None
         finally:
             self._running = None
-        backup.is_unfinished = False
-        _log.info("took the backup %s", backup.name)
-        return backup
+        # Only the stored file's name tells whether it is partial.
+        for stored in await self.backups():
+            if stored.name.startswith(Path(backup.name).stem):
+                stored.taken_unix_ms = backup.taken_unix_ms  # A name has only whole seconds.
+                _log.info("took the backup %s", stored.name)
+                return stored
+        raise Refused(RefusalReason.PRECONDITION, f"{backup.name} was written, but is not listed; check backup.url")
 
     async def _run_writer(self, config: ClusterConfig, backup: ScheduledBackup) -> None:
         text = await asyncio.to_thread(render, config, all_secrets=True)

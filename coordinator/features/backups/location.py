@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
@@ -20,8 +20,10 @@ from coordinator.features.blobs.bucket import describe_failure, open_bucket
 TIMEOUT_S = 120.0
 """For one request, which carries at most PART_BYTES."""
 PART_BYTES = 16 << 20
+PARTIAL_SUFFIX = ".partial"
+"""Comes before the extension of a backup that lacks corrupt data."""
 _TIME_FORMAT = "%Y%m%dT%H%M%SZ"
-_NAME = re.compile(r"(?P<cluster>[^.].*)-(?P<time>\d{8}T\d{6}Z)\.backup")
+_NAME = re.compile(r"(?P<cluster>[^.].*)-(?P<time>\d{8}T\d{6}Z)(?P<partial>\.partial)?\.backup")
 
 
 def new_backup(cluster: str, now_ms: int) -> ScheduledBackup:
@@ -38,6 +40,12 @@ def is_postdated(backup: ScheduledBackup) -> bool:
 def oldest_first(backups: Iterable[ScheduledBackup]) -> list[ScheduledBackup]:
     """Sort backups by age. Those dated in the future count as the oldest."""
     return sorted(backups, key=lambda backup: (not is_postdated(backup), backup.taken_unix_ms))
+
+
+def expired_backups(backups: Sequence[ScheduledBackup], keep: int) -> list[ScheduledBackup]:
+    """Return the backups to delete, given all of one cluster, oldest first. The newest complete one always stays."""
+    newest_complete = next((each for each in reversed(backups) if not each.is_partial), None)
+    return [each for each in backups[:-keep] if each is not newest_complete]
 
 
 class Location:
@@ -60,8 +68,25 @@ class Location:
             for match in filter(None, map(_NAME.fullmatch, names)):
                 taken = datetime.strptime(match["time"], _TIME_FORMAT).replace(tzinfo=UTC)
                 if cluster_name in ("", match["cluster"].rpartition("-")[0]):
-                    found.append(new_backup(match["cluster"], 1_000 * int(taken.timestamp())))
+                    backup = ScheduledBackup(
+                        name=match.string,
+                        cluster=match["cluster"],
+                        taken_unix_ms=1_000 * int(taken.timestamp()),
+                        is_partial=bool(match["partial"]),
+                    )
+                    found.append(backup)
         return oldest_first(found)
+
+    def require_present(self) -> None:
+        """Refuse a directory that does not exist. Creating it would hide that its disk is not mounted."""
+        with self._reporting("reach"):
+            if self.directory and not self.directory.is_dir():
+                raise FileNotFoundError(f"{self.directory} does not exist; mount its disk, or create it there")
+
+    def shares_disk_with(self, other: Path) -> bool:
+        """Return whether it is a directory on the same file system as `other`."""
+        with self._reporting("reach"):
+            return self.directory is not None and self.directory.stat().st_dev == other.stat().st_dev
 
     def upload(self, path: Path) -> None:
         """Copy a file into the bucket, where it appears once it is complete."""

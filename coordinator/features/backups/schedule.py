@@ -12,6 +12,7 @@ import asyncio
 import logging
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from itertools import chain
 
 from coordinator.api.v1.backup_pb2 import BackupDestination, ScheduledBackup
 from coordinator.api.v1.cluster_pb2 import CONSISTENCY_STALE
@@ -49,8 +50,8 @@ class BackupScheduler:
         self._described: dict[str, BackupDestination | None] = {}
         """Each master's last answer. It is kept while that master is down, so that missing backups are reported."""
         self._unreachable: set[str] = set()
-        self._newest_ms: int | None = None
-        """When the newest backup began; 0 if there is none, and None before this term's first attempt."""
+        self._stored: list[ScheduledBackup] | None = None
+        """This cluster's finished backups as last seen, oldest first. None before this term's first attempt."""
         self._failure = ""
 
     # The destinations
@@ -111,12 +112,12 @@ class BackupScheduler:
 
     @property
     def _age_s(self) -> float:
-        return (self._master.clock.wall_ms() - (self._newest_ms or 0)) / 1_000
+        return (self._master.clock.wall_ms() - _newest_ms(self._stored or [])) / 1_000
 
     async def run(self) -> None:
         """Have backups taken until the term ends."""
         self._failure = ""
-        self._newest_ms = None
+        self._stored = None
         await self.survey()
         await wait_out_hold(self._master)  # The backups of a trial would be mistaken for the newest.
         await asyncio.sleep(min([SURVEY_S, *(each.interval_s for each in self.destinations)]))
@@ -155,15 +156,15 @@ class BackupScheduler:
     async def _back_up_if_due(self, interval_s: float) -> None:
         """Raise CoordinatorError if a backup is due and no master can take it."""
         cluster = cluster_label(self._master.config, await self._master.read(CONSISTENCY_STALE, None))
-        previous_ms = self._newest_ms or 0
-        self._newest_ms = previous_ms  # From now on, a listing that hangs makes the backup overdue.
+        self._stored = self._stored or []  # From now on, a listing that hangs makes the backup overdue.
         listing = await self._list()
-        newest_ms = {master_id: _newest_ms(backups, cluster) for master_id, backups in listing.backups.items()}
-        self._newest_ms = max(newest_ms.values(), default=previous_ms)
+        stored = {master_id: _finished(backups, cluster) for master_id, backups in listing.backups.items()}
+        if stored:
+            self._stored = oldest_first(chain.from_iterable(stored.values()))
         if self._age_s < interval_s:
             return
         errors = dict(listing.errors)
-        for master_id in sorted(newest_ms, key=lambda each: (-newest_ms[each], each)):
+        for master_id in sorted(stored, key=lambda each: (-_newest_ms(stored[each]), each)):
             try:
                 backup = await self._destination_of(master_id).take()
             except CoordinatorError as error:
@@ -171,7 +172,7 @@ class BackupScheduler:
                 continue
             if errors:
                 _log.warning("%s took the backup, which others could not: %s", master_id, _join(errors))
-            self._newest_ms = backup.taken_unix_ms
+            self._stored.append(backup)
             return
         raise CoordinatorError(_join(errors))
 
@@ -182,15 +183,16 @@ class BackupScheduler:
         monitor = self._master.shared(Monitor)
         while True:
             await asyncio.sleep(self._master.config.monitoring.interval_s)
-            if self.destinations and self._newest_ms is not None:
-                is_overdue = self._age_s > OVERDUE_INTERVALS * self.destinations[0].interval_s
-                age_ms = 1_000 * self._age_s if self._newest_ms else None
-                monitor.publish(CLUSTER, backup_age=age_ms, backup_overdue=float(is_overdue))
+            if self.destinations and self._stored is not None:
+                complete_ms = _newest_ms([each for each in self._stored if not each.is_partial])
+                age_ms = self._master.clock.wall_ms() - complete_ms
+                is_overdue = age_ms > 1_000 * OVERDUE_INTERVALS * self.destinations[0].interval_s
+                monitor.publish(CLUSTER, backup_age=age_ms if complete_ms else None, backup_overdue=float(is_overdue))
             else:
                 monitor.publish(CLUSTER, backup_age=None, backup_overdue=None)
 
     def problems(self, state: State) -> Iterator[Problem]:
-        """Yield that the only copy has no backup, or why the latest attempt failed. Only the leader knows either."""
+        """Yield that the only copy has no backup, or what is wrong with the latest. Only the leader knows either."""
         if self._master.leader_id != self._master.self_id:
             return
         settings = self._master.config.backup
@@ -203,12 +205,35 @@ class BackupScheduler:
             )
         if self._failure:
             yield Problem(f"the scheduled backup failed, and is tried again: {self._failure}", is_critical=False)
+        if self._stored and self.destinations:
+            yield from _problems_of_newest(self._stored)
 
 
-def _newest_ms(backups: list[ScheduledBackup], cluster: str) -> int:
-    """Return when the newest backup that this cluster has completed began, or 0."""
-    own = (each for each in backups if each.cluster == cluster and not each.is_unfinished)
-    return max((each.taken_unix_ms for each in own if not is_postdated(each)), default=0)
+def _problems_of_newest(stored: list[ScheduledBackup]) -> Iterator[Problem]:
+    newest = stored[-1]
+    if newest.is_beside_data:
+        yield Problem(
+            f"the backup {newest.name} is on the same disk as the data, and would be lost with it; mount another disk "
+            "at backup.url; if you copy the backups elsewhere, set [backup] warn_if_missing = false",
+            is_critical=False,
+        )
+    if newest.is_partial:
+        complete = [each.name for each in stored if not each.is_partial]
+        fallback = f"the last complete one, {complete[-1]}, is kept" if complete else "there is no complete one"
+        yield Problem(
+            f"the backup {newest.name} lacks unreadable data, which `clusterctl backup verify` names; {fallback}",
+            is_critical=False,
+        )
+
+
+def _finished(backups: list[ScheduledBackup], cluster: str) -> list[ScheduledBackup]:
+    """Return the backups that this cluster has finished."""
+    return [each for each in backups if each.cluster == cluster and not each.is_unfinished and not is_postdated(each)]
+
+
+def _newest_ms(backups: list[ScheduledBackup]) -> int:
+    """Return when the newest backup began, or 0."""
+    return max((each.taken_unix_ms for each in backups), default=0)
 
 
 def _join(errors: dict[str, str]) -> str:

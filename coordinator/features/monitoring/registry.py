@@ -207,8 +207,8 @@ METRICS: dict[str, Metric] = {
         ("master_disk_percent", "%", "max", "Space used on the fullest file system of a master's data directory."),
         ("cron_missed", "", "sum", "Cron launches that were missed in the last ten minutes."),
         ("cron_stalled", "", "sum", "Unpaused cron jobs that no worker can run."),
-        ("backup_age", "ms", "max", "Time since the newest scheduled backup began."),
-        ("backup_overdue", "", "max", "1 if no scheduled backup is younger than 1.5 times backup.interval_s."),
+        ("backup_age", "ms", "max", "Time since the newest complete scheduled backup began."),
+        ("backup_overdue", "", "max", "1 if no complete backup is younger than 1.5 times backup.interval_s."),
     ),
     **_define(
         "leader",

@@ -22,6 +22,7 @@ from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.threads.quoting import data_line
 from coordinator.features.users.file import read_records
 from tests.support.app_cluster import app_cluster, wait_for_instances
+from tests.support.backups import backup_bytes
 from tests.support.cluster import Cluster, unique_name
 from tests.support.forking import run_clusterctl
 from tests.support.gateway import gateway_address
@@ -399,7 +400,7 @@ def test_the_directory_keeps_no_message_and_has_no_quota(world: World, tmp_path:
 
     done = run_clusterctl("--config", world.cluster.config_path, "backup", "create", tmp_path / "backup")
     assert done.returncode == 0, done.stderr
-    everything = (tmp_path / "backup").read_bytes()
+    everything = backup_bytes(tmp_path / "backup")
     assert b"channels.telegram.route" in everything
     for trace in ("private words", "private spam", str(chat), str(stranger)):
         assert trace.encode() not in everything

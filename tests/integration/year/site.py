@@ -136,6 +136,7 @@ class Site:
 def prepared_site(directory: Path) -> Iterator[Site]:
     """Start the stand-ins, and configure the cluster. The operator starts it."""
     key = pyrage.x25519.Identity.generate()
+    (directory / "backups").mkdir()
     (directory / "backup.key").write_text(str(key))
     gateways = [f"127.0.0.1:{port}" for port in free_ports(3)]
 
@@ -150,7 +151,9 @@ def prepared_site(directory: Path) -> Iterator[Site]:
             raft=replace(config.raft, snapshot_entries=SNAPSHOT_ENTRIES),
             state=replace(config.state, delete_delay_s=10.0),  # Like the timers in daemon.py, it does not jump.
             cron=load(ROOT / "cluster.toml").cron,
-            backup=BackupSettings(url=str(directory / "backups"), recipients=(str(key.to_public()),)),
+            backup=BackupSettings(
+                url=str(directory / "backups"), recipients=(str(key.to_public()),), warn_if_missing=False
+            ),
         )
 
     provider = Provider()

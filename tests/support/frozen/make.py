@@ -17,6 +17,7 @@ import coordinator
 from coordinator.client import ClusterClient
 from tests.support.access import clusterctl
 from tests.support.app_cluster import start_all
+from tests.support.backups import backup_bytes
 from tests.support.frozen.cluster import FROZEN, PHOTO, WRITTEN_AT, shop_cluster
 from tests.support.old_sources import extract_sources
 from tests.support.servers.scripted_model import scripted_model
@@ -75,7 +76,7 @@ def _without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
 
 def check_publishable(path: Path, scratch: Path) -> None:
     """Exit if a file has a private key or one of this machine's paths."""
-    content = path.read_bytes()
+    content = backup_bytes(path) if path.suffix == ".backup" else path.read_bytes()
     if path.suffix in (".gz", ".export"):
         content = gzip.decompress(content)
     for private in ("PRIVATE KEY", str(scratch), str(ROOT), sys.prefix):

@@ -10,7 +10,8 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import AbstractContextManager
 
 from coordinator.api.v1.blob_pb2 import BlobChunk
-from coordinator.api.v1.state_pb2 import ExportUsersResponse, ImportUsersRequest, Item, UserItems
+from coordinator.api.v1.state_pb2 import ExportGap, ExportUsersResponse, ImportUsersRequest, Item, UserItems
+from coordinator.common.model.errors import CorruptData
 from coordinator.features.blobs import layout
 from coordinator.features.blobs.layout import CHUNK, TRASH
 from coordinator.features.blobs.transfer import WINDOW, sha256
@@ -28,14 +29,19 @@ class BlobBackups:
         return self._rows.keeping_objects()
 
     async def export(self, batch: ExportUsersResponse) -> AsyncIterator[ExportUsersResponse]:
-        """Yield a batch with the content of its objects, and without its trash. Raises CorruptData or Overloaded."""
+        """Yield a batch with the content of its objects, and without its trash. Raises Overloaded."""
         if not any(_object_of(item) or item.key.startswith(TRASH) for page in batch.users for item in page.items):
             yield batch
             return
         for page in batch.users:
             for items in _runs([item for item in page.items if not item.key.startswith(TRASH)]):
                 filled = await asyncio.gather(*map(self._with_content, items))
-                yield ExportUsersResponse(users=[UserItems(user=page.user, items=filled)])
+                intact = [each for each in filled if each is not None]
+                lost = [item.key for item, each in zip(items, filled, strict=True) if each is None]
+                gaps = [ExportGap(user=page.user, key=key) for key in lost]
+                yield ExportUsersResponse(users=[UserItems(user=page.user, items=intact)], gaps=gaps)
+        if batch.gaps:
+            yield ExportUsersResponse(gaps=batch.gaps)
         if batch.HasField("through_hash"):
             yield ExportUsersResponse(through_hash=batch.through_hash)
 
@@ -45,11 +51,16 @@ class BlobBackups:
             chunks = [item for item in page.items if item.key.startswith(CHUNK)]
             await asyncio.gather(*(self._restore_chunk(page, item, request.backup_id) for item in chunks))
 
-    async def _with_content(self, item: Item) -> Item:
+    async def _with_content(self, item: Item) -> Item | None:
+        """Return a row with the content of its object, or None if that is missing or corrupt."""
         if not (name := _object_of(item)):
             return item
         chunk = BlobChunk.FromString(item.value)
-        chunk.object, chunk.data = "", await self._rows.read_object(item.key.removeprefix(CHUNK), name)
+        chunk.object = ""
+        try:
+            chunk.data = await self._rows.read_object(item.key.removeprefix(CHUNK), name)
+        except CorruptData:
+            return None
         return Item(key=item.key, value=chunk.SerializeToString(), version=item.version)
 
     async def _restore_chunk(self, page: UserItems, item: Item, backup_id: str) -> None:

@@ -1,21 +1,17 @@
-"""Operations on all users of a shard: listing, export for a backup, and import from one."""
+"""Operations on all users of a shard: listing, and import from a backup."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 from coordinator.api.v1 import replication_pb2, state_pb2
 from coordinator.common.model import HASH_SPACE, check_key, key_hash
-from coordinator.common.model.errors import CorruptData, InvalidRequest, NotPrimary, RefusalReason, Refused
+from coordinator.common.model.errors import InvalidRequest, NotPrimary, RefusalReason, Refused
 from coordinator.common.model.keys import SYSTEM_PREFIX
 from worker_agent.data.state import writes
+from worker_agent.data.state.export import BATCH_ITEMS
 from worker_agent.data.state.interface import HostedShard
 from worker_agent.data.storage.interface import Reader
 
 LIST_USERS_MAX = 1_000
-BATCH_ITEMS = 256
-BATCH_BYTES = 256 << 10
-"""An export batch ends at either limit. Batches are built on the event loop, so they must be small."""
 IMPORT_BYTES_MAX = writes.READ_BYTES_MAX + (2 << 20)
 """Fits the largest export batch: an almost full batch plus one scan page with its keys."""
 
@@ -33,37 +29,6 @@ def list_users(request: state_pb2.ListUsersRequest, reader: Reader, hi: int) -> 
         following = state_pb2.ListUsersRequest(from_hash=hi, limit=limit)
     listed = [user for user in users if user < SYSTEM_PREFIX and min(reader.keys(user, 1), default="") < SYSTEM_PREFIX]
     return state_pb2.ListUsersResponse(users=listed, next=following)
-
-
-def export_users(snapshot: Reader, from_hash: int, hi: int) -> Iterator[state_pb2.ExportUsersResponse]:
-    """Yield the users from `from_hash` on in batches, for a shard whose range ends before `hi`. Raises CorruptData."""
-    batch: list[state_pb2.UserItems] = []
-    items = size_bytes = 0
-    after = ""
-    while users := snapshot.users(after, BATCH_ITEMS, from_hash):
-        for page in (page for user in users for page in _user_pages(snapshot, user)):
-            batch.append(page)
-            items += len(page.items)
-            size_bytes += page.ByteSize()
-            if items >= BATCH_ITEMS or size_bytes >= BATCH_BYTES:
-                yield state_pb2.ExportUsersResponse(users=batch)
-                batch, items, size_bytes = [], 0, 0
-        after = users[-1]
-    yield state_pb2.ExportUsersResponse(users=batch, through_hash=hi - 1)
-
-
-def _user_pages(snapshot: Reader, user: str) -> Iterator[state_pb2.UserItems]:
-    request = state_pb2.ScanRequest(user=user, limit=writes.SCAN_ITEMS_MAX, include_hidden=True)
-    found = 0
-    while True:
-        page = writes.scan(request, snapshot)
-        found += len(page.items)
-        yield state_pb2.UserItems(user=user, items=page.items)
-        if not page.next_key:
-            break
-        request.from_key = page.next_key
-    if found != (expected := snapshot.size(user).keys):
-        raise CorruptData(f"the store is corrupt: user {user!r} has {found} keys, expected {expected}")
 
 
 def check_import(request: state_pb2.ImportUsersRequest, shard: HostedShard) -> None:

@@ -43,6 +43,7 @@ from coordinator.common.runtime.shielding import shield
 from worker_agent.data.state import bulk, space
 from worker_agent.data.state import writes as user_state
 from worker_agent.data.state.admission import Admission
+from worker_agent.data.state.export import ShardExport
 from worker_agent.data.state.interface import Elsewhere, HostedShard, ShardHost
 from worker_agent.data.state.limits import Refusals
 from worker_agent.data.state.routing import Reroute, Router, Routing, combine_retry_errors
@@ -164,18 +165,24 @@ class StateCore:
         self, from_hash: int, scope: Routing, send: Callable[[state_pb2.ExportUsersResponse], Awaitable[None]]
     ) -> None:
         """Send a snapshot of a shard from `from_hash` on, with every write acknowledged before this call."""
-        await self.send_snapshot(
-            from_hash, scope, lambda snapshot, hi: bulk.export_users(snapshot, from_hash, hi), send
-        )
+
+        def batches(snapshot: Reader, shard: HostedShard) -> Iterator[state_pb2.ExportUsersResponse]:
+            def on_corruption(error: CorruptData) -> None:
+                if shard.report_corruption(error):  # Another replica has the data, so nothing need be left out.
+                    raise Reroute(_stopped_error(shard)) from error
+
+            return ShardExport(snapshot, shard.hi, on_corruption).batches(from_hash)
+
+        await self.send_snapshot(from_hash, scope, batches, send)
 
     async def send_snapshot(
         self,
         from_hash: int,
         scope: Routing,
-        batches: Callable[[Reader, int], Iterator[Result]],
+        batches: Callable[[Reader, HostedShard], Iterator[Result]],
         send: Callable[[Result], Awaitable[None]],
     ) -> None:
-        """Send what `batches` makes of a snapshot of the shard that contains a hash, and of the end of its range."""
+        """Send what `batches` makes of a snapshot of the shard that contains a hash."""
 
         async def run_locally(shard: HostedShard) -> tuple[HostedShard, Reader]:
             return shard, await self._linearizable_read(shard, lambda reader: reader, scope)
@@ -183,7 +190,7 @@ class StateCore:
         shard, reader = await self._router.route(from_hash, scope, run_locally, None)
         try:
             with _report_corruption(shard), reader.snapshot() as snapshot:
-                for batch in batches(snapshot, shard.hi):
+                for batch in batches(snapshot, shard):
                     if shard.reader is None:
                         raise _stopped_error(shard)
                     await send(batch)

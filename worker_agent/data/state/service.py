@@ -19,6 +19,7 @@ from coordinator.api.v1 import state_pb2, state_pb2_grpc
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model.errors import (
     CoordinatorError,
+    CorruptData,
     Forbidden,
     InvalidRequest,
     NotPrimary,
@@ -157,6 +158,8 @@ class StateService(state_pb2_grpc.StateServiceServicer):
         """Stream a snapshot of one shard."""
 
         async def send(batch: state_pb2.ExportUsersResponse) -> None:
+            if batch.gaps and not request.accepts_gaps:
+                raise CorruptData("the shard has corrupt data; use a newer clusterctl, which backs up the rest")
             # An open snapshot blocks checkpoints, so a stalled client must not hold it indefinitely.
             try:
                 async with asyncio.timeout(CALL_TIMEOUT_S):

@@ -109,11 +109,12 @@ def test_the_policy_survives_a_failover_a_restart_and_a_restore(tmp_path: Path) 
     """The files keep their old tables throughout, and a shorter interval does not wait for the longer one to end."""
     key = pyrage.x25519.Identity.generate()
     url = str(tmp_path / "backups")
+    Path(url).mkdir()
 
     def change(config: ClusterConfig) -> ClusterConfig:
         return replace(
             with_app(config),
-            backup=BackupSettings(url, (str(key.to_public()),)),
+            backup=BackupSettings(url, (str(key.to_public()),), warn_if_missing=False),
             scaling=ScalingSettings((PoolScalingSettings("gpt", instances_max=2),)),
             placement=replace(config.placement, shards=4, replicas=1),
             state=replace(config.state, min_in_sync=1),

@@ -39,6 +39,7 @@ def test_a_restored_copy_is_idle_until_it_is_resumed(tmp_path: Path) -> None:
     backup = str(tmp_path / "backup")
     ticks = tmp_path / "ticks"
     backups = tmp_path / "backups"
+    backups.mkdir()
     job = records.CronJobSpec(id="tick", schedule="* * * * * *", command=["touch", str(ticks)])
 
     with (
@@ -69,7 +70,7 @@ def test_a_restored_copy_is_idle_until_it_is_resumed(tmp_path: Path) -> None:
                 workers=tuple(replace(each, app=APP, stop_grace_s=0.1, step_grace_s=0.1) for each in config.workers),
                 tasks=replace(config.tasks, sources=(source,), lease_s=4),
                 alerts=AlertSettings(interval_s=0.2, group_wait_s=0, channels=(channel,)),
-                backup=BackupSettings(str(backups), (recipient,)),
+                backup=BackupSettings(str(backups), (recipient,), warn_if_missing=False),
                 scaling=ScalingSettings((PoolScalingSettings("other", instances_min=2),)),
                 provisioner=replace(config.provisioner, app=APP),
             )
@@ -102,7 +103,7 @@ def test_a_restored_copy_is_idle_until_it_is_resumed(tmp_path: Path) -> None:
                     "cron": ticks.exists(),
                     "source": is_contacted(broker),
                     "alert": is_contacted(pager),
-                    "backup": backups.exists(),
+                    "backup": any(backups.iterdir()),
                     "provisioner": bool(client.instances.list().instances),
                 }
 

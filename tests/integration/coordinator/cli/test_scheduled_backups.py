@@ -47,7 +47,7 @@ def backing_up(directory: Path, url: str, masters: int = 1, workers: int = 1) ->
     def change(config: ClusterConfig) -> ClusterConfig:
         return replace(
             config,
-            backup=BackupSettings(url, (str(KEY.to_public()),), interval_s=4.0, keep=2),
+            backup=BackupSettings(url, (str(KEY.to_public()),), interval_s=4.0, keep=2, warn_if_missing=False),
             placement=replace(config.placement, shards=4, replicas=workers),
             state=replace(config.state, min_in_sync=workers),
             cron=replace(config.cron, jobs=(job,)),
@@ -104,6 +104,7 @@ def check_recovery(old: LocalCluster, url: str, tmp_path: Path, photo: bytes) ->
 def test_backups_go_to_a_directory_through_a_failover(tmp_path: Path) -> None:
     """A failure shows in the status and the metrics, an erasure names the backups, and old ones are deleted."""
     url = str(tmp_path / "mount" / "backups")
+    (tmp_path / "mount").mkdir()  # A mount point exists even while nothing is mounted.
     with backing_up(tmp_path / "old", url, masters=3, workers=2) as cluster:
         cluster.start()
         cluster.wait_ready()
@@ -111,7 +112,7 @@ def test_backups_go_to_a_directory_through_a_failover(tmp_path: Path) -> None:
         client.blobs.put("ann", "photo", photo := os.urandom(1 << 20))
         wait_until(lambda: any("backup failed" in each and url in each for each in client.status().problems), "told")
         wait_until(lambda: client.metrics.current()[""].get("backup_overdue") == 1, "the alert's condition holds")
-        (tmp_path / "mount").mkdir()
+        Path(url).mkdir()
         first = wait_for_backup(url)
         assert first in clusterctl("--config", cluster.config_path, "users", "erase", "bob").output
         assert first in clusterctl("--config", cluster.config_path, "backup", "list").output
@@ -131,6 +132,7 @@ def test_backups_go_to_a_directory_through_a_failover(tmp_path: Path) -> None:
 def test_a_master_with_a_destination_backs_up_whichever_leads(tmp_path: Path) -> None:
     """The leader has no [backup], m2's directory is not mounted, and m3 takes the backups until it dies."""
     url = str(tmp_path / "backups")
+    Path(url).mkdir()
     with backing_up(tmp_path / "old", "", masters=3) as cluster:
         cluster.start(["m1", "w1"])
         for master_id, own_url in (("m2", str(tmp_path / "unmounted" / "backups")), ("m3", url)):

@@ -5,15 +5,20 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from typing import BinaryIO
 
 import pytest
 
-from coordinator.api.v1.state_pb2 import ExportUsersResponse, Item, UserItems
-from coordinator.cli.backup.file import FullBackupWriter, UserReader, read_backup
+from coordinator.api.v1.backup_pb2 import ScheduledBackup
+from coordinator.api.v1.state_pb2 import ExportGap, ExportUsersResponse, Item, UserItems
+from coordinator.cli.backup.file import FullBackupWriter, UserReader, read_backup, write_backup
+from coordinator.cli.backup.gaps import describe_gaps, without_broken_tasks
 from coordinator.common.model import HASH_SPACE, key_hash
 from coordinator.common.model.errors import CorruptData, OutcomeUnknown
+from coordinator.common.model.keys import JOURNAL_PREFIX, SUSPENDED_KEY
 from coordinator.core.machine.backup import encode_backup
 from coordinator.core.machine.state import State
+from coordinator.features.backups.location import expired_backups
 from tests.unit.coordinator.cli.test_backup import HEADER
 
 pytestmark = pytest.mark.windows
@@ -63,3 +68,28 @@ def test_every_truncation_and_corrupt_byte_is_detected(path: Path) -> None:
         copy.write_bytes(variant)
         with pytest.raises(CorruptData, match=copy.name):
             read_backup(copy)
+
+
+def test_a_partial_backup_names_its_gaps_and_replaces_no_complete_one(path: Path) -> None:
+    """It is compressed like any other. A load leaves out the tasks that may need the missing row."""
+    keys = ["note", f"{JOURNAL_PREFIX}live/1", SUSPENDED_KEY]
+    pages = [UserItems(user=user, items=[Item(key=key, value=b"word" * 1000) for key in keys]) for user in "ab"]
+    gaps = [ExportGap(user="a", key=f"{JOURNAL_PREFIX}log/1"), ExportGap(user="b", key="name")]
+
+    def write(file: BinaryIO) -> None:
+        writer = FullBackupWriter(file, encode_backup(HEADER, State(cluster_id="c1")))
+        writer.add_section([ExportUsersResponse(users=pages, gaps=gaps, through_hash=HASH_SPACE - 1)])
+
+    partial = write_backup(path, write, recipients=())
+    assert not read_backup(path).gaps
+    assert path.with_name("backup.partial").stat().st_size < 1000
+    assert describe_gaps(partial.gaps) == ["the tasks and schedules of user 'a'", "key 'name' of user 'b'"]
+    loaded = without_broken_tasks(pages, partial.gaps)
+    assert [[item.key for item in page.items] for page in loaded] == [["note", SUSPENDED_KEY], keys]
+
+
+@pytest.mark.parametrize(("names", "expired"), [("ABC", "A"), ("ABcde", "Ac"), ("AbcD", "Ab"), ("abc", "a")])
+def test_the_last_complete_backup_outlasts_partial_ones(names: str, expired: str) -> None:
+    """Partial ones, here in lower case, do not pile up either."""
+    backups = [ScheduledBackup(name=name, is_partial=name.islower()) for name in names]
+    assert "".join(each.name for each in expired_backups(backups, keep=2)) == expired

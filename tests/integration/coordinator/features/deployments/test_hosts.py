@@ -102,12 +102,13 @@ def first_machine(fleet: Fleet) -> None:
     assert first.stop() == 0
 
     key = pyrage.x25519.Identity.generate()
+    (fleet.root / "backups").mkdir()
     (fleet.root / "backup.key").write_text(str(key))
     config = load_config(first.directory)
     assert config is not None
     config = replace(
         config,
-        backup=BackupSettings(str(fleet.root / "backups"), (str(key.to_public()),)),
+        backup=BackupSettings(str(fleet.root / "backups"), (str(key.to_public()),), warn_if_missing=False),
         worker=replace(config.worker, pools=("chat",)),
         workers=tuple(replace(each, pools=("chat",)) for each in config.workers),
     )

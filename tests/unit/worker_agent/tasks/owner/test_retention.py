@@ -17,6 +17,7 @@ from coordinator.common.model.scope import Scope
 from coordinator.features.tasks.settings import TaskSettings
 from tests.support.drivers.owner import DAY_S, Fleet
 from worker_agent.data.state import bulk, writes
+from worker_agent.data.state.export import ShardExport
 from worker_agent.tasks.owner import listing
 from worker_agent.tasks.owner.lifecycle import EXPIRED, FAILED, SUCCEEDED
 from worker_agent.tasks.owner.machine import Owner
@@ -159,4 +160,5 @@ def test_the_rows_of_tasks_are_hidden_but_backed_up(fleet: Fleet) -> None:
     with pytest.raises(InvalidRequest, match="reserved"):
         writes.check_read(state_pb2.ReadRequest(user="ann", keys=rows.keys("ann", 1)))
     assert bulk.list_users(state_pb2.ListUsersRequest(), rows, HASH_SPACE).users == []
-    assert [page.user for batch in bulk.export_users(rows, 0, HASH_SPACE) for page in batch.users] == ["ann"]
+    batches = ShardExport(rows, HASH_SPACE, lambda _: None).batches(0)
+    assert [page.user for batch in batches for page in batch.users] == ["ann"]
