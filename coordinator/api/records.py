@@ -557,6 +557,8 @@ class Catalog(Record, proto="catalog.Catalog"):
     """The cron jobs that fan out and are not paused, by task."""
     is_on_hold: bool = False
     """`Settings.is_on_hold`: start no task, fire no timer and consume no source."""
+    timeline: int = 0
+    """Changes whenever users' data may have gone back in time: at a restore, and at a shard's lossy recovery."""
     releases: Mapping[str, int] = field(default_factory=dict)
     """The number of each deployed app's current release."""
 

@@ -608,9 +608,12 @@ class Catalog(_message.Message):
     POOLS_FIELD_NUMBER: _builtins.int
     LOOPS_FIELD_NUMBER: _builtins.int
     IS_ON_HOLD_FIELD_NUMBER: _builtins.int
+    TIMELINE_FIELD_NUMBER: _builtins.int
     RELEASES_FIELD_NUMBER: _builtins.int
     is_on_hold: _builtins.bool
     """`Settings.is_on_hold`: start no task, fire no timer and consume no source."""
+    timeline: _builtins.int
+    """Changes whenever users' data may have gone back in time: at a restore, and at a shard's lossy recovery."""
     @_builtins.property
     def tasks(self) -> _containers.MessageMap[_builtins.str, Global___TaskDefinition]:
         """By name."""
@@ -644,11 +647,12 @@ class Catalog(_message.Message):
         pools: _abc.Iterable[_builtins.str] | None = ...,
         loops: _abc.Mapping[_builtins.str, Global___Loop] | None = ...,
         is_on_hold: _builtins.bool = ...,
+        timeline: _builtins.int = ...,
         releases: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["instances", b"instances", "is_on_hold", b"is_on_hold", "loops", b"loops", "pipelines", b"pipelines", "pools", b"pools", "releases", b"releases", "tasks", b"tasks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["instances", b"instances", "is_on_hold", b"is_on_hold", "loops", b"loops", "pipelines", b"pipelines", "pools", b"pools", "releases", b"releases", "tasks", b"tasks", "timeline", b"timeline"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

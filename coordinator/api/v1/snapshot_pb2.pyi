@@ -123,6 +123,7 @@ class Snapshot(_message.Message):
     RESULTS_FIELD_NUMBER: _builtins.int
     NEXT_SHARD_ID_FIELD_NUMBER: _builtins.int
     NEXT_MOVE_ID_FIELD_NUMBER: _builtins.int
+    LOSSY_RECOVERIES_FIELD_NUMBER: _builtins.int
     NEXT_EVENT_SEQUENCE_FIELD_NUMBER: _builtins.int
     MASTERS_FIELD_NUMBER: _builtins.int
     TASK_DEFINITIONS_FIELD_NUMBER: _builtins.int
@@ -161,6 +162,8 @@ class Snapshot(_message.Message):
     """Next shard id."""
     next_move_id: _builtins.int
     """Next move id."""
+    lossy_recoveries: _builtins.int
+    """See `State.lossy_recoveries`."""
     next_event_sequence: _builtins.int
     """Next event sequence."""
     cluster_version: _builtins.int
@@ -315,6 +318,7 @@ class Snapshot(_message.Message):
         results: _abc.Iterable[Global___CachedResult] | None = ...,
         next_shard_id: _builtins.int = ...,
         next_move_id: _builtins.int = ...,
+        lossy_recoveries: _builtins.int = ...,
         next_event_sequence: _builtins.int = ...,
         masters: _abc.Iterable[Global___AdmittedMaster] | None = ...,
         task_definitions: _abc.Iterable[_catalog_pb2.TaskDefinition] | None = ...,
@@ -344,7 +348,7 @@ class Snapshot(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alert_groups", b"alert_groups", "alert_rules", b"alert_rules", "alerts", b"alerts", "app_instances", b"app_instances", "applied_policy", b"applied_policy", "bottlenecks", b"bottlenecks", "cluster_id", b"cluster_id", "cluster_keys", b"cluster_keys", "cluster_version", b"cluster_version", "ended_moves", b"ended_moves", "enrolments", b"enrolments", "events", b"events", "format_version", b"format_version", "index", b"index", "jobs", b"jobs", "join_tokens", b"join_tokens", "launches", b"launches", "managed_instances", b"managed_instances", "managed_pools", b"managed_pools", "masters", b"masters", "members", b"members", "moves", b"moves", "next_event_sequence", b"next_event_sequence", "next_move_id", b"next_move_id", "next_shard_id", b"next_shard_id", "nodes", b"nodes", "pipelines", b"pipelines", "pool_scales", b"pool_scales", "pools", b"pools", "quota_rules", b"quota_rules", "release_histories", b"release_histories", "remediations", b"remediations", "results", b"results", "revocations", b"revocations", "settings", b"settings", "shards", b"shards", "silences", b"silences", "task_definitions", b"task_definitions", "time_unix_ms", b"time_unix_ms", "tokens", b"tokens", "trust_bundles", b"trust_bundles"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alert_groups", b"alert_groups", "alert_rules", b"alert_rules", "alerts", b"alerts", "app_instances", b"app_instances", "applied_policy", b"applied_policy", "bottlenecks", b"bottlenecks", "cluster_id", b"cluster_id", "cluster_keys", b"cluster_keys", "cluster_version", b"cluster_version", "ended_moves", b"ended_moves", "enrolments", b"enrolments", "events", b"events", "format_version", b"format_version", "index", b"index", "jobs", b"jobs", "join_tokens", b"join_tokens", "launches", b"launches", "lossy_recoveries", b"lossy_recoveries", "managed_instances", b"managed_instances", "managed_pools", b"managed_pools", "masters", b"masters", "members", b"members", "moves", b"moves", "next_event_sequence", b"next_event_sequence", "next_move_id", b"next_move_id", "next_shard_id", b"next_shard_id", "nodes", b"nodes", "pipelines", b"pipelines", "pool_scales", b"pool_scales", "pools", b"pools", "quota_rules", b"quota_rules", "release_histories", b"release_histories", "remediations", b"remediations", "results", b"results", "revocations", b"revocations", "settings", b"settings", "shards", b"shards", "silences", b"silences", "task_definitions", b"task_definitions", "time_unix_ms", b"time_unix_ms", "tokens", b"tokens", "trust_bundles", b"trust_bundles"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

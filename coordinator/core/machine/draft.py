@@ -48,6 +48,7 @@ class Draft:
         self.shard_index = state.shard_index
         self.next_shard_id = state.next_shard_id
         self.next_move_id = state.next_move_id
+        self.lossy_recoveries = state.lossy_recoveries
         self.changes: list[Change] = []
         self.records: list[LogRecord] = []
         self.created_ids: list[int] = []

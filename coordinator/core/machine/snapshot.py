@@ -70,6 +70,7 @@ def _pieces(state: State) -> Iterator[snapshot_pb2.Snapshot]:
         settings=settings_to_proto(state.settings),
         next_shard_id=state.next_shard_id,
         next_move_id=state.next_move_id,
+        lossy_recoveries=state.lossy_recoveries,
         next_event_sequence=state.next_event_sequence,
         members=map(member_to_proto, state.members),
         masters=[
@@ -189,6 +190,7 @@ def _build(message: snapshot_pb2.Snapshot) -> State:
         next_result_position=len(kept) + 1,
         next_shard_id=message.next_shard_id,
         next_move_id=message.next_move_id,
+        lossy_recoveries=message.lossy_recoveries,
         next_event_sequence=message.next_event_sequence,
         members=tuple(map(member_from_proto, message.members)),
         masters=Map((master.id, master) for master in masters),

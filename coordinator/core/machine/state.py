@@ -74,6 +74,8 @@ class State:
     """Id of the move in progress, by shard id. Derived."""
     shard_index: ShardIndex = field(default_factory=Map)
     """Shard ids by worker. Derived."""
+    lossy_recoveries: int = 0
+    """How often a shard has been recovered in a way that may have undone acknowledged writes."""
     cluster_version: int = 1
     """Commands introduced up to this version are enabled. Invariant: it never decreases."""
     tables: Map[str, Map[Any, Any]] = field(default_factory=Map)

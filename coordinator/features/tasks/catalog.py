@@ -20,6 +20,8 @@ from collections import Counter
 from collections.abc import Iterable
 from copy import copy
 
+from xxhash import xxh3_64_intdigest
+
 from coordinator.api.v1.catalog_pb2 import (
     AppInstance,
     Catalog,
@@ -97,6 +99,7 @@ def build_catalog(state: State) -> Catalog:
         pools=sorted(POOLS.of(state)),
         loops={} if state.settings.is_cron_stopped else {loop.task: loop for loop in LOOPS.of(state).values()},
         is_on_hold=state.settings.is_on_hold,
+        timeline=xxh3_64_intdigest(state.cluster_id.encode(), seed=state.lossy_recoveries),
         releases=dict(RELEASE_NUMBERS.of(state)),
     )
     for name in abandoned_names(catalog.tasks, catalog.pipelines, present_instances(state), _deployed(state)):

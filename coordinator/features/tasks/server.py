@@ -67,6 +67,8 @@ class CatalogService(CatalogServiceServicer):
             state.nodes,
             state.settings.cron_paused,
             state.settings.is_on_hold,
+            state.cluster_id,
+            state.lossy_recoveries,
             *(table.of(state) for table in tables),
         )
         if not all(map(operator.is_, sources, self._sources)):

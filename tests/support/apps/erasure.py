@@ -65,4 +65,14 @@ async def echo(ctx: Context, text: str) -> str:
     return text
 
 
+@app.task
+async def look_up(ctx: Context, text: str) -> str:
+    """Return the cached text, or else cache this one."""
+
+    async def load() -> str:
+        return text
+
+    return await ctx.cache.get_or_load("shared", load)
+
+
 app.pipeline("stages", echo, wait)

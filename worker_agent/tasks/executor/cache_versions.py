@@ -6,6 +6,7 @@ Keys hash into a fixed set of about a million rows, so the rows need no garbage 
 of its keys has been set or deleted. Keys that share a row invalidate each other, which costs a miss.
 
 The version of a private key also depends on its user's generation, so an erasure invalidates it in every tier.
+Every version depends on the catalog's timeline, because a restore brings back the rows from before an invalidation.
 """
 
 from __future__ import annotations
@@ -66,7 +67,7 @@ class CacheVersions:
             async with asyncio.timeout(READ_TIMEOUT_S):
                 place = _locate(key)
                 row = await self._read_row(place.user, place.key, grant)
-                return _version(row.value, row.version) ^ await self._generation(key, task, grant)
+                return _version(row.value, row.version) ^ await self._salt(key, task, grant)
         except (CoordinatorError, TimeoutError):
             return None
 
@@ -77,17 +78,18 @@ class CacheVersions:
         request = WriteRequest(user=place.user, request_id=new_request_id(), include_hidden=True, grant=grant)
         request.mutations.add(key=place.key, put=version)
         response = await self._cluster.internal.send_state(request)
-        return _version(version, response.version) ^ await self._generation(key, task, grant)
+        return _version(version, response.version) ^ await self._salt(key, task, grant)
 
-    async def _generation(self, key: str, task: TaskAssignment, grant: bytes) -> int:
+    async def _salt(self, key: str, task: TaskAssignment, grant: bytes) -> int:
         """Return what to mix into a key's version. Raises UserErased."""
+        timeline = (await self._cluster.task_router.catalog.get()).timeline
         if not key.startswith(PRIVATE):
-            return 0
+            return timeline
         row = await self._read_row(task.user, GENERATION_KEY, grant)
         number = UserGeneration.FromString(row.value).number
         if task.generation < number:
             raise UserErased.of(task.user)
-        return number
+        return timeline ^ number
 
     async def _read_row(self, user: str, key: str, grant: bytes) -> Item:
         response = await self._cluster.internal.send_state(
