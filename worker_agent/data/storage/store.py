@@ -23,6 +23,7 @@ Nothing reads a clock. Request ids expire by record time, so all replicas agree.
 from __future__ import annotations
 
 import errno
+import logging
 import sqlite3
 from collections.abc import Sequence
 from contextlib import closing, suppress
@@ -55,7 +56,15 @@ from worker_agent.data.storage.database import (
     translate_errors,
     write_meta,
 )
-from worker_agent.data.storage.files import Mark, MarkFile, corruption_error, publish, remove_files, sidecar_path
+from worker_agent.data.storage.files import (
+    CorruptIndex,
+    Mark,
+    MarkFile,
+    corruption_error,
+    publish,
+    remove_files,
+    sidecar_path,
+)
 from worker_agent.data.storage.interface import CopyChunk, Digest, LogRecord, StorePosition, StoreStats
 from worker_agent.data.storage.key_index import INDEX_SCHEMA
 from worker_agent.data.storage.log import add_records, delete_after, delete_through, log_bounds, log_records, trim
@@ -63,6 +72,8 @@ from worker_agent.data.storage.reader import StoreReader
 from worker_agent.data.storage.rows import TOMBSTONES_DROPPED_MAX, Tables, find_median
 from worker_agent.data.storage.scan import scrub
 from worker_agent.data.storage.space import require_space
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -361,6 +372,16 @@ class ShardStore:
 
         If `skipped` is positive, the log begins after that many of the records.
         """
+        try:
+            self._write_once(records, up_to, keeps_tombstones=keeps_tombstones, is_flush=is_flush, skipped=skipped)
+        except CorruptIndex as error:  # A failed write would take even a last copy out of service.
+            _log.warning("%s; rebuilding it", error)
+            self.rebuild_indexes()
+            self._write_once(records, up_to, keeps_tombstones=keeps_tombstones, is_flush=is_flush, skipped=skipped)
+
+    def _write_once(
+        self, records: Sequence[LogRecord], up_to: int | None, *, keeps_tombstones: bool, is_flush: bool, skipped: int
+    ) -> None:
         for expected, record in enumerate(records, self._last + 1):
             if record.sequence != expected:
                 raise ValueError(f"{self.path}: record {record.sequence} cannot follow {expected - 1}")

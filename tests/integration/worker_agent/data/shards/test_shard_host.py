@@ -268,21 +268,20 @@ async def test_overwriting_a_corrupt_row_repairs_the_copy(
     await hosting.put("b")
 
 
-async def test_a_last_copy_takes_writes_again_after_one_has_met_a_corrupt_index(
-    hosting: RecordedShard, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("finder", ["write", "scrub"])
+async def test_a_last_copy_rebuilds_a_corrupt_index(
+    hosting: RecordedShard, monkeypatch: pytest.MonkeyPatch, finder: str
 ) -> None:
-    """SQLite refuses to change a row whose index entry it cannot find."""
+    """It stays in service, although SQLite refuses to change a row whose index entry it cannot find."""
     monkeypatch.setattr(integrity, "RECHECK_S", 0.01)
-    monkeypatch.setattr(core, "WRITE_PROBE_INTERVAL_S", 0.1)
     key = f"{TIMER_PREFIX}1"
     await hosting.put(key)
     assert flip([hosting.path, hosting.path.with_suffix(".sqlite-wal")], f"{key}ann".encode())
-    await hosting.put(key)
-    await hosting.scrub()
-    await hosting.until(lambda: bool(hosting.scrub_stats.repaired))
-    async with asyncio.timeout(WAIT_S):
-        while hosting.shard.problem:  # noqa: ASYNC110 - there is no event for this
-            await asyncio.sleep(0.01)
+    if finder == "write":
+        await hosting.put(key)
+    else:
+        await hosting.scrub()
+        await hosting.until(lambda: bool(hosting.scrub_stats.repaired))
     await hosting.put("b")
     assert hosting.shard.reader is not None
     assert [entry.user for entry in hosting.shard.reader.scan_index(TIMER_PREFIX, 9)] == ["ann"]
