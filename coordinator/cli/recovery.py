@@ -16,7 +16,6 @@ from coordinator.common.console.progress import Progress
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.console.structure import to_plain
 from coordinator.common.console.table import paragraph
-from coordinator.common.model.errors import Refused
 
 
 def describe_copy(copy: records.ShardCopy) -> str:
@@ -88,17 +87,13 @@ def _recover_from_backup(
     with Progress() as progress:
         backup = read_backup(path, progress.update, identity_path)
         backup.require_user_state()
-        try:
+        loading_on = _find_unfinished_load(client, shard, backup.id)
+        if loading_on:  # Starting again would set the loaded part aside, as if it had newer writes.
+            response = records.RecoverShardResponse(node_id=loading_on)
+        else:
             response = client.shards.recover(
                 shard, empty=True, backup_id=backup.id, dry_run=dry_run, accept_data_loss=accept_data_loss
             )
-        except Refused:
-            # After an interrupted run of this command, the shard is no longer lost, but waits for the rest of the load.
-            shards = client.shards.list().shards
-            loading = next((each for each in shards if each.id == shard and each.restoring_from == backup.id), None)
-            if loading is None:
-                raise
-            response = records.RecoverShardResponse(node_id=loading.primary)
         if not dry_run:
             load_user_state(client, backup, progress.update, shard_id=shard)
     header = backup.masters.header
@@ -108,6 +103,18 @@ def _recover_from_backup(
     )
     plain = to_plain(response) | {"backup_id": backup.id}
     session.show(plain, lambda: join_lines(paragraph(text), *backup.warnings))
+
+
+def _find_unfinished_load(client: ClusterClient, shard_id: int, backup_id: str) -> str:
+    """Return the running worker on which a shard waits for the rest of a backup, or ""."""
+    listed = client.shards.list(shard_ids=[shard_id], with_stats=True)
+    if any(health.is_lost for health in listed.health):
+        return ""
+    running = {view.node.id for view in client.nodes.list().nodes if view.connected}
+    for shard in listed.shards:
+        if shard.restoring_from == backup_id and shard.primary in running:
+            return shard.primary
+    return ""
 
 
 def _describe_recovery(shard: int, response: records.RecoverShardResponse, *, empty: bool, dry_run: bool) -> str:

@@ -66,7 +66,8 @@ class AsyncUsersClient(Namespace):
             unfinished = "import"
         about: Any = await connection.state_calls.call(DescribeUserRequest(user=user), self._masters.timeout_s)
         blobs = connection.shared(AsyncBlobsClient)
-        schedules = await connection.shared(AsyncSchedulesClient).list(user=user)
+        # The owner lists no schedules during an erasure, which may have been interrupted.
+        schedules = [] if generation.is_erasing else await connection.shared(AsyncSchedulesClient).list(user=user)
         page = await connection.shared(open_router).list_tasks(ListTasksRequest(user=user, limit=LIST_TASKS_MAX))
         scan = ScanRequest(user=user, prefix=RESIDENT_PREFIX, keys_only=True, include_hidden=True)
         checkpoints: Any = await connection.state_calls.call(scan, self._masters.timeout_s)

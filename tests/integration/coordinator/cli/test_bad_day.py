@@ -152,6 +152,7 @@ def test_a_cluster_and_its_shards_are_restored_on_two_of_three_machines(degraded
             recover = f"shards recover {shard.id} --from-backup {file} --accept-data-loss"
             kill_at(new, recover, OPENING_A_SHARD)
             clusterctl(new, recover)
+        assert "set aside" not in new.process("w1").log.read_text()
         assert contents(client) == CONTENTS
 
         client.users.export(USERS[0], tmp_path / "export")
@@ -176,7 +177,7 @@ def test_one_machine_gets_over_corruption(tmp_path: Path) -> None:
     with app_cluster(tmp_path / "old", APP, workers=1, change=change) as cluster:
         client = cluster.client()
         client.state.put("ann", "name", b"Ann")
-        waiting = client.tasks.submit("echo", {"text": ""}, user="ann", delay_s=3600)
+        client.tasks.submit("echo", {"text": ""}, user="ann", delay_s=3600)
         client.schedules.create("tick", "echo", {"text": ""}, user="bob", every_s=2)
         wait_until(lambda: reports(client, "mount its disk"), "the missing directory is reported")
         Path(url).mkdir()
@@ -201,7 +202,7 @@ def test_one_machine_gets_over_corruption(tmp_path: Path) -> None:
         assert "lacks" in clusterctl(cluster, f"users restore ann {tmp_path}/b.partial --replace", exit_code=1)
         partial = shutil.copy(Path(url, wait_for_backup(url)), tmp_path)
         with pytest.raises(CoordinatorError, match="checksum"):
-            waiting.result(WAIT_S)
+            client.tasks.submit("echo", {"text": "hi"}, user="ann")
 
         clusterctl(cluster, f"users restore ann {url} {identity} --name {complete.name} --replace")
         assert client.tasks.submit("echo", {"text": "hi"}, user="ann").result(WAIT_S) == "hi"
