@@ -25,6 +25,7 @@ from coordinator.dev.daemons import program
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.tasks.client import TaskHandle
 from tests.support.app_cluster import app_cluster, wait_for_instances
+from tests.support.backups import backup_bytes
 from tests.support.cluster import Cluster, unique_name
 from tests.support.files import read_files
 from tests.support.forking import run_clusterctl
@@ -176,6 +177,7 @@ def test_no_file_holds_a_value(cluster: LocalCluster, client: ClusterClient, use
         client.tasks.submit("digest", {"name": "searched", "fails": True}, user=user).result(WAIT_S)
     clusterctl(cluster, "backup", "create", backup := cluster.directory / "backup")
     files = read_files(cluster.directory)
+    files[backup] = backup_bytes(backup)
     assert {backup} < {path for path, data in files.items() if b"secret/searched" in data}
     forms = VALUE[-10:].encode(), base64.b64encode(VALUE.encode())[:-4], VALUE.encode().hex().encode()
     assert not [path for path, data in files.items() if any(form in data for form in forms)]
