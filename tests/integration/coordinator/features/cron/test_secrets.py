@@ -17,6 +17,7 @@ from coordinator.common.tls.certificates import Role, leaf_files
 from coordinator.common.tls.credentials import load
 from coordinator.common.tls.provision import ensure
 from coordinator.dev.local_cluster import LocalCluster
+from tests.support.backups import backup_bytes
 from tests.support.cluster import unique_name
 from tests.support.files import list_files
 from tests.support.forking import run_clusterctl
@@ -100,5 +101,6 @@ def test_files_are_private_and_logs_are_clean(cluster: LocalCluster, tmp_path: P
         with suppress(FileNotFoundError):  # The daemons are running.
             assert not path.stat().st_mode & 0o077, path
     contents = [read_if_exists(path) or b"" for path in files]
+    contents.append(backup_bytes(tmp_path / "backup"))
     assert any(SECRET.encode() in content for content in contents)
     assert not any(FILE_SECRET.encode() in content for content in contents)
