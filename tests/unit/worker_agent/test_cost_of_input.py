@@ -39,12 +39,14 @@ from worker_agent.channels.mail_signature import claimed_sender
 from worker_agent.channels.mail_text import claimed_link_code, divide_text
 from worker_agent.channels.mailbox import Mail
 from worker_agent.channels.outbound import _text_parts
+from worker_agent.channels.tariff import count_segments
 from worker_agent.channels.telegram.updates import parse_update
 from worker_agent.integrations.common.browsing.outline import Outline
 from worker_agent.runtime.attachments import workspace_path
 from worker_agent.runtime.browser.sites import named_sites, site_of, with_scheme
 from worker_agent.runtime.llm.dialect import CHAT
 from worker_agent.runtime.llm.messages import trim_history
+from worker_agent.runtime.metering.pdf_size import measure_pdf
 from worker_agent.sdk.caller_history import read_caller_history
 from worker_agent.tasks.gateway.bodies import check_values
 from worker_agent.tasks.gateway.calls.dialogue import Dialogue
@@ -187,6 +189,10 @@ LINEAR: dict[str, list[Place]] = {
     "fitting a conversation": [Place(lambda n: CHAT.within_budget(messages(n), 2_000), 800)],
     "trimming a conversation": [Place(lambda n: trim_history(messages(n), 2_000), 800)],
     "joining the messages of one role": [Place(lambda n: CHAT.alternating(messages(n)), 6_400)],
+    "the pages of a PDF": texts(
+        lambda text: measure_pdf(text.encode()), "stream\n", "stream\nxendstream", "/Kids[", "#41"
+    ),
+    "the segments of an SMS": texts(count_segments, "a", "{"),
     "a file's name": texts(lambda text: workspace_path(Attachment(filename=text)), "/", "."),
     "the sites in a message": texts(named_sites, "a", "a.", "a@", "a:1", "\u00e9.", MARKS),
     "a URL": texts(lambda text: site_of(with_scheme(text)), "a", "a.", "@", "[", MARKS),
