@@ -8,32 +8,27 @@ import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
-from coordinator.common.config.environment import REPLACED_URL_VARIABLE
+from coordinator.common.config.environment import REPLACED_URL_VARIABLE, STAND_IN_URL_VARIABLE
+from coordinator.common.model.providers import OPENAI, PROVIDERS
 from coordinator.dev.errors import LocalError
 
 _API_KEY = "sk-stand-in-key"
-_OPENAI_URL = "https://api.openai.com/v1"
 
 
 def stand_in_environment(url: str, api_key: str = "") -> dict[str, str]:
     """Return the variables that send each provider's clients to a stand-in model, and replace their keys."""
-    api_key = api_key or _API_KEY
-    return {
-        "OPENAI_BASE_URL": f"{url}/v1",
-        "OPENAI_API_KEY": api_key,
-        "ANTHROPIC_BASE_URL": url,
-        "ANTHROPIC_API_KEY": api_key,
-        "GOOGLE_GEMINI_BASE_URL": url,
-        "GEMINI_API_KEY": api_key,
-        # Google's client prefers this one if both are set.
-        "GOOGLE_API_KEY": api_key,
-    }
+    variables = {}
+    for provider in PROVIDERS:
+        variables[provider.url_variable] = url + provider.stand_in_path
+        variables |= dict.fromkeys(provider.key_variables, api_key or _API_KEY)
+    return variables
 
 
-def replace_providers(environment: Mapping[str, str]) -> None:
+def replace_providers(url: str, environment: Mapping[str, str]) -> None:
     """Put a stand-in's variables into this process's environment, and remove whatever would get past them."""
-    replaced_url = os.environ.get(REPLACED_URL_VARIABLE) or os.environ.get("OPENAI_BASE_URL") or _OPENAI_URL
+    replaced_url = os.environ.get(REPLACED_URL_VARIABLE) or os.environ.get(OPENAI.url_variable) or OPENAI.default_url
     os.environ[REPLACED_URL_VARIABLE] = replaced_url
+    os.environ[STAND_IN_URL_VARIABLE] = url
     os.environ.update(environment)
     # LangChain, LiteLLM and the providers' clients prefer these to the usual ones.
     for name in ("OPENAI_API_BASE", "ANTHROPIC_API_URL", "ANTHROPIC_API_BASE", "ANTHROPIC_AUTH_TOKEN"):
@@ -57,5 +52,5 @@ def running_stand_in() -> Iterator[str]:
         url = process.stdout.readline().strip()
         if not url:
             raise LocalError(f"the stand-in model exited with status {process.wait()}; see its error above")
-        replace_providers(stand_in_environment(url))
+        replace_providers(url, stand_in_environment(url))
         yield url

@@ -21,7 +21,7 @@ _ROOT_LINK = "../" * OPTION_REFERENCE.count("/")
 MAIN_OPTIONS = {
     "worker.app": "To run your application.",
     "llm.model": "To use another model by default.",
-    "llm.base_url": "To use another provider, or a model server of your own.",
+    "llm.base_url": "To send models without a provider's prefix to a server of your own.",
     "llm.api_key_file": "To keep the provider's key in a file, which you can replace without a restart.",
     "worker.gateway_address": "To give HTTP callers a fixed port.",
     "worker.gateway_origins": "When your web pages call the gateway directly.",

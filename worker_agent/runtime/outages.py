@@ -25,12 +25,10 @@ from worker_agent.runtime.llm.errors import (
     transport_error,
 )
 from worker_agent.runtime.llm.metered_http import requests_adapter
-from worker_agent.runtime.llm.recognition import billed_api, environment_keys, keys_of, meterable
+from worker_agent.runtime.llm.recognition import billed_api, environment_secrets, keys_of, meterable
 from worker_agent.runtime.replay.failures import is_replayed, original_of, restarts_step
 
 _TRANSPORT_CLASSES = {"APIConnectionError", "TransportError", "ConnectionError", "Timeout", "ChunkedEncodingError"}
-_SECRET_CHARS_MIN = 17
-"""A shorter value in the environment is not hidden, because it may well be an ordinary word."""
 
 Meaning: TypeAlias = Outage | ModelError | None
 
@@ -100,8 +98,7 @@ def _translate(error: BaseException, request: Any) -> ModelError | None:
     if class_names & _TRANSPORT_CLASSES:
         return transport_error(host, error)
 
-    keys = {key for key in environment_keys() if len(key) >= _SECRET_CHARS_MIN}
-    keys |= keys_of(request)
+    keys = environment_secrets() | keys_of(request)
     response = _attribute(error, "response")
     body = _attribute(error, "body")
     status = _attribute(error, "status_code") or _attribute(response, "status_code") or _attribute(response, "status")

@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Protocol
 
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.providers import OPENAI
@@ -29,6 +29,7 @@ from worker_agent.runtime.llm.chat.request import (
     Listener,
     check_count,
     check_messages,
+    parse_reply,
     plain_fields,
     response_format_of,
 )
@@ -151,7 +152,7 @@ class Llm:
             allow_references: Let messages have URLs and file ids, which the provider then fetches with the operator's
                 key. Use it only if no user chooses them.
             **parameters: Fields of Chat Completions, such as `tools`, `max_tokens` and `reasoning_effort`. A `model`
-                may begin with "openai:", "openai-chat:", "anthropic:" or "google:". A pydantic class as
+                may begin with its provider, as in "anthropic:NAME" or "ollama:NAME". A pydantic class as
                 `response_format` gives the reply an instance of it as `parsed`.
 
         Raises:
@@ -213,7 +214,7 @@ class Llm:
         if is_shown:
             self._open_calls.add(call["id"] for call in reply.tool_calls)
         try:
-            reply.parsed = _parse(reply_class, reply)
+            reply.parsed = parse_reply(reply_class, reply)
         except ModelError as error:  # A new reply has been checked already, so this one is from the journal.
             summary = "the recorded reply of a model call does not fit its response_format"
             difference = Difference(summary=summary, advice="restore the class", step=identity.name)
@@ -239,7 +240,7 @@ class Llm:
             extra_fields: Further request fields that it may send, such as a server's own sampling options.
 
         Raises:
-            ConfigError: The worker has no key for a model's provider, or that provider is Google.
+            ConfigError: The worker has no key for a model's provider, or the proxy does not serve its API.
             ModelError: The provider was unavailable for the program's last call.
             Throttled: The quota requires a wait. The block is cancelled first.
             QuotaTooSmall: A limit can never allow one of the calls.
@@ -323,15 +324,15 @@ class Llm:
         """Send a request to one model, which is its own or a fallback."""
         accounts = self._endpoint.accounts
         name = accounts.parse(model)
-        intended_api = accounts.parse(request.model or self._endpoint.settings.model).api
-        # One API refuses the fields of another.
-        request = replace(request, model=model, extra_body=request.extra_body if name.api is intended_api else {})
+        intended = accounts.parse(request.model or self._endpoint.settings.model)
+        # One provider or API refuses the fields of another.
+        is_same_api = name.provider == intended.provider and name.api is intended.api
+        extra_body = request.extra_body if is_same_api else {}
+        request = replace(request, model=model, extra_body=extra_body, reply_class=reply_class)
 
-        account = accounts.get(name.api.provider)
-        client = await chat_client(self._meter.resources, account.provider)
-        reply = await client.ask(request, name=name, account=account, meter=self._meter, listener=listener)
-        _parse(reply_class, reply)  # A retry must not get an invalid reply from the journal or the cache.
-        return reply
+        account = accounts.get(name.provider)
+        client = await chat_client(self._meter.resources)
+        return await client.ask(request, name=name, account=account, meter=self._meter, listener=listener)
 
     async def _ask_unless_cached(
         self, ask: Callable[[], Awaitable[Reply]], fields: dict[str, Any], *, ttl_s: float, stream: bool
@@ -356,7 +357,7 @@ class Llm:
 
         name = accounts.parse(reply.model)
         api = "completions" if "prompt" in fields else "chat/completions"
-        described = describe(api, accounts.url(name.api.provider), fields | {"model": name.name}, PLAIN_TOKENS)
+        described = describe(api, accounts.url(name.provider), fields | {"model": name.name}, PLAIN_TOKENS)
         response = ModelResponse(message=reply.message, finish_reason=reply.finish_reason)
         await self._meter.record_cached(described, response)
         if stream and reply.text:
@@ -405,20 +406,6 @@ def _events(reply: Mapping[str, Any]) -> list[JournalEntry]:
         ToolCall(call["id"], call["function"]["name"], call["function"]["arguments"]) for call in reply["tool_calls"]
     ]
     return [message_entry(calls)]
-
-
-def _parse(reply_class: type[BaseModel] | None, reply: Reply) -> BaseModel | None:
-    if reply_class is None or reply.tool_calls:
-        return None
-    try:
-        return reply_class.model_validate_json(reply.text)
-    except ValidationError as error:
-        problem = error.errors(include_input=False)[0]
-        place = ".".join(map(str, problem["loc"])) or "the text"
-        advice = "; it was cut short, so raise max_tokens" if reply.finish_reason == "length" else ""
-        raise ModelError(
-            f"the model's reply is not a valid {reply_class.__name__} ({place}: {problem['msg']}){advice}"
-        ) from None
 
 
 class BlockingLlm(BlockingView[Llm]):

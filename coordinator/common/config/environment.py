@@ -12,6 +12,8 @@ CONFIG_VARIABLE = "CLUSTER_CONFIG"
 CONSUL_TOKEN_VARIABLE = "CONSUL_HTTP_TOKEN"
 REPLACED_URL_VARIABLE = "STAND_IN_REPLACES_URL"
 """Set while the stand-in model replaces the providers. It holds the address that OPENAI_BASE_URL had before."""
+STAND_IN_URL_VARIABLE = "STAND_IN_URL"
+"""Set at the same time. It holds the address of the stand-in model."""
 
 
 def defines_masters() -> bool:

@@ -8,13 +8,17 @@ from typing import Annotated, Literal
 from coordinator.common.config.diagnostics import Report
 from coordinator.common.config.toml import KeyPath
 from coordinator.common.model.hosts import HostRule
-from coordinator.common.model.options import DAY_S, NO_NUL, URL_ADDRESS, URL_LOGIN, URL_PATH, Range, matches
+from coordinator.common.model.options import DAY_S, NO_NUL, URL_ADDRESS, URL_LOGIN, URL_PATH, Range, TableName, matches
+from coordinator.common.model.providers import Provider
 
 ResourceType = Literal["image", "media", "font", "stylesheet", "script"]
 _ADVICE = "with a percent-encoded password"
 API_URL = matches(
     rf"(https?://{URL_ADDRESS}(/[^\s?#]*)?)?",
     "is not valid; use an http:// or https:// URL without a password or a query",
+)
+_KEY_VARIABLE = matches(
+    r"((?!CLUSTER__)[A-Za-z_]\w*)?", "is not valid; use the name of a variable that does not begin with CLUSTER__"
 )
 REDIS_URL = matches(rf"(rediss?://{URL_LOGIN}{URL_ADDRESS}{URL_PATH})?", f"is not valid; use a redis:// URL {_ADVICE}")
 POSTGRES_URL = matches(
@@ -124,7 +128,7 @@ class PriceSettings:
     """The price of one model, in US dollars per million tokens. It overrides the table of the genai-prices package."""
 
     model: Annotated[str, NO_NUL]
-    """The name that calls use, or that the provider's replies have."""
+    """The name that calls use, without the provider's prefix, or the one that the provider's replies have."""
     input_usd_per_million: Annotated[float, Range(0, 1_000_000)]
     """For the prompt."""
     output_usd_per_million: Annotated[float, Range(0, 1_000_000)]
@@ -138,18 +142,38 @@ class PriceSettings:
 
 
 @dataclass(frozen=True, slots=True)
-class LlmSettings:
-    """The models of ctx.llm. Needs the llm extra.
+class EndpointSettings:
+    """A server with OpenAI's Chat Completions API, such as vLLM. Its models are called "NAME:MODEL"."""
 
-    Anthropic's key is in ANTHROPIC_API_KEY and Google's in GEMINI_API_KEY, on each worker.
-    """
+    name: Annotated[str, TableName()]
+    base_url: Annotated[str, API_URL] = field(repr=False)
+    """Such as "http://gpu.internal:8000/v1"."""
+    api_key_variable: Annotated[str, _KEY_VARIABLE] = ""
+    """The name of the environment variable that holds its key; empty if it needs none."""
+
+    def check(self, report: Report, path: KeyPath) -> None:
+        """Reject an endpoint that no call could reach."""
+        if not self.base_url:
+            report.reject((*path, "base_url"), "is empty; give the server's address")
+        if ":" in self.name:
+            report.reject(path, "has a colon in its name; remove it")
+
+    @property
+    def provider(self) -> Provider:
+        """The server as a provider."""
+        key_variables = (self.api_key_variable,) if self.api_key_variable else ()
+        return Provider(self.name, default_url=self.base_url.rstrip("/"), key_variables=key_variables)
+
+
+@dataclass(frozen=True, slots=True)
+class LlmSettings:
+    """The models of ctx.llm. Needs the llm extra. For each provider's key, see tools/docs/agents/models.md."""
 
     model: Annotated[str, NO_NUL] = "gpt-6.1-terra"
-    """The model of calls that do not name one. Put "anthropic:" or "google:" before a model of theirs. Any other is at
-    `base_url`, with the Responses API at OpenAI and Chat Completions elsewhere. "openai:" and "openai-chat:" choose
-    between those."""
+    """The model of calls that do not name one. Begin it with a provider or an endpoint, as in "anthropic:NAME". A bare
+    name is at `base_url`, with the Responses API at OpenAI and Chat Completions elsewhere."""
     fallback: tuple[str, ...] = ()
-    """The models to try in turn when a call's own model fails or is rate-limited."""
+    """The models to try in turn when a call's own model fails, is rate-limited or has been retired."""
     base_url: Annotated[str, API_URL] = field(default="", repr=False)
     """An OpenAI-compatible server, such as "http://127.0.0.1:8080/v1"; empty uses OPENAI_BASE_URL, or else OpenAI."""
     api_key: Annotated[str, NO_NUL] = field(default="", repr=False)
@@ -175,6 +199,7 @@ class LlmSettings:
     refuse_unattributed: bool = False
     """Refuse model calls that would escape quotas, such as those made outside a task, instead of counting them."""
     prices: tuple[PriceSettings, ...] = ()
+    endpoints: tuple[EndpointSettings, ...] = ()
 
     def check(self, report: Report, path: KeyPath) -> None:
         """Reject a model with two prices."""

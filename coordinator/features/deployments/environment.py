@@ -33,6 +33,11 @@ class AppSettings:
     variables: Mapping[str, str] = field(repr=False)
     llm: LlmSettings
 
+    @property
+    def providers(self) -> list[Provider]:
+        """The usual providers, and the endpoints."""
+        return [*PROVIDERS, *(endpoint.provider for endpoint in self.llm.endpoints)]
+
     def url(self, provider: Provider) -> str:
         """Return where a provider's requests go."""
         configured = self.llm.base_url if provider is OPENAI else ""
@@ -66,7 +71,9 @@ def combine(machine: AppSettings, *, variables: Mapping[str, str], llm_json: str
 def _check_endpoint(provider: Provider, combined: AppSettings, *, machine: AppSettings, deployed: AppSettings) -> None:
     key = combined.key(provider)
     url = combined.url(provider)
-    if not key or any(place.key(provider) == key and place.url(provider) == url for place in (machine, deployed)):
+    sources = [place for place in (machine, deployed) if place.key(provider) == key]
+    # A provider such as Azure has no default address, so a key that comes without one is not bound to any.
+    if not key or any(place.url(provider) in (url, "") for place in sources):
         return
     key_name = provider.key_variables[0]
     url_name = f"llm.base_url or {provider.url_variable}" if provider is OPENAI else provider.url_variable
@@ -85,9 +92,11 @@ def check_carried_keys(current: Deployment, new: Deployment, *, named: Collectio
     for pool in {"", *(variable.pool for variable in new.variables)}:
         before = _deployed_settings(current, pool)
         after = _deployed_settings(new, pool)
-        for provider in PROVIDERS:
+        for provider in after.providers:
+            old_urls = {before.url(each) for each in before.providers if each.key_variables == provider.key_variables}
+            has_moved = any(old_urls) and after.url(provider) not in old_urls
             carried = [name for name in provider.key_variables if after.variables.get(name) and name not in named]
-            if carried and before.url(provider) != after.url(provider):
+            if carried and has_moved:
                 problem = (
                     f"this changes the address for {provider.name}, but the deployed {carried[0]} is for the old one"
                 )

@@ -3,7 +3,7 @@
 # APT_PACKAGES adds programs for the sandbox. For ctx.browser, add "browser" to EXTRAS and set APT_PACKAGES=chromium.
 ARG BASE=python:3.14-slim-bookworm
 FROM $BASE AS build
-ARG EXTRAS=kubernetes,llm,postgres,rabbitmq,redis,residents,s3
+ARG EXTRAS=bedrock,kubernetes,llm,postgres,rabbitmq,redis,residents,s3
 COPY . /source
 RUN python -m venv /opt/venv \
     && /opt/venv/bin/python /source/tools/dev/bootstrap.py install "server,$EXTRAS"

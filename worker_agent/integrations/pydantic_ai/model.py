@@ -2,23 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import replace
 from typing import Any
-
-from cachetools import LRUCache
 
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.extras import requires_extra
 from coordinator.features.threads.model import PHONE_THREAD
 from worker_agent.protocol.settings import SdkSettings
-from worker_agent.runtime.llm.accounts import Account, ModelName
-from worker_agent.runtime.llm.chat.loading import chat_client
+from worker_agent.runtime.llm.accounts import ModelName
 from worker_agent.runtime.llm.chat.request import NO_THINKING, ChatRequest, Tool
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
-from worker_agent.runtime.outages import find_outage
-from worker_agent.runtime.resources import Resources
+from worker_agent.runtime.llm.library.catalog import Catalog
+from worker_agent.runtime.outages import classify
 from worker_agent.sdk.context import current_context
 
 with requires_extra("llm", "ConfiguredModel"):
@@ -37,11 +34,10 @@ with requires_extra("llm", "ConfiguredModel"):
     from pydantic_ai.models.wrapper import WrapperModel
     from pydantic_ai.settings import ModelSettings
 
-    from worker_agent.runtime.llm.chat import models
+    from worker_agent.integrations.pydantic_ai.fallbacks import CONFIGURED_MODEL_ID, tried_model, with_fallbacks
     from worker_agent.runtime.llm.chat.conversation import Conversation
-
-_MODEL_ID = "configured"
-_MODELS_MAX = 64
+    from worker_agent.runtime.llm.chat.settings import request_settings
+    from worker_agent.runtime.llm.library.failures import translate
 
 
 class ConfiguredModel(AbstractCapability[Any]):
@@ -56,17 +52,14 @@ class ConfiguredModel(AbstractCapability[Any]):
 
     def get_model(self) -> str:
         """See `AbstractCapability.get_model`."""
-        return _MODEL_ID
+        return CONFIGURED_MODEL_ID
 
     async def resolve_model_id(self, ctx: ModelResolutionContext[Any], *, model_id: str) -> Model | None:
         """See `AbstractCapability.resolve_model_id`."""
-        if model_id != _MODEL_ID:
+        if model_id != CONFIGURED_MODEL_ID:
             return None
-        resources = current_context()._resources
-        settings = resources.settings.llm
-        names = dict.fromkeys([settings.model, *settings.fallback])
-        first, *others = [await resources.get(_Models).get(name, resources) for name in names]
-        return FallbackModel(first, *others, fallback_on=_is_outage) if others else first
+        model = await _current_model()
+        return _WithFallbacks(model) if current_context()._resources.settings.llm.fallback else model
 
     async def before_model_request(
         self, ctx: RunContext[Any], request_context: ModelRequestContext
@@ -92,30 +85,70 @@ def _without_private_parts(response: ModelResponse) -> ModelResponse:
     return replace(response, parts=kept)
 
 
-def _is_outage(error: Exception) -> bool:
-    """Return whether to ask the next model. After a refusal, that would only hide the mistake."""
-    return find_outage(error) is not None
-
-
 class _Models:
-    """The models of one process. A new key gets a new one."""
+    """The models of one process. Their requests are metered like those of an app's own client."""
 
     def __init__(self, settings: SdkSettings) -> None:
-        self._models: LRUCache[tuple[str, Account], Model] = LRUCache(_MODELS_MAX)
+        self.catalog: Catalog | None = None
 
     async def close(self) -> None:
         """Do nothing. The connections are those of `ModelEndpoint`."""
 
-    async def get(self, full_name: str, resources: Resources) -> Model:
-        """Return a model. Raises ConfigError if its provider has no key."""
-        endpoint = resources.get(ModelEndpoint)
-        name = endpoint.accounts.parse(full_name)
-        account = endpoint.accounts.get(name.api.provider)
-        if (full_name, account) not in self._models:
-            await chat_client(resources, account.provider)  # It imports the provider's client off the event loop.
-            model = models.create_model(name, account, await endpoint.http())
-            self._models[full_name, account] = _WithDefaults(model, full_name, name, defaults=endpoint.settings)
-        return self._models[full_name, account]
+
+async def _current_model() -> Model:
+    """Return the model that is being tried, or else `llm.model`. Raises ConfigError or InvalidRequest."""
+    resources = current_context()._resources
+    endpoint = resources.get(ModelEndpoint)
+    http = await endpoint.http()
+    models = resources.get(_Models)
+    if models.catalog is None:
+        models.catalog = Catalog(http)
+    full_name = tried_model.get() or endpoint.settings.model
+    name = endpoint.accounts.parse(full_name)
+    model = await models.catalog.get(name, endpoint.accounts.get(name.provider))
+    return _WithDefaults(model, full_name, name, defaults=endpoint.settings)
+
+
+class _WithFallbacks(FallbackModel):
+    """Sends a request through our fallback loop. Its base class makes the agent leave all preparation to each model."""
+
+    @property
+    def model_name(self) -> str:
+        return self.models[0].model_name
+
+    @property
+    def system(self) -> str:
+        return self.models[0].system
+
+    async def request(
+        self,
+        messages: list[ModelMessage],
+        model_settings: ModelSettings | None,
+        model_request_parameters: ModelRequestParameters,
+    ) -> ModelResponse:
+        async def send() -> ModelResponse:
+            model = await _current_model()
+            prepared = model.prepare_messages(messages, model_request_parameters)
+            return await model.request(prepared, model_settings, model_request_parameters)
+
+        return await with_fallbacks(send)
+
+    @asynccontextmanager
+    async def request_stream(
+        self,
+        messages: list[ModelMessage],
+        model_settings: ModelSettings | None,
+        model_request_parameters: ModelRequestParameters,
+        run_context: Any = None,
+    ) -> AsyncGenerator[Any]:
+        async def open_stream() -> Any:
+            model = await _current_model()
+            prepared = model.prepare_messages(messages, model_request_parameters)
+            opening = model.request_stream(prepared, model_settings, model_request_parameters, run_context)
+            return await stack.enter_async_context(opening)
+
+        async with AsyncExitStack() as stack:
+            yield await with_fallbacks(open_stream)
 
 
 class _WithDefaults(WrapperModel):
@@ -134,7 +167,8 @@ class _WithDefaults(WrapperModel):
         model_request_parameters: ModelRequestParameters,
     ) -> ModelResponse:
         settings = self._completed(model_settings, model_request_parameters)
-        return await self.wrapped.request(messages, settings, model_request_parameters)
+        with self._explaining():
+            return await self.wrapped.request(messages, settings, model_request_parameters)
 
     @asynccontextmanager
     async def request_stream(
@@ -145,8 +179,21 @@ class _WithDefaults(WrapperModel):
         run_context: Any = None,
     ) -> AsyncGenerator[Any]:
         settings = self._completed(model_settings, model_request_parameters)
-        async with self.wrapped.request_stream(messages, settings, model_request_parameters, run_context) as stream:
-            yield stream
+        opening = self.wrapped.request_stream(messages, settings, model_request_parameters, run_context)
+        with self._explaining():
+            async with opening as stream:
+                yield stream
+
+    @contextmanager
+    def _explaining(self) -> Iterator[None]:
+        """Raise ModelError for a failure that has no model request attached, such as one to get a cloud's token."""
+        try:
+            yield
+        except Exception as error:
+            failure = None if classify(error) else translate(error, self._name.provider.name)
+            if failure:
+                raise failure from None
+            raise
 
     def _completed(self, own: ModelSettings | None, parameters: ModelRequestParameters) -> ModelSettings:
         thread = current_context().thread
@@ -163,7 +210,7 @@ class _WithDefaults(WrapperModel):
             extra_body={},
             is_for_caller=thread is not None and thread.id == PHONE_THREAD,
         )
-        return models.request_settings(
+        return request_settings(
             request,
             name=self._name,
             profile=self.wrapped.profile,

@@ -9,33 +9,66 @@ from enum import Enum
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from coordinator.common.config.environment import REPLACED_URL_VARIABLE
+from coordinator.common.config.environment import REPLACED_URL_VARIABLE, STAND_IN_URL_VARIABLE
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import ConfigError
-from coordinator.common.model.providers import ANTHROPIC, GOOGLE, OPENAI, Provider
+from coordinator.common.model.providers import (
+    ANTHROPIC,
+    AZURE,
+    BEDROCK,
+    GOOGLE,
+    OLLAMA,
+    OPENAI,
+    OPENROUTER,
+    VERTEX,
+    Provider,
+)
 
 NO_KEY = "no-key"
 """Sent to a private server for which no key is set, because the providers' clients insist on one."""
 
 
 class Api(Enum):
-    """A protocol for chat. The value is the prefix that selects it in a model's name."""
+    """A protocol for chat. The value is the prefix that selects it at its maker."""
 
     RESPONSES = "openai"
     CHAT_COMPLETIONS = "openai-chat"
     MESSAGES = "anthropic"
     GEMINI = "google"
+    CONVERSE = "bedrock"
+    OTHER = "other"
+    """Pydantic AI chooses the protocol, and finds the address and the key."""
 
     @property
-    def provider(self) -> Provider:
-        """Whose address and key its requests use."""
-        return {Api.MESSAGES: ANTHROPIC, Api.GEMINI: GOOGLE}.get(self, OPENAI)
+    def maker(self) -> Provider | None:
+        """Who has defined it. Other providers may serve it too."""
+        return None if self is Api.OTHER else PREFIXES[self.value][0]
+
+
+PREFIXES = {
+    "openai": (OPENAI, Api.RESPONSES),
+    "openai-chat": (OPENAI, Api.CHAT_COMPLETIONS),
+    "openai-responses": (OPENAI, Api.RESPONSES),
+    "anthropic": (ANTHROPIC, Api.MESSAGES),
+    "google": (GOOGLE, Api.GEMINI),
+    "google-cloud": (VERTEX, Api.GEMINI),
+    "azure": (AZURE, Api.CHAT_COMPLETIONS),
+    "azure-responses": (AZURE, Api.RESPONSES),
+    "bedrock": (BEDROCK, Api.CONVERSE),
+    "openrouter": (OPENROUTER, Api.CHAT_COMPLETIONS),
+    "ollama": (OLLAMA, Api.CHAT_COMPLETIONS),
+}
+"""Pydantic AI's names for the providers whose accounts we look up. No local model has one of these names."""
+_FINE_TUNED_PREFIX = "ft"
+_API_PATHS = {AZURE: "/openai/v1", OLLAMA: "/v1"}
+"""These providers have no default address, and show their users one without this path."""
 
 
 @dataclass(frozen=True)
 class ModelName:
     """A name such as "anthropic:NAME", taken apart."""
 
+    provider: Provider
     api: Api
     name: str
     """Without the prefix, as the provider knows it."""
@@ -47,38 +80,43 @@ class Account:
 
     provider: Provider
     url: str
-    """Without a slash at its end. Only OpenAI's includes the version, as in its own client."""
+    """Without a slash at its end, and with the version only for OpenAI's APIs. Empty if the client finds it."""
     key: str = field(repr=False)
 
     @property
     def host(self) -> str:
         """The host's name, for messages."""
-        return urlsplit(self.url).hostname or ""
+        return urlsplit(self.url).hostname or self.provider.name
 
 
 class Accounts:
     """The operator's accounts. Nothing is cached, so that a key can be replaced while the process runs.
 
-    `llm.base_url`, `llm.api_key` and `llm.api_key_file` belong to OpenAI's APIs only. Otherwise a change of `llm.model`
+    `llm.base_url`, `llm.api_key` and `llm.api_key_file` belong to OPENAI only. Otherwise a change of `llm.model`
     would send one provider's key to another.
     """
 
     def __init__(self, settings: LlmSettings) -> None:
         self._settings = settings
+        self._prefixes = PREFIXES | {each.name: (each.provider, Api.CHAT_COMPLETIONS) for each in settings.endpoints}
+        self._stand_in_url = os.environ.get(STAND_IN_URL_VARIABLE, "")
         self._replaced_url = ""
-        if os.environ.get(REPLACED_URL_VARIABLE):
+        if self._stand_in_url:
             # The stand-in model takes every request, through the API that the real address would get.
-            self._replaced_url = settings.base_url or os.environ[REPLACED_URL_VARIABLE]
+            self._replaced_url = settings.base_url or os.environ.get(REPLACED_URL_VARIABLE, "")
             self._settings = replace(settings, base_url="", api_key="", api_key_file="")
 
     def parse(self, model: str) -> ModelName:
-        """Return the API and the provider's own name for a model."""
-        prefix, _, name = model.partition(":")
-        for api in Api:
-            if name and prefix == api.value:
-                return ModelName(api, name)
-        # Any other colon is a part of the name, as in Ollama's "qwen3:8b".
-        return ModelName(Api.RESPONSES if self.is_at_openai else Api.CHAT_COMPLETIONS, model)
+        """Take a model's name apart. A prefix that even Pydantic AI does not know is refused when it is loaded."""
+        prefix, colon, name = model.partition(":")
+        if colon and prefix in self._prefixes:
+            provider, api = self._prefixes[prefix]
+            return ModelName(provider, api, name)
+        if not self.is_at_openai:  # On such a server, "mistral:7b" is the name of a model.
+            return ModelName(OPENAI, Api.CHAT_COMPLETIONS, model)
+        if colon and prefix != _FINE_TUNED_PREFIX:
+            return ModelName(Provider(prefix), Api.OTHER, name)
+        return ModelName(OPENAI, Api.RESPONSES, model)
 
     @property
     def is_at_openai(self) -> bool:
@@ -88,21 +126,35 @@ class Accounts:
 
     def takes_documents(self, name: ModelName) -> bool:
         """Return whether a model's API takes PDFs. Compatible servers usually do not."""
-        if name.api is not Api.CHAT_COMPLETIONS:
+        if name.api not in (Api.CHAT_COMPLETIONS, Api.OTHER):
             return True
-        return self.is_at_openai or urlsplit(self.url(OPENAI)).hostname == "openrouter.ai"
+        if name.provider is OPENAI:
+            return self.is_at_openai or urlsplit(self.url(OPENAI)).hostname == "openrouter.ai"
+        return name.provider is OPENROUTER
 
     def url(self, provider: Provider) -> str:
-        """Return a provider's address."""
-        configured = self._settings.base_url if provider is OPENAI else ""
-        url = configured or os.environ.get(provider.url_variable) or provider.default_url
-        return url.rstrip("/")
+        """Return a provider's address, or "" if none is set."""
+        if self._stand_in_url:  # The provider's variable is not read, because the app's .env file may have reset it.
+            url = self._stand_in_url + provider.stand_in_path
+        else:
+            configured = self._settings.base_url if provider is OPENAI else ""
+            url = configured or os.environ.get(provider.url_variable) or provider.default_url
+        url = url.rstrip("/")
+        if url and not url.endswith("/v1"):
+            url += _API_PATHS.get(provider, "")
+        return url
+
+    def named_models(self) -> list[ModelName]:
+        """Return `llm.model` and its fallbacks."""
+        return [self.parse(model) for model in (self._settings.model, *self._settings.fallback)]
 
     def is_configured(self, provider: Provider) -> bool:
-        """Return whether the operator has given a key or an address for a provider."""
-        if self._replaced_url:  # The stand-in sets the variables of all providers, so only `[llm]` says which are used.
-            models = (self._settings.model, *self._settings.fallback)
-            return any(self.parse(model).api.provider is provider for model in models)
+        """Return whether the operator has given a key or an address for a provider, or has chosen one of its models."""
+        is_named = any(model.provider == provider for model in self.named_models())
+        if self._stand_in_url:  # The stand-in sets the variables of all providers, so only `[llm]` says which are used.
+            return is_named
+        if is_named and provider is not OPENAI:  # OpenAI is named by default.
+            return True
         if provider is OPENAI and (self._settings.api_key or self._settings.api_key_file):
             return True
         return bool(_key_in_environment(provider)) or self.url(provider) != provider.default_url
@@ -111,11 +163,15 @@ class Accounts:
         """Return the account at a provider.
 
         Raises:
-            ConfigError: Its key is missing, unreadable or malformed.
+            ConfigError: Its address is missing, or its key is missing, unreadable or malformed.
         """
         url = self.url(provider)
+        if not url and provider in _API_PATHS:
+            raise ConfigError(
+                [f"ctx.llm has no address for {provider.name}; set {provider.url_variable} where it runs"]
+            )
         key = self._read_key(provider).strip()
-        if not key and url == provider.default_url:
+        if not key and _needs_key(provider, url):
             raise ConfigError([_missing_key_advice(provider)])
         if not re.fullmatch("[!-~]*", key):
             problem = f"the API key for {provider.name} has spaces or non-ASCII characters"
@@ -123,6 +179,8 @@ class Accounts:
         return Account(provider, url, key or NO_KEY)
 
     def _read_key(self, provider: Provider) -> str:
+        if self._stand_in_url and not provider.url_variable:  # The stand-in has set no variables for this provider.
+            return _key_in_environment(OPENAI)
         if provider is not OPENAI:
             return _key_in_environment(provider)
         path = self._settings.api_key_file
@@ -132,6 +190,13 @@ class Accounts:
             return Path(path).read_text("utf-8-sig", errors="replace")
         except OSError as error:
             raise ConfigError([f"cannot read llm.api_key_file {path}: {error.strerror}"]) from None
+
+
+def _needs_key(provider: Provider, url: str) -> bool:
+    if provider in (BEDROCK, VERTEX):  # Their clients can use the machine's identity.
+        return False
+    is_private_server = url != provider.default_url and provider is not AZURE
+    return bool(provider.key_variables) and not is_private_server
 
 
 def _key_in_environment(provider: Provider) -> str:

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 from weakref import WeakValueDictionary
 
+from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.providers import OPENAI
 from worker_agent.protocol.settings import SdkSettings
 from worker_agent.runtime.batching import TaskBatcher
@@ -50,14 +51,17 @@ class Completions:
     async def ask(self, fields: dict[str, Any], endpoint: ModelEndpoint, meter: Meter) -> Reply:
         """Send a request along with others that differ only in their prompts. Raises as `ctx.llm.complete` does."""
         settings = endpoint.settings
-        account = endpoint.accounts.get(OPENAI)
         model = fields.get("model") or settings.model
+        name = endpoint.accounts.parse(model)
+        if name.api.maker is not OPENAI:
+            raise InvalidRequest(f"ctx.llm.complete knows no Completions API for {model!r:.100}; use ctx.llm.chat")
+        account = endpoint.accounts.get(name.provider)
         body = {"max_tokens": settings.reply_tokens_max or PLAIN_TOKENS} | fields
-        body["model"] = endpoint.accounts.parse(model).name
+        body["model"] = name.name
         await endpoint.http()
 
         reading = PartialReply(describe("completions", account.url, body, PLAIN_TOKENS))
-        batch_key = json.dumps([self._batch_size, body | {"prompt": ""}], sort_keys=True)
+        batch_key = json.dumps([self._batch_size, name.provider.name, body | {"prompt": ""}], sort_keys=True)
         async with endpoint.providers.call(meter, reading):
             batcher = self._batchers.setdefault(
                 batch_key, TaskBatcher(self._send_batch, self._batch_size, BATCH_WAIT_S)

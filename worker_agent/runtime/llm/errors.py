@@ -37,11 +37,13 @@ _BAD_REQUEST_EVENT = re.compile(
 )
 _TOO_LONG = re.compile(
     r"context[_ ](?:length|window|size|limit)|(?:prompt|input) is too long|input token count"
-    r"|maximum (?:prompt|model) length|request[_ ]too[_ ]large|too many (?:input )?tokens|returned HTTP 413",
+    r"|maximum (?:prompt|model) length|request[_ ]too[_ ]large|returned HTTP 413"
+    r"|too many (?:input )?tokens(?!, please wait| per )",  # The exceptions are Bedrock's rate limits.
     re.IGNORECASE,
 )
 """How providers and servers say that a prompt does not fit. They have no common code for it."""
 _BAD_REQUEST_STATUSES = (400, 415, 422)
+_UNAVAILABLE_MODEL_STATUSES = (403, 404, 410)
 _MISUSE = {"UnsupportedProtocol", "LocalProtocolError"}
 _UNSENT = {"ConnectError", "ConnectTimeout", "PoolTimeout", "ProxyError", "MaxRetryError", *_MISUSE}
 """The classes of httpx and urllib3 that say that the provider has not seen a request."""
@@ -71,6 +73,8 @@ class ModelRefusal(ModelError, PermanentError):
 
     is_bad_request = False
     """Whether the provider has rejected its content, before the model ran."""
+    is_model_unavailable = False
+    """Whether the model is unknown, retired or closed to this account, so that another may take the same request."""
 
     @property
     def is_too_long(self) -> bool:
@@ -112,6 +116,7 @@ def status_error(host: str, status: int, headers: Mapping[str, str], body: str, 
         return ModelError(message)
     refusal = ModelRefusal(message)
     refusal.is_bad_request = status in _BAD_REQUEST_STATUSES
+    refusal.is_model_unavailable = status in _UNAVAILABLE_MODEL_STATUSES
     return refusal
 
 
@@ -139,6 +144,11 @@ def cut_off_error(model: str) -> ModelError:
         f"the reply of {model} was cut off in a tool call, so no tool was run; raise the request's limit on output "
         "tokens, or ask for shorter arguments"
     )
+
+
+def unfinished_arguments_error(model: str) -> ModelError:
+    """Return the exception for a whole reply with a tool call whose JSON lacks its end."""
+    return ModelError(f"{model} did not finish the arguments of a tool call, so no tool was run")
 
 
 def refusal_json(refusal: ModelRefusal) -> bytes:

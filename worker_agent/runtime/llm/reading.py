@@ -34,6 +34,29 @@ _CLIENT_CALLS = (
 """The items of the Responses API that ask the caller to run something."""
 
 
+class CallNumbers:
+    """Tells which tool call a fragment of a Chat Completions stream belongs to.
+
+    The index should say so, but Ollama and some gateways give every call the index 0, and others give none.
+    """
+
+    def __init__(self) -> None:
+        self._ids: list[str | None] = []
+        self._latest_by_index: dict[int | None, int] = {}
+
+    def number(self, index: int | None, call_id: str | None, *, has_name: bool) -> int:
+        """Return the position of the next fragment's call, counted from 0."""
+        latest = self._latest_by_index.get(index)
+        if latest is not None:
+            has_other_id = bool(call_id and self._ids[latest]) and call_id != self._ids[latest]
+            starts_call = has_name and (index is None or has_other_id)
+            if not starts_call:
+                return latest
+        self._latest_by_index[index] = len(self._ids)
+        self._ids.append(call_id)
+        return self._latest_by_index[index]
+
+
 class PartialReply:
     """As much of a reply as has arrived, so that an interrupted call can be charged."""
 
@@ -58,7 +81,7 @@ class PartialReply:
         """The provider's latest token counts."""
         self.calls_tool = False
         """Whether the caller is asked to run a tool. Tools that the provider runs do not count."""
-        self._calls_by_index: dict[object, dict[str, Any]] = {}
+        self._call_numbers = CallNumbers()
         self._is_stream = False
         self._has_announced_output = False
         self._other_bytes = 0
@@ -214,10 +237,10 @@ class PartialReply:
     def _add_call_fragment(self, fragment: dict[str, Any]) -> None:
         function = fragment.get("function") or {}
         index = fragment.pop("index", None)
-        call = self._calls_by_index.get(index)
-        if call is None or (index is None and function.get("name")):  # Without indexes, a name starts the next call.
-            call = self._calls_by_index[index] = fragment | {"function": {"name": "", "arguments": ""}}
-            self.reply.tool_calls.append(call)
+        number = self._call_numbers.number(index, fragment.get("id"), has_name=bool(function.get("name")))
+        if number == len(self.reply.tool_calls):
+            self.reply.tool_calls.append(fragment | {"function": {"name": "", "arguments": ""}})
+        call = self.reply.tool_calls[number]
         for name in ("name", "arguments"):
             call["function"][name] += function.get(name) or ""
 

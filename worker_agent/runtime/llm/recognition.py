@@ -32,6 +32,8 @@ _HOSTS = re.compile(
 )
 _CLIENTS = re.compile(r"\w*(?:OpenAI|Anthropic)\w*/Python")
 _KEY_HEADERS = ("authorization", "x-api-key", "api-key", "x-goog-api-key")
+_SECRET_CHARS_MIN = 17
+"""A shorter value in the environment is not hidden, because it may well be an ordinary word."""
 _AWS_KEY = re.compile(r"Credential=(\w+)/")
 
 
@@ -80,6 +82,11 @@ def _key_in(header: str) -> str:
 def environment_keys() -> set[str]:
     """Return the credentials that the operator has put in the environment."""
     return {os.environ.get(name, "") for name in os.environ if name.endswith(("_KEY", "_KEY_ID", "_TOKEN", "_BEDROCK"))}
+
+
+def environment_secrets() -> set[str]:
+    """Return the values to remove from a provider's message."""
+    return {key for key in environment_keys() if len(key) >= _SECRET_CHARS_MIN}
 
 
 def _is_provider(host: str, user_agent: str) -> bool:

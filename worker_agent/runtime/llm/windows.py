@@ -17,7 +17,7 @@ async def history_limits(resources: Resources) -> HistoryLimits:
     if not window_tokens:
         accounts = resources.get(ModelEndpoint).accounts
         model = accounts.parse(settings.model)
-        if accounts.is_configured(model.api.provider):  # An app without a model should not load the table.
+        if accounts.is_configured(model.provider):  # An app without a model should not load the table.
             await resources.get(Prices).load()
             window_tokens = _listed_window_tokens(model.name)
     return HistoryLimits(settings.history_tokens_max, window_tokens)

@@ -37,6 +37,8 @@ class ModelRequest:
     """What its files may have beyond `input_tokens`. Both are charged if the provider's count never arrives."""
     quota_wait_s: float = 0
     """How long to wait in place for a reservation, before the task is throttled."""
+    priced_as: str = ""
+    """The provider's id in genai-prices, for an address that may not show it, such as a VPC endpoint."""
 
 
 @dataclass(frozen=True)

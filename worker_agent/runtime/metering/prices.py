@@ -98,7 +98,7 @@ class Prices:
         import genai_prices
 
         models = [name for name in (request.model, response.model) if name]
-        provider = self.provider(request.url)
+        provider = request.priced_as or self.provider(request.url)
         # Without a provider, as behind a proxy, the table takes the model's maker. It knows none for embeddings.
         providers = [provider] if provider else [None, "openai"]
         context = _price_context(request, response)

@@ -23,9 +23,9 @@ if TYPE_CHECKING:
 class StandInModel:
     """A local model provider that follows a script, and refuses the requests that real providers refuse.
 
-    It serves OpenAI's Responses, Chat Completions, Completions and embeddings, Anthropic's Messages and Gemini's
-    generateContent, to any client. The model's name in a request decides which rules apply. It has a context window
-    and a prompt cache, and cuts a reply at the request's token limit. A token is four characters.
+    It serves OpenAI's Responses, Chat Completions, Completions and embeddings, Anthropic's Messages, Gemini's
+    generateContent and Bedrock's Converse, to any client. The model's name in a request decides which rules apply. It
+    has a context window and a prompt cache, and cuts a reply at the request's token limit. A token is four characters.
 
     Pass it to `AppTester`, or run it with `with` and point clients at its `environment`. It has its own thread, so
     blocking and async tests can both use it.
@@ -89,7 +89,7 @@ class StandInModel:
 
     @property
     def environment(self) -> dict[str, str]:
-        """The variables that point the clients of OpenAI, Anthropic and Gemini at it, with their keys."""
+        """The variables that point the providers' clients at it, with their keys."""
         return stand_in_environment(self.url, self._api_key)
 
     def __enter__(self) -> Self:

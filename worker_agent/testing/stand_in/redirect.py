@@ -26,9 +26,9 @@ def redirected_to(model: StandInModel) -> Iterator[None]:
     from unittest.mock import patch  # It is slow to import.
 
     urls = [os.environ.get(provider.url_variable) or provider.default_url for provider in PROVIDERS]
-    hosts = {urlsplit(url).netloc for url in urls}
+    hosts = {urlsplit(url).netloc for url in urls if url}
     with model, patch.dict(os.environ), ExitStack() as patches:
-        replace_providers(model.environment)
+        replace_providers(model.url, model.environment)
         # A library that has not been imported has no clients yet.
         for library in filter(None, map(sys.modules.get, _HTTP_LIBRARIES)):
             for client in (library.Client, library.AsyncClient):

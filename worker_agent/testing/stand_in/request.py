@@ -57,7 +57,7 @@ class ModelRequest:
     """A request that the stand-in model has accepted."""
 
     api: str
-    """One of "chat", "responses", "messages", "gemini" and "completions"."""
+    """One of "chat", "responses", "messages", "gemini", "converse" and "completions"."""
     model: str
     body: Json
     """The JSON that the client sent."""

@@ -12,9 +12,11 @@ from dataclasses import replace
 
 from aiohttp import web
 
+from coordinator.common.model.providers import AZURE, OLLAMA, OPENROUTER, VERTEX
 from worker_agent.testing.stand_in.answer import Answer, generate
-from worker_agent.testing.stand_in.apis import chat
+from worker_agent.testing.stand_in.apis import chat, hosts
 from worker_agent.testing.stand_in.apis.base import Api, Event, Received
+from worker_agent.testing.stand_in.apis.converse import ConverseApi
 from worker_agent.testing.stand_in.apis.embeddings import embed
 from worker_agent.testing.stand_in.apis.gemini import GeminiApi
 from worker_agent.testing.stand_in.apis.messages import MessagesApi
@@ -64,7 +66,16 @@ class Server:
             ":generateContent": gemini,
             ":streamGenerateContent": gemini,
             ":countTokens": gemini,
+            "/converse": ConverseApi(),
+            "/converse-stream": ConverseApi(),
         }
+        self._dialects: dict[str, Api] = {
+            AZURE.stand_in_path: hosts.AzureChatApi(),
+            OLLAMA.stand_in_path: hosts.OllamaApi(),
+            OPENROUTER.stand_in_path: hosts.OpenRouterApi(),
+            VERTEX.stand_in_path: hosts.VertexApi(),
+        }
+        """Under these paths, each replaces its base class."""
 
     @asynccontextmanager
     async def listening(self, listener: socket.socket) -> AsyncIterator[None]:
@@ -80,7 +91,11 @@ class Server:
 
     def find_api(self, path: str) -> Api | None:
         """Return the API that serves a path."""
-        return next((api for ending, api in self._apis.items() if path.endswith(ending)), None)
+        api = next((api for ending, api in self._apis.items() if path.endswith(ending)), None)
+        for start, dialect in self._dialects.items():
+            if api and path.startswith(start) and isinstance(dialect, type(api)):
+                return dialect
+        return api
 
     async def respond(self, http: web.BaseRequest, content: bytes) -> web.StreamResponse:
         """Check a request, and answer or refuse it."""
@@ -174,7 +189,7 @@ class Server:
         self, http: web.BaseRequest, api: Api, events: Iterator[Event], *, reply: ModelReply, break_chars: int
     ) -> web.StreamResponse:
         before, after = _divide(list(events), break_chars)
-        response = web.StreamResponse(headers={"Content-Type": "text/event-stream"} | self.headers)
+        response = web.StreamResponse(headers={"Content-Type": api.stream_type} | self.headers)
         await response.prepare(http)
         await self._send(response, before)
         if reply.hold:

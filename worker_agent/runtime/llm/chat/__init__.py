@@ -5,8 +5,8 @@ references.py     keeps URLs and file ids away from the provider
 fallback.py       tries one model after another
 ---------------   only the modules below import Pydantic AI, which takes seconds; loading.py says when
 client.py         sends one request, through the meter
-models.py         builds the library's model for an API, and its settings
-shortcuts.py      spares the libraries work that they would repeat for every request
+settings.py       chooses its thinking, its limit and its format
+repair.py         tells the model what is wrong with its JSON
 conversation.py   converts the messages
 private_parts.py  carries signatures and encrypted reasoning through a tool loop
 """

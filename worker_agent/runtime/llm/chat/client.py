@@ -6,18 +6,20 @@ and notices half an answer. Its errors replace the library's, which repeat a key
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from operator import attrgetter
 from typing import Any
 
 import httpx2
-from cachetools import LRUCache
 from pydantic_ai import direct
 from pydantic_ai.exceptions import ContentFilterError
 from pydantic_ai.messages import (
     ModelMessage,
+    ModelRequest,
     ModelResponse,
     PartDeltaEvent,
     PartStartEvent,
@@ -31,24 +33,28 @@ from pydantic_ai.settings import ModelSettings
 
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest
-from coordinator.common.model.providers import Provider
+from coordinator.common.model.usage import Usage
 from worker_agent.protocol.settings import SdkSettings
 from worker_agent.runtime.llm.accounts import NO_KEY, Account, Api, ModelName
-from worker_agent.runtime.llm.chat import conversation, models
+from worker_agent.runtime.llm.chat import conversation, repair
 from worker_agent.runtime.llm.chat.private_parts import PrivateParts
 from worker_agent.runtime.llm.chat.request import ChatRequest, Listener
+from worker_agent.runtime.llm.chat.settings import request_parameters, request_settings
 from worker_agent.runtime.llm.defaults import PLAIN_TOKENS
 from worker_agent.runtime.llm.endpoint import http_options
 from worker_agent.runtime.llm.errors import ModelError, ModelRefusal
 from worker_agent.runtime.llm.formats import describe
+from worker_agent.runtime.llm.library import failures
+from worker_agent.runtime.llm.library.catalog import Catalog, import_factory
 from worker_agent.runtime.llm.messages import Reply
 from worker_agent.runtime.llm.metered_http.exchange import Exchange
 from worker_agent.runtime.llm.providers import KeyOwner
-from worker_agent.runtime.llm.recognition import meterable
+from worker_agent.runtime.llm.recognition import keys_of, meterable
 from worker_agent.runtime.metering.attribution import already_metered
 from worker_agent.runtime.metering.meter import Meter
 
-MODELS_MAX = 64
+REPAIRS_MAX = 2
+"""How often a model is asked to correct invalid JSON."""
 _RESOURCES = {
     Api.RESPONSES: "client.responses",
     Api.CHAT_COMPLETIONS: "client.chat.completions",
@@ -77,12 +83,13 @@ class _MeteredClient(httpx2.AsyncClient):
     async def send(self, request: httpx2.Request, **options: Any) -> httpx2.Response:
         call = _current_call.get()
         recognized = meterable(request)
-        assert recognized is not None, f"the meter cannot read a request to {request.url.path}"
+        if recognized is None:  # Such as a provider's request for a token.
+            return await super().send(request, **options)
         api, body = recognized
         address = str(request.url.copy_with(query=None))
         try:
             described = describe(api, address, body, PLAIN_TOKENS)
-            owner = KeyOwner(frozenset([call.account.key]))
+            owner = KeyOwner(keys_of(request))
             # The step records the reply.
             call.exchange = Exchange(call.meter, request, described, owner, is_recorded=False)
             with already_metered():
@@ -100,67 +107,91 @@ class ChatClient:
     def __init__(self, settings: SdkSettings) -> None:
         self._settings: LlmSettings = settings.llm
         self._http = _MeteredClient(**http_options(settings.llm))
-        self._models: LRUCache[tuple[ModelName, Account], Model] = LRUCache(MODELS_MAX)
+        self._catalog = Catalog(self._http)
 
     async def close(self) -> None:
         """Close the pooled connections."""
         await self._http.aclose()
 
-    def warm_up(self, provider: Provider) -> None:
-        """Make a provider's client import what it would otherwise import during its first request."""
-        account = Account(provider, provider.default_url, NO_KEY)
-        for api, resource in _RESOURCES.items():
-            if api.provider is provider:
-                model = models.create_model(ModelName(api, "any"), account, self._http)
-                attrgetter(resource)(model)
-
-    def _model(self, name: ModelName, account: Account) -> Model:
-        """Return the library's model. A new key gets a new one."""
-        if (name, account) not in self._models:
-            self._models[name, account] = models.create_model(name, account, self._http)
-        return self._models[name, account]
+    def warm_up(self, api: Api) -> None:
+        """Make the client of an API import what it would otherwise import during its first request."""
+        maker = api.maker
+        if maker and api in _RESOURCES:
+            account = Account(maker, maker.default_url, NO_KEY)
+            model = import_factory(api)(ModelName(maker, api, "any"), account, self._http)
+            attrgetter(_RESOURCES[api])(model)
 
     async def ask(
         self, request: ChatRequest, *, name: ModelName, account: Account, meter: Meter, listener: Listener | None
     ) -> Reply:
-        """Return a model's whole reply. With a `listener`, it is streamed.
+        """Return a model's whole reply. With a `listener`, it is streamed. Call it in a step.
 
         Raises:
             InvalidRequest: The request cannot be expressed in the model's API.
             ModelError: The provider has failed or refused, or the token limit has left nothing usable.
             Throttled: The quota requires a wait. See also `Meter.call`.
         """
-        model = self._model(name, account)
+        model = await self._catalog.get(name, account)
+        if name.api is Api.OTHER and model.provider:
+            account = replace(account, key=model.provider.credential_from_env() or account.key)
         private_parts = PrivateParts(account, name)
-        converted = conversation.convert(request.messages, name.api, private_parts)
-        parameters = models.request_parameters(request, model.profile)
-        settings = models.request_settings(
+        converted = conversation.convert(request.messages, name, private_parts)
+        parameters = request_parameters(request, name, model.profile)
+        settings = request_settings(
             request, name=name, profile=model.profile, conversation=converted, defaults=self._settings
         )
 
-        call = _Call(meter, account)
-        token = _current_call.set(call)
-        try:
-            messages = model.prepare_messages(converted.messages, parameters)
-            response = await _send(model, messages, settings=settings, parameters=parameters, listener=listener)
-        except Exception as error:
-            raise await _explain(error, call, name) from None
-        finally:
-            _current_call.reset(token)
-            await _close_response(call)
-        assert call.exchange is not None
-        failure = await call.exchange.settlement()
-        if isinstance(failure, Exception):  # The library overlooks some errors in a stream.
-            raise failure
+        messages = converted.messages
+        usages: list[Usage] = []
+        while True:
+            call = _Call(meter, account)
+            async with _watching(call, name):
+                prepared = model.prepare_messages(messages, parameters)
+                response = await _send(model, prepared, settings=settings, parameters=parameters, listener=listener)
+            usages.append(call.exchange.usage() if call.exchange else _reported_usage(response))
+            reply = conversation.to_reply(response, private_parts)
+            reply.model = request.model
+            _check_complete(reply, settings["max_tokens"], is_shown=listener is not None)
+            if request.json_format and not reply.tool_calls:
+                reply.text = repair.without_code_fence(reply.text)
 
-        reply = conversation.to_reply(response, private_parts)
-        usage = call.exchange.usage()
-        reply.model = request.model
-        reply.prompt_tokens = int(usage.input_tokens)
-        reply.cached_tokens = int(usage.cached_tokens)
-        reply.completion_tokens = int(usage.output_tokens)
-        _check_complete(reply, settings["max_tokens"])
+            feedback = repair.feedback(request, reply)
+            if not feedback:
+                break
+            is_cut_off = reply.finish_reason in ("length", "content_filter")  # Another try would end there too.
+            if is_cut_off or len(usages) > REPAIRS_MAX:
+                raise repair.invalid_reply_error(request, reply)
+            meter.replay.retract_step()
+            messages = [*messages, response, ModelRequest(feedback)]
+
+        if len(usages) > 1:  # They may be bound to the failed tries, which the next request will not have.
+            reply.private_parts = ""
+        for usage in usages:
+            reply.prompt_tokens += int(usage.input_tokens)
+            reply.cached_tokens += int(usage.cached_tokens)
+            reply.completion_tokens += int(usage.output_tokens)
         return reply
+
+
+@asynccontextmanager
+async def _watching(call: _Call, name: ModelName) -> AsyncIterator[None]:
+    """Meter the request that the block makes, and replace the library's exceptions."""
+    token = _current_call.set(call)
+    try:
+        yield
+    except Exception as error:
+        raise await _explain(error, call, name) from None
+    finally:
+        _current_call.reset(token)
+        await _close_response(call)
+    failure = await call.exchange.settlement() if call.exchange else None
+    if isinstance(failure, Exception):  # The library overlooks some errors in a stream.
+        raise failure
+
+
+def _reported_usage(response: ModelResponse) -> Usage:
+    used = response.usage
+    return Usage(used.input_tokens, cached_tokens=used.cache_read_tokens, output_tokens=used.output_tokens)
 
 
 async def _send(
@@ -203,12 +234,15 @@ async def _explain(error: Exception, call: _Call, name: ModelName) -> BaseExcept
     """Return what to raise for an exception that has come out of the library."""
     if call.refusal is not None:
         return call.refusal
-    if isinstance(error, CoordinatorError):  # From the listener.
+    if isinstance(error, CoordinatorError | ModelError):  # From the listener, or from a ReportedModel.
         return error
     if call.exchange is None:
-        return InvalidRequest(f"cannot send this request to {name.name}: {error}")
+        of_provider = failures.translate(error, call.account.host)  # A cloud's token is fetched before the request.
+        return of_provider or InvalidRequest(f"cannot send this request to {name.name}: {error}")
     await _close_response(call)
     failure = await call.exchange.settlement()
+    if isinstance(failure, ModelError):
+        return failures.refine(failure, error)
     if isinstance(failure, Exception):
         return failure
     if isinstance(error, ContentFilterError):
@@ -219,12 +253,15 @@ async def _explain(error: Exception, call: _Call, name: ModelName) -> BaseExcept
     )
 
 
-def _check_complete(reply: Reply, tokens_max: int) -> None:
+def _check_complete(reply: Reply, tokens_max: int, *, is_shown: bool) -> None:
     """Raise ModelError unless the handler can act on a reply. Text that was cut off is still of use."""
     if reply.finish_reason == "error":
         raise ModelError(f"{reply.model} ended its reply with an error, such as a malformed tool call")
-    if reply.finish_reason == "content_filter" and reply.tool_calls:
-        raise ModelRefusal(f"the content filter of {reply.model} has cut off its tool calls")
+    if reply.finish_reason == "content_filter":
+        # A person can tell a refusal or half a sentence from an answer. Code that reads a verdict cannot.
+        is_read_by_person = is_shown and reply.text.strip() and not reply.tool_calls
+        if not is_read_by_person:
+            raise ModelRefusal(f"{reply.model} has declined to answer, or its content filter has blocked the reply")
     if reply.finish_reason == "length" and not reply.text.strip():
         raise ModelRefusal(
             f"{reply.model} spent its {tokens_max:,} tokens on thinking, and gave no answer; "

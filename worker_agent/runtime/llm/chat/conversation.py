@@ -32,13 +32,15 @@ from pydantic_ai.messages import (
 from pydantic_core import to_jsonable_python
 
 from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.model.providers import OPENAI
 from coordinator.features.threads.history import EMPTY, OUTCOME_UNKNOWN, portable_call_id, valid_tool_name
-from worker_agent.runtime.llm.accounts import Api
+from worker_agent.runtime.llm.accounts import ModelName
 from worker_agent.runtime.llm.chat.private_parts import PrivateParts
+from worker_agent.runtime.llm.library.reported import call_as_dict
 from worker_agent.runtime.llm.messages import Message, Reply, is_json_result
 
 OPENING = "(The conversation begins here.)"
-"""Precedes an assistant that speaks first. Anthropic and Gemini want the user to."""
+"""Precedes an assistant that speaks first. Anthropic, Bedrock and Gemini want the user to."""
 _AUDIO_TYPES = {"mp3": "audio/mpeg"}
 
 
@@ -51,13 +53,13 @@ class Conversation:
     """Whether the tool loop that is under way has a reply without this model's private parts."""
 
 
-def convert(messages: Sequence[Message], api: Api, private_parts: PrivateParts) -> Conversation:
+def convert(messages: Sequence[Message], name: ModelName, private_parts: PrivateParts) -> Conversation:
     """Return a conversation that the API accepts.
 
     Raises:
         InvalidRequest: A message is malformed, or the tool loop that is under way lacks a call or a result.
     """
-    builder = _Builder(api)
+    builder = _Builder(name)
     loop_start = _start_of_tool_loop(messages)
     has_unsigned_calls = False
     for index, message in enumerate(messages):
@@ -88,7 +90,7 @@ def to_reply(response: ModelResponse, private_parts: PrivateParts) -> Reply:
         # As the pieces of a stream add up. `response.text` would put blank lines between some.
         text="".join(part.content for part in texts) or refusal_text(response),
         finish_reason=_finish_reason(response),
-        tool_calls=[_call_as_dict(call) for call in response.tool_calls],
+        tool_calls=[call_as_dict(call) for call in response.tool_calls],
         id=response.provider_response_id or "",
         reasoning=response.thinking or "",
         citations=[to_jsonable_python(citation) for part in texts for citation in part.citations or ()],
@@ -107,13 +109,6 @@ def _finish_reason(response: ModelResponse) -> str:
     if response.finish_reason in ("length", "content_filter", "error"):
         return response.finish_reason
     return "tool_calls" if response.tool_calls else "stop"  # Gemini says "stop" for both.
-
-
-def _call_as_dict(call: ToolCallPart) -> dict[str, Any]:
-    # Text stays as the model wrote it, even if it is not JSON. Claude sends none for a tool without parameters.
-    arguments = call.args if isinstance(call.args, str) else json.dumps(call.args or {}, ensure_ascii=False)
-    function = {"name": call.tool_name, "arguments": arguments or "{}"}
-    return {"id": call.tool_call_id, "type": "function", "function": function}
 
 
 def _start_of_tool_loop(messages: Sequence[Message]) -> int:
@@ -136,8 +131,8 @@ class _OpenCall:
 class _Builder:
     """Collects alternating requests and responses, in which each tool call is directly followed by its result."""
 
-    def __init__(self, api: Api) -> None:
-        self._api = api
+    def __init__(self, name: ModelName) -> None:
+        self._name = name
         self._messages: list[ModelMessage] = []
         self._results: list[ModelRequestPart] = []
         self._prompts: list[ModelRequestPart] = []
@@ -148,12 +143,12 @@ class _Builder:
         """Whether anything but instructions has been added."""
 
     def add_instructions(self, message: Message) -> None:
-        text = "\n".join(each for each in _content(message, self._api) if isinstance(each, str))
+        text = "\n".join(each for each in _content(message, self._name) if isinstance(each, str))
         if text:
             self._prompts.append(SystemPromptPart(text))
 
     def add_prompt(self, message: Message) -> None:
-        content = _content(message, self._api) or [EMPTY]
+        content = _content(message, self._name) or [EMPTY]
         self._prompts.append(UserPromptPart(_unwrapped(content)))
         self._has_begun = True
 
@@ -162,7 +157,7 @@ class _Builder:
         response = original or self._portable_response(message)
         if not response.parts:
             return
-        if not self._has_begun and self._api in (Api.MESSAGES, Api.GEMINI):
+        if not self._has_begun and self._name.api.maker is not OPENAI:
             self._prompts.append(UserPromptPart(OPENING))
         self._end_request()
         self._messages.append(response)
@@ -182,7 +177,7 @@ class _Builder:
                 "append reply.message before the results"
             )
         self._open_calls.remove(call)
-        self._answer(call, _unwrapped(_content(message, self._api) or [EMPTY]))
+        self._answer(call, _unwrapped(_content(message, self._name) or [EMPTY]))
 
     def finish(self) -> list[ModelMessage]:
         if self._open_calls and not self._prompts:
@@ -207,7 +202,7 @@ class _Builder:
         self._prompts = []
 
     def _portable_response(self, message: Message) -> ModelResponse:
-        texts = [each for each in _content(message, self._api) if isinstance(each, str)]
+        texts = [each for each in _content(message, self._name) if isinstance(each, str)]
         parts: list[ModelResponsePart] = [TextPart(text) for text in texts]
         for call in message.get("tool_calls") or ():
             function = call["function"]
@@ -221,7 +216,7 @@ def _unwrapped(content: list[UserContent]) -> str | list[UserContent]:
     return content[0] if len(content) == 1 and isinstance(content[0], str) else content
 
 
-def _content(message: Message, api: Api) -> list[UserContent]:
+def _content(message: Message, name: ModelName) -> list[UserContent]:
     """Return a message's texts and files, without blank texts."""
     content = message.get("content")
     items: list[UserContent]
@@ -232,16 +227,16 @@ def _content(message: Message, api: Api) -> list[UserContent]:
     elif is_json_result(message):
         items = [json.dumps(content, ensure_ascii=False)]
     else:
-        items = [_item(part, api) for part in content]
+        items = [_item(part, name) for part in content]
     return [each for each in items if not isinstance(each, str) or each.strip()]
 
 
-def _item(part: Mapping[str, Any], api: Api) -> UserContent:
+def _item(part: Mapping[str, Any], name: ModelName) -> UserContent:
     match part:
         case {"type": "text", "text": str(text)} | {"type": "refusal", "refusal": str(text)}:
             return text
         case {"type": "image_url", "image_url": {"url": str(url), **options}}:
-            metadata = {"detail": options["detail"]} if "detail" in options and api.provider.name == "openai" else None
+            metadata = {"detail": options["detail"]} if "detail" in options and name.api.maker is OPENAI else None
             if url.startswith("data:"):
                 return _decoded(url, metadata=metadata)
             return ImageUrl(url, vendor_metadata=metadata)
@@ -250,7 +245,7 @@ def _item(part: Mapping[str, Any], api: Api) -> UserContent:
                 return _decoded(url, filename=part["file"].get("filename"))
             return DocumentUrl(url)
         case {"type": "file", "file": {"file_id": str(file_id)}}:
-            provider_name: Any = api.provider.name
+            provider_name: Any = name.provider.name
             return UploadedFile(file_id, provider_name)
         case {"type": "input_audio", "input_audio": {"data": str(data), "format": str(kind)}}:
             return BinaryContent(base64.b64decode(data), media_type=_AUDIO_TYPES.get(kind, f"audio/{kind}"))

@@ -1,7 +1,7 @@
 """Import Pydantic AI and the providers' clients, which takes seconds, before a turn needs them.
 
-A handler process loads the client of each provider for which the worker has a key or an address, before it takes tasks.
-Without either, no call to that provider can succeed, so nothing is loaded.
+Before it takes tasks, a handler process loads the client of each provider that has a key or an address, or that `[llm]`
+names. Any other is loaded in a thread, by its first call.
 """
 
 from __future__ import annotations
@@ -16,66 +16,69 @@ from typing import TYPE_CHECKING
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.extras import requires_extra
-from coordinator.common.model.providers import ANTHROPIC, GOOGLE, OPENAI, PROVIDERS, Provider
 from worker_agent.protocol.settings import SdkSettings
-from worker_agent.runtime.llm.accounts import Accounts
+from worker_agent.runtime.llm.accounts import PREFIXES, Accounts, Api
+from worker_agent.runtime.llm.library.catalog import import_factory
 from worker_agent.runtime.metering.prices import Prices
 from worker_agent.runtime.resources import Resources
 
 if TYPE_CHECKING:
     from worker_agent.runtime.llm.chat.client import ChatClient
 
-_COMMON_MODULES = ("worker_agent.sdk.llm", "worker_agent.runtime.llm.chat.client")
-_MODULES = {
-    OPENAI: "pydantic_ai.models.openai",
-    ANTHROPIC: "pydantic_ai.models.anthropic",
-    GOOGLE: "pydantic_ai.models.google",
-}
-_imported: set[Provider] = set()
+_is_imported = False
 
 
-def import_clients(settings: LlmSettings) -> list[Provider]:
-    """Import the clients of the configured providers, as far as they are installed, and return those providers."""
+def import_clients(settings: LlmSettings) -> list[Api]:
+    """Import the clients of the configured providers, as far as they are installed, and return their APIs."""
     accounts = Accounts(settings)
-    for provider in PROVIDERS:
-        if accounts.is_configured(provider):
-            # The app may use other clients. If it does call `ctx.llm`, that reports the error.
-            with suppress(ConfigError), _without_garbage_collection():
-                _import(provider)
-    return list(_imported)
+    wanted = {api for provider, api in PREFIXES.values() if accounts.is_configured(provider)}
+    wanted |= {model.api for model in accounts.named_models() if accounts.is_configured(model.provider)}
+    imported = []
+    for api in wanted:
+        # The app may use other clients. If it does call `ctx.llm`, that reports the error.
+        with suppress(ConfigError), _without_garbage_collection():
+            import_factory(api)
+            _import_common()
+            imported.append(api)
+    return imported
 
 
 def import_ahead(settings: SdkSettings) -> None:
     """Import all that `preload` would, without a thread or a connection, so that the process can be forked."""
-    for provider in import_clients(settings.llm):
-        from worker_agent.runtime.llm.chat.client import ChatClient
+    apis = import_clients(settings.llm)
+    if not apis:
+        return
+    from worker_agent.runtime.llm.chat.client import ChatClient
 
-        ChatClient(settings).warm_up(provider)
-        import_module("genai_prices.data_snapshot").get_snapshot()
+    client = ChatClient(settings)
+    for api in apis:
+        client.warm_up(api)
+    import_module("genai_prices.data_snapshot").get_snapshot()
 
 
 async def preload(resources: Resources) -> None:
     """Do all the slow work of a process's first call. It blocks the event loop, so call it before any task."""
-    for provider in import_clients(resources.settings.llm):
-        client = await chat_client(resources, provider)
-        client.warm_up(provider)
+    for api in import_clients(resources.settings.llm):
+        client = await chat_client(resources)
+        client.warm_up(api)
         await resources.get(Prices).load()
 
 
-async def chat_client(resources: Resources, provider: Provider) -> ChatClient:
-    """Return the process's client, ready for a provider. Raises ConfigError if the llm extra is missing."""
-    if provider not in _imported:  # As in AppTester, or if a handler has set the key.
-        await asyncio.to_thread(_import, provider)
+async def chat_client(resources: Resources) -> ChatClient:
+    """Return the process's client. Raises ConfigError if the llm extra is missing."""
+    if not _is_imported:  # As in AppTester, or if a handler has set the key.
+        await asyncio.to_thread(_import_common)
     from worker_agent.runtime.llm.chat.client import ChatClient
 
     return resources.get(ChatClient)
 
 
-def _import(provider: Provider) -> None:
+def _import_common() -> None:
+    global _is_imported
     with requires_extra("llm", "ctx.llm"):
-        for module in (*_COMMON_MODULES, _MODULES[provider]):
-            import_module(module)
-    _imported.add(provider)
+        import_module("worker_agent.sdk.llm")
+        import_module("worker_agent.runtime.llm.chat.client")
+    _is_imported = True
 
 
 @contextmanager

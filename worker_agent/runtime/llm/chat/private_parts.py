@@ -3,7 +3,8 @@
 Providers want these back with the results of the tool calls, but refuse those of another provider, another key, or an
 edited message. So they travel in the message with a seal: an HMAC, under the provider's key, of the address, the model,
 what the message says, and the parts. Where the seal does not fit, the message is sent without them. A caller who
-supplies a history cannot forge a seal, and so cannot refer to anything that the provider has stored.
+supplies a history cannot forge a seal, and so cannot refer to anything that the provider has stored. An account
+without a key has no such protection; a cloud identity is only used with APIs that store no responses.
 """
 
 from __future__ import annotations

@@ -9,11 +9,12 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from pydantic import BaseModel
+from pydantic import BaseModel, ValidationError
 
 from coordinator.common.model.errors import InvalidRequest
+from worker_agent.runtime.llm.errors import ModelError
 from worker_agent.runtime.llm.formats import LIMIT_NAMES
-from worker_agent.runtime.llm.messages import Message
+from worker_agent.runtime.llm.messages import Message, Reply
 from worker_agent.runtime.values.payloads import encode
 
 ROLES = ("system", "developer", "user", "assistant", "tool")
@@ -91,6 +92,8 @@ class ChatRequest:
     """Fields that only one API has."""
     is_for_caller: bool = False
     """Whether somebody on the phone waits for the reply."""
+    reply_class: type[BaseModel] | None = None
+    """The class that `json_format` comes from, if any."""
 
     @classmethod
     def from_fields(cls, fields: Mapping[str, Any]) -> ChatRequest:
@@ -168,8 +171,24 @@ def response_format_of(reply_class: type) -> dict[str, Any]:
     if not issubclass(reply_class, BaseModel):
         raise InvalidRequest(f"response_format is {reply_class.__name__}; pass a subclass of pydantic.BaseModel")
     name = re.sub(r"[^\w-]", "_", reply_class.__name__, flags=re.ASCII)[:64]
+    # "strict" is not sent for a class. It stays because the digests of recorded calls include it.
     details = {"name": name, "schema": reply_class.model_json_schema(), "strict": True}
     return {"type": "json_schema", "json_schema": details}
+
+
+def parse_reply(reply_class: type[BaseModel] | None, reply: Reply) -> BaseModel | None:
+    """Return a reply as an instance of its `response_format`, if that is a class. Raises ModelError."""
+    if reply_class is None or reply.tool_calls:
+        return None
+    try:
+        return reply_class.model_validate_json(reply.text)
+    except ValidationError as error:
+        problem = error.errors(include_input=False)[0]
+        place = ".".join(map(str, problem["loc"])) or "the text"
+        advice = "; it was cut short, so raise max_tokens" if reply.finish_reason == "length" else ""
+        raise ModelError(
+            f"the model's reply is not a valid {reply_class.__name__} ({place}: {problem['msg']}){advice}"
+        ) from None
 
 
 def _model(model: object) -> str:

@@ -1,10 +1,11 @@
 """Decide whether a reply is whole. Pure.
 
 Clients accept a stream that stops anywhere, and frameworks repair half-written JSON. Together they would turn
-`refund(125000)` into `refund(12)`. Two rules prevent that:
+`refund(125000)` into `refund(12)`. Three rules prevent that:
 
 1. A stream must have a final event.
 2. A reply that calls a tool must not be cut off. Text that is cut off is kept; see metering/cutoffs.py.
+3. If the model itself leaves its arguments unfinished, they go only to a client that asks it to correct them.
 """
 
 from __future__ import annotations
@@ -70,16 +71,21 @@ class Ending:
             return False  # Another API has the same path, and its final event is unknown.
         is_ended = self._has_final_event or (self.has_done_marker and not self._has_typed_event)
         # A gateway that has lost its provider may still end the stream properly.
-        return not is_ended or self._has_unfinished_arguments()
+        return not is_ended or self.has_unfinished_arguments()
 
     def is_tool_call_cut_off(self) -> bool:
         """Return whether the reply calls a tool, and has stopped before the model had finished."""
         if not self._reading.calls_tool:
             return False
-        # vLLM and some gateways report "tool_calls" when the limit is reached, so look at the arguments too.
-        return self._reading.reply.finish_reason in _TOKEN_LIMIT_REASONS or self._has_unfinished_arguments()
+        if self._reading.reply.finish_reason in _TOKEN_LIMIT_REASONS:
+            return True
+        # vLLM and some gateways report "tool_calls" when the limit is reached, so look at the count too.
+        counted = self._reading.counted
+        is_at_limit = counted is not None and counted.output_tokens >= self._reading.request.output_tokens_max
+        return is_at_limit and self.has_unfinished_arguments()
 
-    def _has_unfinished_arguments(self) -> bool:
+    def has_unfinished_arguments(self) -> bool:
+        """Return whether the JSON of a tool call lacks its end."""
         return any(_has_unfinished_json(call) for call in self._reading.reply.tool_calls)
 
 

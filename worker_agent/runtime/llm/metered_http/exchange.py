@@ -83,7 +83,8 @@ class Exchange:
         self._begin_try()
 
     def _begin_try(self) -> None:
-        self._receiver = Receiver(self._request, self._account, hides_errors=self._hides_errors)
+        user_agent = self._http.headers.get("user-agent", "")
+        self._receiver = Receiver(self._request, self._account, hides_errors=self._hides_errors, user_agent=user_agent)
         self._charge = Charge(self._meter, self._receiver, self._recording, is_trusted=self._is_trusted)
 
     async def send(self, send: Callable[[], Awaitable[Any]]) -> Any:

@@ -7,7 +7,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from worker_agent.runtime.llm.errors import ModelError, cut_off_error, early_end_error, event_error
+from worker_agent.runtime.llm.errors import (
+    ModelError,
+    cut_off_error,
+    early_end_error,
+    event_error,
+    unfinished_arguments_error,
+)
 from worker_agent.runtime.llm.metered_http.ending import Ending
 from worker_agent.runtime.llm.metered_http.framing import Framing
 from worker_agent.runtime.llm.providers import KeyOwner, host_of
@@ -15,12 +21,16 @@ from worker_agent.runtime.llm.reading import MALFORMED, PartialReply
 from worker_agent.runtime.metering.call import ModelRequest
 
 _TEXT_OPERATIONS = ("chat", "text_completion")
+_STRICT_CLIENTS = ("pydantic-ai/",)
+"""The User-Agent of each client that never completes half-written JSON, and sends it back to the model."""
 
 
 class Receiver:
     """Takes the body of a successful response. Call `begin`, then `take_whole`, or `feed` and `complete`."""
 
-    def __init__(self, request: ModelRequest, account: KeyOwner, *, hides_errors: bool = False) -> None:
+    def __init__(
+        self, request: ModelRequest, account: KeyOwner, *, hides_errors: bool = False, user_agent: str = ""
+    ) -> None:
         self.reading = PartialReply(request)
         self.account = account
         self.host = host_of(request)
@@ -30,6 +40,7 @@ class Receiver:
         self.on_content: Callable[[], object] = lambda: None
         """Called when a stream has sent more of the reply, and not merely kept the connection open."""
         self._hides_errors = hides_errors
+        self._has_strict_client = user_agent.startswith(_STRICT_CLIENTS)
         self._framing = Framing()
         self._ending = Ending(self.reading)
         self._is_text = request.operation in _TEXT_OPERATIONS
@@ -115,4 +126,6 @@ class Receiver:
             return early_end_error(self.host)
         if self._ending.is_tool_call_cut_off():
             return cut_off_error(self.reading.request.model)
+        if self.reading.calls_tool and not self._has_strict_client and self._ending.has_unfinished_arguments():
+            return unfinished_arguments_error(self.reading.request.model)
         return None

@@ -99,21 +99,20 @@ class Models:
 
     def names(self, *providers: Provider) -> list[str]:
         """Return the program's names for the models of some providers, or of all."""
-        return [model.name for model in self._models if not providers or model.api.provider in providers]
+        return [model.name for model in self._models if not providers or model.api.maker in providers]
 
     def check_accounts(self) -> None:
         """Raise ConfigError if the proxy does not serve a model's provider, or the worker has no key for it."""
         for model in self._models:
-            provider = model.api.provider
-            if provider not in (OPENAI, ANTHROPIC):
-                problem = f"ctx.llm.proxy does not serve the {provider.name} API of model {model.name!r}"
+            if model.api.maker not in (OPENAI, ANTHROPIC):
+                problem = f"ctx.llm.proxy does not serve the {model.provider.name} API of model {model.name!r}"
                 raise ConfigError([f"{problem}; use a model of OpenAI, Anthropic or a compatible server"])
-            self._accounts.get(provider)
+            self._accounts.get(model.provider)
 
     def find(self, route: Route, name: object) -> ModelName:
         """Return the model that a request names. Raises CallRefused."""
         for model in self._models:
-            if model.name == name and model.api.provider in route.providers:
+            if model.name == name and model.api.maker in route.providers:
                 return model
         allowed = self.names(*route.providers)
         if allowed:

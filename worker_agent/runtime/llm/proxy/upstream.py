@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from coordinator.common.model.providers import OPENAI
+from coordinator.common.model.providers import ANTHROPIC, AZURE, OPENAI
 from worker_agent.runtime.llm.accounts import Account, Api
 from worker_agent.runtime.llm.defaults import is_openai_reasoning_model, reply_tokens
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
@@ -112,9 +112,10 @@ class Upstream:
         accounts = self._endpoint.accounts
         asked = rules.check(route, json.loads(text), self._extra_fields)
         model = self._models.find(route, asked.get("model"))
-        account = accounts.get(model.api.provider)
+        account = accounts.get(model.provider)
+        is_hosted = account.provider is AZURE or (account.provider is OPENAI and accounts.is_at_openai)
         # The prefix "openai:" also marks one of OpenAI's models behind a gateway.
-        is_openai_model = model.api is Api.RESPONSES or (account.provider is OPENAI and accounts.is_at_openai)
+        is_openai_model = model.api is Api.RESPONSES or is_hosted
         body = rules.complete(
             route,
             asked,
@@ -145,8 +146,8 @@ def error_response(status: int, message: str, headers: Mapping[str, str] | None 
 
 
 def _url(account: Account, route: Route, *, is_beta: bool) -> str:
-    # Only OpenAI's address includes the version.
-    base_url = account.url if account.provider is OPENAI else f"{account.url}/v1"
+    # Only the addresses for OpenAI's APIs include the version.
+    base_url = f"{account.url}/v1" if account.provider is ANTHROPIC else account.url
     query = f"?{BETA_QUERY}" if is_beta else ""
     return f"{base_url}/{route.api}{query}"
 

@@ -16,7 +16,6 @@ from coordinator.common.config.environment import PREFIX
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.model.errors import ConfigError
-from coordinator.common.model.providers import PROVIDERS
 from coordinator.common.runtime.files import named_working_directory
 from coordinator.common.runtime.sources import RELEASE_VARIABLE
 from coordinator.common.runtime.threads import in_thread
@@ -104,7 +103,7 @@ class AppSource:
             shadowed.append("llm.api_key_file" if machine.llm.api_key_file else "llm.api_key")
         in_file = without_secrets(read_env_file(self._env_file.path)) if self._env_file else {}
         for_app = {name for name in in_file if not _DAEMON_VARIABLES.fullmatch(name)}
-        for_app.update(name for provider in PROVIDERS for name in provider.key_variables if name in own)
+        for_app.update(name for provider in machine.providers for name in provider.key_variables if name in own)
         overrides = _worker_overrides(own)
         changed = overrides.items() ^ self._first_overrides.items()
         return AppReport(

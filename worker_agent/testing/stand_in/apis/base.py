@@ -41,6 +41,8 @@ class Event:
 class Api(ABC):
     """One provider's wire format and rules."""
 
+    stream_type = "text/event-stream"
+
     @abstractmethod
     def find_key(self, headers: Mapping[str, str], query: Mapping[str, str]) -> str:
         """Return a request's key. Raises Refusal if it has none."""

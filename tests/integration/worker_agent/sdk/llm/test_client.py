@@ -23,7 +23,6 @@ from tests.support.servers.llm import HI, TOKENS, Provider, app, events, failure
 from worker_agent import App, ModelError, PermanentError, current_context
 from worker_agent.examples.models import OPENAI_MODEL
 from worker_agent.runtime import metrics
-from worker_agent.runtime.llm.chat import loading
 from worker_agent.runtime.llm.errors import ModelOutage, ModelRefusal, describe_fault, requested_delay_s
 from worker_agent.testing import AppTester
 
@@ -162,7 +161,7 @@ async def test_a_response_format_is_validated_before_it_is_stored(tasks: Tasks, 
         await tasks.call(call, task_id="t")
     provider.script.append(completion({"content": '{"name": "Oslo"}'}))
     assert [(await tasks.call_and_crash(call)).parsed for _ in range(2)] == 2 * [City(name="Oslo")]
-    assert [each["response_format"]["json_schema"]["schema"]["required"] for each in provider.requests] == 2 * [
+    assert [each["response_format"]["json_schema"]["schema"]["required"] for each in provider.requests] == 4 * [
         ["name"]
     ]
 
@@ -183,13 +182,26 @@ async def test_a_compatible_server_gets_its_reasoning_back(tasks: Tasks, provide
     assert provider.requests[1]["messages"][1]["reasoning_content"] == "hm"
 
 
-@pytest.mark.parametrize("stream", [False, True])
-async def test_a_models_refusal_is_its_text(tester: AppTester, provider: Provider, stream: bool) -> None:
+async def test_a_models_refusal_is_text_only_for_a_reader(tester: AppTester, provider: Provider) -> None:
     message = {"refusal": "I cannot help with that."}
-    provider.script.append(events(message) if stream else completion(message))
-    reply = await ask(tester, stream=stream)
+    provider.script += [events(message), completion(message)]
+    reply = await ask(tester, stream=True)
     assert (reply["text"], reply["finish_reason"]) == (message["refusal"], "content_filter")
-    assert tester.output == [reply["text"]] * stream
+    assert tester.output == [reply["text"]]
+    with pytest.raises(ModelRefusal, match="declined"):
+        await ask(tester)
+
+
+@pytest.mark.parametrize("model", ["qwen3", "ollama:qwen3"])
+async def test_parallel_calls_with_one_index_stay_apart(
+    tester: AppTester, provider: Provider, monkeypatch: pytest.MonkeyPatch, model: str
+) -> None:
+    """A new id starts a new call."""
+    monkeypatch.setenv("OLLAMA_BASE_URL", provider.url.removesuffix("/v1"))
+    calls = [{"id": each, "type": "function", "function": {"name": "lookup", "arguments": "{}"}} for each in "ab"]
+    provider.script.append(events(*({"tool_calls": [{"index": 0, **each}]} for each in calls)))
+    assert (await ask(tester, stream=True, model=model))["tool_calls"] == calls
+    assert "lookuplookup" not in tester.model_calls[0].reply
 
 
 @pytest.fixture
@@ -396,7 +408,7 @@ async def test_the_key_file_can_be_rotated(provider: Provider, tmp_path: Path) -
 
 
 async def test_a_missing_extra_gives_the_install_command(tester: AppTester, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(loading, "_imported", set())
+    monkeypatch.delitem(sys.modules, "worker_agent.runtime.llm.library.openai", raising=False)
     monkeypatch.setitem(sys.modules, "pydantic_ai.models.openai", None)
     with pytest.raises(ConfigError, match=r"^ctx.llm needs .*fleet-coordinator\[llm\]"):
         await ask(tester)

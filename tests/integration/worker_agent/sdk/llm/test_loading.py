@@ -1,14 +1,19 @@
 """When a handler process imports the providers' clients, which takes seconds."""
 
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from coordinator.common.config.sdk import EndpointSettings, LlmSettings
 from coordinator.common.model.providers import PROVIDERS
+from tests.support.access import clusterctl
 from tests.support.app_cluster import app_cluster
 from tests.support.waiting import WAIT_S
 from worker_agent.examples.models import ANTHROPIC_MODEL, GOOGLE_MODEL, OPENAI_MODEL
-from worker_agent.testing import StandInModel
+from worker_agent.testing import HttpError, ModelReply, StandInModel
 
 pytestmark = pytest.mark.full
 
@@ -36,3 +41,24 @@ def test_the_first_call_imports_no_client(tmp_path: Path, monkeypatch: pytest.Mo
                 task = cluster.client().tasks.submit("imported_by_call", {"model": name}, user="ann")
                 imported = task.result(WAIT_S)
                 assert len(imported) <= SMALL_IMPORTS_MAX, imported
+
+
+def test_deployed_credentials_reach_the_handlers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The worker has started without them, and its fallback list ends at an endpoint."""
+    fallback = ("bedrock:amazon.nova-pro-v1:0", f"google-cloud:{GOOGLE_MODEL}", "openrouter:a/b", "ollama:c", "gpu:d")
+    script: list[Any] = [HttpError(404), ModelReply("Half an answer", fault="early_end"), *[HttpError(503)] * 3, "Hi."]
+    with StandInModel(script, api_key="deployed") as model:
+        endpoint = EndpointSettings("gpu", f"{model.url}/v1", "GPU_KEY")
+        llm = LlmSettings(model=f"azure:{OPENAI_MODEL}", fallback=fallback, endpoints=(endpoint,))
+        variables = tmp_path / "variables"
+        variables.write_text("\n".join(["GPU_KEY=deployed", *map("=".join, model.environment.items())]))
+        release = tmp_path / "release"
+        release.mkdir()
+        for directory in (tmp_path, release):
+            (directory / "asking.py").write_text("from tests.support.servers.llm import app")
+        with app_cluster(tmp_path, "asking:app", workers=1, change=partial(replace, llm=llm)) as cluster:
+            monkeypatch.chdir(release)
+            clusterctl(cluster, f"deploy --force --env-file {variables}")
+            task = cluster.client().tasks.submit("ask", {"request": {"messages": "hi", "stream": True}}, user="ann")
+            assert task.result(WAIT_S)["model"] == "gpu:d"
+    assert model.refusals == []

@@ -27,7 +27,20 @@ OLDER_CLAUDE = "anthropic:claude-haiku-4-5"
 """It takes a budget for thinking, and wants a tool loop to think from its start."""
 GEMINI = f"google:{GOOGLE_MODEL}"
 APIS = {RESPONSES: "responses", CHAT: "chat", CLAUDE: "messages", GEMINI: "gemini"}
-each_api = pytest.mark.parametrize("name", APIS)
+AZURE = f"azure:{OPENAI_MODEL}"
+BEDROCK = f"bedrock:global.anthropic.{ANTHROPIC_MODEL}"
+VERTEX = f"google-cloud:{GOOGLE_MODEL}"
+OPENROUTER = f"openrouter:openai/{OPENAI_MODEL}"
+OLLAMA = "ollama:qwen3:8b"
+HOSTED = {
+    AZURE: "chat",
+    f"azure-responses:{OPENAI_MODEL}": "responses",
+    BEDROCK: "converse",
+    VERTEX: "gemini",
+    OPENROUTER: "chat",
+    OLLAMA: "chat",
+}
+each_api = pytest.mark.parametrize("name", [*APIS, *(pytest.param(each, marks=pytest.mark.full) for each in HOSTED)])
 
 ORDER = {"type": "object", "properties": {"order": {"type": "integer"}}, "required": ["order"]}
 TOOLS = [
@@ -126,12 +139,13 @@ async def test_a_thread_changes_its_provider_between_turns(model: StandInModel) 
             messages += [reply.message, *results_for(reply)]
         return reply.text
 
+    apis = APIS | HOSTED
     async with AppTester(app) as tester:
-        for name in [*APIS, *APIS]:
+        for name in [*apis, *APIS]:
             model.script += [thinks_and_calls(), f"Hello from {name}."]
             assert await tester.result(await tester.post(turn, name, user="ann", thread="a")) == f"Hello from {name}."
-    assert [request.api for request in model.requests[::2]] == 2 * list(APIS.values())
-    assert (model.refusals, len(texts(model, "tool_result"))) == ([], 8)
+    assert [request.api for request in model.requests[::2]] == [*apis.values(), *APIS.values()]
+    assert (model.refusals, len(texts(model, "tool_result"))) == ([], 14)
 
 
 @each_api
@@ -143,7 +157,11 @@ async def test_text_is_streamed_and_charged(model: StandInModel, name: str) -> N
     assert "".join(tester.output) == reply.text == "One two three."
     assert (reply.model, reply.prompt_tokens, reply.completion_tokens) == (name, 30, 12)
     [call] = tester.model_calls
-    assert (call.usage.tokens, bool(call.usage.cost_usd), model.requests[0].api) == (42, True, APIS[name])
+    assert (call.usage.tokens, bool(call.usage.cost_usd), model.requests[0].api) == (
+        42,
+        name not in (OLLAMA, OPENROUTER),  # OpenRouter's prices apply at its own address.
+        (APIS | HOSTED)[name],
+    )
 
 
 @each_api
@@ -160,7 +178,7 @@ async def test_a_growing_conversation_is_cached(model: StandInModel, name: str) 
     assert not model.requests[-1].body.get("store")
 
 
-@each_api
+@pytest.mark.parametrize("name", [*APIS, BEDROCK])
 async def test_images_and_documents_reach_the_model(model: StandInModel, name: str) -> None:
     image = {"type": "image_url", "image_url": {"url": PNG, "detail": "low"}}
     document = {"type": "file", "file": {"filename": "bill.pdf", "file_data": PDF}}
@@ -190,7 +208,6 @@ async def test_structured_output_with_defaults_and_nested_classes(model: StandIn
 
     assert await run(ask) == "Storgata"
     assert model.requests[0].schema is not None
-    assert '"strict": false' not in json.dumps(model.requests[0].body)
     assert (await chat("hi", model=name, response_format={"type": "json_object"})).text == '{"a": 1}'
 
 
@@ -428,3 +445,54 @@ async def test_a_result_is_stored_with_its_step(model: StandInModel, is_stopped:
         stored = [event for event in tester.transcript("a", user="ann") if event.type == "tool"]
     assert texts(model, "tool_result") == ["paid", OUTCOME_UNKNOWN if is_stopped else "paid"]
     assert len(stored) == (1 if is_stopped else 2)
+
+
+class Stock(pydantic.BaseModel):
+    counts: dict[str, int]
+
+
+async def ask_for_stock(ctx: Context) -> Any:
+    return (await ctx.llm.chat("hi", response_format=Stock)).parsed.counts
+
+
+@each_api
+async def test_a_dict_in_structured_output_can_have_items(model: StandInModel, name: str) -> None:
+    """No schema forbids its keys, and a model that is only asked for JSON may put it in a code block."""
+    model.script.append('```json\n{"counts": {"pears": 2}}\n```')
+    assert await run(ask_for_stock, model=name) == {"pears": 2}
+    schema = model.requests[0].schema or {}
+    assert schema.get("properties", {}).get("counts", {}).get("additionalProperties") is not False
+
+
+@each_api
+async def test_invalid_structured_output_is_corrected(model: StandInModel, name: str) -> None:
+    """The model sees its reply and what is wrong with it."""
+    model.script += ['{"counts": {"pears": "two"}}', '{"counts": {"pears": 2}}']
+    assert await run(ask_for_stock, model=name) == {"pears": 2}
+    assert "valid integer" in model.requests[1].prompt
+
+
+@pytest.mark.parametrize("name", [RESPONSES, CLAUDE, OLLAMA, BEDROCK])
+async def test_unfinished_arguments_are_corrected(model: StandInModel, name: str) -> None:
+    """The handler gets only the valid call, and the tool loop goes on."""
+    broken = ModelReply("Wrong.", tool_calls=[ToolCall("ping"), ToolCall("refund", '{"order": 7')])
+    model.script += [broken, thinks_and_calls(), "Refunded."]
+
+    async def loop(ctx: Context) -> list[Any]:
+        asked = await ctx.llm.chat([HI], tools=TOOLS, stream=True)
+        await ctx.llm.chat([HI, asked.message, *results_for(asked)], tools=TOOLS, stream=True)
+        return [json.loads(call["function"]["arguments"]) for call in asked.tool_calls]
+
+    async with running(loop, model=name) as tester:
+        assert await tester.run("task", user="ann") == [{"order": 7}]
+    assert "Invalid JSON" in json.dumps(model.requests[1].body)
+    assert "".join(tester.output) == "Refunded."
+
+
+@each_api
+async def test_a_blocked_reply_is_an_error(model: StandInModel, name: str) -> None:
+    """A guard gets neither an empty verdict nor half of one, and no other model is asked."""
+    for text, stream in [("", False), ("", True), ("This is unsafe", False)]:
+        model.script.append(ModelReply(text, fault="content_filter"))
+        with pytest.raises(ModelRefusal, match="content filter"):
+            await chat("hi", model=name, stream=stream, fallback=["other"])

@@ -8,6 +8,7 @@ import anthropic
 import pytest
 
 from coordinator.common.model.errors import ConfigError
+from tests.support.providers import openai_environment
 from worker_agent import App, Context
 from worker_agent.runtime.llm.proxy.server import Proxy
 from worker_agent.testing import AppTester, HttpError, ModelReply, StandInModel, ToolCall
@@ -152,17 +153,21 @@ async def test_the_providers_errors_keep_their_form_without_the_key() -> None:
 
 async def test_each_model_goes_to_its_own_provider(monkeypatch: pytest.MonkeyPatch) -> None:
     """A program that knows only Chat Completions can use Claude too, and no key goes to the other provider."""
-    with StandInModel(["From Claude."], api_key=KEY) as claude:
+    app = App()
 
-        async def program(proxy: Proxy) -> None:
-            monkeypatch.setenv("ANTHROPIC_BASE_URL", claude.url)
-            monkeypatch.setenv("ANTHROPIC_API_KEY", KEY)
+    @app.task
+    async def host(ctx: Context) -> None:
+        async with ctx.llm.proxy(models=["openai:gpt-4o", f"anthropic:{CLAUDE}"]) as proxy:
             assert proxy.models == ("gpt-4o", CLAUDE)
             for name, text in (("gpt-4o", "From GPT."), (CLAUDE, "From Claude.")):
                 _, body = await post(proxy, ASK | {"model": name}, "chat/completions")
                 assert body["choices"][0]["message"]["content"] == text
 
-        await run(StandInModel(["From GPT."], api_key="sk-openai"), program, ["openai:gpt-4o", f"anthropic:{CLAUDE}"])
+    with StandInModel(["From Claude."], api_key=KEY) as claude, StandInModel(["From GPT."], api_key="sk-openai") as gpt:
+        for variable, value in (claude.environment | openai_environment(gpt)).items():
+            monkeypatch.setenv(variable, value)
+        async with AppTester(app, replay=False) as tester:
+            await tester.run(host, user="ann")
 
 
 async def test_models_that_an_api_does_not_serve() -> None:

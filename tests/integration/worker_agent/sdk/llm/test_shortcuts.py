@@ -7,7 +7,7 @@ import pytest
 
 from tests.integration.worker_agent.sdk.llm.test_providers import CHAT, CLAUDE, GEMINI, RESPONSES, TOOLS, result, run
 from worker_agent import Context
-from worker_agent.runtime.llm.chat import models
+from worker_agent.runtime.llm.library import openai, shortcuts
 from worker_agent.testing import ModelReply, StandInModel
 
 CALL = {"id": "call_1", "type": "function", "function": {"name": "refund", "arguments": '{"order": 7}'}}
@@ -32,8 +32,8 @@ async def test_the_provider_gets_the_same_requests(monkeypatch: pytest.MonkeyPat
         for variable, value in model.environment.items():
             monkeypatch.setenv(variable, value)
         await run(handler)
-        monkeypatch.setattr(models, "skip_type_walk", lambda resource: None)
-        monkeypatch.setattr(models, "cache_tool_schemas", lambda model: None)
+        monkeypatch.setattr(openai, "skip_type_walk", lambda resource: None)
+        monkeypatch.setattr(shortcuts, "cache_tool_schemas", lambda model: None)
         await run(handler)
     bodies = [json.dumps(each.body) for each in model.requests]
     assert bodies[:3] == bodies[3:]

@@ -74,3 +74,23 @@ def test_a_rollback_does_not_take_a_key_to_the_former_provider() -> None:
         check_carried_keys(current, Deployment(variables=variables), named=[])
     check_carried_keys(current, Deployment(variables=variables), named=["OPENAI_API_KEY"])
     check_carried_keys(current, current, named=[])
+
+
+def test_a_key_without_an_address_goes_to_the_machines_azure_resource() -> None:
+    """Once it has an address, it goes to no other."""
+    machine = AppSettings({"AZURE_OPENAI_ENDPOINT": URL, "AZURE_OPENAI_API_KEY": "own"}, LlmSettings())
+    combine(machine, variables={"AZURE_OPENAI_API_KEY": "new"}, llm_json="")
+    with pytest.raises(ConfigError, match="this machine's AZURE_OPENAI_API_KEY"):
+        combine(machine, variables={"AZURE_OPENAI_ENDPOINT": "https://other"}, llm_json="")
+
+
+def test_a_deployed_key_does_not_follow_its_endpoint_to_another_address() -> None:
+    """The same address is accepted."""
+
+    def deployed_at(url: str) -> Deployment:
+        llm = json.dumps({"endpoints": {"gpu": {"base_url": url, "api_key_variable": "GPU_KEY"}}})
+        return Deployment(release=Release(llm=llm), variables=[AppVariable(name="GPU_KEY", value="secret")])
+
+    check_carried_keys(deployed_at(URL), deployed_at(URL), named=[])
+    with pytest.raises(ConfigError, match="--env GPU_KEY"):
+        check_carried_keys(deployed_at(URL), deployed_at("https://other"), named=[])

@@ -7,13 +7,14 @@ from typing import Any
 
 import pytest
 
-from worker_agent.runtime.llm.errors import ModelOutage, ModelRefusal
+from worker_agent.runtime.llm.errors import ModelError, ModelOutage, ModelRefusal
 from worker_agent.runtime.llm.formats import describe
 from worker_agent.runtime.llm.metered_http.receiver import Receiver
 from worker_agent.runtime.llm.providers import KeyOwner
 
 DONE = "[DONE]"
 USAGE = {"choices": [], "usage": {"prompt_tokens": 3, "completion_tokens": 2}}
+USAGE_AT_LIMIT = {"choices": [], "usage": {"prompt_tokens": 3, "completion_tokens": 10}}
 WHOLE, HALF = '{"cents": 125000}', '{"cents": 12'
 
 
@@ -91,8 +92,8 @@ CUT_OFF_STREAMS: dict[str, list[Any]] = {
     "chat": [chat_call(HALF, index=0), chat("length")],
     "before the arguments": [chat_call("", index=0), chat("length")],
     "between two calls": [chat_call(WHOLE, index=0), chat("length")],
-    "a server that hides the limit": [chat_call(HALF, index=0), chat("tool_calls")],
-    "indexes from 1": [chat_call(HALF, index=1), chat("tool_calls")],
+    "a server that hides the limit": [chat_call(HALF, index=0), chat("tool_calls"), USAGE_AT_LIMIT],
+    "indexes from 1": [chat_call(HALF, index=1), chat("tool_calls"), USAGE_AT_LIMIT],
     "the old function call": [chat(function_call={"name": "refund"}), chat("length")],
     "claude": claude("max_tokens", arguments=HALF),
     "responses": responses("incomplete"),
@@ -153,3 +154,10 @@ def test_a_server_may_ignore_the_request_to_stream() -> None:
         receiver = receiver_of(content_type)
         receiver.take_whole(json.dumps({"choices": [{"message": {"content": "Hi"}}]}).encode())
         assert receiver.failure() is None
+
+
+def test_arguments_that_the_model_leaves_unfinished_are_worth_a_retry() -> None:
+    """A client that might complete them does not see their end."""
+    receiver = received([chat_call(HALF, index=0), chat("tool_calls"), USAGE])
+    assert receiver.hides_end()
+    assert type(receiver.failure()) is ModelError

@@ -1,14 +1,10 @@
-"""Build Pydantic AI's model for an API, and the settings of one request to it.
-
-Each provider's client is imported where it is used, because an app rarely needs more than one.
-"""
+"""Choose Pydantic AI's parameters and settings for one request. Pure."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
-import httpx2
-from pydantic_ai.models import Model, ModelRequestParameters
+from pydantic_ai.models import ModelRequestParameters
 from pydantic_ai.output import OutputObjectDefinition
 from pydantic_ai.profiles import ModelProfile
 from pydantic_ai.settings import ModelSettings
@@ -16,97 +12,17 @@ from pydantic_ai.tools import ToolDefinition
 
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import InvalidRequest
-from worker_agent.runtime.llm.accounts import Account, Api, ModelName
+from coordinator.common.model.providers import OPENROUTER
+from worker_agent.runtime.llm.accounts import Api, ModelName
 from worker_agent.runtime.llm.chat.conversation import Conversation
 from worker_agent.runtime.llm.chat.request import NO_THINKING, PROVIDERS_EFFORT, ChatRequest
-from worker_agent.runtime.llm.chat.shortcuts import cache_tool_schemas, skip_type_walk
 from worker_agent.runtime.llm.defaults import PLAIN_TOKENS, THINKING_TOKENS
-
-if TYPE_CHECKING:
-    from openai import AsyncOpenAI
 
 _SAMPLING = frozenset({"temperature", "top_p"})
 """OpenAI's models accept these only without thinking."""
 
 
-def create_model(name: ModelName, account: Account, http: httpx2.AsyncClient) -> Model:
-    """Return a model that sends its requests through `http`.
-
-    No client retries by itself. The task does, and holds no slot while it waits.
-    """
-    model = _library_model(name, account, http)
-    cache_tool_schemas(model)
-    return model
-
-
-def _library_model(name: ModelName, account: Account, http: httpx2.AsyncClient) -> Model:
-    if name.api is Api.MESSAGES:
-        return _anthropic_model(name.name, account, http)
-    if name.api is Api.GEMINI:
-        return _google_model(name.name, account, http)
-
-    from openai import AsyncOpenAI
-    from pydantic_ai.models.openai import OpenAIResponsesModel
-    from pydantic_ai.providers.openai import OpenAIProvider
-
-    client = AsyncOpenAI(
-        base_url=account.url, api_key=account.key, http_client=http, timeout=http.timeout, max_retries=0
-    )
-    if name.api is Api.RESPONSES:
-        skip_type_walk(client.responses)
-        return OpenAIResponsesModel(name.name, provider=OpenAIProvider(openai_client=client))
-    skip_type_walk(client.chat.completions)
-    return _compatible_model(name.name, account, client)
-
-
-def _anthropic_model(name: str, account: Account, http: httpx2.AsyncClient) -> Model:
-    from anthropic import AsyncAnthropic
-    from pydantic_ai.models.anthropic import AnthropicModel
-    from pydantic_ai.providers.anthropic import AnthropicProvider
-
-    client = AsyncAnthropic(
-        base_url=account.url, api_key=account.key, http_client=http, timeout=http.timeout, max_retries=0
-    )
-    return AnthropicModel(name, provider=AnthropicProvider(anthropic_client=client))
-
-
-def _google_model(name: str, account: Account, http: httpx2.AsyncClient) -> Model:
-    from google.genai.types import HttpRetryOptions
-    from pydantic_ai.models.google import GoogleModel
-    from pydantic_ai.providers.google import GoogleProvider
-
-    no_retries = HttpRetryOptions(attempts=1)
-    provider = GoogleProvider(base_url=account.url, api_key=account.key, http_client=http, retry_options=no_retries)
-    return GoogleModel(name, provider=provider)
-
-
-def _compatible_model(name: str, account: Account, client: AsyncOpenAI) -> Model:
-    """Return a model of the Chat Completions API, of which every server has its own dialect."""
-    from pydantic_ai.models.openai import OpenAIChatModel
-    from pydantic_ai.profiles.openai import OpenAIModelProfile
-    from pydantic_ai.providers.deepseek import DeepSeekProvider
-    from pydantic_ai.providers.openai import OpenAIProvider
-    from pydantic_ai.providers.openai_compatible import OpenAICompatibleProvider
-
-    if account.host == "openrouter.ai":  # It wraps each provider's private parts in a field of its own.
-        from pydantic_ai.models.openrouter import OpenRouterModel
-        from pydantic_ai.providers.openrouter import OpenRouterProvider
-
-        return OpenRouterModel(name, provider=OpenRouterProvider(openai_client=client))
-    if account.host == "api.deepseek.com":  # It wants a field for reasoning in every message with tool calls.
-        return OpenAIChatModel(name, provider=DeepSeekProvider(openai_client=client))
-
-    openai_profile = OpenAIProvider.model_profile(name) or {}
-    profile = OpenAIModelProfile(
-        # OpenAI's reasoning models refuse the old name of the limit, and some other servers ignore the new one.
-        openai_chat_supports_max_completion_tokens=bool(openai_profile.get("openai_supports_reasoning")),
-        # The chat templates of many open models take one system message.
-        openai_chat_supports_multiple_system_messages=False,
-    )
-    return OpenAIChatModel(name, provider=OpenAICompatibleProvider("openai", openai_client=client, profile=profile))
-
-
-def request_parameters(request: ChatRequest, profile: ModelProfile) -> ModelRequestParameters:
+def request_parameters(request: ChatRequest, name: ModelName, profile: ModelProfile) -> ModelRequestParameters:
     """Return the tools and the format of a request."""
     tools = [
         ToolDefinition(
@@ -117,14 +33,27 @@ def request_parameters(request: ChatRequest, profile: ModelProfile) -> ModelRequ
     json_format = request.json_format
     if json_format is None:
         return ModelRequestParameters(function_tools=tools)
-    output = OutputObjectDefinition(
-        json_schema=json_format.schema or {"type": "object"}, name=json_format.name, strict=json_format.strict
-    )
+    schema = json_format.schema
+    is_strict = None if request.reply_class else json_format.strict  # With None, it is strict if the schema allows.
+    output = OutputObjectDefinition(json_schema=schema or {"type": "object"}, name=json_format.name, strict=is_strict)
     # A model that cannot enforce a schema is told it in its instructions.
-    is_enforced = json_format.schema is not None and profile.get("supports_json_schema_output", False)
+    is_enforced = schema is not None and profile.get("supports_json_schema_output", False)
+    may_force_strict = name.api in (Api.MESSAGES, Api.CONVERSE, Api.OTHER) or name.provider is OPENROUTER
+    if may_force_strict and (is_strict is False or _has_free_keys(schema)):
+        is_enforced = False
     return ModelRequestParameters(
         function_tools=tools, output_mode="native" if is_enforced else "prompted", output_object=output
     )
+
+
+def _has_free_keys(schema: object) -> bool:
+    """Return whether a schema has a dict anywhere. In strict mode, that could only be empty."""
+    if isinstance(schema, list):
+        return any(map(_has_free_keys, schema))
+    if not isinstance(schema, dict):
+        return False
+    is_open = schema.get("additionalProperties", False) is not False or "patternProperties" in schema
+    return is_open or any(map(_has_free_keys, schema.values()))
 
 
 def request_settings(
@@ -150,6 +79,11 @@ def request_settings(
             settings["openai_reasoning_effort"] = effort  # The library would drop it for a model that it does not know.
         case Api.MESSAGES:
             settings |= _anthropic_thinking(profile, conversation, thinks=thinks)
+        case Api.CONVERSE if thinks and conversation.has_unsigned_calls and _is_older_claude_on_bedrock(profile):
+            settings["thinking"] = False  # As at Anthropic.
+        case Api.OTHER:  # The library has made this client.
+            settings["max_retries"] = 0
+            settings["timeout"] = defaults.timeout_s
 
     extra_body = dict(request.extra_body)
     if name.api is Api.CHAT_COMPLETIONS and "top_k" in request.settings:
@@ -159,7 +93,7 @@ def request_settings(
             f"Gemini does not take {', '.join(extra_body)}; pass Pydantic AI's google_* settings in model_settings"
         )
     if extra_body:
-        settings["extra_body"] = extra_body
+        settings["bedrock_additional_model_requests_fields" if name.api is Api.CONVERSE else "extra_body"] = extra_body
     return cast(ModelSettings, settings | request.settings)
 
 
@@ -198,3 +132,8 @@ def _anthropic_thinking(profile: ModelProfile, conversation: Conversation, *, th
     if conversation.has_unsigned_calls and not profile.get("anthropic_supports_adaptive_thinking"):
         return {"thinking": False}  # An older model continues a tool loop with thinking only if it began with it.
     return {}
+
+
+def _is_older_claude_on_bedrock(profile: ModelProfile) -> bool:
+    is_claude = profile.get("bedrock_thinking_variant") == "anthropic"
+    return is_claude and not profile.get("bedrock_supports_adaptive_thinking")
