@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import AsyncExitStack, closing, contextmanager, nullcontext
+from collections.abc import Callable
+from contextlib import AsyncExitStack, ExitStack, closing, nullcontext
 from functools import partial
 from inspect import iscoroutinefunction
 from typing import Any
@@ -44,6 +44,7 @@ from worker_agent.runtime.replay.matching import Inspector
 from worker_agent.runtime.replay.timeouts import track_timeouts
 from worker_agent.runtime.resources import Resources
 from worker_agent.runtime.thread_context import carry_context
+from worker_agent.runtime.tracing import FIRST_SPAN_VALUE, attempt_span
 from worker_agent.runtime.values.blobs import TaskBlobs, store_changes
 from worker_agent.runtime.workspace.copies import Copies
 from worker_agent.sdk.app import App
@@ -170,14 +171,23 @@ class Runner:
         context._definition = handler.definition
         context._parameter_name = handler.context_parameter or ""
         self._contexts[asyncio.current_task()] = context
-        span = _span(invocation) if "opentelemetry.trace" in sys.modules else nullcontext()
+        tracing = ExitStack() if "opentelemetry.trace" in sys.modules else None
         handler_package.set(str(getattr(handler.function, "__module__", "")).partition(".")[0])
         owner = ChargedAttempt(self._refuses_unattributed, context, meter)
         started_tasks: set[asyncio.Task[Any]] = set()
         attempt_tasks.set(started_tasks)
-        with span, owned_by(owner), replay.attempt(), closing(replay), self._decoder.holding(invocation):
+        with (
+            tracing or nullcontext(),
+            owned_by(owner),
+            replay.attempt(),
+            closing(replay),
+            self._decoder.holding(invocation),
+        ):
             if invocation.may_resume:
                 await replay.load()
+            if tracing:
+                first_span = await replay.recall(FIRST_SPAN_VALUE)
+                tracing.enter_context(attempt_span(invocation, first_span, replay.remember))
             text = await load_value(blobs := TaskBlobs(runtime), invocation.arguments)
             try:
                 try:
@@ -294,20 +304,3 @@ def _leaves(error: BaseException) -> list[BaseException]:
     if isinstance(error, BaseExceptionGroup):
         return [leaf for member in error.exceptions for leaf in _leaves(member)]
     return [error]
-
-
-@contextmanager
-def _span(invocation: Invocation) -> Iterator[None]:
-    """Continue the caller's OpenTelemetry trace and baggage in a new span."""
-    from opentelemetry import context, propagate, trace
-
-    token = context.attach(propagate.extract(invocation.trace_context))
-    try:
-        with trace.get_tracer("worker_agent").start_as_current_span(
-            invocation.name,
-            kind=trace.SpanKind.CONSUMER,
-            attributes={"task.id": invocation.task_id, "task.attempt": invocation.attempt},
-        ):
-            yield
-    finally:
-        context.detach(token)

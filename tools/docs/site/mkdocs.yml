@@ -76,6 +76,7 @@ nav:
           - agents/messages.md
           - agents/testing.md
           - agents/debugging.md
+          - agents/tracing.md
           - agents/children.md
           - agents/pipelines.md
           - agents/files.md

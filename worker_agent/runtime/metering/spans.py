@@ -8,6 +8,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from worker_agent.runtime.metering.call import ModelRequest, ModelResponse
+from worker_agent.runtime.tracing import child_span
 
 _PARAMETERS = ("temperature", "top_p", "top_k", "seed", "frequency_penalty", "presence_penalty")
 _PROVIDERS = {
@@ -26,19 +27,18 @@ def model_span(request: ModelRequest, provider: str, observe: Callable[[], Model
     """Run the block in a client span, and add the response when it ends."""
     from opentelemetry import trace
 
-    with trace.get_tracer("worker_agent").start_as_current_span(
-        f"{request.operation} {request.model}",
-        kind=trace.SpanKind.CLIENT,
-        attributes=_request_attributes(request, provider),
-        record_exception=False,  # A provider's error may quote the prompt.
-        set_status_on_exception=False,
-    ) as span:
+    enclosing = getattr(trace.get_current_span(), "attributes", None) or {}
+    if enclosing.get("gen_ai.operation.name") == request.operation:
+        # The app's instrumentation describes this call already, and backends add up the tokens of all spans.
+        address = {"server.address": urlsplit(request.url).hostname or ""}
+        with child_span(f"request {request.model}", kind=trace.SpanKind.CLIENT, attributes=address):
+            yield
+        return
+
+    attributes = _request_attributes(request, provider)
+    with child_span(f"{request.operation} {request.model}", kind=trace.SpanKind.CLIENT, attributes=attributes) as span:
         try:
             yield
-        except BaseException as error:
-            span.set_attribute("error.type", type(error).__name__)
-            span.set_status(trace.StatusCode.ERROR)
-            raise
         finally:
             span.set_attributes(_response_attributes(observe()))
 
