@@ -258,7 +258,9 @@ def attachment_url(thread: str, event: ThreadEvent, index: int) -> str:
 
 def event_json(thread: str, event: ThreadEvent) -> dict[str, Any]:
     """Return the fields that an event has."""
-    fields: dict[str, Any] = {field.name: value for field, value in event.ListFields()}
+    fields: dict[str, Any] = {
+        field.name: list(value) if field.is_repeated else value for field, value in event.ListFields()
+    }
     if event.tool_calls:
         fields["tool_calls"] = [
             {"id": each.id, "name": each.name, "arguments": each.arguments} for each in event.tool_calls
@@ -272,8 +274,6 @@ def event_json(thread: str, event: ThreadEvent) -> dict[str, Any]:
         fields["covers"] = {"start": event.covers.start, "end": event.covers.end, "kept": list(event.covers.kept)}
     if event.HasField("usage"):
         fields["usage"] = {field.name: value for field, value in event.usage.ListFields()}
-    if event.tool_names:
-        fields["tool_names"] = list(event.tool_names)
     if event.value:
         fields["value"] = decode_value(event.value)
     return fields
