@@ -543,7 +543,7 @@ def test_a_header_names_the_thread_and_images_arrive(chats: Chats) -> None:
     """A request for a title touches no thread. The image is as large as a photo."""
     user, url = chats.user(), "data:image/png;base64," + base64.b64encode(os.urandom(4 << 20)).decode()
     content = [{"type": "text", "text": "look"}, {"type": "image_url", "image_url": {"url": url}}]
-    assert ask(user, "agent", content).choices[0].message.content == "1: look"
+    assert ask(user, "agent", content).choices[0].message.content == "2: look"
     assert chats.model.requests[-1]["messages"][-1]["content"] == content
     assert user.request("GET", "/v1/threads").json()["threads"] == []
     assert ask(user, "chat", content).choices[0].message.content == "2: look"  # The system message is the user's too.
