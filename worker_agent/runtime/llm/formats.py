@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from worker_agent.runtime.llm.messages import TOKEN_BYTES_TYPICAL, PromptSize
+from coordinator.features.threads.budget import TOKEN_BYTES
+from worker_agent.runtime.llm.messages import PromptSize
 from worker_agent.runtime.metering.call import CallRefused, ModelRequest
 from worker_agent.runtime.metering.counts import COUNT_MAX
 from worker_agent.runtime.metering.files import estimate_files
@@ -57,7 +58,7 @@ def describe(api: str, url: str, body: Mapping[str, Any], reply_tokens: int, upl
     operation = OPERATIONS[api]
     prompt = PromptSize([body.get(name) for name in (*_CONTENT, *_DEFINITIONS)])
     files = estimate_files(prompt.files)
-    input_tokens = prompt.text_tokens(TOKEN_BYTES_TYPICAL) + files.typical
+    input_tokens = prompt.text_tokens(TOKEN_BYTES) + files.typical
     input_tokens_max = prompt.text_tokens() + files.generous
     limit = max(_count(body, name) for name in LIMIT_NAMES) or reply_tokens
     replies = max(1, _count(body, "n"), _count(body, "best_of"))

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.threads.budget import shorten, text_tokens
+from coordinator.features.threads.budget import FILE_TOKENS, MESSAGE_TOKENS, shorten, text_tokens
 from coordinator.features.threads.history import ARGUMENTS_LEFT_OUT
 from worker_agent.runtime.metering.message_text import ATTACHMENT_TYPES
 
@@ -16,11 +16,7 @@ Message = Mapping[str, Any]
 """A message of the Chat Completions API, such as {"role": "user", "content": "hi"}."""
 
 # Every model has its own tokenizer, which the API does not expose.
-TOKEN_BYTES_TYPICAL = 4
 TOKEN_BYTES_CAUTIOUS = 3
-FRAMING_TOKENS = 4
-ATTACHMENT_TOKENS = 1_000
-"""For trimming a history. The meter looks into each file instead; see metering/files.py."""
 PRIVATE_FIELD = "private_parts"
 """The field of an assistant's message that holds `Reply.private_parts`."""
 
@@ -86,7 +82,7 @@ def estimate_tokens(value: object, token_bytes: int = TOKEN_BYTES_CAUTIOUS) -> i
         token_bytes: The assumed bytes per token.
     """
     size = PromptSize(value)
-    return size.text_tokens(token_bytes) + ATTACHMENT_TOKENS * len(size.files)
+    return size.text_tokens(token_bytes) + FILE_TOKENS * len(size.files)
 
 
 class PromptSize:
@@ -107,7 +103,7 @@ class PromptSize:
                 if item.get("type") in ATTACHMENT_TYPES and "role" not in item:
                     self.files.append(item)
                 else:
-                    self._fixed_tokens += FRAMING_TOKENS
+                    self._fixed_tokens += MESSAGE_TOKENS
                     pending += [each for name, each in item.items() if name != PRIVATE_FIELD]
             elif item is not None:
                 pending.append(str(item))

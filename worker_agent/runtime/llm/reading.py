@@ -13,7 +13,8 @@ from typing import Any
 
 from coordinator.common.model.usage import Usage
 from coordinator.features.quotas.usage import NAME_CHARS_MAX
-from worker_agent.runtime.llm.messages import TOKEN_BYTES_TYPICAL, Reply, estimate_tokens
+from coordinator.features.threads.budget import TOKEN_BYTES
+from worker_agent.runtime.llm.messages import Reply, estimate_tokens
 from worker_agent.runtime.metering.call import ModelRequest, ModelResponse
 from worker_agent.runtime.metering.counts import ProviderCounts
 
@@ -122,8 +123,8 @@ class PartialReply:
         if self.is_counted:
             return counted
         reply = self.reply
-        output = estimate_tokens([reply.text, reply.reasoning, reply.tool_calls], TOKEN_BYTES_TYPICAL)
-        output = max(output + self._other_bytes // TOKEN_BYTES_TYPICAL, self.pieces)
+        output = estimate_tokens([reply.text, reply.reasoning, reply.tool_calls], TOKEN_BYTES)
+        output = max(output + self._other_bytes // TOKEN_BYTES, self.pieces)
         if self.charges_most:
             output = max(output, self.request.output_tokens_reserved)
         return replace(counted, output_tokens=max(output, counted.output_tokens), is_estimate=True)
