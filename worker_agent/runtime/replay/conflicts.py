@@ -48,6 +48,12 @@ def stale_read(subject: str, action: str) -> StaleRead:
     return StaleRead(f"{subject} has changed since this task read it, and {action} has followed that read; {ADVICE}")
 
 
+def overwritten_by_branch(subject: str) -> StaleRead:
+    """Return the error of a task in which one branch would undo the update of another."""
+    problem = f"{subject} was read by one asyncio task or thread, and then changed by another"
+    return StaleRead(f"{problem}; in each of them, {ADVICE}")
+
+
 class Conflicts:
     """The conflicts of one attempt.
 

@@ -2,6 +2,9 @@
 
 The invariant: each file is like a state key, and opening the workspace reads them all. So a file that the task changes
 must still be as the task first saw it, or as it last committed it.
+
+The branches of one handler take turns, so a block that reads and changes a file is safe from the others. A branch that
+only reads in one block, and writes in a later one, must not overwrite what another branch has written in between.
 """
 
 from __future__ import annotations
@@ -10,8 +13,10 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from coordinator.features.blobs.reference import WORKSPACE_KEY
+from worker_agent.runtime.invoke import current_caller
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.changes import add_write
+from worker_agent.runtime.replay.conflicts import overwritten_by_branch
 from worker_agent.runtime.replay.state.seen import OwnRead
 from worker_agent.runtime.values.blobs import TaskBlobs
 from worker_agent.runtime.workspace import transfer
@@ -39,14 +44,25 @@ class Edits:
         self._commits = replay.commits
         self._store = store
         self._edits: list[_Edit] = []
+        self._edits_seen: dict[object, int] = {}
+        """For each branch that has read the workspace and not written since, the number of edits at that time."""
 
     @property
     def uncommitted_version(self) -> str | None:
         """The version that the last block has left, unless that has been committed."""
         return self._edits[-1].after if WORKSPACE_KEY in self._commits.changes.writes else None
 
-    def add(self, before: str, after: str) -> None:
+    def add_read(self) -> None:
+        """Take note of a block that has changed nothing."""
+        branch = current_caller()
+        if branch is not self._replay.scope.owner:  # The handler itself awaits its branches, and may then tidy up.
+            self._edits_seen.setdefault(branch, len(self._edits))
+
+    async def add(self, before: str, after: str) -> None:
         """Add a block's changes to those of the handler."""
+        missed = self._edits[self._edits_seen.pop(current_caller(), len(self._edits)) :]
+        if missed and not self._commits.is_behind:
+            await self._refuse_overwrite(_Edit(before, after, self._commits.passed), missed)
         add_write(self._commits.changes, WORKSPACE_KEY, after)
         self._edits.append(_Edit(before, after, self._commits.passed))
         self._replay.conflicts.verified.discard(WORKSPACE_KEY)
@@ -79,10 +95,20 @@ class Edits:
     async def _files_of(self, view: _View) -> _Files:
         files = (await self._load(view.version)).entries
         for edit in view.edits:
-            before = await self._load(edit.before)
-            after = await self._load(edit.after)
-            files = _apply(files, await _difference(before.entries, after.entries))
+            files = _apply(files, await self._changes_of(edit))
         return files
+
+    async def _refuse_overwrite(self, edit: _Edit, missed: Sequence[_Edit]) -> None:
+        our_changes = await self._changes_of(edit)
+        for other in missed:
+            path = await in_own_thread(find_conflict, our_changes, await self._changes_of(other))
+            if path:
+                await self._replay.conflicts.fail(overwritten_by_branch(f"file {path!r:.200}"))
+
+    async def _changes_of(self, edit: _Edit) -> _Difference:
+        before = await self._load(edit.before)
+        after = await self._load(edit.after)
+        return await _difference(before.entries, after.entries)
 
     async def _load(self, version: str) -> Manifest:
         return await transfer.load(self._store, version, [])

@@ -22,6 +22,7 @@ from tests.support.app_cluster import app_cluster
 from tests.support.cluster import Cluster
 from tests.support.faults.freezing import freeze
 from tests.support.handles import first_output, outcomes
+from tests.support.owners import owner_of
 from tests.support.waiting import WAIT_S, wait_until
 from worker_agent.process.finder import is_alive
 from worker_agent.tasks.executor.monitor import BLOCKED_S_MAX
@@ -91,12 +92,25 @@ def test_concurrent_transactions_lose_no_update(client: ClusterClient) -> None:
     assert all(len(handle.get().attempts) == 1 for handle in handles)
 
 
+@pytest.mark.full
+def test_transactions_lose_no_update_when_their_owner_is_killed(tmp_path: Path) -> None:
+    """The replica takes over while most of them are still under way."""
+    with app_cluster(tmp_path, "tests.support.apps.sdk:app", workers=3) as cluster:
+        client = cluster.client()
+        owner = owner_of(client, "ann")
+        handles: list[Any] = client.tasks.submit_many([{"name": "number", "user": "ann"}] * 100)
+        wait_until(lambda: client.state.get("ann", "next"), "a transaction is stored")
+        cluster.kill(owner)
+        assert sorted(handle.result(WAIT_S) for handle in handles) == [[each] * 3 for each in range(100)]
+        assert any(len(handle.get().attempts) > 1 for handle in handles)
+
+
 def test_a_finished_step_does_not_overwrite_a_newer_value(client: ClusterClient) -> None:
     """The step cannot run again with the new value, so its task fails."""
     handle = client.tasks.submit("add_in_a_step", user="overtaken")
     handle.wait(WAIT_S)
     assert "StaleRead" in handle.get().error
-    assert "step 'add'" in handle.get().error
+    assert "ctx.transaction" in handle.get().error
     assert client.tasks.submit("increment", user="overtaken").result(WAIT_S) == 2
 
 
@@ -106,7 +120,7 @@ def test_a_plain_objects_step_does_not_overwrite_a_newer_value(client: ClusterCl
     user = f"notes-{line_chars}"
     handle = client.tasks.submit("add_line_in_a_step", {"line_chars": line_chars}, user=user)
     handle.wait(WAIT_S)
-    assert re.search("StaleRead.*'notes'.*step 'add'", handle.get().error)
+    assert re.search("StaleRead.*'notes'.*ctx.transaction", handle.get().error)
     entry = client.state.get(user, "notes")
     assert entry
     assert json.loads(entry.value) == "from the other task"

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
-from worker_agent import App, Context
+from coordinator.common.config.settings import ClusterConfig
+from worker_agent import Adapter, App, Context
 from worker_agent.errors import StaleRead
 from worker_agent.testing import AppTester
 
@@ -171,6 +173,46 @@ async def test_a_later_failure_keeps_what_was_committed_before_an_action() -> No
         assert tester.state["ann"] == {"number": 1}
 
 
+async def test_a_turn_that_updates_keys_still_restarts_with_a_newer_message() -> None:
+    app = App()
+    is_answering = asyncio.Event()
+
+    async def answer() -> None:
+        if not is_answering.is_set():
+            is_answering.set()
+            await asyncio.Event().wait()
+
+    @app.task(serial=True, on_busy="interrupt")
+    async def chat(ctx: Context, message: str) -> str:
+        await ctx.state.put("turns", await ctx.state.get("turns", 0) + 1)
+        text = message + "".join(each.arguments["message"] for each in await ctx.take_pending())
+        await ctx.state.put("heard", await ctx.state.get("heard", "") + text)
+        await Adapter(ctx).step("answer", text, answer, role="model")
+        return text
+
+    async with AppTester(app) as tester:
+        first = tester.send(chat, {"message": "a"}, user="ann")
+        await is_answering.wait()
+        tester.send(chat, {"message": "b"}, user="ann")
+        assert await tester.result(first) == "ab"
+    assert tester.state["ann"] == {"turns": 1, "heard": "ab"}
+
+
+async def test_commits_before_actions_are_not_held_to_the_journal_limit_of_a_waiting_task() -> None:
+    app = App()
+    config = ClusterConfig()
+
+    @app.task
+    async def collect(ctx: Context) -> None:
+        for _ in range(4):
+            await ctx.state.put("pages", await ctx.state.get("pages", 0) + 1)
+            await ctx.step("fetch", str.zfill, "", 200_000)
+
+    tester = AppTester(app, replace(config, tasks=replace(config.tasks, history_bytes_max=1 << 20)))
+    await tester.run(collect, user="ann")
+    assert tester.state["ann"] == {"pages": 4}
+
+
 async def read_file(ctx: Context, name: str) -> str:
     await send("read")
     async with ctx.workspace_path() as path:
@@ -194,3 +236,20 @@ async def test_each_file_is_a_key(names: tuple[str, str]) -> None:
         errors = [each for each in await asyncio.gather(*runs, return_exceptions=True) if each]
         assert [await tester.run(read_file, {"name": name}, user="ann") for name in names] == ["x", "x"]
     assert [str(each)[:20] for each in errors] == (["file 'a' has changed"] if names == ("a", "a") else [])
+
+
+async def test_a_branch_cannot_overwrite_the_file_of_another() -> None:
+    app = App()
+
+    async def extend(ctx: Context) -> None:
+        text = await read_file(ctx, "notes")
+        async with ctx.workspace_path() as path:
+            (path / "notes").write_text(f"{text} {len(list(path.iterdir()))}")
+
+    @app.task
+    async def both(ctx: Context) -> None:
+        await asyncio.gather(extend(ctx), extend(ctx))
+
+    async with AppTester(app) as tester:
+        with pytest.raises(StaleRead, match=r"file 'notes'.*asyncio task"):
+            await tester.run(both, user="ann")
