@@ -75,7 +75,8 @@ class Questions:
         if end.woken_by is None:
             return True
         later = [each for each in self._journal.unmatched.values() if each.began_after >= end.number]
-        return any(each.role == "effect" or each.kind == "commit" or each.output for each in later)
+        # A commit does not count, because one may precede the very step that the answer allows.
+        return any(each.role == "effect" or each.output for each in later if each.kind != "commit")
 
 
 def quote_both(shown: str, asked: str) -> str:
