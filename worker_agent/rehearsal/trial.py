@@ -205,7 +205,9 @@ class Trial:
                 await self._all_started.wait()
                 await asyncio.sleep(PATIENCE_S)
                 return None
-            case requests.Wait() | requests.Commit() if self._checks:
+            case requests.Commit() if self._checks:
+                return None  # It is dropped. No node would start while it is unanswered.
+            case requests.Wait() if self._checks:
                 # They get a task of their own, because this request is cancelled when a node starts.
                 self._checking = self._checking or asyncio.create_task(self._run_checks())
                 await asyncio.wait([self.verdict])
