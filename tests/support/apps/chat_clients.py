@@ -19,3 +19,15 @@ async def research(ctx: Context, question: str) -> str:
 @app.task(serial="thread", chat=True)
 async def delegate(ctx: Context, message: str) -> str:
     return await ctx.call(research, {"question": message})
+
+
+@app.task(serial="thread", chat=True)
+async def buy(ctx: Context, message: str) -> str:
+    await ctx.emit("Let me ask. ")
+    answer = await ctx.wait_for("ok", senders="user", prompt=f"Buy {message}?")
+    return f"Let me ask. Bought {message}: {answer}"
+
+
+@app.task(serial=True, chat=True)
+async def buy_in_order(ctx: Context, message: str) -> str:
+    return await buy(ctx, message)

@@ -30,10 +30,11 @@ from coordinator.features.threads.calls import ThreadCalls
 from coordinator.features.threads.model import check_thread_id
 from worker_agent.tasks.gateway import blobs, schema
 from worker_agent.tasks.gateway.chat import replies
-from worker_agent.tasks.gateway.chat.codes import answer_with_code
-from worker_agent.tasks.gateway.chat.request import InvalidParameter, last_user_text, make_turn, parse_request
+from worker_agent.tasks.gateway.chat.answers import answer_question
+from worker_agent.tasks.gateway.chat.questions import ask
+from worker_agent.tasks.gateway.chat.request import InvalidParameter, make_turn, parse_request
 from worker_agent.tasks.gateway.chat.retries import has_own_key, turn_key
-from worker_agent.tasks.gateway.chat.text import Reasoning, ReplyText, describe_question
+from worker_agent.tasks.gateway.chat.text import Reasoning, ReplyText
 from worker_agent.tasks.gateway.responses import count_if_unserved, error_headers, json_response
 from worker_agent.tasks.gateway.routes import EVENT_STREAM, KEEPALIVE_S, TaskRoutes, audited, trace_context
 from worker_agent.tasks.gateway.threads import BODY_BYTES_MAX, PARSED_HERE_BYTES, parse_file, read_limited
@@ -93,15 +94,17 @@ class ChatRoutes:
         submission = task_pb2.TaskSubmission(
             name=chat.model, user=user, is_interactive=True, trace_context=trace_context(request)
         )
-        if thread is None:
-            submission.idempotency_key = key
-            task_id = await answer_with_code(router, last_user_text(chat), user=user, name=chat.model)
-            if not task_id:
-                submission.arguments = await store_value(router.blobs(user), turn.arguments, PAYLOAD_INLINE_BYTES_MAX)
-                outcome = await router.submit(submission)
-                task_id = outcome.id
-        else:
+        if thread is not None:
             check_thread_id(thread)
+        answered = await answer_question(router, chat, definition, user=user, thread=thread or "")
+        if answered:
+            task_id = answered.id
+        elif thread is None:
+            submission.idempotency_key = key
+            submission.arguments = await store_value(router.blobs(user), turn.arguments, PAYLOAD_INLINE_BYTES_MAX)
+            outcome = await router.submit(submission)
+            task_id = outcome.id
+        else:
             files = [await parse_file(*each) for each in turn.files]
             arguments = json.loads(turn.arguments)
             outcome = await ThreadCalls(router, user).post(
@@ -114,6 +117,8 @@ class ChatRoutes:
             headers["X-Ignored-Parameters"] = ", ".join(turn.ignored)
         response = web.StreamResponse(headers=headers)
         reply = _Reply(router, task_id, model=chat.model, created=self._clock.wall_ms() // 1000, response=response)
+        if answered:
+            reply.shown_outputs = answered.outputs
         if not chat.stream:
             await self._respond(request, reply)
             return response
@@ -185,6 +190,8 @@ class _Reply:
         self, router: TaskRouter, task_id: str, *, model: str, created: int, response: web.StreamResponse
     ) -> None:
         self.response = response
+        self.shown_outputs = 0
+        """How many values the task had emitted when an earlier reply ended with its question."""
         self._router = router
         self._task_id = task_id
         self._model = model
@@ -199,9 +206,9 @@ class _Reply:
             self._text.add(update.output)
             self._reasoning.add(update.output)
 
-        code_request = await self._wait_for_code_request()
-        if code_request:
-            return await self._completion(replies.AssistantMessage(code_request, None), "stop")
+        question = await self._wait_for_question()
+        if question:
+            return await self._completion(replies.AssistantMessage(question, None), "stop")
         task = await self._router.wait(self._task_id)
         result = await self._result(task)
         if result is None or task.outputs:  # The output may hold the text, or reasoning.
@@ -210,13 +217,13 @@ class _Reply:
         message = replies.AssistantMessage(content, self._reasoning.emitted or None)
         return await self._completion(message, task.finish_reason or "stop")
 
-    async def _wait_for_code_request(self) -> str:
-        """Return the prompt with which the turn asks for a code, or "" once it has ended."""
+    async def _wait_for_question(self) -> str:
+        """Return the turn's question to the user, or "" once it has ended."""
         async with aclosing(self._router.stream(self._task_id)) as updates:
             async for update in updates:
-                if _code_request(update):
+                if _question_in(update):
                     break
-        return _code_request(update)
+        return _question_in(update)
 
     async def _completion(self, message: replies.AssistantMessage, finish_reason: str) -> bytes:
         choices = [replies.Choice(message, finish_reason)]
@@ -227,19 +234,15 @@ class _Reply:
         """Send the text as it arrives, and return the last events."""
 
         async def send(update: task_pb2.TaskUpdate) -> None:
-            outputs = list(update.output)
+            shown = [each for each in update.output if each.index <= self.shown_outputs and not each.retracted]
+            self._text.advance(shown)  # The result may begin with this text.
+            outputs = [each for each in update.output if each.index > self.shown_outputs or each.retracted]
             reasoning = self._reasoning.advance(outputs)
             if reasoning:
                 await self.response.write(self._delta({"reasoning_content": reasoning}))
             text = self._text.advance(outputs)
             if text:
                 await self.response.write(self._delta({"content": text}))
-            # The protocol has no place for these, so they are shown as reasoning.
-            for question in update.questions:
-                if question.takes_code:
-                    continue
-                note = describe_question(self._task_id, question)
-                await self.response.write(self._delta({"reasoning_content": f"[{note}]\n"}))
             if update.notice:
                 await self.response.write(self._notice(update.notice))
 
@@ -249,7 +252,7 @@ class _Reply:
         if last.HasField("task"):
             rest = self._text.finish(await self._result(task))
         else:
-            rest = f"\n\n{_code_request(last)}" if self._text.emitted else _code_request(last)
+            rest = f"\n\n{_question_in(last)}" if self._text.emitted else _question_in(last)
         events = [self._delta({"content": rest})] if rest else []
         events.append(self._delta({}, task.finish_reason or "stop"))
         if include_usage:
@@ -257,14 +260,14 @@ class _Reply:
         return b"".join([*events, b"data: [DONE]\n\n"])
 
     async def _follow(self, take: Callable[[task_pb2.TaskUpdate], Awaitable[None]]) -> task_pb2.TaskUpdate:
-        """Pass on the task's output. Return the update with its final record, or with its request for a code."""
+        """Pass on the task's output. Return the update with its final record, or with a question."""
         size_bytes = 0
         async with aclosing(self._router.stream(self._task_id)) as updates:
             async for update in updates:
                 size_bytes += sum(len(each.value) for each in update.output if each.value.startswith(_SHOWN))
                 self._check_size(size_bytes)
                 await take(update)
-                if _code_request(update):
+                if _question_in(update):
                     break
         return update
 
@@ -355,6 +358,6 @@ def _event(body: object) -> bytes:
     return f"data: {schema.encode(body)}\n\n".encode()
 
 
-def _code_request(update: task_pb2.TaskUpdate) -> str:
-    """Return the prompt of a wait for a code, or "". It ends the reply, so that the user can send the code."""
-    return next((each.prompt for each in update.questions if each.takes_code), "")
+def _question_in(update: task_pb2.TaskUpdate) -> str:
+    """Return the text of the task's first open question, or "". It ends the reply, so that the user can answer."""
+    return ask(update.questions[0]) if update.questions else ""

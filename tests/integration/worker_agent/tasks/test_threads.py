@@ -674,8 +674,8 @@ async def test_approvals_are_answered_after_a_restart(chats: Chats) -> None:
     user = chats.user()
     prompt = script(user.name, [call("send", place=f"{user.name}/mail")], "sent")
     with ask(user, "agent", prompt, "a", "k", stream=True) as stream:
-        note = next(deltas(stream, "reasoning_content"))
-    assert note.startswith(f"[Send {user.name}/mail?")
+        question = "".join(deltas(stream))
+    assert f"Send {user.name}/mail?" in question
     arguments = {"place": f"{user.name}/shop", "questions": 1}
     async with mcp_client(user, extensions=[Tasks()], elicitation_callback=never_asked) as client:
         task_id = text_of(await client.call_tool("order", arguments))
@@ -698,6 +698,5 @@ async def test_approvals_are_answered_after_a_restart(chats: Chats) -> None:
     async with mcp_client(user, "w2", extensions=[Tasks()], elicitation_callback=never_asked) as client:
         await task_request(client, "update", task_id, inputResponses={key: ACCEPT})
         assert (await poll(client, task_id))["result"]["structuredContent"]["answers"] == [True]
-    assert user.request("POST", note.split()[-1].rstrip("]"), json=True).ok
-    assert "".join(deltas(ask(user, "agent", prompt, "a", "k", stream=True))) == "sent"
+    assert "".join(deltas(ask(user, "agent", f"yes {question.split()[-1]}", "a", stream=True))) == "sent"
     assert chats.model.visits(user.name) == {"model/0": 1, "model/1": 1, "mail": 1, "shop": 2}

@@ -157,6 +157,14 @@ def last_user_text(request: ChatRequest) -> str:
     return text
 
 
+def previous_reply(request: ChatRequest) -> str:
+    """Return the text of the message before the last, or "" unless that is the assistant's."""
+    if len(request.messages) < 2:
+        return ""
+    previous = request.messages[-2]
+    return previous.content if previous.role == "assistant" and isinstance(previous.content, str) else ""
+
+
 def _match_fields(request: ChatRequest, task: str, parameters: Container[str]) -> tuple[dict[str, object], list[str]]:
     """Return the request's further fields that the task takes, and the names of those that it ignores."""
     arguments: dict[str, object] = {}

@@ -153,3 +153,33 @@ def test_a_slow_reply_keeps_its_connection_alive(cluster: LocalCluster) -> None:
         SLOW_REPLY.release()
         assert finished.text.startswith(" ")
         assert finished.json()["choices"][0]["message"]["content"] == "At last"
+
+
+@pytest.mark.parametrize(("task", "thread"), [("buy", ""), ("buy", "a"), ("buy_in_order", "")])
+def test_a_reply_ends_with_its_question_and_the_next_message_answers(
+    cluster: LocalCluster, task: str, thread: str
+) -> None:
+    """Any other message withdraws it. A client without a history needs the number."""
+    headers = {"X-Thread-Id": thread} if thread else {}
+    messages: list[Any] = []
+    task_ids = []
+
+    def say(text: str) -> str:
+        messages.append({"role": "user", "content": text})
+        chunks = list(client.chat.completions.create(model=task, messages=messages, stream=True, extra_headers=headers))
+        reply = "".join(each.choices[0].delta.content or "" for each in chunks)
+        messages.append({"role": "assistant", "content": reply})
+        task_ids.append(chunks[0].id)
+        return reply
+
+    with chat_client(cluster, f"{task}{thread}") as client:
+        assert "Buy tea?" in say("tea")
+        assert "Buy jam?" in say("jam")
+        with pytest.raises(TaskCancelled):
+            cluster.client().tasks.handle(task_ids[0]).result()
+        assert say("Yes") == "Bought jam: True"
+
+        whole = client.chat.completions.create(model=task, messages=[HI], extra_headers=headers)
+        messages.clear()
+        _, _, refusal = str(whole.choices[0].message.content).rpartition(" or ")
+        assert say(refusal) == "Bought hi: False"

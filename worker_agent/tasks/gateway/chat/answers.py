@@ -1,0 +1,67 @@
+"""Pass a chat client's message to the task whose question it answers. See questions.py.
+
+In a thread, the owner takes the codes for connections (owner/operations/codes.py), and withdraws unanswered questions.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from coordinator.api.v1.catalog_pb2 import TaskDefinition
+from coordinator.api.v1.task_pb2 import TASK_STATE_RUNNING, TASK_STATE_WAITING, ListTasksRequest, TaskInfo, TaskSignal
+from coordinator.common.model.errors import Refused, TaskFinished
+from coordinator.features.tasks.router import TaskRouter
+from coordinator.features.tasks.waits import new_answer
+from coordinator.features.threads.codes import find_code
+from worker_agent.tasks.gateway.chat.questions import Reaction, find_reaction, number_of
+from worker_agent.tasks.gateway.chat.request import ChatRequest, last_user_text, previous_reply
+
+
+async def answer_question(
+    router: TaskRouter, chat: ChatRequest, definition: TaskDefinition, *, user: str, thread: str
+) -> TaskInfo | None:
+    """If a request answers a question, send that answer, and return the task as it was before.
+
+    Without a thread, any other message cancels the task whose question it follows, or behind which it would wait.
+    """
+    text = last_user_text(chat)
+    code = "" if thread else find_code(text)
+    reaction = find_reaction(text, previous_reply(chat))
+    would_wait = not thread and definition.serial and not definition.is_serial_in_thread
+    if not (code or reaction or would_wait):
+        return None
+
+    asking = await _find_asking(router, user=user, name=definition.name, thread=thread)
+    for task in asking:
+        answer = _answer_for(task, code, reaction)
+        if answer:
+            with suppress(Refused, TaskFinished):  # Its wait has just ended.
+                await router.signal(task.id, answer)
+                return task
+    if thread:
+        return None
+    for task in asking:
+        numbers = [number_of(question, signal) for question in task.questions for signal in question.signals]
+        if would_wait or (reaction and reaction.is_yes is None and reaction.number in numbers):
+            with suppress(TaskFinished):
+                await router.cancel(task.id)
+    return None
+
+
+async def _find_asking(router: TaskRouter, *, user: str, name: str, thread: str) -> list[TaskInfo]:
+    unfinished = ListTasksRequest(user=user, name=name, states=[TASK_STATE_WAITING, TASK_STATE_RUNNING])
+    page = await router.list_tasks(unfinished)
+    tasks = [await router.get(each.id) for each in page.tasks]  # A list does not show the questions.
+    return [task for task in tasks if task.questions and task.thread == thread]
+
+
+def _answer_for(task: TaskInfo, code: str, reaction: Reaction | None) -> TaskSignal | None:
+    for question in task.questions:
+        if question.takes_code and code:
+            return new_answer(question.signals[0], code, question.id)
+        if question.takes_code or reaction is None or reaction.is_yes is None:
+            continue
+        for signal in question.signals:
+            if number_of(question, signal) == reaction.number:
+                return new_answer(signal, reaction.is_yes, question.id)
+    return None
