@@ -50,6 +50,7 @@ from worker_agent.runtime.metering.pdf_size import measure_pdf
 from worker_agent.sdk.caller_history import read_caller_history
 from worker_agent.tasks.gateway.bodies import check_values
 from worker_agent.tasks.gateway.calls.dialogue import Dialogue
+from worker_agent.tasks.gateway.chat.questions import find_reaction
 from worker_agent.tasks.gateway.chat.request import make_turn, parse_request
 from worker_agent.tasks.gateway.front_ends import ag_ui, ai_sdk, pages
 from worker_agent.webhooks import WebhookRequest
@@ -123,7 +124,8 @@ def continued_calls(count: int) -> None:
 def speech(text: str) -> None:
     dialogue = Dialogue("a")
     dialogue.on_connect(text)
-    dialogue.on_interrupt(text)
+    dialogue.on_interrupt(0, text)
+    dialogue.on_advance(60)
     dialogue.on_prompt(0, text)
 
 
@@ -131,6 +133,7 @@ def commands(text: str) -> None:
     for find in (model.find_link_code, model.find_answer, model.find_command, model.find_unlink_code):
         find(text)
     model.is_answer_without_code(f"yes{text}")
+    find_reaction(f"yes{text}", text)
 
 
 def telegram(text: str) -> None:

@@ -19,6 +19,14 @@ def event(call: Dialogue, kind: str, now_s: float = 0, **fields: Any) -> list[Ac
     return call.on_events(now_s, [ThreadEvent(type=kind, **{"turn": "t", "turn_position": 1, **fields})])
 
 
+def speak_over(call: Dialogue, reported: str) -> list[Action]:
+    """Interrupt with words, and return what precedes their turn."""
+    call.on_interrupt(3, reported)
+    *actions, post = call.on_prompt(4, "Wait")
+    assert isinstance(post, Post)
+    return actions
+
+
 @pytest.fixture
 def call() -> Dialogue:
     """A call whose first turn, "t", has begun."""
@@ -54,22 +62,20 @@ def test_an_interruption_reports_what_was_heard_without_our_own_words(
     event(call, "assistant", id="m1", text="Let me look.")
     assert call.on_advance(2) == [said(dialogue.ONE_MOMENT)]
     event(call, "draft", id="m2", text="It is 5 degrees")
-    assert call.on_interrupt(reported) == [Stop("t"), ReportHeard(1, heard)]
+    assert speak_over(call, reported) == [Stop("t"), ReportHeard(1, heard)]
     assert event(call, "draft", id="m2", text=" outside") == []
-    assert call.wake_at_s is None
 
 
 def test_markdown_is_not_read_aloud(call: Dialogue) -> None:
     assert event(call, "draft", id="m", text="**") == []
     assert event(call, "draft", id="m", text="Six** is `2 * 3`") == [Speak("Six is 2 * 3", is_last=False)]
-    assert call.on_interrupt("Six is") == [Stop("t"), ReportHeard(1, "Six is")]
+    assert speak_over(call, "Six is") == [Stop("t"), ReportHeard(1, "Six is")]
 
 
 def test_a_reply_that_was_heard_to_its_end_is_not_changed(call: Dialogue) -> None:
     event(call, "assistant", id="m", text="Good day.")
     event(call, "end", state="succeeded")
-    assert call.on_interrupt("Good day") == []
-    assert call.on_interrupt("") == []
+    assert speak_over(call, "Good day") == []
 
 
 def test_a_caller_who_goes_on_gets_one_reply(call: Dialogue) -> None:
@@ -85,7 +91,7 @@ def test_an_acknowledgement_does_not_stop_a_turn(call: Dialogue, text: str) -> N
     """Neither during the announcement, nor after it."""
     event(call, "assistant", id="m1", text="Let me look.")
     call.on_advance(2)
-    assert call.on_interrupt("Let me look. One moment") == []
+    call.on_interrupt(2, "Let me look. One moment")
     assert call.on_prompt(3, text) == []
     assert call.on_advance(12) == [said(dialogue.STILL_WORKING)]
     assert event(call, "draft", id="m2", text="It is 5") == [Speak("It is 5", is_last=False)]
@@ -94,7 +100,7 @@ def test_an_acknowledgement_does_not_stop_a_turn(call: Dialogue, text: str) -> N
 @pytest.mark.parametrize("text", ["No.", "Stop", "Okay, but in Oslo.", "不要"])
 def test_other_words_during_an_announcement_stop_the_turn(call: Dialogue, text: str) -> None:
     call.on_advance(2)
-    assert call.on_interrupt("One") == []
+    call.on_interrupt(2, "One")
     assert call.on_prompt(3, text) == [Stop("t"), ReportHeard(1, ""), Post("c.2", text)]
 
 
@@ -125,7 +131,7 @@ def test_a_retry_that_says_something_else_starts_again(call: Dialogue) -> None:
     event(call, "draft", id="m", text="A fox")
     actions = event(call, "draft", id="m", text="A hen sat", is_reset=True)
     assert actions == [END, said(dialogue.STARTING_AGAIN), Speak("A hen sat", is_last=False)]
-    assert call.on_interrupt("A hen") == [Stop("t"), ReportHeard(1, "A hen")]
+    assert speak_over(call, "A hen") == [Stop("t"), ReportHeard(1, "A hen")]
 
 
 def test_approvals_are_asked_one_at_a_time_and_answered_by_keys(call: Dialogue) -> None:
@@ -136,7 +142,7 @@ def test_approvals_are_asked_one_at_a_time_and_answered_by_keys(call: Dialogue) 
     ]
     assert event(call, "approval", id="b", text="Tip too?") == []
     assert call.wake_at_s is None
-    assert call.on_interrupt("Allow") == []
+    call.on_interrupt(2, "Allow")
     assert call.on_prompt(5, "Yes!") == [said(dialogue.HOW_TO_ANSWER)]
     answer, question = call.on_key(6, "2")
     assert isinstance(answer, Answer)
@@ -174,4 +180,34 @@ def test_a_refused_message_is_reported() -> None:
 def test_a_reminder_can_be_interrupted() -> None:
     call = Dialogue("c")
     assert event(call, "assistant", id="r", text="Tea at five.", position=1) == [said("Tea at five.")]
-    assert call.on_interrupt("Tea") == [ReportHeard(1, "Tea")]
+    assert speak_over(call, "Tea") == [ReportHeard(1, "Tea")]
+
+
+@pytest.mark.parametrize("words", ["", "Mm-hm"])
+def test_a_cough_stops_nothing_and_the_sentence_is_said_again(call: Dialogue, words: str) -> None:
+    event(call, "draft", id="m1", text="Sure. I am setting that")
+    call.on_interrupt(1, "Sure. I am")
+    assert event(call, "assistant", id="m1", text="Sure. I am setting that reminder.") == []
+    assert event(call, "assistant", id="m2", text="It is set.") == []
+    assert event(call, "end", state="succeeded") == []
+    actions = call.on_prompt(2, words) + call.on_advance(1 + dialogue.PAUSE_S)
+    assert actions == [said("I am setting that reminder. It is set.")]
+    assert call.on_prompt(9, "Bye") == [Post("c.2", "Bye")]
+
+
+def test_what_was_held_back_for_the_callers_words_was_not_heard(call: Dialogue) -> None:
+    event(call, "draft", id="m", text="Sure.")
+    call.on_interrupt(1, "Sure.")
+    event(call, "assistant", id="m", text="Sure. It is set.")
+    event(call, "end", state="succeeded")
+    assert call.on_prompt(3, "At six") == [ReportHeard(1, "Sure."), Post("c.2", "At six")]
+
+
+def test_a_question_is_neither_lost_to_a_cough_nor_answered_unheard(call: Dialogue) -> None:
+    question = said(f"Pay Bob? {dialogue.HOW_TO_ANSWER}")
+    event(call, "draft", id="m", text="Sure.")
+    call.on_interrupt(1, "Sure.")
+    assert event(call, "approval", id="a", text="Pay Bob?") == []
+    assert call.on_key(2, "1") == [question]
+    call.on_interrupt(3, "Pay")
+    assert call.on_advance(3 + dialogue.PAUSE_S) == [question]

@@ -5,8 +5,9 @@
 2. Nothing more of a stopped turn is spoken, and the thread is told what was heard of it.
 3. While a turn runs, the line is never silent for long, whether a tool, the model or a failover is the cause.
 4. Only a key answers an approval, because speech is misheard, and a "yes" may be meant for somebody in the room.
-5. A caller who is kept waiting may say "okay". That is no turn, and stops nothing. Nor does speaking over an
-   announcement, until the words are known.
+5. A caller who is kept waiting may say "okay". That is no turn, and stops nothing.
+6. Only words stop a turn. Twilio reports any noise as an interruption, so that just pauses the speech. If no words
+   follow, it resumes at the sentence that was cut off.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TypeAlias
 
 from coordinator.api.v1.thread_pb2 import ThreadEvent, ToolCall
@@ -25,6 +26,8 @@ from worker_agent.tasks.gateway.calls.speech import NO_TURN, Utterance
 FIRST_SILENCE_S = 2.0
 LATER_SILENCE_S = 10.0
 """After how long a running turn is announced, and announced again."""
+PAUSE_S = 4.0
+"""How long speech waits for the words of an interruption. Twilio sends them only when the caller has finished."""
 
 ONE_MOMENT = "One moment, please."
 STILL_WORKING = "I am still working on it."
@@ -87,6 +90,21 @@ Change: TypeAlias = Post | Stop | ReportHeard | Answer
 Action: TypeAlias = Speak | Change
 
 
+@dataclass(frozen=True)
+class _Pause:
+    """An interruption whose words have not arrived."""
+
+    until_s: float
+    heard_letters: int
+    resume_letters: int
+    """Where the speech goes on."""
+    rewritten: dict[int, str]
+    """What was heard of a turn, by its position, if Twilio has reported other words than it was sent."""
+    was_working: bool
+    asked: ThreadEvent | None
+    """The approval that was being asked."""
+
+
 class Dialogue:
     """One connection of a call. Times are monotonic. `connection_id` makes the ids of its messages unique."""
 
@@ -103,12 +121,16 @@ class Dialogue:
         self._sent: list[Utterance] = []
         """What Twilio has been given since the caller last spoke."""
         self._is_mid_utterance = False
+        self._pause: _Pause | None = None
+        """While it is set, new speech is only added to `_sent`."""
         self._announce_at_s = 0.0
         self._has_announced = False
 
     @property
     def wake_at_s(self) -> float | None:
         """When to call `on_advance`."""
+        if self._pause:
+            return self._pause.until_s
         return self._announce_at_s if self._is_working else None
 
     @property
@@ -121,9 +143,11 @@ class Dialogue:
         return self._say(greeting)
 
     def on_advance(self, now_s: float) -> list[Action]:
-        """Announce a turn that has been silent."""
+        """Resume after a noise, or announce a turn that has been silent."""
         if self.wake_at_s is None or now_s < self.wake_at_s:
             return []
+        if self._pause:
+            return self._resume(now_s)
         text = STILL_WORKING if self._has_announced else ONE_MOMENT
         self._has_announced = True
         self._announce_at_s = now_s + LATER_SILENCE_S
@@ -137,11 +161,16 @@ class Dialogue:
             return []
         is_acknowledgement = bool(_ACKNOWLEDGEMENT.fullmatch(text))
         if self._approvals and (is_acknowledgement or _YES_OR_NO.fullmatch(text)):
+            if self._is_question_unheard():
+                return self._resume(now_s)
+            self._pause = None
             return self._say(HOW_TO_ANSWER)
+        was_kept_waiting = self._is_working or (self._pause and self._pause.was_working)
         # Before anything has been said to the caller, it is the rest of their own message.
-        if is_acknowledgement and self._is_working and self._sent:
-            return []
-        actions = self._end_utterance() + self._stop_turns({})
+        if is_acknowledgement and was_kept_waiting and self._sent:
+            return self._resume(now_s)
+        actions = self._end_utterance() + self._stop_turns(self._heard_before_pause())
+        self._pause = None
         self._sent = []
         self._turns = {}
         self._approvals = []
@@ -151,27 +180,50 @@ class Dialogue:
         self._announce_at_s = now_s + FIRST_SILENCE_S
         return [*actions, Post(self._awaited_message, text)]
 
-    def on_interrupt(self, reported: str) -> list[Action]:
-        """Take Twilio's report that the caller has spoken over the text after `reported`."""
-        was_mid_reply = self._is_mid_utterance
-        self._is_mid_utterance = False
-        if self._approvals:  # It may be a "yes", which must not cost the caller the question.
-            return []
+    def on_interrupt(self, now_s: float, reported: str) -> None:
+        """Take Twilio's report that it has heard something, and has dropped the text after `reported`."""
+        if self._pause:
+            self._pause = replace(self._pause, until_s=now_s + PAUSE_S)
+            return
         heard_letters = speech.count_heard(self._sent, reported)
         heard = speech.cut_turns(self._sent, heard_letters or 0)
-        if self._is_working and not heard and not was_mid_reply:  # Only an announcement was cut off.
+        if self._is_working and not heard and not self._is_mid_utterance:  # Only an announcement was cut off.
+            return
+        is_rewritten = heard and heard_letters is None  # As a number may be.
+        self._pause = _Pause(
+            until_s=now_s + PAUSE_S,
+            heard_letters=heard_letters or 0,
+            resume_letters=heard_letters or speech.count_letters(self._sent[:-1]),
+            rewritten={max(heard): reported} if is_rewritten else {},
+            was_working=self._is_working,
+            asked=self._approvals[0] if self._approvals else None,
+        )
+
+    def _heard_before_pause(self) -> dict[int, str]:
+        """Return what was heard of each turn that was cut off, by its position."""
+        if self._pause is None or self._pause.asked:
+            return {}
+        return speech.cut_turns(self._sent, self._pause.heard_letters) | self._pause.rewritten
+
+    def _is_question_unheard(self) -> bool:
+        return self._pause is not None and self._pause.asked != self._approvals[0]
+
+    def _resume(self, now_s: float) -> list[Action]:
+        """End any pause, and say what the caller has missed."""
+        if self._pause is None:
             return []
-        if heard and heard_letters is None:  # Twilio has rewritten the text, as it may a number. Its words are better.
-            heard[max(heard)] = reported
-        actions = self._stop_turns(heard)
-        self._sent = []
-        self._awaited_message = ""
-        return actions
+        missed = speech.unheard_sentences(self._sent, self._pause.resume_letters)
+        self._pause = None
+        self._announce_at_s = now_s + FIRST_SILENCE_S
+        return [Speak(missed, is_last=not self._is_mid_utterance)] if missed else []
 
     def on_key(self, now_s: float, digit: str) -> list[Action]:
         """Take a key. One that answers nothing is dropped, because it may be part of a PIN."""
         if not self._approvals or digit not in _ANSWERS:
             return []
+        if self._is_question_unheard():
+            return self._resume(now_s)
+        self._pause = None
         approval = self._approvals[0]
         return [Answer(approval, is_yes=_ANSWERS[digit]), *self._close_approval(now_s, approval.id)]
 
@@ -270,7 +322,7 @@ class Dialogue:
         self._sent[-1].text += text
         self._is_mid_utterance = True
         self._announce_at_s = now_s + FIRST_SILENCE_S
-        return [*actions, Speak(text, is_last=False)]
+        return actions + self._speak(text, is_last=False)
 
     def _say(self, text: str, position: int = NO_TURN) -> list[Action]:
         """Speak a whole text."""
@@ -278,13 +330,16 @@ class Dialogue:
             return []
         actions = self._end_utterance()
         self._sent.append(Utterance(position, text=text))
-        return [*actions, Speak(text, is_last=True)]
+        return actions + self._speak(text, is_last=True)
 
     def _end_utterance(self) -> list[Action]:
         if not self._is_mid_utterance:
             return []
         self._is_mid_utterance = False
-        return [Speak("", is_last=True)]
+        return self._speak("", is_last=True)
+
+    def _speak(self, text: str, *, is_last: bool) -> list[Action]:
+        return [] if self._pause else [Speak(text, is_last)]
 
 
 def _question(approval: ThreadEvent) -> str:

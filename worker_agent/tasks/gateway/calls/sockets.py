@@ -138,6 +138,9 @@ class _Connection:
                 self._speech.put_nowait(action)
             else:
                 self._changes.put_nowait(action)
+        self._set_timer()
+
+    def _set_timer(self) -> None:
         # Every token postpones the time. An early timer does no harm, so it is replaced only by an earlier one.
         wake_at_s = self._dialogue.wake_at_s
         if wake_at_s is not None and (self._timer is None or wake_at_s < self._timer.when()):
@@ -157,7 +160,8 @@ class _Connection:
             if message.type == "prompt" and message.last:
                 self._do(self._dialogue.on_prompt(self._now_s(), message.voice_prompt or ""))
             elif message.type == "interrupt":
-                self._do(self._dialogue.on_interrupt(message.utterance_until_interrupt or ""))
+                self._dialogue.on_interrupt(self._now_s(), message.utterance_until_interrupt or "")
+                self._set_timer()
             elif message.type == "dtmf":
                 self._do(self._dialogue.on_key(self._now_s(), message.digit))
             elif message.type == "error":  # After the colon, Twilio may quote what was to be said.

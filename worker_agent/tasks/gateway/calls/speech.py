@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
 NO_TURN = 0
+_BETWEEN_SENTENCES = re.compile(r"(?<=[.!?])\s+")
 
 
 @dataclass
@@ -40,6 +42,21 @@ def cut_turns(sent: Sequence[Utterance], heard_letters: int) -> dict[int, str]:
         if heard != utterance.text:
             cut.add(utterance.position)
     return {position: " ".join(filter(None, texts[position])) for position in sorted(cut - {NO_TURN})}
+
+
+def count_letters(sent: Sequence[Utterance]) -> int:
+    """Return how many letters and digits were sent."""
+    return sum(len(_letters(each.text)) for each in sent)
+
+
+def unheard_sentences(sent: Sequence[Utterance], heard_letters: int) -> str:
+    """Return the text from the first sentence that was not heard to its end."""
+    sentences = [sentence for each in sent for sentence in _BETWEEN_SENTENCES.split(each.text)]
+    for index, sentence in enumerate(sentences):
+        heard_letters -= len(_letters(sentence))
+        if heard_letters < 0:
+            return " ".join(sentences[index:])
+    return ""
 
 
 def text_of_turn(sent: Sequence[Utterance], position: int) -> str:
