@@ -97,9 +97,14 @@ class ThreadOracle(Oracle):
         assert sum(each.name == "summaries.talk" for each in tasks) <= 1, "a thread has two summary tasks"
         if events:
             last_turn = max(each.position for each in self.transcripts[record.user].events if each.type == "user")
+            asked_at = {
+                each.turn: each.position for each in self.transcripts[record.user].events if each.type == "approval"
+            }
             for task in tasks:
                 is_asking = task.questions and not task.signals and not task.cancel_requested
-                assert not (is_asking and task.thread_position < last_turn), f"{task.id} asks after a later message"
+                assert not (is_asking and asked_at.get(task.id, last_turn) < last_turn), (
+                    f"{task.id} asks after a later message"
+                )
         return version
 
     def check_history_read(self, user: str, history: ThreadPage) -> None:

@@ -24,11 +24,13 @@ class Batch:
     messages: list[Incoming] = field(default_factory=list)
     last_task_id: str = ""
     """The `receive` that has last added one. It starts the turn, unless another takes its place."""
+    last_unix_ms: int = 0
+    """When the last one arrived, or 0 for now. The turn withdraws no question that was asked since."""
 
     @property
     def media(self) -> list[Media]:
-        """The attachments of all messages."""
-        return [each for message in self.messages for each in message.media]
+        """The attachments of all messages. One that several of them quote counts once."""
+        return list(dict.fromkeys(each for message in self.messages for each in message.media))
 
     def add(self, message: Incoming, task_id: str) -> Batch:
         """Return the batch with one more message. An edit replaces its original, if that is still here."""

@@ -10,7 +10,7 @@ commits the removal before it submits the turn, and its retries submit the same 
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 
 import msgspec
@@ -58,7 +58,7 @@ class Turns:
         if not batch.fits_one_turn():
             await self.flush(ctx)
             batch = Batch([incoming], ctx.task_id)
-        await ctx.state.put(self._batch_key, batch)
+        await ctx.state.put(self._batch_key, replace(batch, last_unix_ms=round(1000 * arrived.timestamp())))
 
         if not earlier.messages:
             await self._indicator.show(ctx)
@@ -111,7 +111,7 @@ class Turns:
                 message_arguments(self._parameters, text),
                 user=ctx.user,
                 thread=self._thread_id,
-                message={"text": text, "attachments": downloads.attachments},
+                message={"text": text, "attachments": downloads.attachments, "unix_ms": batch.last_unix_ms},
                 key=batch.last_task_id,
             )
         except (InvalidRequest, QueueFull, QuotaExceeded) as error:

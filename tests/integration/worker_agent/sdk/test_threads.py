@@ -80,7 +80,7 @@ async def test_the_model_learns_that_a_withdrawn_call_did_not_run(tester: AppTes
     result, message = model.requests[-1]["messages"][-2:]
     assert (result["role"], message["content"]) == ("tool", "make it 50")
     assert "Send job/500?" in result["content"]
-    assert result["content"].endswith("not approved and did not run.")
+    assert "not approved and did not run." in result["content"]
 
 
 @pytest.mark.parametrize("has_thread", [True, False])

@@ -153,7 +153,7 @@ class Acceptance:
             self._rewinds.apply(home, thread, submission.rewind)
             head = read_head(home, thread)
         if head and head.turns:
-            self._withdrawals.before_message(home, head)
+            self._withdrawals.before_message(home, head, submission.message.unix_ms)
 
     def _check_room(self, entry: LiveTask, row: TaskRow, *, is_delayed: bool, interrupts: bool) -> None:
         """Raise if a new task's user, queue or pipeline is full, or if it would miss its deadline."""

@@ -123,7 +123,7 @@ class ThreadChanges:
                 self._add_to_turn(attempt, event)
 
     def after_store(self, attempt: OwnerAttempt, changes: Iterable[ThreadChange]) -> None:
-        """Cancel a turn whose write has left it with an approval that a later message withdraws."""
+        """Cancel the turns whose approvals are out of date after a write."""
         for change in changes:
             if change.event.type in ("approval", "answer"):
                 self._withdrawals.after_question(attempt.home, attempt.row)

@@ -1,7 +1,8 @@
 """Withdraw the approvals that a later message has overtaken. Pure.
 
-A user who is asked to approve a payment of 500, and writes "make it 50", must not be left with two open approvals. The
-message may also arrive just before the question. So this runs whenever a message is accepted, or an approval opens.
+A user who is asked to approve a payment of 500, and writes "make it 50", must not be left with two open approvals. So a
+message withdraws the questions that were asked before it. One that precedes the question may just say "thanks", so it
+withdraws that question only if its own turn asks another.
 
 An answer wins once its signal is stored with the task, even if the handler has not seen it: an attempt may have
 acted on it without the owner's knowledge. The thread shows it at once (answers.py). A message wins by cancelling the
@@ -28,6 +29,11 @@ _STOPPED_AT_QUESTION = (
 )
 """For a turn's calls without a result, if its approval does not say which one it is for."""
 _OTHERS_UNKNOWN = " If this call is not what the question was about, its outcome is unknown."
+_ASK_AGAIN = (
+    " If their message agrees to it, tell them that only the question's own Yes can approve it, and make the call"
+    " again, so that they are asked again."
+)
+"""Only a model can tell "yes, send it" from "yes, but to Bob" in every language."""
 
 
 class Withdrawals:
@@ -38,26 +44,36 @@ class Withdrawals:
         self._transcripts = transcripts
         self._cancel = cancel
 
-    def before_message(self, home: Home, head: ThreadRow) -> None:
-        """Withdraw the open approvals of a thread to which a message is about to be added."""
-        self._withdraw(home, head, [turn for turn in head.turns if turn.approvals])
+    def before_message(self, home: Home, head: ThreadRow, written_unix_ms: int) -> None:
+        """Withdraw the open approvals of a thread to which a message is about to be added.
+
+        Args:
+            written_unix_ms: When the user wrote it, if a channel has held it back since. Otherwise 0.
+        """
+        asking = [turn for turn in head.turns if turn.approvals]
+        if written_unix_ms:
+            asking = [turn for turn in asking if _approvals_of(home, head, turn)[0].unix_ms <= written_unix_ms]
+        self._withdraw(home, head, asking)
 
     def after_question(self, home: Home, row: TaskRow) -> None:
-        """Withdraw the open approvals of a turn, if its user has written again since it began."""
+        """Withdraw the approvals that are out of date, after a turn has opened or closed one."""
         found = rows.find_turn(home, row.task)
-        if found and found.turn.approvals and self._has_later_message(home, found.head, found.turn):
-            self._withdraw(home, found.head, [found.turn])
+        if not found or not found.turn.approvals:
+            return
+        head = found.head
+        turn = found.turn
+        if self._has_message_since_question(home, head, turn):  # An answer that came first had kept it open.
+            self._withdraw(home, head, [turn])
+            return
+        earlier = [each for each in head.turns if each.approvals and each.position < turn.position]
+        if earlier and not all(each.outlasts_messages for each in _approvals_of(home, head, turn)):
+            self._withdraw(home, head, earlier)
 
-    def _has_later_message(self, home: Home, head: ThreadRow, turn: TurnRow) -> bool:
+    def _has_message_since_question(self, home: Home, head: ThreadRow, turn: TurnRow) -> bool:
         position = head.thread.last_turn
         if position <= turn.position or Coverage(rows.read_rewinds(home, head.thread)).superseded_by(position):
             return False
-        # A turn that has taken the latest message asks its question knowing of it.
-        for other in head.turns:
-            row = self._table.row(home, other.id) if other.position == position else None
-            if row and row.task.taker_id == turn.id:
-                return False
-        return True
+        return any(each.position < position and not each.outlasts_messages for each in _approvals_of(home, head, turn))
 
     def _withdraw(self, home: Home, head: ThreadRow, turns: list[TurnRow]) -> None:
         edit = self._transcripts.begin(home, head)
@@ -66,7 +82,7 @@ class Withdrawals:
             row = self._table.row(home, turn.id)
             if row is None or _has_untaken_answer(turn, row):
                 continue  # The answer came first. Its other approvals are withdrawn once the handler has taken it.
-            approvals = [rows.read_event(home, head.thread.id, each) for each in sorted(turn.approvals.values())]
+            approvals = _approvals_of(home, head, turn)
             if not all(each.outlasts_messages for each in approvals):
                 self._close(edit, turn, approvals)
                 withdrawn.append(row)
@@ -87,6 +103,11 @@ class Withdrawals:
         turn.is_withdrawn = True
 
 
+def _approvals_of(home: Home, head: ThreadRow, turn: TurnRow) -> list[ThreadEvent]:
+    """Return a turn's open approvals, oldest first."""
+    return [rows.read_event(home, head.thread.id, each) for each in sorted(turn.approvals.values())]
+
+
 def _has_untaken_answer(turn: TurnRow, row: TaskRow) -> bool:
     # A signal that came before its question leaves the approval open until the handler takes it.
     return any(each.name in turn.untaken_answers or each.name in turn.approvals for each in row.task.signals)
@@ -101,6 +122,9 @@ def _results_of(turn: TurnRow, approvals: list[ThreadEvent]) -> list[ThreadEvent
     if not texts:  # A handler with its own tool loop has used `ctx.wait_for`.
         text = _STOPPED_AT_QUESTION.format(question=approvals[0].text[:QUESTION_CHARS_MAX] or approvals[0].signal)
         texts = dict.fromkeys(turn.open_calls, text if is_certain else text + _OTHERS_UNKNOWN)
+    if is_certain and not any(each.takes_code or each.is_front_end_call for each in approvals):
+        asking_call = next(iter(texts))
+        texts[asking_call] += _ASK_AGAIN
     return [
         ThreadEvent(type="tool", tool_call_id=call_id, text=text, is_error=True, is_withdrawn=is_certain)
         for call_id, text in texts.items()

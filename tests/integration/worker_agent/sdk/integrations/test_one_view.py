@@ -233,7 +233,7 @@ async def test_drafts_that_were_not_approved_have_not_been_sent(framework: str, 
         _, sent, asked, waiting, _ = chat.texts
         assert (sent, waiting) == ("Sent.", NOT_BEGUN)
         assert "Send to bob?" in asked
-        assert asked.endswith("not approved and did not run.")
+        assert "not approved and did not run." in asked
 
 
 async def test_a_finished_step_of_a_hand_written_loop_outlasts_a_stop() -> None:

@@ -336,20 +336,27 @@ def test_a_history_read_does_not_grow_with_the_thread(chat: Chat, monkeypatch: p
 # Approvals
 
 
-@pytest.mark.parametrize("first", ["approval", "message"])
-def test_a_later_message_withdraws_an_approval(chat: Chat, first: str) -> None:
+def test_a_message_before_a_question_withdraws_it_only_by_asking_another(chat: Chat) -> None:
+    first = chat.start("pay 500")
+    second = chat.start("no, 50", name="chat")
+    ask(first)
+    assert [each.turn for each in chat.read().approvals] == [first.task_id]
+    ask(second)
+    assert [each.turn for each in chat.read().approvals] == [second.task_id]
+    assert first.news.is_cancelled
+
+
+def test_a_later_message_withdraws_an_approval(chat: Chat) -> None:
     """The turn has not stopped yet when the late answers arrive."""
     turn = chat.start("pay 500", name="chat")
-    if first == "message":
-        chat.post("no, 50", name="chat")
     ask(turn, tool_calls=[PAY])
-    if first == "approval":
-        chat.post("no, 50", name="chat")
+    chat.post("no, 50", name="chat")
     assert turn.news.is_cancelled
     approval, answer, result = (each for each in chat.read().events if each.type != "user")
     assert (answer.approval_id, answer.is_withdrawn) == (approval.id, True)
     assert not chat.read().approvals
     assert (result.tool_call_id, "did not run" in result.text) == ("c1", True)
+    assert "asked again" in result.text
     chat.fleet.failover()
     for answers in approval.id, "":
         with pytest.raises(TaskFinished, match="a later message has cancelled"):
