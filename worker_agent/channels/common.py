@@ -19,6 +19,13 @@ from worker_agent.sdk.app import App
 from worker_agent.sdk.context import Context
 
 POOL = "channels"
+RECEIVED_KEPT = 200
+"""A repetition of one of this many latest messages is dropped."""
+
+
+def received_key(channel: str) -> str:
+    """Return the key of a user's log of messages. Each entry has digests of its id and content, and its `receive`."""
+    return f"channels/received/{channel}"
 
 
 def register_task(app: App, function: Callable[..., Any], *, channel: str, action: str, priority: str = "") -> None:

@@ -141,17 +141,25 @@ class Mailbox:
             raise LoginRefused(f"the password of {self.address} is not ASCII; look for a pasted non-breaking space")
 
     def fetch(self, cursor: str = "", *, count_max: int = 20, bytes_max: int = 1_000_000) -> tuple[list[bytes], str]:
-        """Return the next messages, each cut off at `bytes_max`, and the next cursor. See `Inbox.search`."""
+        """Return the next messages, and the next cursor.
+
+        Args:
+            cursor: What the previous call has returned. See `Inbox.search`.
+            count_max: The most messages to return.
+            bytes_max: Where each is cut off.
+        """
         with self.inbox() as inbox:
             mail_ids, next_cursor = inbox.search(cursor, count_max)
             messages = [inbox.read(mail_id, bytes_max) for mail_id in mail_ids]
         return [raw for raw in messages if raw], next_cursor
 
     def latest(self, containing: str = "", *, count_max: int = 20, bytes_max: int = 1_000_000) -> list[bytes]:
-        """Return the newest messages of the inbox, oldest first, each cut off at `bytes_max`.
+        """Return the newest messages of the inbox, oldest first.
 
         Args:
             containing: Only those that have this text in their headers or body, as the server's search finds it.
+            count_max: The most messages to return.
+            bytes_max: Where each is cut off.
         """
         with self.inbox() as inbox:
             messages = [inbox.read(mail_id, bytes_max) for mail_id in inbox.latest(containing, count_max)]
@@ -209,6 +217,9 @@ class Mailbox:
         """Send a message, and return its Message-ID.
 
         Args:
+            to: The recipient's address.
+            subject: One line.
+            text: The body, as plain text.
             key: Determines the Message-ID. Pass the same one in a retry, so that the receiver can drop the duplicate.
             html: The same content as `text`, for programs that show HTML.
             references: The `references` of the mail that this answers.

@@ -11,6 +11,7 @@ from coordinator.features.tasks.notices import OVER_BUDGET
 from coordinator.features.threads.calls import File
 from worker_agent.channels import model
 from worker_agent.channels.buttons import Buttons, Question
+from worker_agent.channels.fallback import pass_on
 from worker_agent.channels.formatting.parsing import is_cheap_to_parse
 from worker_agent.channels.formatting.rendering import split_source, to_plain, to_spans
 from worker_agent.channels.formatting.styled import Span, Styled, split
@@ -36,7 +37,7 @@ class _Part:
     is_markdown: bool = False
 
 
-_Sent = Question | Literal["unpaid"] | None
+_Sent = Question | Literal["unpaid", "refused"] | None
 """The result of sending a part. It is a `Question` if the message has buttons."""
 
 
@@ -105,6 +106,12 @@ class Deliverer:
         if event is None or event.type == "answer":  # An answer only closes its question.
             return
         details = await ctx.state.get(self._links.details_key, {})
+        if not await self._send_parts(ctx, event, details):
+            await pass_on(ctx, self._thread_id, event)
+
+    async def _send_parts(self, ctx: Context, event: ThreadEvent, details: dict[str, str]) -> bool:
+        """Send an event. Return False if the provider or the budget has refused any of it."""
+        is_complete = True
         for part in _parts_of(event, self._provider):
             send = self._send_if_free if event.error_code == OVER_BUDGET else self._send
             sent = await ctx.step("send", send, part, details)
@@ -115,9 +122,12 @@ class Deliverer:
                 text = event.text if event.error_code == OVER_BUDGET else OVER_BUDGET_NOTICE
                 if await self._overdrafts.allows_notice(ctx):
                     await ctx.step("notice", self._overdraw, _Part(text), details)
-                return
+                return False
+            if sent == "refused":
+                is_complete = False
             if isinstance(sent, Question):
                 await self._buttons.add(ctx, sent)
+        return is_complete
 
     async def _read(self, ctx: Context, position: int, event_id: str) -> ThreadEvent | None:
         """Return a stored event, unless it must no longer be sent."""
@@ -160,7 +170,7 @@ class Deliverer:
         except (PermanentError, Refused) as error:
             # The task still succeeds, because dead letters would use up the user's room for tasks.
             ctx.log.warning("the message was not delivered: %s", error)
-            return None
+            return "refused"
         if message_id and part.approval_id and self._provider.has_buttons:
             return Question(approval_id=part.approval_id, address=link.address, message_id=message_id)
         return None

@@ -35,6 +35,9 @@ async def chat(ctx: Context, message: str) -> str | None:
         case ["confirm", seconds]:
             await ctx.wait_for("ok", senders="user", prompt="Go on?")
             await ctx.call(rest, {"seconds": float(seconds)})
+        case ["draft", seconds]:
+            await ctx.call(rest, {"seconds": float(seconds)})
+            return f"sent: {await ctx.wait_for('ok', senders='user', prompt='Send it?')}"
         case ["staff"]:
             await ctx.thread.say(ctx.task_id)
             return f"staff: {await ctx.wait_for('ok', senders='token/staff')}"
@@ -57,6 +60,11 @@ async def notify(ctx: Context, texts: list[str], is_notice: bool = False) -> int
         for text in texts:
             await thread.say(text, is_notice=is_notice)
     return len(threads)
+
+
+@app.task
+async def remind(ctx: Context, thread: str) -> None:
+    await ctx.threads.get(thread).say("Tea!", [File(b"menu", "text/plain")], is_notice=True)
 
 
 app.channel(Telegram(token=BOT_TOKEN, secret=BOT_SECRET, url=PUBLIC_URL, api_url=os.environ["BOT_API"]), task=chat)

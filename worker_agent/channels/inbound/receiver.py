@@ -10,6 +10,7 @@ from coordinator.common.model.errors import Refused, TaskFinished, TaskNotFound
 from coordinator.features.tasks.waits import new_answer
 from coordinator.features.threads.codes import find_code
 from worker_agent.channels import model
+from worker_agent.channels.common import RECEIVED_KEPT, received_key
 from worker_agent.channels.inbound import (
     ANSWER_NEEDS_BUTTON,
     ANSWER_NEEDS_CODE,
@@ -33,9 +34,6 @@ from worker_agent.protocol.requests import SendSignal, Signal
 from worker_agent.runtime.replay.identity import digest
 from worker_agent.sdk.context import Context, current_context
 
-RECEIVED_KEPT = 200
-"""A repetition of one of this many latest messages is dropped."""
-
 
 class Receiver:
     """The task `receive`."""
@@ -46,8 +44,7 @@ class Receiver:
         self._turns = turns
         self._indicator = indicator
         self._thread_id = provider.name
-        self._received_key = f"channels/received/{provider.name}"
-        """A log with the digests of the latest messages' ids and contents."""
+        self._received_key = received_key(provider.name)
 
     async def receive(self, ctx: Context, incoming: Incoming, since_ms: int, has_valid_code: bool) -> None:
         """Turn a message into a link, the answer to an approval, a command, or part of a turn."""
@@ -79,7 +76,8 @@ class Receiver:
         return bool(contents)
 
     async def _remember(self, ctx: Context, incoming: Incoming) -> None:
-        await ctx.state.append(self._received_key, {"id": digest(incoming.id), "content": _content_digest(incoming)})
+        entry = {"id": digest(incoming.id), "content": _content_digest(incoming), "task": ctx.task_id}
+        await ctx.state.append(self._received_key, entry)
         await ctx.state.trim(self._received_key, keep=RECEIVED_KEPT)
         await ctx.state.put(self._links.details_key, incoming.details)
         await ctx.commit()  # The task that delivers the reply reads the link and the details.

@@ -64,7 +64,7 @@ def parse_update(update: Json, bot_id: str) -> Incoming | None:
         id=f"{bot_id}.{message['message_id']}",
         address=sender,
         text=_INVITATION.sub("", _BOT_NAME.sub(r"\1", text)),
-        media=media,
+        media=media + _quoted_media(message),
         quoted=_quoted_in(message),
         shared=shared,
         is_edit=is_edit,
@@ -102,6 +102,13 @@ def _media_of(message: Json) -> list[Media]:
             )
         )
     return media
+
+
+def _quoted_media(message: Json) -> list[Media]:
+    """Return the pictures and documents of the message that is replied to, which the history may no longer have."""
+    media = _media_of(message.get("reply_to_message", {}))
+    # An app takes a recording for the user's own words, and this one may be a stranger's.
+    return [each for each in media if not each.media_type.lower().startswith(("audio/", "video/"))]
 
 
 def _shared_in(message: Json) -> dict[str, str]:

@@ -14,7 +14,7 @@ from tests.support.drivers.chat import CHAT, OTHER, PHONE, World, linked_world, 
 from tests.support.samples import block
 from tests.support.servers.llm import Provider
 from tests.support.servers.messaging import BOT_TOKEN, Sent
-from tests.support.webhooks import SECRET, standard_request
+from tests.support.webhooks import SECRET, standard_request, twilio_request
 from worker_agent.channels.inbound import ANSWER_NEEDS_BUTTON, FILE_NOT_RECEIVED, NO_OPEN_QUESTION, QUESTION_CLOSED
 from worker_agent.testing import AppTester
 
@@ -92,7 +92,7 @@ async def test_an_answer_applies_only_to_its_own_approval(world: World) -> None:
     for sender, data in ((CHAT, tea.buttons[0]), (OTHER, car.buttons[0])):
         await world.update(world.bot.press(sender, data))
         assert world.texts(sender) == [QUESTION_CLOSED]
-    for words in "yes", "Yes please", "No, thanks!", "OK":
+    for words in "yes", "Yes please", "No, thanks!", "OK", "Yes, send it":
         assert await world.ask(CHAT, words) == [said(ANSWER_NEEDS_BUTTON)]
     await world.update(world.bot.press(CHAT, car.buttons[1]))
     assert world.texts(CHAT) == ["True from user False from user"]
@@ -156,6 +156,38 @@ async def test_an_address_belongs_to_one_user(world: World) -> None:
     assert await world.ask(OTHER, "hi") == [said("echo: hi")]
     assert (world.events("ann", "user"), world.events("bob", "user")) == ([], ["hi"])
     assert await world.run("notify", texts=["private"]) == 0
+
+
+async def test_a_reminder_that_one_channel_refuses_goes_to_another(world: World) -> None:
+    """The reply to "Cancel" stays where it is, and a message that all channels refuse does not circle."""
+    await world.link_phone()
+    world.twilio.failures[PHONE].extend([400] * 5)
+    await world.tester.webhook(*twilio_request("/channels/sms", Body="Cancel", From=PHONE, MessageSid="SM1"))
+    await world.tester.advance(3)
+    await world.run("remind", thread="sms")
+    assert world.received(CHAT) == [said("Tea!"), Sent("sendDocument", file=b"menu")]
+
+    world.bot.failures[str(CHAT)].extend([403] * 2)
+    await world.run("remind", thread="sms")
+    assert world.received(CHAT) == world.received(PHONE) == []
+
+
+@pytest.mark.parametrize("thinking_s", [2, 10])
+async def test_a_message_withdraws_no_question_that_comes_after_it(world: World, thinking_s: int) -> None:
+    """The quicker question opens while the message still waits for others to join it."""
+    assert await world.ask(CHAT, f"draft {thinking_s}") == []
+    await world.update(world.bot.message(CHAT, "Thanks!"), then_s=15)
+    (question,) = [each for each in world.received(CHAT) if each.buttons]
+    await world.update(world.bot.press(CHAT, question.buttons[0]))
+    assert world.texts(CHAT) == ["sent: True"]
+
+
+async def test_a_quoted_photo_is_attached_but_a_quoted_voice_is_not(world: World) -> None:
+    """A transcript of the recording would pass for the user's own words."""
+    replies = await world.ask(CHAT, "What is this?", reply_to_message={"photo": [world.bot.file(b"cat")]})
+    assert replies[-1] == Sent("sendPhoto", file=b"tac")
+    (reply,) = await world.ask(CHAT, "And this?", reply_to_message={"voice": world.bot.file(b"abc")})
+    assert reply.text.startswith("echo: And this?")
 
 
 async def test_the_guide(monkeypatch: pytest.MonkeyPatch) -> None:
