@@ -1,0 +1,41 @@
+"""End a reply whose model says nothing.
+
+Some models return an empty response after a tool's result. Pydantic AI asks again until the agent's retries are used
+up, and then fails the run, although the work is done. Asking once often helps, so only a second silence ends the run.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from pydantic_ai import RunContext
+from pydantic_ai import messages as parts
+
+from worker_agent.errors import UserFacingError
+
+NO_REPLY = "Sorry, I could not come up with a reply. Please try again."
+ONLY_TOOLS = "I have used my tools ({names}), but could not come up with a reply. You can ask me how it went."
+"""It does not say "done", because a tool's result may be a refusal."""
+
+
+def end_silence(run: RunContext[Any], response: parts.ModelResponse) -> parts.ModelResponse:
+    """Return a response, with a fixed text if it is the run's second empty one in a row.
+
+    Raises:
+        UserFacingError: The run has not used a tool either.
+    """
+    if not _is_empty(response):
+        return response
+    own_messages = [each for each in run.messages if each.run_id == run.run_id and each is not response]
+    earlier = [each for each in own_messages if isinstance(each, parts.ModelResponse)]
+    if not earlier or not _is_empty(earlier[-1]):
+        return replace(response, parts=[])  # OpenAI would refuse the next request for reasoning that nothing follows.
+    names = dict.fromkeys(call.tool_name.replace("_", " ") for each in earlier for call in each.tool_calls)
+    if not names:
+        raise UserFacingError(NO_REPLY)
+    return replace(response, parts=[parts.TextPart(ONLY_TOOLS.format(names=", ".join(names)))])
+
+
+def _is_empty(response: parts.ModelResponse) -> bool:
+    return not response.text and all(isinstance(each, parts.TextPart | parts.ThinkingPart) for each in response.parts)
