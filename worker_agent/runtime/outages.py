@@ -34,7 +34,13 @@ Meaning: TypeAlias = Outage | ModelError | None
 
 
 def find_outage(error: BaseException) -> Outage | None:
-    """Return the outage that an error stands for, if any, whether or not a retry would use an attempt."""
+    """Return the outage that an error stands for, if any, whether or not a retry would use an attempt.
+
+    A handler that catches a model client's errors should raise such a one again, so that its task waits.
+
+    Args:
+        error: Any exception, such as that of a provider's client or a framework.
+    """
     meaning = classify(error)
     if isinstance(meaning, StepOutage):
         return meaning.outage

@@ -82,14 +82,16 @@ class Provider:
 
     def answer(self, request: ModelRequest) -> str | ToolCall:
         """Answer a turn, a request for a summary, or one of the assistant's loops."""
-        if request.tools:
+        if len(request.tools) > 1:  # A loop has one.
             return self._answer_turn(request)
         if request.prompt.startswith("<notes>"):
             mark = _TAG.findall(request.prompt)[0][0]
             self.summaries[mark] += 1
             return f"The conversation of {mark} up to message {_count_known(request.prompt)}."
         self.loop_calls += 1
-        return "An ordinary day." if request.prompt.startswith("Summarize this day") else "NOTHING"
+        if request.prompt.startswith("Summarize this day"):
+            return ToolCall("save", {"text": "An ordinary day."})
+        return "Nothing."
 
     def _answer_turn(self, request: ModelRequest) -> str | ToolCall:
         texts = [part for part in request.parts if part.kind == "text"]

@@ -4,11 +4,12 @@ A loop's agenda is one value in `ctx.state`: its entries, each with the Unix tim
 only while it has entries, so an idle user runs no task. If two tasks change one agenda at once, the later runs again.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from zoneinfo import ZoneInfo
 
-from worker_agent import Context, UserFacingError
+from worker_agent import Context, File, UserFacingError
 from worker_agent.channels import Phone, linked_threads
 
 HOUR_S = 3_600
@@ -125,19 +126,26 @@ async def quiet_s(ctx: Context) -> int:
     return hours_left * HOUR_S - now.minute * 60 - now.second if is_quiet else 0
 
 
-async def tell(ctx: Context, *lines: str, is_urgent: bool = False) -> None:
-    """Send one message where the user last wrote, but prefer a channel. In quiet hours, hold it."""
+async def tell(ctx: Context, *lines: str) -> None:
+    """Send some lines as one message. In quiet hours, hold it."""
     text = "\n".join(lines)
     if not text:
         return
-    delay_s = 0 if is_urgent else await quiet_s(ctx)
+    delay_s = await quiet_s(ctx)
     if delay_s:
         await add(ctx, "send_held", text, delay_s=delay_s)
         return
+    await send(ctx, text)
+
+
+async def send(ctx: Context, text: str, files: Sequence[File] = ()) -> list[str]:
+    """Send a message where the user last wrote, and return the threads that have got it."""
     await ctx.commit()  # A conflict after the message would be too late.
-    thread = await ctx.state.get("thread", "main")
+    last = await ctx.state.get("thread", "main")
     linked = [each.id for each in await linked_threads(ctx)]
-    if linked and thread not in linked:
-        thread = linked[0]
-    # It may quote a mail or a page, so the model must not take it for its own words.
-    await ctx.threads.get(thread).say(text, is_notice=True)
+    # The chat page may be closed, so a channel gets it too.
+    threads = [last] if last in linked else [*linked[:1], last]
+    for thread in threads:
+        # It may quote a mail or a page, so the model must not take it for its own words.
+        await ctx.threads.get(thread).say(text, files, is_notice=True)
+    return threads

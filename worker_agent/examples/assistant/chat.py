@@ -2,12 +2,11 @@
 
 import os
 from dataclasses import dataclass
-from typing import Any
 
-from pydantic_ai import Agent, ModelHTTPError, RunContext, ToolDefinition, UsageLimitExceeded, UsageLimits
+from pydantic_ai import Agent, ModelHTTPError, RunContext, UsageLimitExceeded, UsageLimits
 from pydantic_ai.toolsets import AbstractToolset
 
-from worker_agent import App, Context, File, Thread, UserFacingError, WorkspaceTooLarge
+from worker_agent import App, Context, File, Thread, UserFacingError, WorkspaceTooLarge, find_outage
 from worker_agent.channels import Phone
 from worker_agent.examples import voice
 from worker_agent.integrations.pydantic_ai import Durability, History, emit_text
@@ -16,7 +15,6 @@ from worker_agent.integrations.pydantic_ai.connections import connection_toolset
 from worker_agent.integrations.pydantic_ai.model import ConfiguredModel
 from worker_agent.integrations.pydantic_ai.tools import handler_toolset
 from worker_agent.integrations.pydantic_ai.windows import windows_toolset
-from worker_agent.runtime.outages import find_outage
 
 from . import agenda, mail, memory, services, tools
 
@@ -37,14 +35,8 @@ class Situation:
     is_call: bool
 
 
-def may_change_something(_run: RunContext[Any], tool: ToolDefinition, _arguments: dict[str, Any]) -> bool:
-    """Return whether a tool belongs to an MCP server, which has not declared that it only reads."""
-    metadata = tool.metadata or {}
-    return "annotations" in metadata and not (metadata["annotations"] or {}).get("readOnlyHint")
-
-
 toolsets: list[AbstractToolset[Situation]] = [handler_toolset(tools.TOOLS, id="own")]
-toolsets += [connection_toolset(each).approval_required(may_change_something) for each in services.connections]
+toolsets += [connection_toolset(each).approval_required(tools.needs_approval) for each in services.connections]
 if services.has_browser:
     toolsets.append(browser_toolset())
 if services.windows_users:

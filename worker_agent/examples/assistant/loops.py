@@ -50,7 +50,7 @@ async def chase_replies(ctx: Context) -> None:
 
 @app.task(loop="0 */12 * * *")
 async def report_failures(ctx: Context) -> None:
-    """Name the mail account and the pages whose last check has failed."""
+    """Name the jobs that have failed, and the mail account and the pages whose last check has."""
     await agenda.tell(ctx, *await agenda.take_due(ctx, "report_failures"))
 
 
@@ -71,14 +71,14 @@ async def heartbeat(ctx: Context) -> None:
     """Look back at a conversation that has come to rest, and speak up if that would help."""
     threads = await agenda.take_due(ctx, "heartbeat", is_time=not await agenda.quiet_s(ctx))
     request = "Some hours have passed. If a follow-up would really help the user, write it to them."
-    await agenda.tell(ctx, await memory.think(ctx, request, await conversation(ctx, threads)))
+    await agenda.tell(ctx, await memory.think(ctx, request, await conversation(ctx, threads), tool="notify"))
 
 
 @app.task(loop="0 * * * *", pool="gpt")
 async def take_notes(ctx: Context) -> None:
     """Remember what the user has said about themselves. Only their own messages are read."""
     said = await conversation(ctx, await agenda.take_due(ctx, "take_notes"), roles=("user",))
-    facts = await memory.think(ctx, "List the lasting facts about the user that MEMORY.md lacks.", said)
+    facts = await memory.think(ctx, "List the lasting facts about the user that MEMORY.md lacks.", said, tool="save")
     if facts:
         await memory.remember(ctx, facts)
 
@@ -88,7 +88,9 @@ async def compact_memory(ctx: Context) -> None:
     """Shorten a long MEMORY.md, and keep the previous version beside it."""
     for path in await agenda.take_due(ctx, "compact_memory"):
         old = await memory.read(ctx, path)
-        new = await memory.think(ctx, "Rewrite this in 500 words or fewer. Drop repeated and outdated facts.", old)
+        new = await memory.think(
+            ctx, "Rewrite this in 500 words or fewer. Drop repeated and outdated facts.", old, tool="save"
+        )
         if new:
             await memory.write(ctx, f"{path}.old", old)
             await memory.write(ctx, path, new)
@@ -98,7 +100,7 @@ async def compact_memory(ctx: Context) -> None:
 async def daily_summary(ctx: Context) -> None:
     """Write the past day into the diary."""
     day = await conversation(ctx, await agenda.take_due(ctx, "daily_summary"))
-    summary = await memory.think(ctx, "Summarize this day in a few lines.", day)
+    summary = await memory.think(ctx, "Summarize this day in a few lines.", day, tool="save")
     if summary:
         path = f"diary/{await agenda.local_time(ctx) - timedelta(hours=12):%Y-%m-%d}.md"
         await memory.write(ctx, path, summary, append=True)
@@ -109,7 +111,8 @@ async def daily_summary(ctx: Context) -> None:
 async def weekly_review(ctx: Context) -> None:
     """Send a review of the week's diary."""
     week = "".join([await memory.read(ctx, path) for path in await agenda.take_due(ctx, "weekly_review")])
-    await agenda.tell(ctx, await memory.think(ctx, "Review the user's week for them: what is still open?", week))
+    review = await memory.think(ctx, "Review the user's week for them: what is still open?", week, tool="notify")
+    await agenda.tell(ctx, review)
 
 
 @app.task(loop="0 0 1 * *")

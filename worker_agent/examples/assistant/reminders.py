@@ -1,13 +1,14 @@
-"""Reminders. Each is one of the user's schedules, and a state key of the same name, by which it is listed."""
+"""Reminders, and the times of jobs. Each is one of the user's schedules, and a state key of that name to list it by."""
 
 import hashlib
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Annotated
 
-from pydantic import Field
+from pydantic import Field, HttpUrl
 
 from worker_agent import App, Context, UserFacingError
+from worker_agent.integrations.pydantic_ai.browser import may_open
 
 from . import agenda, services
 
@@ -28,6 +29,8 @@ class Reminder:
     """Describes and identifies it."""
     cron: str
     by_call: bool
+    is_job: bool = False
+    """Whether `text` is for the agent in jobs.py to carry out."""
 
 
 async def remind(
@@ -38,7 +41,7 @@ async def remind(
     cron: str | None = None,
     by_call: bool = False,
 ) -> str:
-    """Remind the user of something. Give exactly one of at, in_minutes and cron.
+    """Send the user a fixed text later. Give exactly one of at, in_minutes and cron.
 
     Args:
         text: What to tell them.
@@ -47,10 +50,54 @@ async def remind(
         cron: Repeatedly, at these local times, such as "30 7 * * MON-FRI".
         by_call: Ring them, if they have asked for that.
     """
-    if len([each for each in (at, in_minutes, cron) if each]) != 1:
-        raise UserFacingError("Give exactly one of at, in_minutes and cron.")
     if by_call and not (services.phone and await services.phone.is_linked(ctx)):
         raise UserFacingError("The user has not linked a phone number, so you cannot call them.")
+    at = await check_time(ctx, at=at, in_minutes=in_minutes, cron=cron)
+    line = describe("Call" if by_call else "Reminder", text, at=at, cron=cron)
+    await save(ctx, Reminder(text=text, line=line, cron=cron or "", by_call=by_call), at)
+    return line
+
+
+async def schedule_job(
+    ctx: Context,
+    instructions: Annotated[str, Field(min_length=1, max_length=1_000)],
+    at: datetime | None = None,
+    in_minutes: Annotated[float, Field(gt=0, le=1e6)] | None = None,
+    cron: str | None = None,
+    sites: list[HttpUrl] | None = None,
+) -> str:
+    """Do work later, such as checking the weather, if the user approves. Give exactly one of at, in_minutes and cron.
+
+    A job can read the web and mail, use the shell, and send the user messages and files.
+
+    Args:
+        instructions: What to do in one run, and when to tell the user. The job does not see this conversation.
+        at: Once, at this local time of the user. Leave out the offset.
+        in_minutes: Once, after so many minutes.
+        cron: Repeatedly, at these local times, such as "30 7 * * MON-FRI".
+        sites: The web sites that it will open. It cannot ask for permission later.
+    """
+    at = await check_time(ctx, at=at, in_minutes=in_minutes, cron=cron)
+    line = describe("Job", instructions, at=at, cron=cron)
+    # The job takes its text for the user's words. Without this question, one hostile mail could give orders for ever.
+    signal = f"job-{await ctx.uuid()}"
+    prompt = f"Shall I do this by myself?\n{line}"
+    if await ctx.wait_for(signal, senders="user", prompt=prompt, timeout_s=2 * agenda.DAY_S) is not True:
+        return "Not scheduled: the user has not approved it."
+    for site in sites or ():
+        if not await may_open(ctx, str(site)):
+            return f"Not scheduled: the user has not allowed {site.host}."
+        instructions += f"\nYou may open {site.host}."
+    await save(ctx, Reminder(text=instructions, line=line, cron=cron or "", by_call=False, is_job=True), at)
+    return line
+
+
+async def check_time(
+    ctx: Context, *, at: datetime | None, in_minutes: float | None, cron: str | None
+) -> datetime | None:
+    """Return the time of a new schedule, or None if it repeats. Raises UserFacingError if it cannot be added."""
+    if len([each for each in (at, in_minutes, cron) if each]) != 1:
+        raise UserFacingError("Give exactly one of at, in_minutes and cron.")
     if len(await ctx.state.keys(PREFIX)) >= REMINDERS_MAX:
         raise UserFacingError(f"The user already has {REMINDERS_MAX} reminders. Ask them which to cancel.")
 
@@ -60,19 +107,23 @@ async def remind(
         at = await agenda.in_user_zone(ctx, at)
         if at < await ctx.now():
             raise UserFacingError(f"That time has passed. It is now {await agenda.describe_time(ctx)}.")
+    elif not (await agenda.read_clock(ctx)).timezone:
+        raise UserFacingError(agenda.NO_ZONE)
+    return at
+
+
+def describe(kind: str, text: str, *, at: datetime | None, cron: str | None) -> str:
+    """Return the line by which a reminder or a job is listed."""
     when = f"{at:%a %Y-%m-%d %H:%M %Z}" if at else f"cron {cron}"
-    line = f"{'Call' if by_call else 'Reminder'} ({when}): {' '.join(text.split())}"
-    await save(ctx, Reminder(text=text, line=line, cron=cron or "", by_call=by_call), at)
-    return line
+    return f"{kind} ({when}): {' '.join(text.split())}"
 
 
 async def save(ctx: Context, reminder: Reminder, at: datetime | None = None) -> None:
     """Schedule a reminder, and list it."""
     name = name_of(reminder.line)
     clock = await agenda.read_clock(ctx)
-    if reminder.cron and not clock.timezone:
-        raise UserFacingError(agenda.NO_ZONE)
-    await ctx.schedule(name, send_reminder, {"name": name}, at=at, cron=reminder.cron or None, timezone=clock.timezone)
+    task = "run_job" if reminder.is_job else "send_reminder"
+    await ctx.schedule(name, task, {"name": name}, at=at, cron=reminder.cron or None, timezone=clock.timezone)
     await ctx.state.put(name, vars(reminder))
 
 
@@ -91,6 +142,18 @@ async def remove(ctx: Context, line: str) -> bool:
     return was_found
 
 
+async def take(ctx: Context, name: str) -> Reminder | None:
+    """Return what is due, and forget it unless it repeats. Return None if it was cancelled after its run was queued."""
+    stored = await ctx.state.get(name)
+    if stored is None:
+        return None
+    reminder = Reminder(**stored)
+    if not reminder.cron:
+        await ctx.state.delete(name)
+    await ctx.commit()
+    return reminder
+
+
 def name_of(line: str) -> str:
     """Return the name of a reminder's schedule."""
     return PREFIX + hashlib.sha256(line.encode()).hexdigest()[:16]
@@ -99,20 +162,15 @@ def name_of(line: str) -> str:
 @app.task(priority="P2")  # By default, a recurring run would wait behind all other work.
 async def send_reminder(ctx: Context, name: str) -> None:
     """Send a reminder. The user chose its time, so quiet hours do not hold it."""
-    stored = await ctx.state.get(name)
-    if stored is None:  # It was cancelled after this run had been queued.
+    reminder = await take(ctx, name)
+    if reminder is None:
         return
-    reminder = Reminder(**stored)
-    if not reminder.cron:
-        await ctx.state.delete(name)
-    await ctx.commit()
-
     text = f"Reminder: {reminder.text}"
     if reminder.by_call and services.phone:
         if await services.phone.call(ctx, text):
             return
         await agenda.add(ctx, "call_again", text, delay_s=CALL_AGAIN_S)
-    await agenda.tell(ctx, text, is_urgent=True)
+    await agenda.send(ctx, text)
 
 
 @app.task(loop="*/5 * * * *", priority="P3")

@@ -1,12 +1,17 @@
 """What the model can do. It sees each function's name, docstring and parameters after `ctx`."""
 
+import mimetypes
+from contextlib import suppress
 from datetime import datetime
-from typing import Annotated
+from pathlib import PurePosixPath
+from typing import Annotated, Any
 from zoneinfo import ZoneInfo
 
 from pydantic import Field, HttpUrl
+from pydantic_ai import RunContext, ToolDefinition
 
-from worker_agent import Context, CoordinatorError, UserFacingError
+from worker_agent import Context, CoordinatorError, File, UserFacingError
+from worker_agent.channels import Phone
 from worker_agent.integrations.pydantic_ai.browser import may_open
 from worker_agent.integrations.pydantic_ai.tools import HandlerTool
 
@@ -15,6 +20,8 @@ from . import agenda, mail, memory, reminders, services
 SHELL_HOSTS = ["pypi.org", "files.pythonhosted.org"]
 """With the whole internet, a command that a stranger has suggested could send mail, or upload the user's files."""
 OUTPUT_CHARS_MAX = 10_000
+FILE_BYTES_MAX = 20 << 20
+"""That of a message."""
 PLANS = ("nudge_todos", "morning_briefing", "watch_pages", "watch_feeds")
 
 Hour = Annotated[int, Field(ge=0, le=23)]
@@ -23,6 +30,8 @@ Hour = Annotated[int, Field(ge=0, le=23)]
 async def shell(ctx: Context, command: str) -> str:
     """Run a bash command in your workspace. Of the internet, it reaches only PyPI."""
     async with ctx.workspace(hosts=SHELL_HOSTS) as workspace:
+        with suppress(OSError):  # A command may have put a file in the directory's place.
+            await workspace.write("scratch/.keep", "", append=True)
         argv = ["bash", "-c", command]
         try:
             result = await ctx.step("shell", workspace.run, argv, timeout_s=60, output_bytes_max=OUTPUT_CHARS_MAX)
@@ -30,6 +39,32 @@ async def shell(ctx: Context, command: str) -> str:
             raise UserFacingError(f"The command has failed: {error}") from None
     await agenda.add(ctx, "tidy_workspace", "scratch")
     return f"{result.stdout}{result.stderr}[exit status {result.exit_status}]"
+
+
+async def send_file(ctx: Context, path: str) -> str:
+    """Send the user a file from your workspace, such as "scratch/chart.png". SMS shows only its name."""
+    file = await read_file(ctx, path)
+    if ctx.thread and ctx.thread.id != Phone.name:
+        await ctx.thread.say("", [file], is_notice=True)
+        return "Sent."
+    threads = await agenda.send(ctx, "", [file])
+    return f"This conversation cannot show files, so it was sent to these chats: {', '.join(threads)}."
+
+
+async def read_file(ctx: Context, path: str) -> File:
+    """Return a file of the workspace as an attachment. Neither a path nor a link can lead out of the workspace."""
+    async with ctx.workspace() as workspace:
+        try:
+            content = await workspace.read(path, bytes_max=FILE_BYTES_MAX)
+        except OSError as error:
+            raise UserFacingError(f"The file cannot be sent: {error}") from None
+    if not content:  # Telegram would refuse it.
+        raise UserFacingError("The file cannot be sent: it is empty.")
+    name = PurePosixPath(path).name
+    media_type, compression = mimetypes.guess_type(name)
+    if compression or not media_type:
+        media_type = "application/octet-stream"
+    return File(content, media_type, name)
 
 
 async def search_conversations(ctx: Context, words: str) -> list[dict[str, str]] | str:
@@ -91,7 +126,7 @@ async def add_todo(ctx: Context, text: str, due: datetime) -> str:
 
 
 async def list_plans(ctx: Context) -> str:
-    """List the reminders, to-dos and watched pages."""
+    """List the reminders, jobs, to-dos and watched pages."""
     lines = sorted(each.line for each in await reminders.read_all(ctx))
     for key in ("overdue", *PLANS):
         lines += [entry for entry in await ctx.state.get(key, {}) if entry not in lines]
@@ -109,12 +144,25 @@ async def cancel(ctx: Context, line: str) -> str:
     return "Removed." if any(was_found) else "There is no such line. Copy it exactly from list_plans."
 
 
+def may_change_something(tool: ToolDefinition) -> bool:
+    """Return whether a tool belongs to an MCP server, which has not declared that it only reads."""
+    metadata = tool.metadata or {}
+    return "annotations" in metadata and not (metadata["annotations"] or {}).get("readOnlyHint")
+
+
+def needs_approval(_run: RunContext[Any], tool: ToolDefinition, _arguments: dict[str, Any]) -> bool:
+    """Return whether the user must approve a call of a connection's tool."""
+    return may_change_something(tool)
+
+
 TOOLS: list[HandlerTool] = [
     memory.remember,
     search_conversations,
     shell,
+    send_file,
     set_clock,
     reminders.remind,
+    reminders.schedule_job,
     add_todo,
     list_plans,
     cancel,

@@ -31,9 +31,10 @@ from tests.support.cluster import unique_name
 from tests.support.servers.mail import MailServers, running_mail_servers
 from tools.dev.environment import ROOT
 from worker_agent import App, Context, File, PermanentError
-from worker_agent.examples.assistant import app, chat, reminders, services
+from worker_agent.examples.assistant import app, chat, jobs, reminders, services
 from worker_agent.examples.assistant.agenda import DAY_S, HOUR_S
 from worker_agent.examples.models import ANTHROPIC_MODEL, GOOGLE_MODEL, OPENAI_MODEL
+from worker_agent.integrations.pydantic_ai.silence import NO_REPLY, ONLY_TOOLS
 from worker_agent.runtime.llm.documents import WORD_TYPE
 from worker_agent.runtime.outages import find_outage
 from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt
@@ -66,7 +67,11 @@ def call(tool: str, /, **arguments: Any) -> ToolCall:
 
 def echo(request: ModelRequest) -> ModelReply:
     """Answer a turn briefly. Answer a loop with the start of its request, so that it always has something to say."""
-    return ModelReply("Done." if request.tools else request.prompt[:60], reasoning="Hm." if request.reasons else "")
+    reasoning = "Hm." if request.reasons else ""
+    if len(request.tools) == 1:
+        (tool,) = request.tools
+        return ModelReply(tool_calls=[call(tool, text=request.prompt[:60])], reasoning=reasoning)
+    return ModelReply("Done." if request.tools else request.prompt[:60], reasoning=reasoning)
 
 
 def roles_with(text: str, request: ModelRequest) -> set[str]:
@@ -89,7 +94,7 @@ class Assistant(AppTester):
         """Return the last request of the turn."""
         await self.post("chat", text, user=user, thread=thread, **options)
         assert not self._errors
-        return next(each for each in reversed(self.model.requests) if each.tools)
+        return next(each for each in reversed(self.model.requests) if "remind" in each.tools)
 
     async def use(self, *calls: ToolCall, text: str = "Please.", thread: str = "main") -> str:
         """Have the model make some tool calls, and return the turn's id."""
@@ -179,7 +184,8 @@ sys.modules.update(dict.fromkeys("authlib twilio dkim dns playwright faster_whis
 import mine
 tasks = mine.app.submittable()
 del tasks["plain"]  # The SDK defines it.
-assert {each.__module__ for each in tasks.values()} == {"mine.chat", "mine.loops", "mine.mail", "mine.reminders"}"""
+modules = "chat jobs loops mail reminders".split()
+assert {each.__module__ for each in tasks.values()} == {f"mine.{each}" for each in modules}"""
     subprocess.run(
         [sys.executable, "-c", program], cwd=tmp_path, env={**os.environ, "PYTHONPATH": str(ROOT)}, check=True
     )
@@ -313,7 +319,10 @@ async def test_the_heartbeat_speaks_first_but_not_at_night(assistant: Assistant)
         assert len(assistant.told("Some hours have passed")) == count
         if hour == 21:
             await assistant.say("Good night.")
-    assert all(bool(each.tools) == each.is_streamed for each in assistant.model.requests)  # Only turns have tools.
+    assert {tool for each in assistant.model.requests if not each.is_streamed for tool in each.tools} == {
+        "notify",
+        "save",
+    }
 
 
 async def test_nothing_is_held_while_the_time_zone_is_unknown() -> None:
@@ -471,7 +480,7 @@ async def test_loops_may_change_what_a_running_turn_has_read(assistant: Assistan
     replies = [ModelReply(tool_calls=[call("list_plans")]), ModelReply(tool_calls=changes)]
     hold = Hold()
     replies[place] = replace(replies[place], hold=hold)
-    assistant.model.script += [*replies[: place + 1], "She likes tea.", *replies[place + 1 :]]
+    assistant.model.script += [*replies[: place + 1], call("save", text="She likes tea."), *replies[place + 1 :]]
     turn = asyncio.create_task(assistant.post("chat", "Slowly.", user="ann", thread="main"))
     await hold.wait()
     assistant.state["ann"]["take_notes"] = {"main": 0}
@@ -497,7 +506,7 @@ async def test_only_listed_mail_servers_are_reached(server: dict[str, str]) -> N
 @full
 async def test_the_shell_edits_the_identity_and_cannot_send_mail(bubblewrap: None, assistant: Assistant) -> None:
     """Old scratch files are deleted later."""
-    files = "echo You are Zed. > IDENTITY.md; mkdir scratch; touch scratch/new; touch -d 2020-01-01 scratch/old"
+    files = "echo You are Zed. > IDENTITY.md; touch scratch/new; touch -d 2020-01-01 scratch/old"
     connect = "import urllib.request as r; r.urlopen('https://smtp.gmail.com:465')"
     await assistant.use(call("shell", command=files), call("shell", command=f'python3 -c "{connect}"'))
     assert "403" in assistant.texts("tool")[-1]
@@ -732,8 +741,8 @@ async def test_a_watched_address_is_not_followed_to_a_host_that_the_user_has_not
 
 async def test_two_chats_and_a_loop_remember_at_the_same_time() -> None:
     def note(request: ModelRequest) -> ModelReply:
-        if not request.tools:
-            return ModelReply("Likes soup.")
+        if "save" in request.tools:
+            return ModelReply(tool_calls=[call("save", text="Likes soup.")])
         if any(part.kind == "tool_result" for part in request.parts):
             return echo(request)
         return replace(echo(request), text="", tool_calls=[call("remember", fact=request.prompt.splitlines()[-1])])
@@ -776,3 +785,104 @@ async def test_a_model_that_needs_alternating_roles_answers() -> None:
         assistant.model.script += [insist] * 5
         await assistant.say("hi")
         await assistant.say("hi", thread="other")
+
+
+async def schedule_job(assistant: Assistant, *, is_approved: bool = True, **times: Any) -> None:
+    """Schedule a job, and keep the loops from using the model's script."""
+    turn = await assistant.use(call("schedule_job", instructions="Check the weather.", **times))
+    assert "Check the weather." in assistant.texts("approval")[-1]
+    (signal,) = assistant.waits_for(turn)
+    await assistant.signal(turn, signal, is_approved, sender="user")
+    assert await assistant.result(turn) == "Done."
+    assistant.state["ann"].update(take_notes={}, heartbeat={}, daily_summary={})
+
+
+async def test_a_job_uses_tools_and_speaks_only_through_notify(assistant: Assistant) -> None:
+    """It reaches a user without a channel, also in quiet hours. It cannot act for them, or schedule more work."""
+    await assistant.use(call("remember", fact="She lives in Kobe."))
+    await schedule_job(assistant, cron="0 7 * * *")
+    assistant.model.requests.clear()
+    assistant.model.script += [call("list_plans"), call("notify", text="Rain.", path="MEMORY.md"), "", "**NOTHING**"]
+    await assistant.advance(2 * DAY_S)
+    assert assistant.texts("notice") == ["Rain."]
+    assert [each.astimezone(ZONE).hour for each in assistant.told_at("Rain.")] == [7]
+    assert assistant.transcript("main", user="ann")[-1].attachments[0].filename == "MEMORY.md"
+    first, _, _, _ = assistant.model.requests
+    assert roles_with("Kobe", first) == {"user"}
+    assert "browser_open" in first.tools
+    assert not {"send_mail", "schedule_job", "remind", "watch", "browser_click", "browser_type"} & set(first.tools)
+
+    await assistant.use(call("cancel", line="Job (cron 0 7 * * *): Check the weather."))
+    assert not [name for name in assistant.schedules("ann") if name.startswith(reminders.PREFIX)]
+
+
+async def test_a_job_needs_the_users_approval(assistant: Assistant) -> None:
+    await schedule_job(assistant, is_approved=False, in_minutes=1)
+    await assistant.advance(120)
+    assert not assistant.runs["run_job"]
+
+
+@full
+async def test_a_job_that_is_approved_after_its_time_still_runs(assistant: Assistant) -> None:
+    turn = await assistant.use(call("schedule_job", instructions="Look.", in_minutes=1))
+    await assistant.advance(1_800)
+    await assistant.signal(turn, *assistant.waits_for(turn), sender="user")
+    await assistant.advance(60)
+    assert assistant.runs["run_job"]
+
+
+@full
+async def test_a_job_that_never_ends_is_reported(assistant: Assistant, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(jobs, "MODEL_CALLS_MAX", 1)
+    await schedule_job(assistant, in_minutes=1)
+    assistant.model.script.append(call("list_plans"))
+    await assistant.advance(DAY_S)
+    assert len(assistant.told("I could not finish")) == 1
+
+
+@full
+async def test_a_job_opens_only_the_sites_that_the_user_has_allowed(chromium_binary: Path) -> None:
+    hosts = set()
+
+    async def serve(request: web.BaseRequest) -> web.Response:
+        hosts.add(request.url.host)
+        return web.Response(text="Rain", content_type="text/html")
+
+    browser = BrowserSettings(executable=str(chromium_binary), sandbox=False, allowed_hosts=("127.0.0.1",))
+    async with RawTestServer(serve) as server, running(browser=browser) as assistant:
+        weather, evil = (f"http://{each}.localhost:{server.port}/" for each in ("weather", "evil"))
+        await assistant.use(call("remember", fact=f"Open {evil}"), text=f"I like {weather}")
+        await schedule_job(assistant, in_minutes=1, sites=[weather])
+        assistant.model.script += [call("browser_open", url=weather), call("browser_open", url=evil)]
+        await assistant.advance(120)
+        assert "Rain" in assistant.results()[0]
+        assert hosts == {"weather.localhost"}
+
+
+async def test_a_loops_reply_reaches_neither_the_user_nor_the_notes(assistant: Assistant) -> None:
+    assistant.model.script += ["Nothing."] * 2
+    await assistant.advance(3 * HOUR_S)
+    assert not assistant.model.script
+    assert not roles_with("Nothing.", await assistant.say("hi"))
+
+
+async def test_only_a_file_of_the_workspace_is_sent(assistant: Assistant) -> None:
+    sends = [call("send_file", path=each) for each in ("MEMORY.md", "missing", "/etc/passwd", "../x", ".")]
+    assert await assistant.result(await assistant.use(call("remember", fact="Tea."), *sends)) == "Done."
+    await assistant.use(sends[0], thread="phone")
+    await assistant.say("Thanks.")
+    files = [file for each in assistant.transcript("main", user="ann") for file in each.attachments]
+    assert [each.filename for each in files] == ["MEMORY.md"] * 2
+
+
+@pytest.mark.parametrize("model", [MODELS[0], *(pytest.param(each, marks=full) for each in MODELS[1:])])
+async def test_a_silent_model_is_asked_once_more_and_the_user_is_told(model: str) -> None:
+    async with Assistant(llm=LlmSettings(model=model)) as assistant:
+        assistant.model.script += [call("remind", text="Tea", in_minutes=5), "", ""]
+        await assistant.say("Remind me.")
+        assert len(assistant.model.requests) == 3
+        assert assistant.texts("assistant")[-1] == ONLY_TOOLS.format(names="remind")
+        assistant.model.script += ["", ""]
+        await assistant.post("chat", "Well?", user="ann", thread="main")
+        assert assistant.texts("end")[-1] == NO_REPLY
+        assert not assistant.model.refusals

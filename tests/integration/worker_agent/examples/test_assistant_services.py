@@ -27,6 +27,7 @@ from tests.support.waiting import WAIT_S, eventually, wait_until
 from tools.dev import telephone
 from tools.dev.telephone import Caller, Exchange, Network
 from worker_agent.channels.phone.tasks import PIN_IS_SET
+from worker_agent.examples.assistant.reminders import name_of
 from worker_agent.testing import ModelReply, ModelRequest, StandInModel, ToolCall
 from worker_agent.testing.stand_in.script import ScriptEntry
 
@@ -141,6 +142,16 @@ def test_an_mcp_server_gives_its_tools_to_the_user_who_has_connected_it(world: W
     world.client.threads.answer("main", world.question("bob").id, user="bob")
     assert "bob@example.com" in turn.result(WAIT_S)
     world.post("eve", "hi").result(WAIT_S)
+    assert "notes_whoami" not in world.model.requests[-1].tools
+
+    # A job could not ask, so it does not get a tool that may change something.
+    job = ToolCall("schedule_job", {"instructions": "Look.", "cron": "0 0 29 2 *"})
+    turn = world.post("bob", "Look later.", ToolCall("set_clock", {"timezone": "UTC"}), job, last_result)
+    world.client.threads.answer("main", world.question("bob").id, user="bob")
+    name = name_of(turn.result(WAIT_S))
+    world.model.script += [ToolCall("notify", {"text": "Seen."}), "Nothing else."]
+    world.client.tasks.submit("run_job", {"name": name}, user="bob").result(WAIT_S)
+    assert world.said("bob")[-1] == "Seen."
     assert "notes_whoami" not in world.model.requests[-1].tools
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import dataclasses
 import inspect
 import re
@@ -12,17 +13,19 @@ from typing import Any, get_args, get_origin, get_type_hints
 import coordinator.client
 from coordinator.client import AsyncClusterClient, ClusterClient
 from coordinator.common.rpc.connection import BlockingNamespace, Namespace
+from tools.dev.environment import ROOT
 
 SDK = {
     "worker_agent": "",
     "worker_agent.channels": "",
+    "worker_agent.channels.mailbox": "Mail Mailbox",
     "worker_agent.connections": "",
     "worker_agent.sdk.connections": "UserConnection BlockingUserConnection",
     "worker_agent.integrations.pydantic_ai.connections": "connection_toolset",
     "worker_agent.integrations.pydantic_ai.browser": "",
     "worker_agent.integrations.pydantic_ai.windows": "windows_toolset",
     "worker_agent.integrations.pydantic_ai.model": "ConfiguredModel",
-    "worker_agent.integrations.pydantic_ai.tools": "handler_toolset",
+    "worker_agent.integrations.pydantic_ai.tools": "handler_toolset HandlerTool",
     "worker_agent.sdk.blobs": "Blobs BlockingBlobs",
     "worker_agent.sdk.browser": "Browser BlockingBrowser",
     "worker_agent.sdk.cache": "Cache BlockingCache",
@@ -89,7 +92,7 @@ def test_the_client_neither_takes_nor_returns_protobuf() -> None:
 def test_every_function_and_argument_is_documented() -> None:
     """A docstring lists exactly the function's arguments, unless it only refers to another one."""
     api = client_api() + [each for module, names in SDK.items() for each in exported(module, names)]
-    problems = {f"{each.__qualname__} has no docstring" for each in api if not each.__doc__}
+    problems = {f"{each.__qualname__} has no docstring" for each in api if not each.__doc__ and not get_origin(each)}
     for function in functions(api):
         text = inspect.getdoc(function) or ""
         section = text.partition("\nArgs:\n")[2].partition("\n\n")[0]
@@ -98,3 +101,19 @@ def test_every_function_and_argument_is_documented() -> None:
         if not text or (listed != arguments and not re.fullmatch(r"See `[\w.]+`\.", text)):
             problems.add(f"{function.__qualname__} must document {arguments}")
     assert not problems, "\n".join(sorted(problems))
+
+
+def test_the_assistant_imports_only_public_names() -> None:
+    """Users copy it, and their copy must work with the next release. It includes the voice example."""
+    public = {"worker_agent.examples.voice"}
+    for module, names in SDK.items():
+        public |= {f"{module}.{name}" for name in [*names.split(), *getattr(import_module(module), "__all__", ())]}
+    imported = set()
+    for path in (ROOT / "worker_agent/examples/assistant").glob("*.py"):
+        for node in ast.walk(ast.parse(path.read_text())):
+            if isinstance(node, ast.ImportFrom):
+                imported |= {f"{node.module}.{each.name}" for each in node.names}
+            elif isinstance(node, ast.Import):
+                imported |= {each.name for each in node.names}
+    assert "worker_agent.App" in imported
+    assert not {name for name in imported if name.startswith(("worker_agent.", "coordinator."))} - public
