@@ -81,15 +81,14 @@ async def caller(world: World, network: Network) -> AsyncIterator[Caller]:
     """Ann, linked and with a new conversation, but not in a call."""
     caller = Caller(world.exchange, NUMBER, network.post, network, timeout_s=WAIT_S)
     world.model.script.clear()
-    if world.is_linked:
-        world.client.threads.reset("phone", user=USER)
-    else:
+    if not world.is_linked:
         await caller.link(world.client.tasks.submit("channels.phone.link", user=USER).result()["code"], PIN)
         assert await caller.hear() == PIN_IS_SET
         await caller.say("Hello")
         await reply(caller)
         await caller.hang_up()
         world.is_linked = True
+    world.client.threads.reset("phone", user=USER)
     yield caller
     await caller.hang_up()
     assert world.model.refusals == []
