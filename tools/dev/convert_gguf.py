@@ -1,6 +1,6 @@
 """Convert a SmolLM2 model to llama.cpp's format. Usage: convert_gguf.py REPOSITORY DIRECTORY.
 
-This runs in the converters' environment; see models.py.
+This runs in an environment of its own; see models.py.
 """
 
 import json
@@ -8,8 +8,9 @@ import sys
 from pathlib import Path
 
 import gguf
+import ml_dtypes  # type: ignore[import-not-found]  # noqa: F401 (it adds bfloat16 to NumPy)
 from huggingface_hub import hf_hub_download
-from safetensors.torch import load_file
+from safetensors.numpy import load_file
 
 
 def convert(repository: str, directory: Path) -> None:
@@ -47,7 +48,7 @@ def convert(repository: str, directory: Path) -> None:
 
     names = gguf.get_tensor_name_map(gguf.MODEL_ARCH.LLAMA, config["num_hidden_layers"])
     for name, tensor in load_file(hf_hub_download(repository, "model.safetensors")).items():
-        weights = tensor.float().numpy()
+        weights = tensor.astype("float32")
         if name.endswith(("q_proj.weight", "k_proj.weight")):
             # Rotary embeddings pair adjacent rows in llama.cpp, but the two halves of a head in Transformers.
             weights = weights.reshape(-1, 2, head_size // 2, weights.shape[1]).swapaxes(1, 2).reshape(weights.shape)

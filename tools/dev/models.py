@@ -23,8 +23,13 @@ from tools.dev.environment import LOCK_NAME, ROOT, InstallError, cache_directory
 
 LLAMA_CPP = conda_package.CondaPackage("llama.cpp", "9222", "llama-server")
 CHAT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+TOOL_MODEL = "HuggingFaceTB/SmolLM2-1.7B-Instruct"  # A download of 3.4 GB. CHAT_MODEL is too small to choose a tool.
 VOICE = "en/en_US/ljspeech/medium/en_US-ljspeech-medium.onnx"
 START_TIMEOUT_S = 300
+CONVERTERS = {
+    "gguf": ("gguf", "huggingface-hub", "ml-dtypes", "safetensors"),
+    "speech": ("torch==2.13.0", "transformers", "ctranslate2"),
+}
 
 
 def environment_with(name: str, *requirements: str) -> Path:
@@ -48,21 +53,22 @@ def add_packages(*pins: str) -> Path:
     return directory
 
 
-def _build(name: str, *arguments: str | Path) -> Path:
+def _build(name: str, *arguments: str | Path, converter: str) -> Path:
     """Return a model's directory. On first use, run Python with `arguments` and the directory to fill it."""
     directory = cache_directory() / f"model-{name}"
 
     def create() -> None:
-        python = environment_with("model-converters", "torch==2.13.0", "transformers", "ctranslate2", "gguf")
+        python = environment_with(f"{converter}-converter", *CONVERTERS[converter])
         run([python, *arguments, directory], f"preparing the model {name}")
 
     create_once(directory, create)
     return directory
 
 
-def chat_model() -> Path:
-    """Return the GGUF file of the chat model."""
-    return _build("smollm2", Path(__file__).with_name("convert_gguf.py"), CHAT_MODEL) / "model.gguf"
+def gguf_file(repository: str) -> Path:
+    """Return a language model as a file for llama.cpp."""
+    script = Path(__file__).with_name("convert_gguf.py")
+    return _build(Path(repository).name, script, repository, converter="gguf") / "model.gguf"
 
 
 def speech_variables() -> dict[str, str]:
@@ -72,9 +78,9 @@ def speech_variables() -> dict[str, str]:
     install += [f"--target={packages}", "faster-whisper", "piper-tts"]
     create_once(packages, lambda: run_uv(ROOT, install, "installing the speech packages"))
     convert = ["-m", "ctranslate2.converters.transformers", "--model=openai/whisper-tiny", "--quantization=int8"]
-    whisper = _build("whisper", *convert, "--copy_files=tokenizer.json", "--output_dir")
+    whisper = _build("whisper", *convert, "--copy_files=tokenizer.json", "--output_dir", converter="speech")
     download = ["-m", "huggingface_hub.cli.hf", "download", "rhasspy/piper-voices", VOICE, f"{VOICE}.json"]
-    piper = _build("piper", *download, "--local-dir")
+    piper = _build("piper", *download, "--local-dir", converter="speech")
     # Piper varies its pronunciation at random, and tests must be repeatable.
     config = json.loads((path := piper / f"{VOICE}.json").read_bytes())
     config["inference"].update(noise_scale=0, noise_w=0)
@@ -113,10 +119,12 @@ def api_server(
 
 
 @contextmanager
-def llama_server() -> Iterator[str]:
-    """Serve the chat model with llama.cpp and yield the base URL. It serves four requests at a time."""
+def llama_server(model: str = CHAT_MODEL) -> Iterator[str]:
+    """Serve a model with llama.cpp and yield the base URL. It serves four requests at a time."""
     # Its threads spin while they wait for each other, so leave half of the cores to the cluster.
     threads = min(4, max(1, (os.cpu_count() or 1) // 2))
     options = f"--threads {threads} --parallel 4 --ctx-size 16384 --temp 0".split()
-    with api_server([conda_package.install(LLAMA_CPP), "--model", chat_model(), *options]) as url:
+    if model == TOOL_MODEL:  # Its own template leaves the tools out.
+        options += ["--jinja", "--chat-template-file", str(Path(__file__).with_name("smollm2_tools.jinja"))]
+    with api_server([conda_package.install(LLAMA_CPP), "--model", gguf_file(model), *options]) as url:
         yield url
