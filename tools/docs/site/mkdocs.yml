@@ -70,6 +70,7 @@ nav:
           - agents/phone.md
           - agents/memory.md
           - agents/models.md
+          - agents/tools.md
           - agents/steps.md
           - agents/waiting.md
           - agents/schedules.md
@@ -79,6 +80,9 @@ nav:
           - agents/tracing.md
           - agents/children.md
           - agents/pipelines.md
+          - agents/sub-agents.md
+          - agents/database.md
+          - agents/retrieval.md
           - agents/files.md
           - agents/secrets.md
           - agents/connections.md
