@@ -13,7 +13,7 @@ import sys
 import tempfile
 import urllib.request
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
 from coordinator.dev.local_cluster import wait_until
@@ -118,13 +118,22 @@ def api_server(
             process.kill()
 
 
-@contextmanager
-def llama_server(model: str = CHAT_MODEL) -> Iterator[str]:
-    """Serve a model with llama.cpp and yield the base URL. It serves four requests at a time."""
+def llama_server() -> AbstractContextManager[str]:
+    """Serve the chat model with llama.cpp and yield the base URL. It serves four requests at a time."""
     # Its threads spin while they wait for each other, so leave half of the cores to the cluster.
     threads = min(4, max(1, (os.cpu_count() or 1) // 2))
-    options = f"--threads {threads} --parallel 4 --ctx-size 16384 --temp 0".split()
-    if model == TOOL_MODEL:  # Its own template leaves the tools out.
-        options += ["--jinja", "--chat-template-file", str(Path(__file__).with_name("smollm2_tools.jinja"))]
-    with api_server([conda_package.install(LLAMA_CPP), "--model", gguf_file(model), *options]) as url:
-        yield url
+    return api_server([*_llama_command(CHAT_MODEL), "--threads", str(threads), "--ctx-size", "16384"])
+
+
+def tool_model_server() -> AbstractContextManager[str]:
+    """Serve the model that calls tools, on all cores, and yield the base URL. A request may have 1,024 tokens."""
+    # The model's own template leaves the tools out.
+    template = ["--jinja", "--chat-template-file", str(Path(__file__).with_name("smollm2_tools.jinja"))]
+    # conda-forge's build uses no AVX, so it would convert 16-bit numbers in software.
+    attention = ["--flash-attn", "off", "--cache-type-k", "f32", "--cache-type-v", "f32"]
+    command = [*_llama_command(TOOL_MODEL), "--ctx-size", "4096", *template, *attention]
+    return api_server(command, {"OMP_WAIT_POLICY": "passive"})
+
+
+def _llama_command(model: str) -> list[str | Path]:
+    return [conda_package.install(LLAMA_CPP), "--model", gguf_file(model), "--parallel", "4", "--temp", "0"]

@@ -28,7 +28,7 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory, shop: Path) -> Iterator[LocalCluster]:
-    with models.llama_server(models.TOOL_MODEL) as url, pytest.MonkeyPatch.context() as patch:
+    with models.tool_model_server() as url, pytest.MonkeyPatch.context() as patch:
         patch.setenv("OPENAI_BASE_URL", url)
         patch.setenv("OPENAI_API_KEY", "unused")
         patch.setenv("OPENAI_AGENTS_DISABLE_TRACING", "1")
