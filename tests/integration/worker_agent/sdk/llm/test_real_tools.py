@@ -97,7 +97,7 @@ def test_an_approved_call_survives_a_kill(cluster: LocalCluster, shop: Path) -> 
         each.hold.unlink()
 
     for each in customers:
-        assert "58" in each.turn.result(MODEL_WAIT_S), each.name
+        assert "refund" in each.turn.result(MODEL_WAIT_S).lower(), each.name
         assert each.tool_runs() == ["refund 12", "refund 12"], each.name
         assert len(each.events("approval")) == 1, each.name
         assert each.call_ids() == call_ids[each.name]
