@@ -250,5 +250,8 @@ def _find_release(session: Session, app: str, wanted: str | None) -> Release:
         found = rollback_target(history)
         problem = f"{app} has no earlier code to return to, and variables are never rolled back"
     if found is None:
-        raise DefiniteError(f"{problem}; choose from `clusterctl deploy --list`, with --release NUMBER")
+        advice = "choose from `clusterctl deploy --list`, with --release NUMBER"
+        if len(history) == 1:
+            advice = "it has only one release, so run `clusterctl deploy` in a directory with the code that you want"
+        raise DefiniteError(f"{problem}; {advice}")
     return found

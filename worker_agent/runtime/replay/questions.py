@@ -21,7 +21,10 @@ from worker_agent.runtime.replay.values import RecordedValues
 STORED_CHARS_MAX = 2_000
 QUOTED_CHARS_MAX = 120
 """Two quotations and the advice must fit into a task's error."""
-ADVICE = "if the answer still holds, run `clusterctl tasks keep-replies`; otherwise roll back, or cancel the task"
+ADVICE = (
+    "restore the old code, or cancel the task; `clusterctl tasks keep-replies` applies the answer to the new question, "
+    "so use it only if just the wording differs"
+)
 
 
 class Questions:

@@ -201,8 +201,10 @@ def _group_text(label: str, group: Group) -> str:
         lines.append(f"  {group.difference.summary}")
         lines.append(f"  at {group.difference.location} (difference {group.difference_id})")
         if group.difference.can_keep_reply:
+            if group.difference.advice:  # It says when the command below is safe.
+                lines.append(f"  {group.difference.advice}")
             command = f"clusterctl tasks keep-replies --difference {group.difference_id}"
-            lines.append(f"  if that is harmless, `{command}` lets them go on after the deployment")
+            lines.append(f"  if the change is harmless, `{command}` lets them go on after the deployment")
     if group.reason:
         lines.append(f"  {group.reason}")
     return join_lines(*lines)

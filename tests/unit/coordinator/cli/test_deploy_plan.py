@@ -8,9 +8,11 @@ from unittest import mock
 import pytest
 
 from coordinator.api.v1.release_pb2 import AppVariable, Deployment, Release
+from coordinator.cli.deploy.command import _find_release
 from coordinator.cli.deploy.plan import describe_lost_variables, plan_directory
 from coordinator.common.config.loader import render
 from coordinator.common.console.session import Session
+from coordinator.common.model.errors import DefiniteError
 from coordinator.dev.app import EXAMPLE_APP
 from coordinator.dev.machine import Machine, new_cluster
 
@@ -44,3 +46,10 @@ def test_a_value_that_only_the_env_file_has_is_named(tmp_path: Path, monkeypatch
     variables = [AppVariable(name=name, value="old") for name in ("SAME", "ROTATED")]
     deployment = Deployment(release=Release(archive_hash="a"), variables=variables)
     assert "file's ADDED, ROTATED, run" in describe_lost_variables(mock.MagicMock(), deployment)
+
+
+def test_a_rollback_of_the_first_release_says_how_to_restore_the_old_code() -> None:
+    session = mock.Mock()
+    session.client().releases_of().releases = [Release(number=1)]
+    with pytest.raises(DefiniteError, match="run `clusterctl deploy` in a directory"):
+        _find_release(session, "shop:app", None)

@@ -93,3 +93,10 @@ def test_an_unfinished_rehearsal_refuses(outcome: Outcome, fields: dict[str, Any
     add_verdicts(report, [task(0, **fields)], verdicts, own_names=(), moves_running=False)
     assert report.is_refused == bool(remedy)
     assert remedy in report.refusal
+
+
+def test_the_offer_to_keep_replies_follows_the_advice_on_when_that_is_safe() -> None:
+    difference = Difference(summary="a question differs", advice="only for new wording", can_keep_reply=True)
+    group = Group(name="buy", example="1", difference=difference, difference_id="3fa19c04")
+    text = report_text(Report(under_way=1, tried=1, would_pause=[group]))
+    assert text.index("only for new wording") < text.index("keep-replies")

@@ -37,7 +37,7 @@ async def test_a_yes_waits_until_its_own_question_is_asked_again(selects: bool) 
     await shop.tester.signal(task, "ok", sender="user")
     for _ in range(2):  # The second attempt finds the answer in the journal.
         await shop.tester.start("buy", user="ann", task_id="t")
-        with pytest.raises(TaskFailed, match=r"another question.*Charge 10\?.*Charge 900\?.*keep-replies"):
+        with pytest.raises(TaskFailed, match=r"another question.*Charge 10\?.*Charge 900\?.*keep-replies.*wording"):
             await shop.tester.result(task)
     shop.price = 10
     await shop.tester.run("buy", user="ann", task_id="t")
