@@ -136,7 +136,7 @@ class Runner:
         task, loop = asyncio.current_task(), asyncio.get_running_loop()
         if loop.get_task_factory() is None:
             loop.set_task_factory(create_task)
-        warn = self._warn if self._resources.settings.is_development else None
+        warn = self._conflict_warner(invocation.name) if self._resources.settings.is_development else None
         replay = Replay(runtime, invocation, find_outage, self._inspector, warn=warn)
         meter = Meter(runtime, replay, self._resources, invocation.user)
         if invocation.name in self._plain_handlers:
@@ -152,6 +152,11 @@ class Runner:
             await meter.close()
             replay.branches.close()
         return result, changes, await cutoffs.finish_reason(replay, result)
+
+    def _conflict_warner(self, name: str) -> Callable[[str], None] | None:
+        # Only built-in tasks have their own line. It orders their writes, and an app's author cannot change them.
+        is_built_in = self._app.handlers[name].definition.traits.has_own_line
+        return None if is_built_in else self._warn
 
     def unblock_threads(self, task: object) -> None:
         """Stop the model calls and workspace programs for which the threads of a cancelled attempt may be waiting."""

@@ -19,6 +19,7 @@ from worker_agent.channels.inbound.batch import QUIET_S
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.testing import AppTester
 
+pytestmark = pytest.mark.filterwarnings("error:this task will fail with StaleRead")
 DAY_MS = 86_400_000
 
 
