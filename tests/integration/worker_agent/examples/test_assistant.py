@@ -253,6 +253,14 @@ async def test_reminders_follow_daylight_saving_and_the_user_until_they_are_canc
     assert [f"{each:%H:%M:%S}" for each in assistant.told_at("Reminder: Pills")] == ["08:00:00", "07:00:00", "00:00:00"]
 
 
+async def test_a_tool_may_change_what_a_failed_one_has_read() -> None:
+    """A new user's first reminder fails for lack of a time zone, which the model then sets."""
+    async with Assistant() as assistant:
+        assistant.model.script += [call("remind", text="x", cron="0 9 * * *"), call("set_clock", timezone=ZONE.key)]
+        await assistant.say("Remind me at nine. I am in Tokyo.")
+        assert assistant.state["ann"]["clock"]["timezone"] == ZONE.key
+
+
 async def test_the_model_is_told_of_a_bad_call() -> None:
     """A local time is not taken for UTC, nor is a wrong year for now. No tool can connect a mail server."""
     calls = {
