@@ -140,6 +140,8 @@ class Transaction:
     async def _write(self, number: int, changes: Changes, record: CallRecord) -> bool:
         replay = self._replay
         await replay.order.catch_up("ends a transaction")
+        if changes.frees_space:  # It may remove log entries that the handler has read, and that a replay will need.
+            replay.remember_copies()
         while await replay.writer.store_large():
             pass
         replay.check()

@@ -5,6 +5,7 @@ must still be as the task first saw it, or as it last committed it.
 
 The branches of one handler take turns, so a block that reads and changes a file is safe from the others. A branch that
 only reads in one block, and writes in a later one, must not overwrite what another branch has written in between.
+The handler's own asyncio task is exempt, because nothing shows whether its later block has read the file again.
 """
 
 from __future__ import annotations

@@ -164,3 +164,29 @@ async def test_values_and_results_may_be_large() -> None:
     tester = transacting(grow)
     await tester.run("task", user="ann")
     assert len(await tester.run("task", user="ann")) == 2_200_000
+
+
+async def trim_history(ctx: Context) -> None:
+    await ctx.state.trim("history", keep=1)
+
+
+async def delete_history(ctx: Context) -> None:
+    await ctx.state.delete("history")
+
+
+@pytest.mark.parametrize("remove", [trim_history, delete_history])
+async def test_a_retry_has_the_entries_that_its_own_transaction_has_removed(remove: Function) -> None:
+    async def handler(ctx: Context) -> list[str]:
+        await ctx.state.append("history", "a", "b")
+        await ctx.commit()
+        recent = await ctx.state.tail("history", 2)
+        await ctx.transaction("remove", remove, ctx)
+        if errors:
+            raise errors.pop()
+        return recent
+
+    errors = [ConnectionError()]
+    async with running(handler) as tester:
+        with pytest.raises(ConnectionError):
+            await tester.run("task", user="ann", task_id="retried")
+        assert await tester.run("task", user="ann", task_id="retried") == ["a", "b"]

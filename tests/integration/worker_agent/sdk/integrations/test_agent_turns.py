@@ -288,7 +288,7 @@ async def test_a_turn_fails_if_its_conversation_is_replaced_while_it_waits(
     await tester.run(f"{framework}.forget", user="ann")
     await tester.run(chat, {"message": "new"}, user="ann")
     await tester.signal(task_id, request["signal"])
-    with pytest.raises(TaskFailed, match="'history' was trimmed or deleted while the task was waiting"):
+    with pytest.raises(TaskFailed, match="'history' was trimmed or deleted after this task read it"):
         await tester.result(task_id)
     assert model.visits(job) == {"model/0": 1}
 
