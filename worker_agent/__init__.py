@@ -118,7 +118,7 @@ if TYPE_CHECKING:
     from worker_agent.residents.program import ResidentSetup
     from worker_agent.runtime.llm.errors import ModelError
     from worker_agent.runtime.llm.messages import Reply, estimate_tokens, trim_history
-    from worker_agent.runtime.outages import find_outage
+    from worker_agent.runtime.llm.outages import find_outage
     from worker_agent.runtime.replay.inbox import PendingMessage
     from worker_agent.sdk.adapter import Adapter
     from worker_agent.sdk.app import App
@@ -132,7 +132,7 @@ else:
         "worker_agent.sdk.workspace": ("BlockingWorkspace", "RunResult", "SandboxEnded", "Workspace"),
         "worker_agent.runtime.llm.messages": ("Reply", "estimate_tokens", "trim_history"),
         "worker_agent.runtime.llm.errors": ("ModelError",),
-        "worker_agent.runtime.outages": ("find_outage",),
+        "worker_agent.runtime.llm.outages": ("find_outage",),
         "worker_agent.residents.api": ("Resident", "ResidentSetup"),
         "worker_agent.sdk.threads": ("File", "Thread"),
         "worker_agent.sdk.front_end": ("FrontEnd",),

@@ -92,9 +92,9 @@ from worker_agent.protocol.settings import SdkSettings
 from worker_agent.runtime import metrics
 from worker_agent.runtime.llm import health
 from worker_agent.runtime.llm.metered_http.intercept import meter_clients
+from worker_agent.runtime.llm.outages import classify
 from worker_agent.runtime.logs import AttemptLog, capture_output, current_logs
 from worker_agent.runtime.metering.attribution import PROCESS
-from worker_agent.runtime.outages import classify
 from worker_agent.runtime.pacing import start_pacing
 from worker_agent.runtime.replay.failures import is_replayed
 from worker_agent.runtime.replay.timeouts import track_timeouts

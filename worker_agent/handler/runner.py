@@ -29,13 +29,13 @@ from worker_agent.runtime.cache.tiered import TieredCache
 from worker_agent.runtime.invoke import invoke
 from worker_agent.runtime.llm.chat.loading import preload
 from worker_agent.runtime.llm.metered_http.intercept import meter_clients
+from worker_agent.runtime.llm.outages import find_outage
 from worker_agent.runtime.locations import locate_definition, locate_raise
 from worker_agent.runtime.logs import warn_in_task_log
 from worker_agent.runtime.metering import cutoffs
 from worker_agent.runtime.metering.attribution import ChargedAttempt, owned_by
 from worker_agent.runtime.metering.call import CallRefused
 from worker_agent.runtime.metering.meter import Meter
-from worker_agent.runtime.outages import find_outage
 from worker_agent.runtime.replay.branches import attempt_tasks, create_task
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.failures import explain_replayed, original_of

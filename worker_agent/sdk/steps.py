@@ -19,7 +19,7 @@ from worker_agent.protocol.requests import Now
 from worker_agent.runtime.blocking import run_for
 from worker_agent.runtime.invoke import current_caller
 from worker_agent.runtime.llm.errors import ModelRefusal
-from worker_agent.runtime.outages import classify
+from worker_agent.runtime.llm.outages import classify
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.failures import is_replayed, restore_failure, store_failure
 from worker_agent.runtime.replay.identity import NOT_DECLARED

@@ -27,7 +27,7 @@ from worker_agent.integrations.langgraph.run import GraphRun, current_run
 from worker_agent.integrations.langgraph.tools import acall_tool, call_tool
 from worker_agent.integrations.langgraph.transcript import GraphNode
 from worker_agent.integrations.langgraph.unfinished import prepare, refuse
-from worker_agent.runtime.outages import find_outage
+from worker_agent.runtime.llm.outages import find_outage
 from worker_agent.sdk.adapter import block_on
 
 _IS_NOTED = "__is_noted"

@@ -15,7 +15,7 @@ from worker_agent.runtime.llm.accounts import ModelName
 from worker_agent.runtime.llm.chat.request import NO_THINKING, ChatRequest, Tool
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.library.catalog import Catalog
-from worker_agent.runtime.outages import classify
+from worker_agent.runtime.llm.outages import classify
 from worker_agent.sdk.context import current_context
 
 with requires_extra("llm", "ConfiguredModel"):

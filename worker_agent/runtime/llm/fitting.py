@@ -24,8 +24,8 @@ from typing import Generic, TypeVar
 from worker_agent.runtime.llm.dialect import Dialect, M
 from worker_agent.runtime.llm.documents import DocumentTexts
 from worker_agent.runtime.llm.errors import ModelRefusal, says_too_long
+from worker_agent.runtime.llm.outages import find_outage
 from worker_agent.runtime.llm.refused import Refusals, file_digest
-from worker_agent.runtime.outages import find_outage
 from worker_agent.runtime.resources import Resources
 
 T = TypeVar("T")

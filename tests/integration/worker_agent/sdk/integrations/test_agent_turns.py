@@ -17,7 +17,7 @@ from tests.support.samples import block
 from tests.support.servers.scripted_model import ScriptedModel, call, script
 from tests.support.waiting import eventually
 from worker_agent import PermanentError, Throttled
-from worker_agent.runtime.outages import find_outage
+from worker_agent.runtime.llm.outages import find_outage
 from worker_agent.testing import AppTester
 
 full = pytest.mark.full

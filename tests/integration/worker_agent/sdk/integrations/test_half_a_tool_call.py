@@ -16,7 +16,7 @@ from worker_agent.integrations import openai_agents
 from worker_agent.integrations.langgraph import durable
 from worker_agent.integrations.pydantic_ai import Durability, emit_text
 from worker_agent.runtime.llm.errors import ModelRefusal
-from worker_agent.runtime.outages import classify, find_outage
+from worker_agent.runtime.llm.outages import classify, find_outage
 from worker_agent.testing import AppTester, ModelReply, StandInModel, ToolCall
 
 Refund = Callable[[int], str]

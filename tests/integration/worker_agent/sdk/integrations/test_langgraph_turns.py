@@ -42,7 +42,7 @@ from tests.support.servers.scripted_model import ScriptedModel, call, script
 from worker_agent import Context, Outage, Step, current_context
 from worker_agent.errors import NonDeterministic
 from worker_agent.integrations.langgraph import ThreadChanged, durable
-from worker_agent.runtime.outages import find_outage
+from worker_agent.runtime.llm.outages import find_outage
 from worker_agent.testing import AppTester
 
 pytestmark = pytest.mark.full

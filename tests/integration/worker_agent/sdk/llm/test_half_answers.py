@@ -17,7 +17,7 @@ from tests.integration.worker_agent.sdk.llm.test_proxy import post
 from tests.support.servers.llm import HI, MODEL, TOKENS, USAGE, Provider, events
 from worker_agent import current_context
 from worker_agent.runtime.llm.errors import ModelOutage, ModelRefusal
-from worker_agent.runtime.outages import classify
+from worker_agent.runtime.llm.outages import classify
 
 CHAT: dict[str, Any] = {"model": MODEL, "messages": [HI], "stream": True}
 HALF_CALL = {"index": 0, "id": "1", "type": "function", "function": {"name": "refund", "arguments": '{"cents": 12'}}

@@ -15,7 +15,7 @@ import requests
 
 from worker_agent import App, Context, Outage, Step, current_context
 from worker_agent.runtime.llm.errors import ModelOutage, StepOutage
-from worker_agent.runtime.outages import classify
+from worker_agent.runtime.llm.outages import classify
 from worker_agent.testing import AppTester, HttpError, ModelReply, StandInModel
 
 CHAT: dict[str, Any] = {"model": "gpt-4o", "messages": [{"role": "user", "content": "hi"}]}
