@@ -92,7 +92,7 @@ class AppTester:
     With a `model`, the model calls of `ctx.llm` and of other clients go to that stand-in during `async with`.
     """
 
-    _cluster_type = MemoryCluster
+    _cluster_type: type[MemoryCluster] = MemoryCluster
 
     def __init__(
         self, app: App, config: ClusterConfig | None = None, *, replay: bool = True, model: StandInModel | None = None

@@ -72,7 +72,7 @@ async def look_up(ctx: Context, text: str) -> str:
     async def load() -> str:
         return text
 
-    return await ctx.cache.get_or_load("shared", load)
+    return str(await ctx.cache.get_or_load("shared", load))
 
 
 app.pipeline("stages", echo, wait)

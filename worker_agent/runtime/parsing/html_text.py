@@ -20,7 +20,7 @@ def html_to_text(markup: str) -> str:
     for element in soup.find_all(True):
         _simplify(element)
     converter = MarkdownConverter(
-        strip=_UNMARKED,
+        strip=list(_UNMARKED),
         heading_style="atx",
         escape_asterisks=False,
         escape_underscores=False,

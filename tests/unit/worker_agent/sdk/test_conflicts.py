@@ -234,7 +234,7 @@ async def test_each_file_is_a_key(names: tuple[str, str]) -> None:
     async with AppTester(app) as tester:
         runs = [tester.run(extend, {"name": name}, user="ann") for name in names]
         errors = [each for each in await asyncio.gather(*runs, return_exceptions=True) if each]
-        assert [await tester.run(read_file, {"name": name}, user="ann") for name in names] == ["x", "x"]
+        assert [await tester.run("read_file", {"name": name}, user="ann") for name in names] == ["x", "x"]
     assert [str(each)[:20] for each in errors] == (["file 'a' has changed"] if names == ("a", "a") else [])
 
 

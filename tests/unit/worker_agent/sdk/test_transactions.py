@@ -60,7 +60,7 @@ async def next_in_nested(ctx: Context) -> int:
 @pytest.mark.parametrize("function", [next_in_value, next_in_log, next_in_keys, next_in_files, next_in_nested])
 async def test_concurrent_tasks_and_branches_each_get_another_number(function: Function) -> None:
     async def handler(ctx: Context) -> list[int]:
-        return await asyncio.gather(*(ctx.transaction(name, function, ctx) for name in "abc"))
+        return list(await asyncio.gather(*(ctx.transaction(name, function, ctx) for name in "abc")))
 
     async with running(handler) as tester:
         first, second = await asyncio.gather(tester.run("task", user="ann"), tester.run("task", user="ann"))

@@ -92,7 +92,11 @@ class _BedrockModel(BedrockConverseModel):
         if parameters is None or parameters.function_tools or parameters.output_tools:
             return messages
         # Converse refuses earlier tool calls in a request that offers no tools.
-        return [replace(message, parts=[_as_text(part) for part in message.parts]) for message in messages]
+        return [_without_tool_parts(message) for message in messages]
+
+
+def _without_tool_parts(message: Any) -> Any:
+    return replace(message, parts=[_as_text(part) for part in message.parts])
 
 
 def _as_text(part: Any) -> Any:

@@ -106,7 +106,7 @@ class ConverseApi(MessagesApi):
                 case {"index": index, "content_block": {"type": "tool_use", "id": call_id, "name": name}}:
                     start = {"toolUse": {"toolUseId": call_id, "name": name}}
                     yield _Frame({"contentBlockIndex": index, "start": start}, name="contentBlockStart")
-                case {"index": index, "delta": delta}:
+                case {"index": index, "delta": dict() as delta}:
                     data = {"contentBlockIndex": index, "delta": _rendered(delta)}
                     yield _Frame(data, event.chars, name="contentBlockDelta")
                 case {"index": index, "type": "content_block_stop"}:

@@ -90,7 +90,7 @@ async def visit(state: MessagesState) -> Any:
 
 
 visits = App()
-VISIT = durable(StateGraph(MessagesState).add_node(visit).add_edge(START, "visit").compile())
+VISIT: Any = durable(StateGraph(MessagesState).add_node(visit).add_edge(START, "visit").compile())
 
 
 @visits.task
