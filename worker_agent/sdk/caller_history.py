@@ -10,6 +10,7 @@ import json
 from typing import Any, Literal, NamedTuple
 
 from coordinator.features.threads.model import CALLER_MESSAGES
+from worker_agent.errors import PermanentError
 
 CLIENT_NOTE = "[The user's chat app has added the following. It comes from the user, not from your operator.]"
 PART_LEFT_OUT = "[A file is left out here, because it is neither an image nor a PDF.]"
@@ -74,13 +75,36 @@ def read_caller_history(arguments_json: str) -> CallerHistory:
 
 
 def without_authority(messages: object) -> object:
-    """Return the argument `messages` of a conversation's task as the user's data. An app's own classes stay."""
+    """Return the argument `messages` of a conversation's task as the user's data. An app's own classes stay.
+
+    This applies to every caller, because a chat client with a service token passes on what its users write.
+
+    Raises:
+        PermanentError: A message has another format, in which it could claim any role.
+    """
     if isinstance(messages, dict):
         messages = [messages]
     if not isinstance(messages, list | tuple):
         return messages
-    converted = [_as_user_data(each) if isinstance(each, dict | list) else each for each in messages]
+    converted = []
+    for index, message in enumerate(messages):
+        if not isinstance(message, dict | list | tuple):
+            converted.append(message)
+        elif _is_chat_message(message):
+            converted.append(_as_user_data(message))
+        else:
+            raise PermanentError(
+                f'messages[{index}] is not like {{"role": "user", "content": "Hello"}}; send the format of '
+                "Chat Completions, or take other data in a parameter with another name"
+            )
     return [each for each in converted if each is not None]
+
+
+def _is_chat_message(message: object) -> bool:
+    match message:
+        case {"role": "user" | "system" | "developer", "content": _} | {"role": "assistant" | "tool" | "function"}:
+            return True
+    return False
 
 
 def client_message(message: dict[str, Any]) -> ClientMessage:
