@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from functools import cache
-
 from coordinator.features.threads.budget import HistoryLimits
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
-from worker_agent.runtime.metering.prices import Prices
+from worker_agent.runtime.metering.prices import Prices, listed_window_tokens
 from worker_agent.runtime.resources import Resources
 
 
@@ -19,17 +17,5 @@ async def history_limits(resources: Resources) -> HistoryLimits:
         model = accounts.parse(settings.model)
         if accounts.is_configured(model.provider):  # An app without a model should not load the table.
             await resources.get(Prices).load()
-            window_tokens = _listed_window_tokens(model.name)
+            window_tokens = listed_window_tokens(model.name)
     return HistoryLimits(settings.history_tokens_max, window_tokens)
-
-
-@cache
-def _listed_window_tokens(model: str) -> int:
-    """Return a model's window according to genai-prices, or 0."""
-    from genai_prices.data_snapshot import get_snapshot
-
-    try:
-        _, listed = get_snapshot().find_provider_model(model, provider=None, provider_id=None, provider_api_url=None)
-    except LookupError:
-        return 0
-    return listed.context_window or 0

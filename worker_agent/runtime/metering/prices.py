@@ -10,7 +10,7 @@ import math
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
-from functools import cache
+from functools import cache, lru_cache
 from itertools import product
 from typing import TYPE_CHECKING
 
@@ -43,6 +43,16 @@ def _table() -> DataSnapshot:
     return get_snapshot()
 
 
+@lru_cache
+def listed_window_tokens(model: str) -> int:
+    """Return a model's context window according to the table, or 0. Call `Prices.load` first."""
+    try:
+        _, listed = _table().find_provider_model(model, provider=None, provider_id=None, provider_api_url=None)
+    except LookupError:
+        return 0
+    return listed.context_window or 0
+
+
 class Prices:
     """The prices of one process. Call `load` before the other methods."""
 
@@ -68,6 +78,8 @@ class Prices:
         """Return a response's usage with its cost. The name in the response counts if the requested one is unknown."""
         if not response.usage.tokens:
             return response.usage
+        if request.file_margin_tokens:
+            response = replace(response, usage=_within_window(request, response.usage))
         return replace(response.usage, cost_usd=self._cost_usd(request, response))
 
     def _cost_usd(self, request: ModelRequest, response: ModelResponse) -> float | None:
@@ -114,6 +126,16 @@ class Prices:
                 )
                 return float(calculation.total_price)
         return None
+
+
+def _within_window(request: ModelRequest, usage: Usage) -> Usage:
+    """Limit the generous estimate of a prompt with files to what its model can read. A provider's count stays."""
+    generous_tokens = request.input_tokens + request.file_margin_tokens
+    if not usage.is_estimate or usage.input_tokens != generous_tokens:
+        return usage
+    window_tokens = listed_window_tokens(request.model) or generous_tokens
+    tokens_max = max(window_tokens, request.input_tokens)  # An account may have a larger window than the listed one.
+    return replace(usage, input_tokens=min(generous_tokens, tokens_max))
 
 
 def _amounts(request: ModelRequest, response: ModelResponse) -> dict[str, int]:

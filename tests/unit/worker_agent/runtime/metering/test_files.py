@@ -3,16 +3,20 @@
 import base64
 import io
 import zlib
+from pathlib import Path
 from typing import Any
 
 import pytest
 from pypdf import PdfWriter
 
+from coordinator.common.config.settings import ClusterConfig
 from tests.support.packed_pdf import packed_pdf, stream
+from worker_agent.protocol.settings import SdkSettings
 from worker_agent.runtime.llm.formats import describe, gemini_as_chat
 from worker_agent.runtime.llm.reading import PartialReply
 from worker_agent.runtime.metering.files import IMAGE, PAGE, REMOTE, WINDOW_TOKENS
 from worker_agent.runtime.metering.pdf_size import READ_BYTES_MAX, STREAMS_MAX
+from worker_agent.runtime.metering.prices import Prices
 
 PDF = "application/pdf"
 
@@ -80,3 +84,13 @@ def test_other_files_count_by_their_kind_and_size() -> None:
     assert charged(file(bytes(96_000), "audio/ogg")) == 3_000
     assert charged({"type": "input_file", "file_id": "file-1"}) == REMOTE.generous
     assert charged({"type": "file", "path": "notes.txt"}) == 0
+
+
+@pytest.mark.parametrize(("model", "expected"), [("gpt-4o", 128_000), ("unlisted", WINDOW_TOKENS)])
+def test_a_document_costs_no_more_than_its_model_can_read(model: str, expected: int) -> None:
+    """Bank statements are often encrypted, and a Stop must not spend the day's budget."""
+    body = {"model": model, "messages": [{"role": "user", "content": [file(HIDDEN["encrypted"])]}]}
+    reading = PartialReply(describe("chat/completions", "", body, 100))
+    reading.is_billable = True
+    prices = Prices(SdkSettings.from_config(ClusterConfig(), Path()))
+    assert round(prices.price(reading.request, reading.response()).input_tokens, -2) == expected
