@@ -176,7 +176,8 @@ def _count_unattributed(reason: str) -> None:
     if current_owner.get().has_ended:  # Otherwise a user whose budget has ended the task would get the rest for free.
         refusal = CallRefused(
             "a model call was made by code that has outlived its task, so nobody can be charged for it; "
-            "await that code, submit it as a task, or start it in @app.on_startup if it serves all users"
+            "await that code, or submit it as a task; if it serves all users, as a library's background worker does, "
+            "start it or first use the library in @app.on_startup"
         )
         _log.warning("%s", refusal)
         raise refusal

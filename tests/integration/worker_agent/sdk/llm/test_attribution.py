@@ -230,3 +230,24 @@ async def test_hooks_and_batch_handlers_belong_to_no_task(provider: Provider, bl
         async with AppTester(app, ClusterConfig(llm=LlmSettings(refuse_unattributed=True))):
             pass
     assert (unattributed(), len(provider.requests), tester.tokens_used["ann"]) == (2, 3, 5)
+
+
+async def test_a_worker_that_a_startup_hook_has_started_can_call_a_model(
+    provider: Provider, blocking: openai.OpenAI
+) -> None:
+    """The refusal of code that outlives its task gives this advice."""
+    app = App()
+    has_job = asyncio.Event()
+    workers: list[asyncio.Task[str]] = []
+
+    async def work() -> str:
+        await has_job.wait()
+        return await asyncio.to_thread(callers(provider, blocking)[-1])
+
+    @app.on_startup
+    async def start() -> None:
+        workers.append(asyncio.create_task(work()))
+
+    async with AppTester(app):
+        has_job.set()
+        assert await workers[0] == "HI"
