@@ -60,6 +60,7 @@ class EraseUserRequest(_message.Message):
     USER_FIELD_NUMBER: _builtins.int
     ABOVE_FIELD_NUMBER: _builtins.int
     KEEPS_ACCESS_FIELD_NUMBER: _builtins.int
+    NEEDS_BUCKET_FIELD_NUMBER: _builtins.int
     user: _builtins.str
     """The user."""
     above: _builtins.int
@@ -68,16 +69,19 @@ class EraseUserRequest(_message.Message):
     """Leave the user's secrets, connections, channel links and suspension, for an import. An erasure without this that
     is under way still deletes them.
     """
+    needs_bucket: _builtins.bool
+    """The import has blobs, so erase nothing while the bucket cannot be written."""
     def __init__(
         self,
         *,
         user: _builtins.str = ...,
         above: _builtins.int = ...,
         keeps_access: _builtins.bool = ...,
+        needs_bucket: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["above", b"above", "keeps_access", b"keeps_access", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["above", b"above", "keeps_access", b"keeps_access", "needs_bucket", b"needs_bucket", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -149,7 +149,7 @@ class AsyncUsersClient(Namespace):
         with suppress(CorruptData):  # The limits come with the present sizes, whose rows may be what is to be replaced.
             await check_limits(connection, user, file)
         if await self._must_erase(user, may_replace=replace):
-            generation = await erase_for_import(connection, user)
+            generation = await erase_for_import(connection, user, has_blobs=file.blob_bytes > 0)
             state = "The user's earlier data is erased, and the new data is incomplete"
         else:
             generation = (await read_generation(connection, user)).number

@@ -75,13 +75,14 @@ async def erase(connection: Connection, user: str) -> None:
         raise ErasureIncomplete(f"user {user!r} is erased, but {unrevoked}")
 
 
-async def erase_for_import(connection: Connection, user: str) -> int:
+async def erase_for_import(connection: Connection, user: str, *, has_blobs: bool) -> int:
     """Delete a user's data and tasks, but not their access or usage history. Return the new generation.
 
-    This needs only the user's shard. The generation voids whatever other workers have kept.
+    This needs only the user's shard, and the bucket if the import has blobs. The generation voids whatever other
+    workers have kept.
     """
     before = await read_generation(connection, user)
-    request = user_pb2.EraseUserRequest(user=user, above=before.number, keeps_access=True)
+    request = user_pb2.EraseUserRequest(user=user, above=before.number, keeps_access=True, needs_bucket=has_blobs)
     try:
         return (await _erase_rows(connection, request)).generation
     except (Forbidden, InvalidRequest):

@@ -32,6 +32,14 @@ class Bucket(Protocol):
     async def delete(self, name: str) -> None: ...
 
 
+async def check_writable(bucket: Bucket) -> None:
+    """Raise Overloaded unless the bucket takes an object."""
+    name = bucket.name(owner="", chunk_hash="probe", nonce="0")  # A fixed name, so crashes leave at most one behind.
+    await bucket.put(name, b"probe")
+    with suppress(Overloaded):
+        await bucket.delete(name)
+
+
 class S3Bucket:
     """The `Bucket` at `blobs.url`. Its objects are named CLUSTER_ID/USER_HASH/CHUNK_HASH-NONCE."""
 

@@ -12,6 +12,7 @@ from coordinator.common.model.keys import key_hash
 from coordinator.common.runtime.grpc.handlers import Context
 from coordinator.features.blobs.layout import TRASH
 from coordinator.features.users.snapshot import export_user
+from worker_agent.data.blobs.bucket import check_writable
 from worker_agent.data.blobs.store import BlobRows
 from worker_agent.data.shards.upkeep import DiskUpkeep
 from worker_agent.data.state.core import StateCore
@@ -73,6 +74,8 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         owner = await self._owners.at(key_hash(request.user))
         if request.keeps_access:  # A filling disk accepts the erasure, but would refuse the import that follows it.
             self._owners.check_space_for_import(owner)
+        if request.needs_bucket and self._blobs.bucket:
+            await check_writable(self._blobs.bucket)
         end_s = asyncio.get_running_loop().time() + WORK_S  # A slow service must not make the call time out.
         problems = {} if request.keeps_access else await self._revoke_grants(request.user)
         response = await self._erase(request, end_s)

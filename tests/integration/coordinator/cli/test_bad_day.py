@@ -26,6 +26,7 @@ from coordinator.dev.local_cluster import LocalCluster
 from coordinator.dev.machine import load_config
 from coordinator.features.backups.location import Location
 from coordinator.features.backups.settings import BackupSettings
+from coordinator.features.blobs.settings import BlobSettings
 from tests.integration.coordinator.cli.test_backup_user_state import CONTENTS, USERS, contents, start_with_users
 from tests.integration.coordinator.cli.test_scheduled_backups import wait_for_backup
 from tests.integration.worker_agent.data.shards.test_scrub_repair import files_of, flip
@@ -90,6 +91,24 @@ def test_a_killed_backup_leaves_the_previous_one(degraded: LocalCluster, tmp_pat
     assert "40 users" in clusterctl(degraded, f"backup verify {file}")
     clusterctl(degraded, f"backup create {file}")
     assert list(tmp_path.iterdir()) == [file]
+
+
+def test_a_user_is_not_erased_while_the_bucket_is_down(degraded: LocalCluster, tmp_path: Path) -> None:
+    """An import without blobs does not need the bucket."""
+    degraded.client().users.export(USERS[0], tmp_path / "with-photo")
+    degraded.client().users.export(USERS[1], tmp_path / "plain")
+    blobs = BlobSettings(url="s3://key:secret@fleet/blobs?endpoint=http://127.0.0.1:1")
+
+    def change(config: ClusterConfig) -> ClusterConfig:
+        placement = replace(config.placement, shards=1, replicas=1)
+        return replace(config, blobs=blobs, placement=placement, state=replace(config.state, min_in_sync=1))
+
+    with Cluster(tmp_path / "other", masters=1, workers=1, change=change) as other:
+        client = start_with_users(other)
+        with pytest.raises(CoordinatorError, match=r"cannot write to the bucket.*Nothing was changed"):
+            other.client(timeout_s=5).users.import_(USERS[0], tmp_path / "with-photo", replace=True)
+        client.users.import_(USERS[1], tmp_path / "plain", replace=True)
+        assert contents(client) == CONTENTS
 
 
 def test_a_user_is_replaced_however_far_the_last_attempt_got(degraded: LocalCluster, tmp_path: Path) -> None:

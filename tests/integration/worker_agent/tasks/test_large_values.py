@@ -311,6 +311,10 @@ def test_blobs_survive_a_failover_collection_and_a_restore(tmp_path: Path, has_b
             assert (client.blobs.get("ann", "film"), client.tasks.handle(done.id).result(WAIT_S)) == (film, TEXT)
             assert bool(s3.objects()) == has_bucket
 
+            client.users.export("ann", tmp_path / "export")
+            client.users.import_("ann", tmp_path / "export", replace=True)
+            assert client.blobs.get("ann", "film") == film
+
 
 @pytest.mark.campaign
 def test_a_waiting_task_keeps_the_large_value_that_it_has_read(tmp_path: Path) -> None:
