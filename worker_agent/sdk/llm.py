@@ -94,7 +94,8 @@ class Llm:
             message: What the model reads in place of the text of the user's message, such as that text together with
                 search results. Its attachments stay. The transcript and later turns have the original.
             system: The system prompt.
-            **options: As for `chat`, such as `model` and `max_tokens`.
+            **options: As for `chat`, such as `model` and `max_tokens`. With a pydantic class as `response_format`,
+                nothing is streamed, and the user sees what the handler returns.
 
         Raises:
             InvalidRequest: There is no message to answer. See also `chat`.
@@ -109,7 +110,7 @@ class Llm:
             raise InvalidRequest("ctx.llm.reply takes strings; to send a list of messages, use ctx.llm.chat")
         if "stream" in options:
             raise InvalidRequest(
-                "ctx.llm.reply always streams; leave out stream, or pass ctx.history() to ctx.llm.chat"
+                "ctx.llm.reply streams by itself; leave out stream, or pass ctx.history() to ctx.llm.chat"
             )
         thread = self._context.thread
         if thread:
@@ -119,7 +120,8 @@ class Llm:
         if not history:
             raise InvalidRequest("ctx.llm.reply has nothing to answer; pass a text, or give the task a `message`")
         instructions = [{"role": "system", "content": system}] if system else []
-        return await self.chat([*instructions, *history], stream=True, **options)
+        is_structured = isinstance(options.get("response_format"), type)  # Its JSON is for the handler.
+        return await self.chat([*instructions, *history], stream=not is_structured, **options)
 
     async def chat(
         self,

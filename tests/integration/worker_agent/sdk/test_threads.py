@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
 import pytest
+from pydantic import BaseModel
 
 from coordinator.api.v1.thread_pb2 import ThreadEvent
 from coordinator.client import File
@@ -108,6 +109,28 @@ async def test_a_reply_has_the_history_whatever_replaces_the_message(has_thread:
     *texts, file = model.requests[-1].parts
     assert [each.text for each in texts] == ["Be brief.", "one", "Fine.", "two (found: 42)"]
     assert file.kind == "file"
+
+
+async def test_the_user_does_not_see_the_json_of_a_structured_reply() -> None:
+    """The transcript and the next prompt have only what the handler has returned."""
+    app = App()
+
+    class Answer(BaseModel):
+        text: str
+        is_rude: bool
+
+    @app.task(serial="thread")
+    async def work(ctx: Context, message: str) -> str:
+        reply = await ctx.llm.reply(response_format=Answer)
+        assert isinstance(reply.parsed, Answer)
+        return reply.parsed.text
+
+    model = StandInModel(default='{"text": "Fine.", "is_rude": true}')
+    async with AppTester(app, model=model) as tester:
+        await say(tester, "work", "one")
+        assert [each.text for each in tester.transcript("a", user="ann")[:-1]] == ["one", "Fine."]
+        await say(tester, "work", "two")
+    assert [each.text for each in model.requests[-1].parts] == ["one", "Fine.", "two"]
 
 
 async def test_a_bare_string_is_refused_in_a_thread_and_costs_no_waiting_turn() -> None:
