@@ -66,15 +66,14 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def linked_assistant(home: Path, variables: dict[str, str]) -> Iterator[BotApi]:
     """Start the assistant, and link Ann's Telegram account."""
     start = block("agents/assistant.md", "Start it").replace("clusterctl dev", "exec clusterctl dev")
-    start = start.replace("YOUR_TOKEN", BOT_TOKEN)
     with BotApi() as bot, (log := home / "terminal.log").open("w") as terminal:
-        variables = os.environ | variables | {"TELEGRAM_API_URL": bot.url, "no_proxy": "*"}
+        variables = os.environ | variables | {"TELEGRAM_TOKEN": BOT_TOKEN, "TELEGRAM_API_URL": bot.url, "no_proxy": "*"}
         dev = subprocess.Popen(["bash", "-ec", start], env=variables, stdout=terminal, stderr=terminal)
         try:
             wait_until(lambda: "Ctrl-C stops" in log.read_text() or dev.poll() is not None, "the cluster runs")
             assert dev.poll() is None
             for reply in ("This address is now linked to ann.", "This address is already linked to ann,"):
-                code = shell(block("agents/assistant.md", "Talk to it")).strip().partition("?start=")[2]
+                code = shell(block("agents/assistant.md", "Add Telegram")).strip().partition("?start=")[2]
                 assert ask(bot, f"/start {code}").text.startswith(reply)
             yield bot
         finally:
@@ -115,7 +114,7 @@ def test_the_assistant_answers_speaks_first_and_asks_before_it_sends_mail(
         assert {ask(bot, "Remind me.").text, bot.next(ANN).text} == {"Set.", "Reminder: Call Bob"}
 
         model.script.append("Hello, Bob.")
-        over_http = block("agents/assistant.md", "Without Telegram")
+        over_http = block("agents/assistant.md", "Use another chat client")
         printed = shell(over_http.replace("127.0.0.1:7501", (home / "gateway").read_text()))
         assert printed.count("Hello, Bob.") == 2  # The reply, and the thread.
 
