@@ -6,8 +6,9 @@ from dataclasses import replace
 
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 from coordinator.features.scaling.autoscaling.simulation.forecasts import simulate_forecasts
-from coordinator.features.scaling.autoscaling.simulation.model import PolicyScore, Workload, simulate_policy
+from coordinator.features.scaling.autoscaling.simulation.model import Workload, simulate_policy
 from coordinator.features.scaling.autoscaling.simulation.policies import POLICIES, HpaPolicy, make_policy
+from coordinator.features.scaling.autoscaling.simulation.score import PolicyScore
 from coordinator.features.scaling.autoscaling.simulation.trace import Trace
 from tools.benchmarks.result import OURS, Emit
 

@@ -36,7 +36,8 @@ def not_autoscaled(pool: str) -> Refused:
 
 def require_scale(source: State | Draft, pool: str) -> PoolScale:
     """Return a pool's row. Raises Refused if it has none."""
-    if (scale := POOL_SCALES.of(source).get(pool)) is None:
+    scale = POOL_SCALES.of(source).get(pool)
+    if scale is None:
         raise not_autoscaled(pool)
     return scale
 

@@ -73,9 +73,14 @@ class Decision:
 
     def describe(self) -> str:
         """Return one line with the change, the rule and the limiting factor."""
-        change = f"hold at {self.after}" if self.after == self.before else f"{self.before} -> {self.after}"
+        if self.replaces_all:
+            change = "replace all"
+        elif self.after == self.before:
+            change = f"hold at {self.after}"
+        else:
+            change = f"{self.before} -> {self.after}"
         limit = f"; wanted {self.wanted}, limit: {self.limit}" if self.limit else ""
-        return f"{'replace all' if self.replaces_all else change} ({self.rule}: {self.reason}{limit})"
+        return f"{change} ({self.rule}: {self.reason}{limit})"
 
     def to_proto(self) -> scaling_types_pb2.ScalingDecision:
         return scaling_types_pb2.ScalingDecision(
@@ -92,7 +97,16 @@ class Decision:
     @classmethod
     def from_proto(cls, row: scaling_types_pb2.ScalingDecision) -> Decision:
         inputs = tuple((each.name, each.value) for each in row.inputs)
-        return cls(row.at_unix_ms, row.before, row.after, row.wanted, row.rule, row.reason, row.limit, inputs)
+        return cls(
+            at_ms=row.at_unix_ms,
+            before=row.before,
+            after=row.after,
+            wanted=row.wanted,
+            rule=row.rule,
+            reason=row.reason,
+            limit=row.limit,
+            inputs=inputs,
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,5 +160,11 @@ class PoolScale:
     def from_proto(cls, row: scaling_types_pb2.PoolScale) -> PoolScale:
         history = tuple(map(Decision.from_proto, row.decisions))
         return cls(
-            row.pool, row.desired, row.paused, row.revision, row.scaled_out_unix_ms, row.scaled_in_unix_ms, history
+            pool=row.pool,
+            desired=row.desired,
+            paused=row.paused,
+            revision=row.revision,
+            scaled_out_ms=row.scaled_out_unix_ms,
+            scaled_in_ms=row.scaled_in_unix_ms,
+            decisions=history,
         )

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from coordinator.api.v1.scaling_pb2 import DemandForecast
 from coordinator.common.model.options import DAY_S
-from coordinator.features.scaling.autoscaling.autoscaler import FORECAST_HORIZON_S
+from coordinator.features.scaling.autoscaling.deciding.inputs import FORECAST_HORIZON_S
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 
 if TYPE_CHECKING:

@@ -10,10 +10,16 @@ from coordinator.api.v1.scaling_types_pb2 import ScalePool
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Master
 from coordinator.features.policy.machine import effective_config
-from coordinator.features.scaling.autoscaling.limits import Bound, Fleet, limit_scale_out
+from coordinator.features.scaling.autoscaling.deciding.inputs import Fleet
+from coordinator.features.scaling.autoscaling.deciding.limits import Bound, limit_scale_out
+from coordinator.features.scaling.autoscaling.deciding.scale_out_gain import (
+    GROWTH_MIN,
+    WORK_METRICS,
+    PoolSample,
+    has_helped,
+)
 from coordinator.features.scaling.autoscaling.machine import not_autoscaled, require_scale
 from coordinator.features.scaling.autoscaling.model import Cause, Decision, Limit, PoolScale
-from coordinator.features.scaling.autoscaling.scale_out_gain import GROWTH_MIN, WORK_METRICS, PoolSample, has_helped
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 from coordinator.features.scaling.provisioning.machine import get_pool
 from coordinator.features.scaling.provisioning.status import PoolStatus, pool_status
@@ -30,10 +36,16 @@ def require_settings(master: Master, state: State, pool: str) -> PoolScalingSett
 
 def describe_fleet(state: State, status: PoolStatus) -> Fleet:
     """Summarize a pool's instances."""
-    ready, registered = (*status.ready, *status.unmanaged), INSTANCES.of(state)
-    slots = [row.slots.get(status.pool, 0) for name in ready if (row := registered.get(name))]
-    startup_s = get_pool(state, status.pool).startup_ms / 1_000
-    return Fleet(len(ready), len(status.unmanaged), status.is_failing, fmean(slots or [0]), startup_s)
+    ready = (*status.ready, *status.unmanaged)
+    registered = INSTANCES.of(state)
+    slots = [registered[name].slots.get(status.pool, 0) for name in ready if name in registered]
+    return Fleet(
+        ready=len(ready),
+        unmanaged=len(status.unmanaged),
+        is_failing=status.is_failing,
+        slots_each=fmean(slots) if slots else 0.0,
+        startup_s=get_pool(state, status.pool).startup_ms / 1_000,
+    )
 
 
 async def commit_decision(master: Master, pool: str, revision: int, decision: Decision) -> None:
@@ -43,22 +55,31 @@ async def commit_decision(master: Master, pool: str, revision: int, decision: De
 
 
 def plan_scale_out(
-    settings: PoolScalingSettings, state: State, now_ms: int, reason: str, metrics: Mapping[str, float], symptom: str
+    settings: PoolScalingSettings, state: State, now_ms: int, *, reason: str, metrics: Mapping[str, float], symptom: str
 ) -> Decision:
     """Decide whether a remediation may add an instance, under the same limits and cooldown as a threshold rule.
 
     `metrics` are the pool's, and `symptom` names the one that the instance should lower.
     If `after` equals `before`, `limit` says why. Raises Refused if the pool has no desired size.
     """
-    scale, fleet = require_scale(state, settings.name), describe_fleet(state, pool_status(state, settings.name))
+    scale = require_scale(state, settings.name)
+    fleet = describe_fleet(state, pool_status(state, settings.name))
     wanted = scale.desired + 1
-    inputs = {name: metrics.get(name, 0) for name in (*WORK_METRICS, symptom)} | {"ready_instances": fleet.ready}
+    inputs = {name: metrics.get(name, 0) for name in (*WORK_METRICS, symptom)}
+    inputs["ready_instances"] = fleet.ready
     ceilings = [Bound(fleet.ready + 1, Limit.STARTING)]
     if _has_not_helped(scale, inputs, symptom):
         ceilings.append(Bound(scale.desired, Limit.NO_GAIN))
-    size, limit = limit_scale_out(settings, scale, fleet, now_ms, wanted, *ceilings)
+    allowed = limit_scale_out(settings, scale, fleet, now_ms=now_ms, wanted=wanted, ceilings=ceilings)
     return Decision(
-        now_ms, scale.desired, size, wanted, Cause.REMEDIATION, reason, limit, tuple(sorted(inputs.items()))
+        at_ms=now_ms,
+        before=scale.desired,
+        after=allowed.size,
+        wanted=wanted,
+        rule=Cause.REMEDIATION,
+        reason=reason,
+        limit=allowed.limit,
+        inputs=tuple(sorted(inputs.items())),
     )
 
 
@@ -66,14 +87,17 @@ def _has_not_helped(scale: PoolScale, inputs: Mapping[str, float], symptom: str)
     """Return whether earlier scale-outs for this symptom failed to help, since the last scale-in or manual resize."""
 
     def read(values: Mapping[str, float]) -> PoolSample:
+        # The symptom is treated like a rule with the condition "symptom > 0".
         return PoolSample.from_metrics(max(1, values["ready_instances"]), values, [(values[symptom], 0)])
 
     now = read(inputs)
     for each in reversed(scale.decisions):
         if each.rule == Cause.MANUAL or each.after < each.before:
             break
-        if each.rule == Cause.REMEDIATION and symptom in (earlier := dict(each.inputs)):
+        earlier = dict(each.inputs)
+        if each.rule == Cause.REMEDIATION and symptom in earlier:
             start = read(earlier)
-            if (growth := now.size / start.size) >= GROWTH_MIN:
+            growth = now.size / start.size
+            if growth >= GROWTH_MIN:
                 return not has_helped(start, now, growth)
     return False

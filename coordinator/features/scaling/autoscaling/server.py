@@ -10,8 +10,8 @@ from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refus
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Call, Master, Problem, ServerPart, Service, require_leader
 from coordinator.features.policy.machine import effective_config
-from coordinator.features.scaling.autoscaling.leader import ScalingLeader
-from coordinator.features.scaling.autoscaling.limits import minimum_size, scale_in_at_ms, scale_out_at_ms
+from coordinator.features.scaling.autoscaling.deciding.limits import minimum_size, scale_in_at_ms, scale_out_at_ms
+from coordinator.features.scaling.autoscaling.leader.loop import ScalingLeader
 from coordinator.features.scaling.autoscaling.machine import POOL_SCALES
 from coordinator.features.scaling.autoscaling.model import Cause, Decision, PoolScale
 from coordinator.features.scaling.autoscaling.pool_names import find_unknown_pools
@@ -45,10 +45,12 @@ class ScalingService(ScalingServiceServicer):
     async def SetPoolSize(
         self, request: scaling_pb2.SetPoolSizeRequest, context: Call
     ) -> scaling_pb2.SetPoolSizeResponse:
-        pool, size = request.pool, request.instances
+        pool = request.pool
+        size = request.instances
         state = await self._master.read(CONSISTENCY_LINEARIZABLE, context)
         settings = require_settings(self._master, state, pool)
-        low = minimum_size(settings, describe_fleet(state, pool_status(state, pool)))
+        fleet = describe_fleet(state, pool_status(state, pool))
+        low = minimum_size(settings, fleet)
         if not low <= size <= settings.instances_max:
             advice = f"change the limits in [scaling.pools.{pool}] and run `clusterctl config apply`"
             if settings.instances_min <= size < low:
@@ -57,7 +59,10 @@ class ScalingService(ScalingServiceServicer):
                 f"cannot set pool {pool} to {size} instances; use {low} to {settings.instances_max}, or {advice}"
             )
         (scale,) = self._select(state, pool)
-        decision = Decision(0, scale.desired, size, size, Cause.MANUAL, "set by an operator")
+        # The state machine fills in the time.
+        decision = Decision(
+            at_ms=0, before=scale.desired, after=size, wanted=size, rule=Cause.MANUAL, reason="set by an operator"
+        )
         command = Command(scale_pool=scaling_types_pb2.ScalePool(pool=pool, decision=decision.to_proto()))
         await self._master.submit(command, request.request_id, context)
         return scaling_pb2.SetPoolSizeResponse(paused=scale.paused)
@@ -81,7 +86,8 @@ class ScalingService(ScalingServiceServicer):
         return [POOL_SCALES.of(state).get(each.name) or PoolScale(each.name, 0) for each in chosen]
 
     def _status(self, state: State, scale: PoolScale) -> scaling_pb2.ScalingStatus:
-        settings, instances = require_settings(self._master, state, scale.pool), pool_status(state, scale.pool)
+        settings = require_settings(self._master, state, scale.pool)
+        instances = pool_status(state, scale.pool)
         leader = self._master.shared(ScalingLeader)
         decision = leader.decisions.get(scale.pool)
         change = next((each for each in reversed(scale.decisions) if each.after != each.before), None)
@@ -104,7 +110,7 @@ class ScalingService(ScalingServiceServicer):
             scale_in_at_unix_ms=scale_in_at_ms(settings, scale),
             decision=decision.to_proto() if decision else None,
             last_change=change.to_proto() if change else None,
-            forecast=leader.forecasts.get(scale.pool, absent),
+            forecast=leader.forecasts.latest.get(scale.pool, absent),
             table_error=unknown.get(scale.pool, ""),
         )
 

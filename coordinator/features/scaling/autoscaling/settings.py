@@ -29,8 +29,8 @@ class ScalingRule:
     """Instances to add, or to remove if negative."""
 
 
-_FAST_RULE = ScalingRule("scale_out_fast", "cpu_percent > 85", 60, 3)
-_QUEUE_RULE = ScalingRule("scale_out_max", "queue_depth > 100", 120, 5)
+_FAST_RULE = ScalingRule("scale_out_fast", "cpu_percent > 85", for_s=60, change=3)
+_QUEUE_RULE = ScalingRule("scale_out_max", "queue_depth > 100", for_s=120, change=5)
 INDIRECT_RULES = (
     _QUEUE_RULE,
     ScalingRule("model_latency", "gpt_latency > 2s"),
@@ -40,7 +40,7 @@ INDIRECT_RULES = (
 """More instances may never clear these conditions, so target tracking obeys them only while it is above its target."""
 CPU_RULES = (
     # While the slots are at least as full as the CPU, tracking bounds both, and this rule would only fight it.
-    ScalingRule("scale_out", "cpu_percent > 70 and cpu_percent > slot_utilization", 120, 1),
+    ScalingRule("scale_out", "cpu_percent > 70 and cpu_percent > slot_utilization", for_s=120, change=1),
     _FAST_RULE,
 )
 BUILT_IN_RULES = {
@@ -50,11 +50,11 @@ BUILT_IN_RULES = {
         *INDIRECT_RULES,
     ),
     "rules": (
-        ScalingRule("scale_out", "cpu_percent > 70", 120, 1),
+        ScalingRule("scale_out", "cpu_percent > 70", for_s=120, change=1),
         _FAST_RULE,
         _QUEUE_RULE,
-        ScalingRule("scale_in", "cpu_percent < 30", 600, -1),
-        ScalingRule("scale_in_safe", "cpu_percent < 20", 900, -2),
+        ScalingRule("scale_in", "cpu_percent < 30", for_s=600, change=-1),
+        ScalingRule("scale_in_safe", "cpu_percent < 20", for_s=900, change=-2),
     ),
 }
 
@@ -85,6 +85,16 @@ class PoolScalingSettings:
     rules: tuple[ScalingRule, ...] = ()
 
     @property
+    def is_tracking(self) -> bool:
+        """Whether the size follows `target_percent`."""
+        return self.policy == "tracking"
+
+    @property
+    def burst_window_s(self) -> float:
+        """The time over which a burst is detected."""
+        return self.window_s / 10
+
+    @property
     def observation_s(self) -> float:
         """How long the load is observed before a decrease."""
         return max(self.scale_in_cooldown_s, self.window_s)
@@ -97,7 +107,8 @@ class PoolScalingSettings:
     def check(self, report: Report, path: KeyPath) -> None:
         """Reject unknown and reserved rule names."""
         known = {rule.name for rules in (*BUILT_IN_RULES.values(), self.rules) for rule in rules}
-        if unknown := set(self.disabled_rules) - known:
+        unknown = set(self.disabled_rules) - known
+        if unknown:
             message = f"names the unknown rule {min(unknown)!r}; use {', '.join(sorted(known))}"
             report.reject((*path, "disabled_rules"), message)
         for name in sorted(known & set(Cause)):

@@ -18,7 +18,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.core.machine.state import State
 from coordinator.features.monitoring.registry import Subject
 from coordinator.features.scaling.autoscaling.machine import POOL_SCALES
-from coordinator.features.scaling.autoscaling.obstacles import SHARD_LOOP_BUSY_PERCENT
+from coordinator.features.scaling.autoscaling.measuring.obstacles import SHARD_LOOP_BUSY_PERCENT
 from coordinator.features.scaling.autoscaling.requests import plan_scale_out
 from coordinator.features.scaling.bottlenecks.detector import ACTIVE, PENDING, Metrics
 from coordinator.features.scaling.bottlenecks.machine import RESTART, SCALE_OUT, TUNE_CACHE, is_cooling_down
@@ -130,7 +130,9 @@ class _Planner:
         if values["demand"] < max(1, scale.desired):
             return "the pool has more instances than tasks"
         symptom = _USAGE.get(cause.signature, "queue_depth")
-        decision = plan_scale_out(settings, self._state, self._now_ms, _reason(cause), values, symptom)
+        decision = plan_scale_out(
+            settings, self._state, self._now_ms, reason=_reason(cause), metrics=values, symptom=symptom
+        )
         if decision.after == decision.before:
             return decision.limit
         command = self._command(SCALE_OUT, pool, f"scale pool {pool} to {decision.after} instances", _reason(cause))

@@ -116,8 +116,11 @@ def _format_status(pool: ScalingStatus) -> str:
     if pool.table_error:
         return facts([("pool", pool.pool), ("error", pool.table_error)])
     now_ms = now_unix_ms()
-    ready = f"{pool.ready} ready" + (f" ({pool.unmanaged} started by hand)" if pool.unmanaged else "")
-    scale_out, scale_in = ahead(pool.scale_out_at_unix_ms, now_ms), ahead(pool.scale_in_at_unix_ms, now_ms)
+    ready = f"{pool.ready} ready"
+    if pool.unmanaged:
+        ready += f" ({pool.unmanaged} started by hand)"
+    scale_out = ahead(pool.scale_out_at_unix_ms, now_ms)
+    scale_in = ahead(pool.scale_in_at_unix_ms, now_ms)
     pairs = [
         ("pool", pool.pool + (" (paused)" if pool.paused else "")),
         ("policy", f"{pool.policy}, {pool.instances_min} to {pool.instances_max} instances"),

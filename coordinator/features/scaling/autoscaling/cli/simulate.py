@@ -6,6 +6,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
+from typing import NamedTuple
 
 import click
 
@@ -19,26 +20,33 @@ from coordinator.common.model.options import DAY_S
 from coordinator.features.policy.client import PolicyClient
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 from coordinator.features.scaling.autoscaling.simulation.model import (
-    BAND_PERCENT,
-    PolicyScore,
     Workload,
     missing_metrics,
     simulate_policy,
 )
 from coordinator.features.scaling.autoscaling.simulation.policies import POLICIES, make_policy
+from coordinator.features.scaling.autoscaling.simulation.score import BAND_PERCENT, PolicyScore
 from coordinator.features.scaling.autoscaling.simulation.trace import read_trace
 from coordinator.features.tasks.model import CLASSES, DEFAULT_PRIORITY, parse_priority
 
-FIELDS = {
-    "instance_hours": ("INSTANCE-HOURS", ",.1f"),
-    "in_band_share": ("IN BAND", ".1%"),
-    "overloaded_share": ("OVERLOADED", ".2%"),
-    "sla_share": ("IN SLA", ".2%"),
-    "backlog_max": ("PEAK BACKLOG", ",.0f"),
-    "instances_max": ("PEAK SIZE", ","),
-    "changes": ("CHANGES", ","),
-}
-"""The title and number format of each reported field of an Outcome."""
+
+class _Field(NamedTuple):
+    """A reported field of `PolicyScore`."""
+
+    name: str
+    title: str
+    number_format: str
+
+
+FIELDS = (
+    _Field("instance_hours", "INSTANCE-HOURS", ",.1f"),
+    _Field("in_band_share", "IN BAND", ".1%"),
+    _Field("overloaded_share", "OVERLOADED", ".2%"),
+    _Field("sla_share", "IN SLA", ".2%"),
+    _Field("backlog_max", "PEAK BACKLOG", ",.0f"),
+    _Field("instances_max", "PEAK SIZE", ","),
+    _Field("changes", "CHANGES", ","),
+)
 CHART_FORMATS = (".png", ".svg", ".pdf")
 
 
@@ -113,29 +121,30 @@ def simulate(
     if plot:
         if plot.suffix.lower() not in CHART_FORMATS:
             raise click.BadParameter(f"{plot} must end in {', '.join(CHART_FORMATS)}", param_hint="--plot")
-        from coordinator.features.scaling.autoscaling.simulation.plot import (
-            draw,  # Reports a missing extra before the long part.
-        )
-    settings = _choose_settings(session, pool, low, high, target)
+        # This reports a missing extra before the long part.
+        from coordinator.features.scaling.autoscaling.simulation.plot import draw
+
+    settings = _find_settings(session, pool) if pool else PoolScalingSettings()
+    settings = _override(settings, low=low, high=high, target=target)
     trace = read_trace(path, column=column or "", is_request_log=requests, service_s=service_s, is_ms=time_ms)
-    trace = trace.scaled_to(peak * slots) if peak else trace
-    peak = trace.peak / slots
-    session.say(
-        paragraph(f"{path.name}: {trace.source} over {duration(trace.duration_s)}, peak {peak:,.1f} busy instances")
-    )
-    if peak > settings.instances_max:
-        echo(f"warning: the peak exceeds the maximum of {settings.instances_max}; use --peak or --max", err=True)
-    for rule in settings.rules:
-        if rule in settings.active_rules() and (missing := ", ".join(missing_metrics(rule))):
-            echo(f"warning: the simulation has no data for {missing}, which rule {rule.name} uses", err=True)
+    if peak:
+        trace = trace.scaled_to(peak * slots)
+    peak_instances = trace.peak / slots
+    summary = f"{trace.source} over {duration(trace.duration_s)}, peak {peak_instances:,.1f} busy instances"
+    session.say(paragraph(f"{path.name}: {summary}"))
+    _warn_if_misleading(settings, peak_instances)
+
     sla_s = CLASSES[parse_priority(priority)].sla_s
-    workload, forecasts = Workload(slots, startup_s, service_s, cpu_percent, sla_s), simulate_forecasts(trace, settings)
+    workload = Workload(
+        slots=slots, startup_s=startup_s, service_s=service_s, cpu_percent_full=cpu_percent, sla_s=sla_s
+    )
+    forecasts = simulate_forecasts(trace, settings)
     outcomes = {
         name: simulate_policy(trace, make_policy(name, settings), settings, workload, forecasts)
         for name in policies or POLICIES
     }
     session.show(
-        {name: {field: getattr(outcome, field) for field in FIELDS} for name, outcome in outcomes.items()},
+        {name: {field.name: getattr(outcome, field.name) for field in FIELDS} for name, outcome in outcomes.items()},
         lambda: _format_outcomes(outcomes, sla_s),
     )
     if plot:
@@ -143,11 +152,24 @@ def simulate(
         session.say(f"Chart written to {plot}.")
 
 
-def _choose_settings(
-    session: Session, pool: str | None, low: int | None, high: int | None, target: int | None
+def _warn_if_misleading(settings: PoolScalingSettings, peak_instances: float) -> None:
+    if peak_instances > settings.instances_max:
+        echo(f"warning: the peak exceeds the maximum of {settings.instances_max}; use --peak or --max", err=True)
+    for rule in settings.rules:
+        if rule not in settings.active_rules():
+            continue
+        missing = ", ".join(missing_metrics(rule))
+        if missing:
+            echo(f"warning: the simulation has no data for {missing}, which rule {rule.name} uses", err=True)
+
+
+def _override(
+    settings: PoolScalingSettings, *, low: int | None, high: int | None, target: int | None
 ) -> PoolScalingSettings:
-    settings = _find_settings(session, pool) if pool else PoolScalingSettings()
-    low, high = settings.instances_min if low is None else low, high or settings.instances_max
+    if low is None:
+        low = settings.instances_min
+    if high is None:
+        high = settings.instances_max
     if low > high:
         raise click.UsageError(f"the minimum of {low} exceeds the maximum of {high}; change --min or --max")
     return replace(settings, instances_min=low, instances_max=high, target_percent=target or settings.target_percent)
@@ -168,10 +190,11 @@ def _find_settings(session: Session, pool: str) -> PoolScalingSettings:
 
 
 def _format_outcomes(outcomes: Mapping[str, PolicyScore], sla_s: float) -> str:
-    columns = [Column("POLICY"), *(Column(title, right=True) for title, _ in FIELDS.values())]
-    rows = [
-        [name, *(format(getattr(outcome, field), style) for field, (_, style) in FIELDS.items())]
-        for name, outcome in outcomes.items()
-    ]
+    columns = [Column("POLICY")]
+    columns += [Column(field.title, right=True) for field in FIELDS]
+    rows = []
+    for name, outcome in outcomes.items():
+        numbers = [format(getattr(outcome, field.name), field.number_format) for field in FIELDS]
+        rows.append([name, *numbers])
     legend = "In band: {}-{}% of the slots are busy. Overloaded: tasks wait for a slot.".format(*BAND_PERCENT)
     return join_lines("", table(columns, rows), "", legend, f"In SLA: tasks that start within {sla_s:g} s.")

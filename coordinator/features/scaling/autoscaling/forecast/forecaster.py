@@ -60,7 +60,9 @@ class Forecast:
 
 def relative_error(predicted: Floats, actual: Floats) -> float:
     """Return the weighted absolute percentage error as a share: 0.05 is 5 %."""
-    return float(np.abs(np.maximum(predicted, 0) - actual).sum() / (np.abs(actual).sum() or 1.0))
+    errors = np.abs(np.maximum(predicted, 0) - actual)
+    total_load = np.abs(actual).sum() or 1.0
+    return float(errors.sum() / total_load)
 
 
 def backtest(models: Mapping[str, Fit], series: Series, origins: Indices) -> dict[str, float]:
@@ -68,12 +70,13 @@ def backtest(models: Mapping[str, Fit], series: Series, origins: Indices) -> dic
     tested = origins[len(origins) * 2 // 3 :]
     predictions = {name: predict(series, tested) for name, predict in NAIVE.items()}
     for name, fit in models.items():
-        predictions[name] = np.concatenate(
-            [
-                fit(series, origins[origins + series.horizon_steps <= fold[0]])(series, fold)
-                for fold in np.array_split(tested, FOLDS)
-            ]
-        )
+        by_fold = []
+        for fold in np.array_split(tested, FOLDS):
+            # Train only on the examples whose outcome was known when the fold began.
+            training = origins[origins + series.horizon_steps <= fold[0]]
+            predict = fit(series, training)
+            by_fold.append(predict(series, fold))
+        predictions[name] = np.concatenate(by_fold)
     actual = series.values[tested + series.horizon_steps]
     return {name: relative_error(predicted, actual) for name, predicted in predictions.items()}
 
@@ -109,16 +112,28 @@ class Forecaster:
         known = np.isfinite(values)
         if not known[-2:].any():
             return None
-        values, known = values[known.argmax() :], known[known.argmax() :]
-        series = Series(fill_gaps(values), self._step_s, now_s, self._horizon_steps)
+        first_known = known.argmax()
+        values = values[first_known:]
+        known = known[first_known:]
+        series = Series(fill_gaps(values), step_s=self._step_s, end_s=now_s, horizon_steps=self._horizon_steps)
+
         if abs(now_s - self._fitted_s) >= REFIT_INTERVAL_S:
-            origins = np.flatnonzero(known[: -self._horizon_steps] & known[self._horizon_steps :])[WINDOW_STEPS:]
+            # An example needs real samples at its origin and one horizon later, and a full window before it.
+            has_both_ends = known[: -self._horizon_steps] & known[self._horizon_steps :]
+            origins = np.flatnonzero(has_both_ends)[WINDOW_STEPS:]
             if len(origins) < ORIGINS_MIN + 2 * self._horizon_steps:
                 return None
-            self._errors = backtest(self._models, series, origins)
-            self._best = min(self._models, key=self._errors.__getitem__)
-            self._predict = self._models[self._best](series, origins)
-            self._fitted_s = now_s
-        value = float(self._predict(series, np.array([len(values) - 1]))[0])
-        beats_naive = self._errors[self._best] < (1 - IMPROVEMENT_MIN) * min(self._errors[name] for name in NAIVE)
+            self._fit_best_model(series, origins)
+
+        latest_origin = np.array([len(values) - 1])
+        value = float(self._predict(series, latest_origin)[0])
+        naive_error = min(self._errors[name] for name in NAIVE)
+        beats_naive = self._errors[self._best] < (1 - IMPROVEMENT_MIN) * naive_error
         return Forecast(max(0.0, value), self._best, shadow=not beats_naive, errors=self._errors)
+
+    def _fit_best_model(self, series: Series, origins: Indices) -> None:
+        self._errors = backtest(self._models, series, origins)
+        self._best = min(self._models, key=lambda name: self._errors[name])
+        fit = self._models[self._best]
+        self._predict = fit(series, origins)
+        self._fitted_s = series.end_s

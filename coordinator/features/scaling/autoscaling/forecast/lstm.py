@@ -28,7 +28,8 @@ def fit_lstm(series: Series, origins: Indices) -> Predict:
     torch.set_num_threads(1)  # Leave the other cores to the master.
     torch.manual_seed(0)
     scale = float(np.abs(series.changes(origins)).mean()) or 1.0
-    lstm = torch.nn.LSTM(_inputs(series, origins[:1], scale).shape[-1], HIDDEN_UNITS, batch_first=True)
+    channels = _inputs(series, origins[:1], scale).shape[-1]
+    lstm = torch.nn.LSTM(channels, HIDDEN_UNITS, batch_first=True)
     head = torch.nn.Linear(HIDDEN_UNITS, 1)
 
     def scaled_changes(series: Series, origins: Indices) -> torch.Tensor:
@@ -39,7 +40,9 @@ def fit_lstm(series: Series, origins: Indices) -> Predict:
     schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, BATCHES)
     for batch in np.random.default_rng(0).choice(origins, (BATCHES, BATCH_SIZE)):
         optimizer.zero_grad()
-        (scaled_changes(series, batch) - torch.from_numpy(series.changes(batch) / scale)).abs().mean().backward()
+        actual = torch.from_numpy(series.changes(batch) / scale)
+        loss = (scaled_changes(series, batch) - actual).abs().mean()
+        loss.backward()
         optimizer.step()
         schedule.step()
 
@@ -57,6 +60,8 @@ def _inputs(series: Series, origins: Indices, scale: float) -> Floats:
     recent = series.lagged(origins, lags) - series.values[origins, None]
     day_lags = lags + series.day_steps
     change_yesterday = series.lagged(origins, day_lags - series.horizon_steps) - series.lagged(origins, day_lags)
-    time_s = series.end_s - (len(series.values) - 1 - origins[:, None] + lags) * series.step_s
+    age_steps = len(series.values) - 1 - origins[:, None] + lags
+    time_s = series.end_s - age_steps * series.step_s
+    # As points on a circle, 23:59 and 00:00 are neighbours.
     calendar = [wave(2 * np.pi * time_s / period_s) for period_s in (DAY_S, 7 * DAY_S) for wave in (np.sin, np.cos)]
     return np.stack([recent / scale, change_yesterday / scale, *calendar], axis=-1)

@@ -23,6 +23,7 @@ def fit_regression(series: Series, origins: Indices) -> Predict:
     for days in SEASONS_DAYS:
         season = days * series.day_steps
         covered = origins[origins >= season + SEASON_MARGIN_STEPS]
+        # A season costs the examples that cannot look back so far. Use it only if enough are left.
         if len(covered) >= max(series.day_steps, len(origins) // 2):
             nearest = max(1, season - series.horizon_steps - SEASON_MARGIN_STEPS)
             lags = np.union1d(lags, np.arange(nearest, season + SEASON_MARGIN_STEPS + 1))
@@ -39,6 +40,7 @@ def fit_regression(series: Series, origins: Indices) -> Predict:
 def _least_absolute_error(features: Floats, targets: Floats) -> Floats:
     """Return coefficients of shape (k,) for features of shape (n, k) and targets of shape (n,)."""
     residuals = targets
+    # Examples are weighted by 1 / residual, so without a floor a perfect fit would get an infinite weight.
     residual_min = 0.1 * np.abs(targets).mean() or 1.0
     for _ in range(REWEIGHTINGS):
         weighted = features.T / np.maximum(np.abs(residuals), residual_min)

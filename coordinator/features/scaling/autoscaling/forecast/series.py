@@ -54,4 +54,6 @@ def fill_gaps(values: Floats) -> Floats:
     known = np.isfinite(values)
     if known.all():
         return values
-    return values[np.maximum.accumulate(np.where(known, np.arange(len(values)), known.argmax()))]
+    # A gap gets the first known index, which the running maximum then raises to the latest known one.
+    indices = np.where(known, np.arange(len(values)), known.argmax())
+    return values[np.maximum.accumulate(indices)]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from coordinator.features.scaling.autoscaling.autoscaler import FORECAST_HORIZON_S
+from coordinator.features.scaling.autoscaling.deciding.inputs import FORECAST_HORIZON_S
 from coordinator.features.scaling.autoscaling.forecast import Forecaster
 from coordinator.features.scaling.autoscaling.prediction import HISTORY_S, STEP_S
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
@@ -15,13 +15,17 @@ def simulate_forecasts(trace: Trace, settings: PoolScalingSettings) -> list[floa
     """Return a forecast for each step of the trace, made from earlier steps only. Shadow forecasts are None."""
     if settings.forecast == "off":
         return []
-    group = max(1, round(STEP_S / trace.step_s))
-    step_s = group * trace.step_s
-    values = np.array(trace.values[: len(trace.values) // group * group]).reshape(-1, group).mean(axis=1)
-    forecaster = Forecaster(step_s, FORECAST_HORIZON_S, lstm=settings.forecast == "lstm")
-    forecasts: list[float | None] = [None] * group
-    for last in range(len(values)):
-        history = values[max(0, last - int(HISTORY_S / step_s)) : last + 1]
-        forecast = forecaster.predict(history, trace.start_s + last * step_s)
-        forecasts += [forecast.value if forecast and not forecast.shadow else None] * group
+    # A leader learns from one mean per minute, so the steps of a finer trace are averaged in groups.
+    group_size = max(1, round(STEP_S / trace.step_s))
+    group_s = group_size * trace.step_s
+    groups = len(trace.values) // group_size
+    means = np.array(trace.values[: groups * group_size]).reshape(-1, group_size).mean(axis=1)
+
+    forecaster = Forecaster(group_s, FORECAST_HORIZON_S, lstm=settings.forecast == "lstm")
+    forecasts: list[float | None] = [None] * group_size  # A group's mean is known only after it.
+    for last in range(groups):
+        first = max(0, last - int(HISTORY_S / group_s))
+        forecast = forecaster.predict(means[first : last + 1], trace.start_s + last * group_s)
+        trusted = forecast.value if forecast and not forecast.shadow else None
+        forecasts += [trusted] * group_size
     return forecasts[: len(trace.values)]

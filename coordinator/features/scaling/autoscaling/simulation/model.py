@@ -8,23 +8,19 @@ the policy gets no metrics. Random queueing within a step and the time to drain 
 from __future__ import annotations
 
 import math
-from array import array
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
 
 from coordinator.features.monitoring.expression import parse
-from coordinator.features.scaling.autoscaling.autoscaler import ScalingInputs
-from coordinator.features.scaling.autoscaling.limits import Fleet
+from coordinator.features.scaling.autoscaling.deciding.inputs import Fleet, ScalingInputs
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingRule
 from coordinator.features.scaling.autoscaling.simulation.policies import ScalingPolicy
+from coordinator.features.scaling.autoscaling.simulation.score import PolicyScore, Scorecard
 from coordinator.features.scaling.autoscaling.simulation.trace import Trace
 from coordinator.features.tasks.model import CLASSES, DEFAULT_PRIORITY
 
 STEP_S = 5.0
-BAND_PERCENT = (60, 80)
-POINTS_MAX = 4_000
 _EPOCH_MS = 1_700_000_000_000
 """Virtual Unix time at the start. A trace's own times may start at 0, which cooldowns read as "never"."""
 
@@ -41,31 +37,46 @@ class Workload:
     sla_s: float = CLASSES[DEFAULT_PRIORITY].sla_s
 
 
-class Point(NamedTuple):
-    """One point of the chart."""
+class _Pool:
+    """The simulated instances and their queue."""
 
-    time_s: float
-    instances: int
-    utilization_percent: float
-    backlog: float
-    """The most tasks that waited since the previous point."""
+    def __init__(self, workload: Workload, size: int) -> None:
+        self._workload = workload
+        self.size = size
+        self.busy_slots = 0.0
+        self.backlog = 0.0
+        """In tasks."""
+        self._starting_until_s: deque[float] = deque()
 
+    @property
+    def ready(self) -> int:
+        return self.size - len(self._starting_until_s)
 
-@dataclass(frozen=True, slots=True)
-class PolicyScore:
-    """How one policy performed."""
+    @property
+    def slots(self) -> int:
+        return self.ready * self._workload.slots
 
-    instance_hours: float
-    in_band_share: float
-    """Share of the time with utilization within BAND_PERCENT."""
-    overloaded_share: float
-    """Share of the time with a backlog."""
-    sla_share: float
-    """Share of the tasks that start within the SLA, in order of arrival."""
-    backlog_max: float
-    instances_max: int
-    changes: int
-    points: Sequence[Point]
+    @property
+    def utilization_percent(self) -> float:
+        return 100 * self.busy_slots / self.slots if self.slots else 0.0
+
+    def serve(self, load: float, start_s: float, step_s: float) -> None:
+        """Work on the load and the backlog for one step."""
+        while self._starting_until_s and self._starting_until_s[0] <= start_s:
+            self._starting_until_s.popleft()
+        offered_slots = load + self.backlog * self._workload.service_s / step_s
+        self.busy_slots = min(offered_slots, self.slots)
+        self.backlog = (offered_slots - self.busy_slots) * step_s / self._workload.service_s
+
+    def resize(self, size: int, now_s: float) -> None:
+        """Start or stop instances. Those that are not ready yet are stopped first."""
+        if size > self.size:
+            self._starting_until_s += [now_s + self._workload.startup_s] * (size - self.size)
+        else:
+            cancelled = min(len(self._starting_until_s), self.size - size)
+            for _ in range(cancelled):
+                self._starting_until_s.pop()
+        self.size = size
 
 
 def simulate_policy(
@@ -82,70 +93,41 @@ def simulate_policy(
     """
     step_s = min(STEP_S, trace.step_s)
     steps = round(trace.duration_s / step_s)
-    stride = math.ceil(steps / POINTS_MAX)
     load = next(value for value in trace.values if not math.isnan(value))
     needed = math.ceil(load / workload.slots / (settings.target_percent / 100))
-    size = largest = max(1, settings.instances_min, min(settings.instances_max, needed))
-    starting: deque[float] = deque()  # When each new instance becomes ready.
-    backlog = backlog_peak = 0.0  # In tasks.
-    paid = in_band = overloaded = changes = 0
-    points: list[Point] = []
-    arrived, started = array("d", [0]), array("d", [0])  # Tasks until the start of each step.
+    first_size = max(1, settings.instances_min, min(settings.instances_max, needed))
+    pool = _Pool(workload, first_size)
+    scorecard = Scorecard(steps=steps, step_s=step_s, first_size=first_size)
+
     for step in range(steps):
-        now_s = step * step_s
-        while starting and starting[0] <= now_s:
-            starting.popleft()
-        index = int(now_s / trace.step_s)
-        if has_data := not math.isnan(trace.values[index]):
+        start_s = step * step_s
+        index = int(start_s / trace.step_s)
+        has_data = not math.isnan(trace.values[index])
+        if has_data:
             load = trace.values[index]
-        ready = size - len(starting)
-        slots = ready * workload.slots
-        offered = load + backlog * workload.service_s / step_s
-        busy = min(offered, slots)
-        backlog = (offered - busy) * step_s / workload.service_s
-        utilization = 100 * busy / slots if slots else 0.0
+        pool.serve(load, start_s, step_s)
+        scorecard.add_step(
+            step,
+            size=pool.size,
+            utilization_percent=pool.utilization_percent,
+            arrivals=load * step_s / workload.service_s,
+            backlog=pool.backlog,
+        )
 
-        arrived.append(arrived[-1] + load * step_s / workload.service_s)
-        started.append(arrived[-1] - backlog)
-        paid += size
-        in_band += BAND_PERCENT[0] <= utilization <= BAND_PERCENT[1]
-        overloaded += backlog > 0
-        backlog_peak = max(backlog_peak, backlog)
-        if step % stride == 0 or step == steps - 1:
-            points.append(Point(now_s, size, utilization, backlog_peak))
-            backlog_peak = 0.0
-
-        now_s += step_s  # A policy learns about a step only after it.
-        metrics = _metrics(workload, ready, load, busy, backlog) if has_data else {}
-        fleet = Fleet(ready, slots_each=workload.slots, startup_s=workload.startup_s)
-        forecast = forecasts[index] if forecasts else None
-        wanted = policy.size(size, ScalingInputs(now_s, _EPOCH_MS + round(now_s * 1_000), metrics, fleet, forecast))
-        if wanted != size:
-            starting.extend([now_s + workload.startup_s] * (wanted - size))
-            for _ in range(min(len(starting), size - wanted)):
-                starting.pop()
-            size, largest, changes = wanted, max(largest, wanted), changes + 1
-    backlog_max = max(point.backlog for point in points)
-    shares = in_band / steps, overloaded / steps, _sla_share(arrived, started, workload.sla_s / step_s)
-    return PolicyScore(paid * step_s / 3_600, *shares, backlog_max, largest, changes, points)
-
-
-def _sla_share(arrived: Sequence[float], started: Sequence[float], sla_steps: float) -> float:
-    """Return the share of tasks that start in time, from cumulative counts. Those that never start are late."""
-    whole, fraction = int(sla_steps), sla_steps % 1
-    last, late = len(arrived) - 1, 0.0
-
-    def excess(step: int) -> float:
-        """Return how many of the tasks that arrived until a step still wait one SLA later."""
-        low, high = started[min(last, step + whole)], started[min(last, step + whole + 1)]
-        return arrived[step] - low - fraction * (high - low)
-
-    for step in range(last):
-        if arrived[step] > started[step] or arrived[step + 1] > started[step + 1]:
-            low, high = sorted((excess(step), excess(step + 1)))
-            if high > 0:
-                late += (arrived[step + 1] - arrived[step]) * (1 if low >= 0 else high / (high - low))
-    return 1 - late / arrived[last] if arrived[last] else 1.0
+        end_s = start_s + step_s  # A policy learns about a step only after it.
+        metrics = _metrics(workload, ready=pool.ready, load=load, busy=pool.busy_slots, backlog=pool.backlog)
+        seen = ScalingInputs(
+            now_s=end_s,
+            wall_ms=_EPOCH_MS + round(end_s * 1_000),
+            metrics=metrics if has_data else {},
+            fleet=Fleet(pool.ready, slots_each=workload.slots, startup_s=workload.startup_s),
+            forecast=forecasts[index] if forecasts else None,
+        )
+        wanted = policy.size(pool.size, seen)
+        if wanted != pool.size:
+            pool.resize(wanted, end_s)
+            scorecard.add_change(wanted)
+    return scorecard.score(workload.sla_s)
 
 
 def missing_metrics(rule: ScalingRule) -> list[str]:
@@ -154,7 +136,7 @@ def missing_metrics(rule: ScalingRule) -> list[str]:
     return [name for name in parse(rule.when, "pool").metrics if name not in modelled]
 
 
-def _metrics(workload: Workload, ready: int, load: float, busy: float, backlog: float) -> dict[str, float]:
+def _metrics(workload: Workload, *, ready: int, load: float, busy: float, backlog: float) -> dict[str, float]:
     slots = ready * workload.slots
     metrics = {
         "slots": slots,

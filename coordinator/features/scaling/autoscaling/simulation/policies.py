@@ -9,10 +9,11 @@ from itertools import takewhile
 from typing import Protocol
 
 from coordinator.features.monitoring.expression import WINDOW_S_MAX
-from coordinator.features.scaling.autoscaling.autoscaler import Autoscaler, ScalingInputs
+from coordinator.features.scaling.autoscaling.deciding.autoscaler import Autoscaler
+from coordinator.features.scaling.autoscaling.deciding.inputs import ScalingInputs
+from coordinator.features.scaling.autoscaling.measuring.windows import MeanWindow, PeakWindow
 from coordinator.features.scaling.autoscaling.model import PoolScale
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
-from coordinator.features.scaling.autoscaling.windows import MeanWindow, PeakWindow
 
 POLICIES = ("tracking", "rules", "hpa")
 
@@ -77,11 +78,13 @@ class HpaPolicy:
         self._due_s = seen.now_s + self.PERIOD_S
         settings = self._settings
         needed = busy / seen.fleet.slots_each / (settings.target_percent / 100)
+        is_within_tolerance = abs(needed / current - 1) <= self.TOLERANCE
         # Starting instances count as idle, and must not turn an increase into a decrease.
-        is_held = abs(needed / current - 1) <= self.TOLERANCE or seen.fleet.ready < needed < current
-        wanted = current if is_held else math.ceil(needed)
+        is_awaiting_instances = seen.fleet.ready < needed < current
+        wanted = current if is_within_tolerance or is_awaiting_instances else math.ceil(needed)
         highest = int(self._recommendations.add(seen.now_s, wanted))
-        size = min(wanted, max(2 * current, current + 4)) if wanted > current else min(current, highest)
+        size_max = max(2 * current, current + 4)
+        size = min(wanted, size_max) if wanted > current else min(current, highest)
         return max(1, settings.instances_min, min(settings.instances_max, size))
 
 

@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
-import csv
 import itertools
-import json
 import math
 import statistics
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.options import DAY_S
+from coordinator.features.scaling.autoscaling.simulation.trace_file import read_trace_file
 
 DURATION_S_MAX = 366 * DAY_S
 REQUEST_STEP_S = 5.0
-_TIME_FIELDS = ("timestamp", "time")
 _MILLISECONDS_MIN = 1e11
 """As seconds, this would be the year 5138; as milliseconds, it is 1973."""
 
@@ -65,7 +63,7 @@ def read_trace(
     Raises:
         InvalidRequest: The file is unreadable or malformed. The message names the line.
     """
-    header, rows = _read_rows(path)
+    header, rows = read_trace_file(path)
     index = None if is_request_log else _find_column(path, header, column)
     times: list[float] = []
     values: list[float] = []
@@ -86,60 +84,20 @@ def read_trace(
     intervals = [later - earlier for earlier, later in itertools.pairwise(times)]
     step_s = statistics.median_low(intervals)
     if index is None:
-        if not is_request_log and len(header) > 1 and step_s >= 1 and intervals.count(step_s) > 0.9 * len(intervals):
+        # Requests do not arrive like clockwork, so such a file is a series whose column was not named.
+        is_evenly_spaced = step_s >= 1 and intervals.count(step_s) > 0.9 * len(intervals)
+        if is_evenly_spaced and len(header) > 1 and not is_request_log:
             raise InvalidRequest(f"{path}:1: choose one of {', '.join(header[1:])} with --column, or use --requests")
         return _from_requests(times, service_s)
     if all(map(math.isnan, values)):
-        raise InvalidRequest(f"{path}:{rows[0][0]}: column {header[index]!r} has no values")
-    step_s = max(1.0, step_s)
-    series = [math.nan] * (round((times[-1] - times[0]) / step_s) + 1)
-    for time_s, value in zip(times, values, strict=True):
-        series[round((time_s - times[0]) / step_s)] = value
-    return Trace(times[0], step_s, series, f"{len(times):,} samples of {header[index]!r}")
-
-
-def _read_rows(path: Path) -> tuple[list[str], list[tuple[int, list[str]]]]:
-    """Return the column names, and the data rows with their line numbers. Unnamed columns are numbered from 1."""
-    try:
-        with path.open(encoding="utf-8-sig", errors="replace", newline="") as file:
-            is_json = file.read(1_024).lstrip().startswith("{")
-            file.seek(0)
-            if is_json:
-                return _read_json_lines(path, file)
-            reader = csv.reader(file, strict=True)
-            rows = [(reader.line_num, [cell.strip() for cell in row]) for row in reader if row]
-    except OSError as error:
-        raise InvalidRequest(f"cannot read {path}: {error.strerror}") from None
-    except csv.Error as error:
-        raise InvalidRequest(f"{path}:{reader.line_num}: invalid CSV: {error}") from None
-    header = rows.pop(0)[1] if rows and not rows[0][1][0][:1].isdigit() else []
-    if len(rows) < 2:
-        raise InvalidRequest(f"{path}:{reader.line_num + 1}: a trace needs at least two rows of data")
-    return header or [str(number + 1) for number in range(len(rows[0][1]))], rows
-
-
-def _read_json_lines(path: Path, lines: Iterable[str]) -> tuple[list[str], list[tuple[int, list[str]]]]:
-    """Return the same as `_read_rows`. The fields of the first object are the columns."""
-    header: list[str] = []
-    rows = []
-    for number, line in enumerate(lines, 1):
-        if not line.strip():
-            continue
-        try:
-            record = json.loads(line)
-        except (ValueError, RecursionError):
-            record = None
-        if not record or not isinstance(record, dict):
-            raise InvalidRequest(f"{path}:{number}: invalid JSON Lines; write one object with a time on each line")
-        header = header or sorted(record, key=lambda name: name.lower() not in _TIME_FIELDS)
-        rows.append((number, ["" if record.get(name) is None else str(record[name]) for name in header]))
-    if len(rows) < 2:
-        raise InvalidRequest(f"{path}:{rows[0][0] + 1}: a trace needs at least two rows of data")
-    return header, rows
+        raise InvalidRequest(f"{path}:{rows[0].line}: column {header[index]!r} has no values")
+    return _from_samples(times, values, step_s=max(1.0, step_s), column=header[index])
 
 
 def _find_column(path: Path, header: list[str], column: str) -> int | None:
-    names, wanted = [name.lower() for name in header], column.lower() or "value"
+    """Return the index of the column with the load, or None if the file has none."""
+    names = [name.lower() for name in header]
+    wanted = column.lower() or "value"
     if wanted in names[1:]:
         return names.index(wanted, 1)
     if column:
@@ -169,14 +127,31 @@ def _parse_load(text: str) -> float:
     return value
 
 
+def _from_samples(times: Sequence[float], values: Sequence[float], *, step_s: float, column: str) -> Trace:
+    """Put each sample at its nearest step. Steps without one are gaps."""
+    start_s = times[0]
+    steps = round((times[-1] - start_s) / step_s) + 1
+    series = [math.nan] * steps
+    for time_s, value in zip(times, values, strict=True):
+        series[round((time_s - start_s) / step_s)] = value
+    return Trace(start_s, step_s, series, source=f"{len(times):,} samples of {column!r}")
+
+
 def _from_requests(times: Sequence[float], service_s: float) -> Trace:
     """Return the mean number of requests in service during each step."""
     start_s = min(times)
-    changes = [0.0] * (int((max(times) - start_s + service_s) / REQUEST_STEP_S) + 2)
+    duration_s = max(times) - start_s + service_s
+    changes = [0.0] * (int(duration_s / REQUEST_STEP_S) + 2)
+
+    def change_load(at_s: float, amount: int) -> None:
+        # A change within a step counts for the rest of that step, and in full from the next one.
+        step, fraction = divmod(at_s / REQUEST_STEP_S, 1)
+        changes[int(step)] += amount * (1 - fraction)
+        changes[int(step) + 1] += amount * fraction
+
     for time_s in times:
-        for offset_s, sign in ((0.0, 1), (service_s, -1)):
-            step, fraction = divmod((time_s - start_s + offset_s) / REQUEST_STEP_S, 1)
-            changes[int(step)] += sign * (1 - fraction)
-            changes[int(step) + 1] += sign * fraction
+        arrival_s = time_s - start_s
+        change_load(arrival_s, 1)
+        change_load(arrival_s + service_s, -1)
     values = [max(0.0, round(value, 6)) for value in itertools.accumulate(changes[:-1])]
-    return Trace(start_s, REQUEST_STEP_S, values, f"{len(times):,} requests of {service_s:g} s each")
+    return Trace(start_s, REQUEST_STEP_S, values, source=f"{len(times):,} requests of {service_s:g} s each")

@@ -5,7 +5,7 @@ from unittest.mock import ANY
 
 import pytest
 
-from coordinator.features.scaling.autoscaling.limits import Fleet
+from coordinator.features.scaling.autoscaling.deciding.inputs import Fleet
 from coordinator.features.scaling.autoscaling.settings import ScalingRule
 from tests.support.drivers.scaled_pool import START_MS, ScaledPool
 

@@ -5,10 +5,11 @@ import random
 
 import pytest
 
-from coordinator.features.scaling.autoscaling.headroom import DEVIATIONS, BurstMeter
+from coordinator.features.scaling.autoscaling.measuring.headroom import DEVIATIONS, BurstMeter
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
-from coordinator.features.scaling.autoscaling.simulation.model import PolicyScore, Workload, simulate_policy
+from coordinator.features.scaling.autoscaling.simulation.model import Workload, simulate_policy
 from coordinator.features.scaling.autoscaling.simulation.policies import make_policy
+from coordinator.features.scaling.autoscaling.simulation.score import PolicyScore
 from coordinator.features.scaling.autoscaling.simulation.trace import Trace
 
 SETTINGS = PoolScalingSettings()
@@ -24,7 +25,9 @@ def simulate(values: list[float], workload: Workload, policy: str = "tracking") 
 def test_poisson_load_gets_the_square_root(mean: int) -> None:
     """A hundred times the load needs ten times the spare slots."""
     rng, meter = random.Random(1), BurstMeter(900, 0)
-    spares = [meter.add(now_s, rng.gauss(mean, math.sqrt(mean)), mean, 30, 0).spare for now_s in range(2_000)]
+    spares = [
+        meter.add(now_s, rng.gauss(mean, math.sqrt(mean)), mean, lead_s=30, sla_s=0).spare for now_s in range(2_000)
+    ]
     assert spares[-1] == pytest.approx(DEVIATIONS * math.sqrt(mean), rel=0.1)
 
 
@@ -49,7 +52,7 @@ def test_a_slow_start_needs_more_headroom() -> None:
 
     def spare(lead_s: float) -> float:
         meter, loads = BurstMeter(900, 0), [100 + 50 * math.sin(now_s / 100) for now_s in range(2_000)]
-        return [meter.add(now_s, load, load, lead_s, 2).spare for now_s, load in enumerate(loads)][-1]
+        return [meter.add(now_s, load, load, lead_s=lead_s, sla_s=2).spare for now_s, load in enumerate(loads)][-1]
 
     assert spare(300) > 10 * spare(10)
 

@@ -57,7 +57,9 @@ def test_a_remediation_obeys_the_limits(driver: MachineDriver) -> None:
 
     def plan(after_s: int = 0, pool: str = "gpt", instances_max: int = 3) -> tuple[int, str]:
         settings = PoolScalingSettings(pool, instances_max=instances_max)
-        decision = plan_scale_out(settings, driver.state, driver.time_ms + after_s * 1_000, "CPU", {}, "cpu_percent")
+        decision = plan_scale_out(
+            settings, driver.state, driver.time_ms + after_s * 1_000, reason="CPU", metrics={}, symptom="cpu_percent"
+        )
         return decision.after, decision.limit
 
     assert plan() == (1, "")

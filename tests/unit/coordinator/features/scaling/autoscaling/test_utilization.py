@@ -4,9 +4,9 @@ import random
 
 import pytest
 
-from coordinator.features.scaling.autoscaling.limits import Fleet
+from coordinator.features.scaling.autoscaling.deciding.inputs import Fleet
+from coordinator.features.scaling.autoscaling.measuring.obstacles import Surroundings
 from coordinator.features.scaling.autoscaling.model import Decision, Limit
-from coordinator.features.scaling.autoscaling.obstacles import Surroundings
 from tests.support.drivers.scaled_pool import ScaledPool
 
 TURN_S = 15

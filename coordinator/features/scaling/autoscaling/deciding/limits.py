@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import NamedTuple
 
+from coordinator.features.scaling.autoscaling.deciding.inputs import Fleet
 from coordinator.features.scaling.autoscaling.model import Cause, Limit, PoolScale
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 
@@ -11,20 +13,9 @@ ADDED_PER_MINUTE_MAX = 10
 """The most instances added per minute. Under target tracking, a pool with more ready instances may double instead."""
 PROVEN_GROWTH = 3
 """Under target tracking, a pool whose last increase raised its throughput may add this multiple of its size."""
-
-
-class Fleet(NamedTuple):
-    """The instances that a pool really has."""
-
-    ready: int
-    unmanaged: int = 0
-    """Ready instances that were started by hand."""
-    is_failing: bool = False
-    """Whether the pool is short of instances because new ones fail to start."""
-    slots_each: float = 0.0
-    """Mean slots per instance; 0 if unknown."""
-    startup_s: float = 0.0
-    """The measured time until a new instance is ready; 0 if unknown."""
+REPLACE_BACKOFF_S = 60
+REPLACE_MEMORY_S = 3_600
+"""The wait between emergency replacements doubles with each one in this period."""
 
 
 class Bound(NamedTuple):
@@ -41,22 +32,27 @@ def minimum_size(settings: PoolScalingSettings, fleet: Fleet) -> int:
 
 def scale_out_at_ms(settings: PoolScalingSettings, scale: PoolScale) -> int:
     """Return when the scale-out cooldown ends, or 0 if none was started."""
-    return scale.scaled_out_ms and scale.scaled_out_ms + round(settings.scale_out_cooldown_s * 1_000)
+    if not scale.scaled_out_ms:
+        return 0
+    return scale.scaled_out_ms + round(settings.scale_out_cooldown_s * 1_000)
 
 
 def scale_in_at_ms(settings: PoolScalingSettings, scale: PoolScale) -> int:
     """Return when the scale-in cooldown ends, or 0 if none was started."""
     changed_ms = max(scale.scaled_out_ms, scale.scaled_in_ms)
-    return changed_ms and changed_ms + round(settings.scale_in_cooldown_s * 1_000)
+    if not changed_ms:
+        return 0
+    return changed_ms + round(settings.scale_in_cooldown_s * 1_000)
 
 
 def limit_scale_out(
     settings: PoolScalingSettings,
     scale: PoolScale,
     fleet: Fleet,
+    *,
     now_ms: int,
     wanted: int,
-    *ceilings: Bound,
+    ceilings: Iterable[Bound],
     is_proven: bool = False,
 ) -> Bound:
     """Return the largest allowed size from `scale.desired` up to `wanted`."""
@@ -68,16 +64,24 @@ def limit_scale_out(
         bounds.append(Bound(size, Limit.FAILED_STARTS))
     if now_ms < scale_out_at_ms(settings, scale):
         bounds.append(Bound(size, Limit.SCALE_OUT_COOLDOWN))
-    recent = scale.decisions_since(now_ms - 60_000)
-    base = size - sum(max(0, each.after - each.before) for each in recent if each.rule != Cause.LIMITS)
-    factor = (PROVEN_GROWTH if is_proven else 1) if settings.policy == "tracking" else 0
-    growth = max(ADDED_PER_MINUTE_MAX, factor * fleet.ready)
-    bounds += [Bound(base + growth, Limit.RATE), Bound(fleet.ready + growth, Limit.STARTING), *ceilings]
-    return min((Bound(max(size, bound.size), bound.limit) for bound in bounds), key=lambda bound: bound.size)
+
+    added_max = ADDED_PER_MINUTE_MAX
+    if settings.is_tracking:
+        factor = PROVEN_GROWTH if is_proven else 1
+        added_max = max(added_max, factor * fleet.ready)
+    last_minute = scale.decisions_since(now_ms - 60_000)
+    added = sum(max(0, each.after - each.before) for each in last_minute if each.rule != Cause.LIMITS)
+    bounds.append(Bound(size - added + added_max, Limit.RATE))
+    bounds.append(Bound(fleet.ready + added_max, Limit.STARTING))
+    bounds += ceilings
+
+    # A ceiling never shrinks the pool. Of equal ones, the first is reported.
+    bounds = [Bound(max(size, bound.size), bound.limit) for bound in bounds]
+    return min(bounds, key=lambda bound: bound.size)
 
 
 def limit_scale_in(
-    settings: PoolScalingSettings, scale: PoolScale, fleet: Fleet, now_ms: int, wanted: int, *floors: Bound
+    settings: PoolScalingSettings, scale: PoolScale, fleet: Fleet, *, now_ms: int, wanted: int, floors: Iterable[Bound]
 ) -> Bound:
     """Return the smallest allowed size from `scale.desired` down to `wanted`."""
     size = scale.desired
@@ -87,4 +91,20 @@ def limit_scale_in(
     bounds += floors
     if now_ms < scale_in_at_ms(settings, scale):
         bounds.append(Bound(size, Limit.SCALE_IN_COOLDOWN))
-    return max((Bound(min(size, bound.size), bound.limit) for bound in bounds), key=lambda bound: bound.size)
+
+    # A floor never grows the pool. Of equal ones, the first is reported.
+    bounds = [Bound(min(size, bound.size), bound.limit) for bound in bounds]
+    return max(bounds, key=lambda bound: bound.size)
+
+
+def limit_replacement(scale: PoolScale, now_ms: int) -> str:
+    """Return what prevents an emergency replacement, if anything. The first one never waits."""
+    if scale.paused:
+        return Limit.PAUSED
+    recent = scale.decisions_since(now_ms - REPLACE_MEMORY_S * 1_000)
+    replacements = [each for each in recent if each.replaces_all]
+    if replacements:
+        backoff_ms = REPLACE_BACKOFF_S * 1_000 * 2 ** (len(replacements) - 1)
+        if now_ms < replacements[-1].at_ms + backoff_ms:
+            return Limit.BACKOFF
+    return ""

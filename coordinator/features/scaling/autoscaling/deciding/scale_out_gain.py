@@ -17,7 +17,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from coordinator.features.scaling.autoscaling.limits import Bound
+from coordinator.features.scaling.autoscaling.deciding.limits import Bound
 from coordinator.features.scaling.autoscaling.model import Limit
 
 GROWTH_MIN = 1.2
@@ -25,6 +25,7 @@ GROWTH_MIN = 1.2
 TRACKING_GROWTH_MIN = 1.5
 """The same for target tracking. Holding it makes tasks wait, so that needs more evidence."""
 EFFICIENCY_MIN = 0.5
+"""The share of a pool's relative growth by which its throughput must rise."""
 RELEASE_GROWTH = 2.0
 """A failed trial is evaluated every second and could pass by chance, so it must show the gain for this much growth."""
 PROBE_AFTER_WINDOWS = (2, 15)
@@ -33,6 +34,10 @@ PROBE_GROWTH = 4 / 3
 LONG_TASK_MS = 20_000
 WORK_METRICS = ("busy_slots", "throttled_slots", "service_time", "tasks_completed")
 """The metrics that a decision records, so that its effect can be evaluated later."""
+
+
+Sides = Sequence[tuple[float, float] | None]
+"""The larger and the smaller operand of each true comparison in a rule's condition. See `Expression.sides`."""
 
 
 class PoolSample(NamedTuple):
@@ -44,16 +49,19 @@ class PoolSample(NamedTuple):
     service_ms: float
     """0 if no attempt has ended recently."""
     completed_per_min: float
-    sides: Sequence[tuple[float, float] | None] = ()
-    """See `Expression.sides`."""
+    sides: Sides = ()
 
     @classmethod
-    def from_metrics(
-        cls, size: float, metrics: Mapping[str, float], sides: Sequence[tuple[float, float] | None] = ()
-    ) -> PoolSample:
+    def from_metrics(cls, size: float, metrics: Mapping[str, float], sides: Sides = ()) -> PoolSample:
         """Read a pool's metrics, or the inputs of a recorded decision."""
         busy = max(0.0, metrics.get("busy_slots", 0) - metrics.get("throttled_slots", 0))
-        return cls(size, busy, metrics.get("service_time", 0), metrics.get("tasks_completed", 0), sides)
+        return cls(
+            size=size,
+            busy=busy,
+            service_ms=metrics.get("service_time", 0),
+            completed_per_min=metrics.get("tasks_completed", 0),
+            sides=sides,
+        )
 
 
 def work_ratio(before: PoolSample, after: PoolSample) -> float:
@@ -81,15 +89,24 @@ def _gain_needed(growth: float) -> float:
 
 def _has_eased(before: PoolSample, after: PoolSample, growth: float) -> bool:
     for old, new in zip(before.sides, after.sides, strict=True):
-        if old and new:
-            (high, low), (new_high, new_low) = old, new
-            # A value of the form fixed + shared / instances gets below a threshold exactly if this product falls.
-            if (new_high - new_low) * growth < high - low:
-                return True
-            fall, rise = high / new_high if new_high > 0 else 1, new_low / low if low > 0 else 1
-            if fall * rise >= _gain_needed(growth):
-                return True
+        if old is None or new is None:
+            continue
+        old_high, old_low = old
+        new_high, new_low = new
+        # A value of the form fixed + shared / instances gets below a threshold exactly if this product falls.
+        if (new_high - new_low) * growth < old_high - old_low:
+            return True
+        # Either side can close the gap, as in "active_users > 40 * healthy_instances".
+        fall = old_high / new_high if new_high > 0 else 1
+        rise = new_low / old_low if old_low > 0 else 1
+        if fall * rise >= _gain_needed(growth):
+            return True
     return False
+
+
+class _NextBaseline(NamedTuple):
+    start: PoolSample
+    probes: int = 0
 
 
 class Trial:
@@ -101,10 +118,10 @@ class Trial:
         self._is_tracking = is_tracking
         self._size_max = size_max
         """The largest size reached. It survives a scale-in, which must not start the same trial again."""
-        self._held_since_s = math.inf
+        self._held_since_s: float | None = None
         self._has_failed = size_max > 0
         self._probes = 0
-        self._next: tuple[PoolSample, int] | None = None
+        self._next: _NextBaseline | None = None
         """The baseline and probe count to adopt if the increase that `limit` has just allowed takes place."""
         self.is_proven = False
         """Whether the latest call of `limit` found that more instances raise the throughput."""
@@ -112,7 +129,7 @@ class Trial:
     @property
     def is_in_doubt(self) -> bool:
         """Whether the rule is held or probing."""
-        return self._probes > 0 or self._held_since_s < math.inf
+        return self._probes > 0 or self._held_since_s is not None
 
     def limit(self, now_s: float, now: PoolSample, desired: int, *, is_behind: bool, steady_s: float) -> Bound | None:
         """Return the ceiling for the rule's next increase, if any.
@@ -121,30 +138,43 @@ class Trial:
             is_behind: Tasks wait, or arrive faster than they end.
             steady_s: The time since an instance last became ready.
         """
-        start, self._next, self.is_proven = self._start, None, False
+        self._next = None
+        self.is_proven = False
         self._size_max = max(self._size_max, now.size)
-        growth = (now.size if self._is_tracking else self._size_max) / start.size
+        size = now.size if self._is_tracking else self._size_max
+        growth = size / self._start.size
         is_settled = steady_s >= self._window_s + now.service_ms / 1_000
-        if self._is_tracking and not self._probes and self._is_new_workload(now, growth, is_behind):
-            self._next, self.is_proven = (now, 0), 0 < now.service_ms <= GROWTH_MIN * start.service_ms
-        elif growth >= (TRACKING_GROWTH_MIN if self._is_tracking and not self._probes else GROWTH_MIN):
-            growth = max(growth, RELEASE_GROWTH) if self._has_failed else growth
-            # The measured service time lags, so a step as small as a probe looks too good until it has settled.
-            if not has_helped(start, now, growth) or (self._probes and not is_settled):
-                return self._hold(now_s, now, desired, is_behind, is_settled)
-            best = now if work_ratio(start, now) >= 1 else start._replace(size=now.size, sides=now.sides)
-            self._next, self.is_proven = (best, 0), True
-        elif self._probes and not is_settled:
+        # The measured service time lags, so a step as small as a probe looks too good until it has settled.
+        is_probe_settling = self._probes > 0 and not is_settled
+        is_tracking_freely = self._is_tracking and self._probes == 0
+        growth_min = TRACKING_GROWTH_MIN if is_tracking_freely else GROWTH_MIN
+
+        if is_tracking_freely and self._is_new_workload(now, growth, is_behind):
+            self._next = _NextBaseline(now)
+            # Tasks that have hardly slowed down do not compete for anything.
+            self.is_proven = 0 < now.service_ms <= GROWTH_MIN * self._start.service_ms
+        elif growth >= growth_min:
+            if self._has_failed:
+                growth = max(growth, RELEASE_GROWTH)
+            if not has_helped(self._start, now, growth) or is_probe_settling:
+                return self._hold(now_s, now, desired, is_behind=is_behind, is_settled=is_settled)
+            self._next = _NextBaseline(self._with_best_throughput(now))
+            self.is_proven = True
+        elif is_probe_settling:
             return Bound(desired, Limit.SETTLING)
-        self._held_since_s = math.inf
+        self._held_since_s = None
         return None
 
     def on_increase(self) -> None:
         """Note that the pool grows, after `limit` allowed it."""
-        if self._next:
-            self._start, self._probes = self._next
-            self._size_max, self._held_since_s, self._next = 0, math.inf, None
-            self._has_failed = False
+        if self._next is None:
+            return  # The pool has not grown enough to be evaluated, so the baseline stays.
+        self._start = self._next.start
+        self._probes = self._next.probes
+        self._next = None
+        self._size_max = 0
+        self._held_since_s = None
+        self._has_failed = False
 
     def describe(self, now: PoolSample) -> str:
         """Explain why the rule's last scale-out did not help."""
@@ -166,15 +196,26 @@ class Trial:
         start = self._start
         if not (is_behind and start.service_ms and now.service_ms) or growth < 1:
             return True
-        return self._held_since_s == math.inf and now.service_ms > start.service_ms * max(2.0, growth) ** 2
+        if self._held_since_s is not None:
+            return False
+        contention_slowdown_max = max(2.0, growth) ** 2
+        return now.service_ms > start.service_ms * contention_slowdown_max
 
-    def _hold(self, now_s: float, now: PoolSample, desired: int, is_behind: bool, is_settled: bool) -> Bound:
-        self._held_since_s = min(self._held_since_s, now_s)
+    def _with_best_throughput(self, now: PoolSample) -> PoolSample:
+        """Return the sample, but with the baseline's throughput if that was higher."""
+        if work_ratio(self._start, now) >= 1:
+            return now
+        return self._start._replace(size=now.size, sides=now.sides)
+
+    def _hold(self, now_s: float, now: PoolSample, desired: int, *, is_behind: bool, is_settled: bool) -> Bound:
+        if self._held_since_s is None:
+            self._held_since_s = now_s
         if not is_settled:
             return Bound(desired, Limit.SETTLING)
         self._has_failed = True
-        waits = PROBE_AFTER_WINDOWS[self._probes :]
-        if is_behind and waits and now_s - self._held_since_s >= waits[0] * self._window_s:
-            self._next = now, self._probes + 1
-            return Bound(math.ceil(desired * PROBE_GROWTH), Limit.PROBE)
+        if is_behind and self._probes < len(PROBE_AFTER_WINDOWS):
+            probe_after_s = PROBE_AFTER_WINDOWS[self._probes] * self._window_s
+            if now_s - self._held_since_s >= probe_after_s:
+                self._next = _NextBaseline(now, probes=self._probes + 1)
+                return Bound(math.ceil(desired * PROBE_GROWTH), Limit.PROBE)
         return Bound(desired, Limit.NO_GAIN)

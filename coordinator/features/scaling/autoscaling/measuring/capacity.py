@@ -13,8 +13,8 @@ import math
 from collections.abc import Mapping
 
 from coordinator.common.model.options import DAY_S
+from coordinator.features.scaling.autoscaling.measuring.windows import MeanWindow, MedianWindow, PeakWindow
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
-from coordinator.features.scaling.autoscaling.windows import MeanWindow, MedianWindow, PeakWindow
 
 TASKS_MIN = 5
 """With fewer tasks on each instance, their cost cannot be told from the instance's own."""
@@ -39,8 +39,8 @@ class CapacityMeter:
         self._tasks = MedianWindow(settings.window_s / 2)
         self._used = MedianWindow(settings.window_s / 2)
         self._used_peak = PeakWindow(settings.scale_in_cooldown_s / 2)
-        self._recent_tasks = MeanWindow(settings.window_s / 10)
-        self._recent_used = MeanWindow(settings.window_s / 10)
+        self._recent_tasks = MeanWindow(settings.burst_window_s)
+        self._recent_used = MeanWindow(settings.burst_window_s)
         self._memory = _MemoryMeter(settings.window_s)
 
     def add(self, now_s: float, metrics: Mapping[str, float], ready: int) -> None:

@@ -4,6 +4,14 @@ from __future__ import annotations
 
 from collections import deque
 from statistics import median_low
+from typing import NamedTuple
+
+
+class TimedValue(NamedTuple):
+    """One sample."""
+
+    at_s: float
+    value: float
 
 
 class MeanWindow:
@@ -11,15 +19,15 @@ class MeanWindow:
 
     def __init__(self, length_s: float) -> None:
         self._length_s = length_s
-        self._samples: deque[tuple[float, float]] = deque()
+        self._samples: deque[TimedValue] = deque()
         self._total = 0.0
 
     def add(self, now_s: float, value: float) -> float:
         """Add a sample and return the mean."""
         samples = self._samples
-        while samples and samples[0][0] <= now_s - self._length_s:
-            self._total -= samples.popleft()[1]
-        samples.append((now_s, value))
+        while samples and samples[0].at_s <= now_s - self._length_s:
+            self._total -= samples.popleft().value
+        samples.append(TimedValue(now_s, value))
         self._total += value
         return self._total / len(samples)
 
@@ -29,15 +37,15 @@ class MedianWindow:
 
     def __init__(self, length_s: float) -> None:
         self._length_s = length_s
-        self._samples: deque[tuple[float, float]] = deque()
+        self._samples: deque[TimedValue] = deque()
 
     def add(self, now_s: float, value: float) -> float:
         """Add a sample and return the median."""
         samples = self._samples
-        while samples and samples[0][0] <= now_s - self._length_s:
+        while samples and samples[0].at_s <= now_s - self._length_s:
             samples.popleft()
-        samples.append((now_s, value))
-        return median_low(each for _, each in samples)
+        samples.append(TimedValue(now_s, value))
+        return median_low(sample.value for sample in samples)
 
 
 class PeakWindow:
@@ -45,15 +53,15 @@ class PeakWindow:
 
     def __init__(self, length_s: float) -> None:
         self._length_s = length_s
-        self._samples: deque[tuple[float, float]] = deque()
-        """Invariant: values decrease."""
+        self._samples: deque[TimedValue] = deque()
+        """Invariant: values decrease, because a sample before a higher one can never be the maximum again."""
 
     def add(self, now_s: float, value: float) -> float:
         """Add a sample and return the maximum."""
         samples = self._samples
-        while samples and samples[-1][1] <= value:
+        while samples and samples[-1].value <= value:
             samples.pop()
-        while samples and samples[0][0] <= now_s - self._length_s:
+        while samples and samples[0].at_s <= now_s - self._length_s:
             samples.popleft()
-        samples.append((now_s, value))
-        return samples[0][1]
+        samples.append(TimedValue(now_s, value))
+        return samples[0].value

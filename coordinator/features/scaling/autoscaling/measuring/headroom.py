@@ -14,7 +14,7 @@ import math
 from collections import deque
 from typing import NamedTuple
 
-from coordinator.features.scaling.autoscaling.windows import PeakWindow
+from coordinator.features.scaling.autoscaling.measuring.windows import PeakWindow, TimedValue
 
 DEVIATIONS = 2.1
 SKEW_MAX = 3.0
@@ -41,17 +41,22 @@ class BurstMeter:
     def __init__(self, memory_s: float, now_s: float) -> None:
         self._memory_s = memory_s
         self._sampled_s = now_s
-        self._means: deque[tuple[float, float]] = deque()
+        self._means: deque[TimedValue] = deque()
         self._highest = PeakWindow(memory_s)
-        self._rises = self._falls = self._weight = 0.0
+        # Decaying sums: of the squared errors above the mean, of those below it, and of the number of samples.
+        self._rises = 0.0
+        self._falls = 0.0
+        self._weight = 0.0
 
-    def add(self, now_s: float, demand: float, mean: float, lead_s: float, sla_s: float) -> Headroom:
+    def add(self, now_s: float, demand: float, mean: float, *, lead_s: float, sla_s: float) -> Headroom:
         """Add a sample of the demand and of its moving average."""
-        means = self._means
-        means.append((now_s, mean))
-        while len(means) > 1 and means[1][0] <= now_s - lead_s:
-            means.popleft()
-        error, decay = demand - means[0][1], math.exp((self._sampled_s - now_s) / self._memory_s)
+        self._means.append(TimedValue(now_s, mean))
+        # The instances that are ready now were started for the mean of one lead time ago.
+        while len(self._means) > 1 and self._means[1].at_s <= now_s - lead_s:
+            self._means.popleft()
+        error = demand - self._means[0].value
+
+        decay = math.exp((self._sampled_s - now_s) / self._memory_s)
         self._sampled_s = now_s
         self._rises = self._rises * decay + max(0.0, error) ** 2
         self._falls = self._falls * decay + min(0.0, error) ** 2

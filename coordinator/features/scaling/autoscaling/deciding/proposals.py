@@ -1,0 +1,181 @@
+"""List the sizes that demand, rules and the forecast ask for. The autoscaler limits them and picks one."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from coordinator.features.scaling.autoscaling.deciding.inputs import FORECAST_HORIZON_S, ScalingInputs
+from coordinator.features.scaling.autoscaling.deciding.limits import Bound
+from coordinator.features.scaling.autoscaling.deciding.rules import RuleTimers
+from coordinator.features.scaling.autoscaling.deciding.sizing import Sizer
+from coordinator.features.scaling.autoscaling.measuring.demand import Demand
+from coordinator.features.scaling.autoscaling.model import Cause, Limit, PoolScale
+from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingRule
+
+TOLERANCE = 1.125
+"""Mean demand may differ from the target by this factor: 62% to 79% for a target of 70%."""
+HEADROOM_TOLERANCE = 1.3
+"""The same for the headroom. It is larger, because a variance is a noisier estimate than a mean."""
+BURST_TOLERANCE = 1.25
+PRESCALE_FACTOR = 1.3
+"""A forecast acts when it needs more than this multiple of the current size."""
+CPU_PERCENT_MAX = 70.0
+"""A decrease must not push CPU utilization above this, or the scale_out rule would undo it."""
+_CPU_RULE = "scale_out"
+
+
+class Proposal(NamedTuple):
+    """A size that a rule asks for."""
+
+    wanted: int
+    rule: str
+    reason: str
+    ceilings: Sequence[Bound] = ()
+    """Limits that apply only to this proposal."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Situation:
+    """What is known about a pool in one round."""
+
+    settings: PoolScalingSettings
+    scale: PoolScale
+    seen: ScalingInputs
+    demand: Demand
+    sizer: Sizer
+    rules: RuleTimers
+
+    @property
+    def size(self) -> int:
+        """The desired size before this round."""
+        return self.scale.desired
+
+    @property
+    def slots(self) -> float:
+        """The slots of the whole pool at that size."""
+        return self.size * self.sizer.slots_each
+
+    @property
+    def forecast_size(self) -> int:
+        """The size that the forecast needs; 0 without a forecast."""
+        # A model rarely predicts exactly zero, and a fraction of a task must not keep an idle pool running.
+        return self.sizer.instances_for(round(self.seen.forecast or 0))
+
+    def is_too_small_for(self, slots: float) -> bool:
+        """Return whether so many busy slots would exceed the target utilization."""
+        return self.sizer.instances_for(slots) > self.size
+
+
+def propose_increases(pool: Situation) -> Iterator[Proposal]:
+    """Yield every request for more instances. Of two equal ones, the earlier wins."""
+    if pool.demand.resident_size > pool.size:
+        yield Proposal(pool.demand.resident_size, Cause.RESIDENTS, "resident programs wait for memory")
+
+    if pool.size == 0:
+        if pool.seen.metrics["queue_depth"]:
+            wanted = pool.sizer.instances_for(pool.demand.current) if pool.settings.is_tracking else 1
+            yield Proposal(wanted, Cause.ACTIVATION, "tasks are waiting and the pool is empty")
+    elif pool.settings.is_tracking:
+        yield from _increase_for_demand(pool)
+
+    for rule in pool.rules.firing(pool.seen.now_s):
+        if rule.change > 0:
+            # Instances that are still starting already answer this condition.
+            ceiling = Bound(pool.seen.fleet.ready + rule.change, Limit.STARTING)
+            yield Proposal(pool.size + rule.change, rule.name, _describe_rule(rule), ceilings=[ceiling])
+
+    yield from _increase_for_forecast(pool)
+
+
+def propose_decreases(pool: Situation) -> Iterator[Proposal]:
+    """Yield every request for fewer instances."""
+    demand = pool.demand
+    if demand.observed_s >= pool.settings.observation_s:
+        if pool.settings.is_tracking:
+            burst_slots = pool.sizer.with_headroom(demand.long_peak, demand.headroom)
+            has_surplus = burst_slots * HEADROOM_TOLERANCE <= pool.slots
+            if has_surplus and not pool.is_too_small_for(demand.peak * TOLERANCE):
+                yield _track(pool, Cause.TRACKING, label="peak", slots=demand.peak, burst_slots=burst_slots)
+        elif pool.size == 1 and pool.sizer.instances_for(demand.peak) == 0:
+            yield Proposal(0, Cause.IDLE, "no recent tasks")
+
+    for rule in pool.rules.firing(pool.seen.now_s):
+        if rule.change < 0:
+            # Only the absence of tasks may stop the last instance.
+            yield Proposal(max(1, pool.size + rule.change), rule.name, _describe_rule(rule))
+
+
+def find_floors(pool: Situation, held_rules: Collection[str]) -> Iterator[Bound]:
+    """Yield the sizes below which a decrease would soon be undone. A held rule cannot undo one, so it sets none."""
+    demand = pool.demand
+    needed = pool.sizer.instances_for(max(demand.occupied, demand.peak))
+    yield Bound(needed, Limit.DEMAND)
+    yield Bound(round(demand.resident_size_peak), Limit.RESIDENTS)
+
+    if needed:  # What instances use without any tasks must not keep them running.
+        capacity = pool.sizer.capacity
+        target_share = pool.settings.target_percent / 100
+        yield Bound(math.ceil(capacity.instances_used_peak / target_share), Limit.UTILIZATION)
+        follows_cpu = _CPU_RULE in pool.rules.conditions and not capacity.has_enough_tasks
+        if follows_cpu and _CPU_RULE not in held_rules:
+            total_cpu_percent = pool.seen.fleet.ready * pool.seen.metrics.get("cpu_percent", 0)
+            yield Bound(math.ceil(total_cpu_percent / CPU_PERCENT_MAX), Limit.CPU)
+
+    for name in pool.rules.true_scale_out_rules():
+        if name not in held_rules:
+            yield Bound(pool.size, f"rule {name}")
+
+    yield Bound(math.ceil(pool.forecast_size / PRESCALE_FACTOR), Limit.FORECAST)
+    # The forecast moves past a short peak before that peak arrives, so keep what it has added until then.
+    kept_ms = (FORECAST_HORIZON_S + pool.settings.window_s) * 1_000
+    for earlier in pool.scale.decisions_since(pool.seen.wall_ms - kept_ms):
+        if earlier.rule == Cause.PREDICTIVE and earlier.after > earlier.before:
+            yield Bound(earlier.after, Limit.FORECAST)
+
+
+def _increase_for_demand(pool: Situation) -> Iterator[Proposal]:
+    demand = pool.demand
+    is_above_target = pool.is_too_small_for(demand.current)
+    knows_burst = demand.observed_s >= pool.settings.burst_window_s
+    knows_mean = demand.observed_s >= pool.settings.window_s
+    burst_slots = pool.sizer.with_headroom(demand.stable, demand.headroom)
+    lacks_headroom = burst_slots / HEADROOM_TOLERANCE > pool.slots
+    if pool.sizer.is_measured and not is_above_target:
+        lacks_headroom = False  # The end of a peak raises the variance, and must not add instances.
+
+    if is_above_target and knows_burst and pool.is_too_small_for(demand.burst / BURST_TOLERANCE):
+        # An average lags behind a step, and the cooldown allows no second try. So size for the latest sample.
+        yield _track(pool, Cause.BURST, label="current", slots=demand.current, burst_slots=burst_slots)
+    elif is_above_target and knows_mean and pool.is_too_small_for(demand.stable / TOLERANCE):
+        yield _track(pool, Cause.TRACKING, label="mean", slots=demand.higher_mean, burst_slots=burst_slots)
+    elif knows_mean and lacks_headroom and not demand.has_stalled_tasks:
+        yield _track(pool, Cause.TRACKING, label="mean", slots=demand.stable, burst_slots=burst_slots)
+
+
+def _increase_for_forecast(pool: Situation) -> Iterator[Proposal]:
+    wanted = pool.forecast_size
+    # The forecast follows busy slots, including those that only wait for a provider.
+    if wanted <= pool.size or pool.demand.has_stalled_tasks:
+        return
+    recent = pool.scale.decisions_since(pool.seen.wall_ms - FORECAST_HORIZON_S * 1_000)
+    was_cut_short = bool(recent) and recent[-1].rule == Cause.PREDICTIVE and recent[-1].limit == Limit.RATE
+    if wanted > pool.size * PRESCALE_FACTOR or was_cut_short:
+        reason = pool.sizer.describe("forecast", pool.seen.forecast or 0, pool.size)
+        yield Proposal(wanted, Cause.PREDICTIVE, reason)
+
+
+def _track(pool: Situation, cause: Cause, *, label: str, slots: float, burst_slots: float) -> Proposal:
+    """Propose a size that runs `slots` at the target utilization, and has at least `burst_slots` in all."""
+    reason = pool.sizer.describe(label, slots, pool.size)
+    size_for_target = pool.sizer.instances_for(slots)
+    size_for_bursts = math.ceil(burst_slots / pool.sizer.slots_each)
+    if size_for_bursts > size_for_target:
+        return Proposal(size_for_bursts, cause, f"{reason}; bursts need {burst_slots:.0f} slots")
+    return Proposal(size_for_target, cause, reason)
+
+
+def _describe_rule(rule: ScalingRule) -> str:
+    return f"{rule.when} for {rule.for_s:g} s"

@@ -1,0 +1,1 @@
+"""The autoscaler's I/O, which runs on the leading master. Start with loop.py."""

@@ -1,0 +1,145 @@
+"""Estimate a pool's demand, in slots, from its metrics. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from coordinator.features.monitoring.expression import parse
+from coordinator.features.monitoring.provider import PROVIDER_SLOW
+from coordinator.features.scaling.autoscaling.measuring.headroom import BurstMeter, Headroom
+from coordinator.features.scaling.autoscaling.measuring.windows import MeanWindow, PeakWindow
+from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
+from coordinator.features.tasks.model import CLASSES, DEFAULT_PRIORITY
+
+BACKLOG_DRAIN_S = 30.0
+"""A backlog counts as the slots that would clear it in this time. 3,000 tasks of 0.1 s need 10 slots, not 3,000."""
+ACTIVE_SLOTS_MIN = 0.01
+"""The demand of a pool whose tasks are too short to appear in a sample. It keeps the last instance running."""
+DEFAULT_STARTUP_S = 30.0
+"""Assumed until the provisioner has started an instance."""
+BURST_MEMORY_FACTOR = 3
+"""Bursts are remembered for this many scale-in cooldowns: 15 minutes by default."""
+_SLOW = parse(PROVIDER_SLOW, "pool")
+
+
+class Demand(NamedTuple):
+    """Slots needed, over several periods."""
+
+    current: float
+    """The latest sample."""
+    burst: float
+    """The mean over `burst_window_s`."""
+    stable: float
+    """The mean over `window_s`."""
+    occupied: float
+    """`current` plus tasks that hang or that a provider throttles. They justify no new instance, but hold slots."""
+    peak: float
+    """The highest mean of `occupied` over half a scale-in cooldown. A longer period trails a falling load."""
+    long_peak: float
+    """The same over a whole cooldown, which bridges the pauses of a bursty load."""
+    headroom: Headroom
+    observed_s: float
+    """The time covered by samples without a gap."""
+    resident_size: int
+    """The instances that resident programs need for their memory. They use no slots."""
+    resident_size_peak: float
+    """Its maximum over a scale-in cooldown."""
+
+    @property
+    def higher_mean(self) -> float:
+        """The short mean while the load rises, and the long one while it falls."""
+        return max(self.stable, self.burst)
+
+    @property
+    def has_stalled_tasks(self) -> bool:
+        """Whether some tasks hang or are throttled."""
+        return self.occupied != self.current
+
+
+class DemandTracker:
+    """Estimates demand from a series of samples without gaps."""
+
+    def __init__(self, settings: PoolScalingSettings, now_s: float) -> None:
+        self._started_s = now_s
+        self._burst = MeanWindow(settings.burst_window_s)
+        self._stable = MeanWindow(settings.window_s)
+        self._occupied = MeanWindow(settings.window_s)
+        self._peak = PeakWindow(settings.scale_in_cooldown_s / 2)
+        self._long_peak = PeakWindow(settings.observation_s)
+        self._resident_peak = PeakWindow(settings.observation_s)
+        self._detection_s = settings.burst_window_s
+        self._bursts = BurstMeter(BURST_MEMORY_FACTOR * settings.observation_s, now_s)
+        self._urgency = PeakWindow(BURST_MEMORY_FACTOR * settings.observation_s)
+        self._sla_s = CLASSES[DEFAULT_PRIORITY].sla_s
+
+    def add(self, now_s: float, metrics: Mapping[str, float], startup_s: float) -> Demand:
+        """Add a sample, which must contain busy_slots and queue_depth."""
+        if "sla_time" in metrics:
+            # The strictest recent SLA counts. The peak of the negated values is their minimum.
+            self._sla_s = -self._urgency.add(now_s, -metrics["sla_time"] / 1_000)
+        stalled = _stalled_slots(metrics)
+        current = _needed_slots(metrics, stalled, self._sla_s)
+        stable = self._stable.add(now_s, current)
+        occupied = current + stalled
+        mean_occupied = self._occupied.add(now_s, occupied)
+        lead_s = (startup_s or DEFAULT_STARTUP_S) + self._detection_s
+        resident_size = _resident_size(metrics)
+        return Demand(
+            current=current,
+            burst=self._burst.add(now_s, current),
+            stable=stable,
+            occupied=occupied,
+            peak=self._peak.add(now_s, mean_occupied),
+            long_peak=self._long_peak.add(now_s, mean_occupied),
+            headroom=self._bursts.add(now_s, current, stable, lead_s=lead_s, sla_s=self._sla_s),
+            observed_s=now_s - self._started_s,
+            resident_size=resident_size,
+            resident_size_peak=self._resident_peak.add(now_s, resident_size),
+        )
+
+
+def _stalled_slots(metrics: Mapping[str, float]) -> float:
+    """Return the busy slots whose tasks hang or are throttled."""
+    busy = metrics["busy_slots"]
+    hanging = metrics.get("tasks_stuck", 0.0)
+    if _SLOW.evaluate(metrics):
+        # If nothing completes, the younger calls will go unanswered too.
+        unanswered = metrics["gpt_calls_unanswered"] if metrics.get("tasks_completed") else busy
+        hanging = max(hanging, unanswered)
+    return min(busy, metrics.get("throttled_slots", 0.0) + hanging)
+
+
+def _needed_slots(metrics: Mapping[str, float], stalled: float, sla_s: float) -> float:
+    """Return the slots that running, waiting and refused tasks could use now."""
+    busy = metrics["busy_slots"]
+    waiting = metrics["queue_depth"]
+    refused = _slots_for_rate(metrics, "refusal_rate") if metrics.get("elastic_instances") else 0.0
+    offered = busy + refused
+    if sla_s < BACKLOG_DRAIN_S:
+        # A full pool hides how much is offered, and these tasks cannot wait until the backlog shows it.
+        offered = max(offered, _slots_for_rate(metrics, "request_rate"))
+
+    # While the service time is unknown, each waiting task counts as a whole slot.
+    service_s = metrics.get("service_time", math.inf) / 1_000
+    backlog = waiting * min(1.0, service_s / BACKLOG_DRAIN_S)
+    all_tasks = busy + waiting + refused
+    needed = min(offered + backlog, all_tasks)
+    if stalled:
+        needed *= 1 - stalled / busy  # The same share of the backlog would stall if it ran.
+    if waiting or metrics.get("request_rate"):
+        needed = max(needed, ACTIVE_SLOTS_MIN)
+    return needed
+
+
+def _slots_for_rate(metrics: Mapping[str, float], rate_metric: str) -> float:
+    """Apply Little's law: 5 tasks a second that take 2 s each keep 10 slots busy."""
+    return metrics.get(rate_metric, 0) * metrics.get("service_time", 0) / 1_000
+
+
+def _resident_size(metrics: Mapping[str, float]) -> int:
+    measured = round(metrics.get("resident_instances", 0), 6)  # A rounding error must not add an instance.
+    # Only a running instance shows how many residents fit, so any that wait need at least one.
+    for_waiting = min(1, metrics.get("residents_waiting", 0))
+    return math.ceil(max(measured, for_waiting))
