@@ -1,9 +1,8 @@
-"""Decide what a sandbox contains, and start bubblewrap. The functions here block on the file system."""
+"""Build bubblewrap's command line and the programs' environment, and start it. Everything here blocks."""
 
 from __future__ import annotations
 
 import functools
-import glob
 import json
 import marshal
 import os
@@ -11,30 +10,20 @@ import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from contextlib import ExitStack, suppress
 from importlib.util import MAGIC_NUMBER
 from pathlib import Path
+from typing import NamedTuple
 
 from coordinator.common.config.sdk import SandboxSettings
 from worker_agent.process.restrictions import kernel, seccomp
-from worker_agent.process.restrictions.paths import is_within, route
+from worker_agent.sandbox.mounts import Mounts
 
 WORKSPACE = "/workspace"
 PROXY_PORT = 3128
 _USER_ID = "1000"
 """Not 0, because some programs refuse to run as root, and others then try to change the owners of files."""
-_SYSTEM = ("/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64")
-_ETC = (
-    *("alternatives", "ld.so.cache", "localtime", "os-release", "protocols", "services", "mime.types"),
-    *("ssl/certs", "ssl/cert.pem", "ssl/openssl.cnf", "ca-certificates/extracted", "pki/ca-trust", "pki/tls/certs"),
-    *("crypto-policies", "fonts", "chromium.d", "java-*", "ImageMagick-*", "libreoffice", "texmf", "R"),
-)
-"""What installed software needs from /etc. The rest can hold credentials, as /etc/ssl/private and /etc/pip.conf do."""
-_NOT_SOFTWARE = ("/usr/src", "/usr/local/src", "/usr/local/etc")
-"""Images often keep the app and its settings here."""
-_PYTHON = ("bin", "lib", "lib64", "include", "pyvenv.cfg")
-"""Not the whole prefix, which may be the app's directory."""
 _CERTIFICATE_VARIABLES = ("SSL_CERT_FILE", "SSL_CERT_DIR", "NODE_EXTRA_CA_CERTS", "REQUESTS_CA_BUNDLE")
 _LAUNCHER = "/run/launcher.pyc"
 _FILES = {
@@ -43,9 +32,28 @@ _FILES = {
     "/etc/hosts": "127.0.0.1 localhost sandbox\n::1 localhost\n",
 }
 _ISOLATION = (
-    *("--unshare-all", "--unshare-user", "--disable-userns", "--cap-drop", "ALL", "--uid", _USER_ID, "--gid", _USER_ID),
-    *("--hostname", "sandbox", "--die-with-parent", "--new-session", "--as-pid-1", "--proc", "/proc", "--dev", "/dev"),
+    "--unshare-all",
+    "--unshare-user",  # --unshare-all would go on without this namespace if it cannot be created.
+    "--disable-userns",  # In a namespace of its own, a program would have capabilities again.
+    *("--cap-drop", "ALL"),
+    *("--uid", _USER_ID),
+    *("--gid", _USER_ID),
+    *("--hostname", "sandbox"),
+    "--die-with-parent",
+    "--new-session",  # Otherwise a program could type into the worker's terminal.
+    "--as-pid-1",  # Programs cannot signal process 1, and they all end with it.
+    *("--proc", "/proc"),
+    *("--dev", "/dev"),
 )
+
+
+class StartedSandbox(NamedTuple):
+    """A sandbox whose launcher waits for the worker."""
+
+    process: subprocess.Popen[bytes]
+    """Bubblewrap. Its pipes lead to the launcher."""
+    launcher_id: int
+    """The launcher's process id, as the worker sees it."""
 
 
 class StartError(Exception):
@@ -57,48 +65,42 @@ class Bubblewrap:
 
     def __init__(self, settings: SandboxSettings, hidden: Iterable[str]) -> None:
         """Take the paths that stay hidden even if they are beneath a read-only one."""
-        self._settings = settings
         self._python = os.path.realpath(sys.executable)
         self.secrets = sorted({os.path.realpath(path) for path in hidden})
-        prefixes = (sys.prefix, sys.base_prefix, os.path.dirname(os.path.dirname(self._python)))
-        wanted = [*_SYSTEM, *(path for name in _ETC for path in glob.glob(f"/etc/{name}")), sys.executable]
-        wanted += [os.path.join(prefix, name) for prefix in prefixes for name in _PYTHON]
-        wanted += [os.path.abspath(os.path.expanduser(path)) for path in settings.read_only_paths]
-        wanted = list(filter(os.path.exists, wanted))
-        self._mounts: list[str] = []
-        for path in sorted(set(map(os.path.realpath, wanted)), key=len):
-            covers = [each for each in _NOT_SOFTWARE if is_within(path, each)]
-            if not any(is_within(path, top) and all(is_within(top, each) for each in covers) for top in self._mounts):
-                self._mounts.append(path)
-        links = {entry for path in wanted for entry in route(path) if os.path.islink(entry)}
-        self._links = {link: os.readlink(link) for link in sorted(links) if not self._is_mounted(link)}
+        self._mounts = Mounts(settings, self.secrets)
 
     def environment(self) -> dict[str, str]:
         """Return the variables that every program gets."""
-        programs = [os.path.dirname(sys.executable), *filter(self._is_mounted, os.get_exec_path())]
-        proxy, local = f"http://127.0.0.1:{PROXY_PORT}", "localhost,127.0.0.1,::1"
-        proxies = {"http_proxy": proxy, "https_proxy": proxy, "no_proxy": local}
-        given = {name: os.environ[name] for name in _CERTIFICATE_VARIABLES if self._is_mounted(os.getenv(name, ""))}
-        return {
-            "PATH": ":".join(dict.fromkeys([*programs, "/usr/local/bin", "/usr/bin", "/bin"])),
-            **{"HOME": WORKSPACE, "USER": "sandbox", "LANG": "C.UTF-8", "NODE_USE_ENV_PROXY": "1"},
+        inherited_path = [directory for directory in os.get_exec_path() if self._mounts.includes(directory)]
+        search_path = [os.path.dirname(sys.executable), *inherited_path, "/usr/local/bin", "/usr/bin", "/bin"]
+        environment = {
+            "PATH": ":".join(dict.fromkeys(search_path)),
+            "HOME": WORKSPACE,
+            "USER": "sandbox",
+            "LANG": "C.UTF-8",
+            "NODE_USE_ENV_PROXY": "1",
             # Downloads would otherwise be stored with the workspace.
-            **{"XDG_CACHE_HOME": "/tmp/.cache", "npm_config_cache": "/tmp/.cache/npm", "UV_LINK_MODE": "copy"},
+            "XDG_CACHE_HOME": "/tmp/.cache",
+            "npm_config_cache": "/tmp/.cache/npm",
+            "UV_LINK_MODE": "copy",
             "npm_config_update_notifier": "false",  # With a new cache, npm would advertise an upgrade in every block.
-            **proxies,
-            **{name.upper(): value for name, value in proxies.items()},
-            **given,
         }
+        proxy_url = f"http://127.0.0.1:{PROXY_PORT}"
+        proxies = {"http_proxy": proxy_url, "https_proxy": proxy_url, "no_proxy": "localhost,127.0.0.1,::1"}
+        # Programs disagree about the case of these names.
+        environment |= proxies
+        environment |= {name.upper(): value for name, value in proxies.items()}
+        for name in _CERTIFICATE_VARIABLES:
+            if self._mounts.includes(os.getenv(name, "")):
+                environment[name] = os.environ[name]
+        return environment
 
-    def start(self, workspace: str, control: int) -> tuple[subprocess.Popen[bytes], int]:
-        """Start a sandbox, which is killed when the calling thread ends. Raises StartError or OSError.
-
-        Returns:
-            Bubblewrap's process, whose pipes lead to the launcher, and the launcher's process id.
-        """
+    def start(self, workspace: str, control: int) -> StartedSandbox:
+        """Start a sandbox, which is killed when the calling thread ends. Raises StartError or OSError."""
         from worker_agent.sandbox.launcher import READY  # It needs Linux.
 
-        if not (program := shutil.which("bwrap")):
+        program = shutil.which("bwrap")
+        if not program:
             raise StartError("bubblewrap is not installed; install it, as with `apt-get install bubblewrap`")
         if os.geteuid() == 0:
             _protect_devices()
@@ -106,65 +108,58 @@ class Bubblewrap:
             passed = [control]
 
             def attach(data: bytes) -> str:
+                """Pass data in a file without a name, and return its descriptor as an argument."""
                 file = stack.enter_context(tempfile.TemporaryFile(buffering=0))
                 os.pwrite(file.fileno(), data, 0)
                 passed.append(file.fileno())
                 return str(file.fileno())
 
-            options = [*_ISOLATION, "--info-fd", (report := attach(b""))]
-            options += ["--seccomp", attach(seccomp.sandbox_filter())] if seccomp.is_supported() else []
-            options += [part for path, text in _FILES.items() for part in ("--file", attach(text.encode()), path)]
-            options += ["--file", attach(_launcher()), _LAUNCHER]
-            options += [*self._file_system(), "--bind", workspace, WORKSPACE, "--remount-ro", "/"]
-            command = [program, *options, "--", self._python, "-I", "-S", _LAUNCHER, str(control)]
-            pipe = subprocess.PIPE
+            info_descriptor = attach(b"")
+            command = [program, *_ISOLATION, "--info-fd", info_descriptor]
+            if seccomp.is_supported():
+                command += ["--seccomp", attach(seccomp.sandbox_filter())]
+            for path, text in _FILES.items():
+                command += ["--file", attach(text.encode()), path]
+            command += ["--file", attach(_launcher()), _LAUNCHER]
+            command += self._mounts.options()
+            command += ["--bind", workspace, WORKSPACE]
+            command += ["--remount-ro", "/"]
+            command += ["--", self._python, "-I", "-S", _LAUNCHER, str(control)]
+
             process = subprocess.Popen(
-                command, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, env={}, pass_fds=passed, process_group=0
+                command,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                env={},
+                pass_fds=passed,
+                process_group=0,
             )
             assert process.stdout
-            if (line := process.stdout.readline()) != READY:
-                reason = " ".join((line + process.communicate()[0]).decode(errors="replace").split())
-                if "Unknown option" in reason:
-                    raise StartError(f"bubblewrap 0.8 or later is needed ({reason})")
-                raise StartError(f"bubblewrap cannot start ({reason or f'exit status {process.returncode}'})")
-            return process, int(json.loads(os.pread(int(report), 4096, 0))["child-pid"])
-
-    def _file_system(self) -> list[str]:
-        # These files take memory, so leave room for the programs.
-        options = ["--size", str(self._settings.memory_bytes_max // 2), "--tmpfs", "/tmp"]
-        options += ["--size", str(self._settings.memory_bytes_max // 4), "--tmpfs", "/dev/shm"]
-        options += ["--symlink", "/tmp", "/var/tmp"]
-        hidden = *self.secrets, *_NOT_SOFTWARE, os.path.realpath(tempfile.gettempdir())
-        covered: list[str] = []
-        above: list[str] = []
-        for path in sorted({*self._mounts, *filter(os.path.exists, hidden)}, key=len):
-            nearest = next((top for top in reversed(above) if is_within(path, top)), None)
-            if path not in hidden:
-                options += ["--ro-bind-try", path, path]
-            elif nearest and nearest not in covered:
-                options += ["--tmpfs", path] if os.path.isdir(path) else ["--ro-bind", os.devnull, path]
-                covered.append(path)
-            else:
-                continue
-            above.append(path)
-        options += [part for link, target in self._links.items() for part in ("--symlink", target, link)]
-        # Root owns the entries of /proc, and a change of their modes would apply to the whole machine.
-        frozen = [*filter(os.path.isdir, covered), "/dev", *(["/proc"] if os.geteuid() == 0 else [])]
-        return options + _repeat("--remount-ro", frozen)
-
-    def _is_mounted(self, path: str) -> bool:
-        return any(is_within(path, top) for top in self._mounts)
+            first_line = process.stdout.readline()
+            if first_line != READY:
+                raise _explain_failure(process, first_line)
+            info = json.loads(os.pread(int(info_descriptor), 4096, 0))
+            return StartedSandbox(process, launcher_id=int(info["child-pid"]))
 
 
-def _repeat(option: str, paths: Sequence[str]) -> list[str]:
-    return [part for path in paths for part in (option, path)]
+def _explain_failure(process: subprocess.Popen[bytes], first_line: bytes) -> StartError:
+    """Wait for bubblewrap to exit, and return an error with its output on one line."""
+    rest, _ = process.communicate()
+    output = (first_line + rest).decode(errors="replace")
+    reason = " ".join(output.split()) or f"exit status {process.returncode}"
+    if "Unknown option" in reason:
+        return StartError(f"bubblewrap 0.8 or later is needed ({reason})")
+    return StartError(f"bubblewrap cannot start ({reason})")
 
 
 @functools.cache
 def _launcher() -> bytes:
     """Return the launcher as a .pyc file. Compiling it in each sandbox would take 2 ms."""
     source = Path(__file__).with_name("launcher.py").read_bytes()
-    return MAGIC_NUMBER + bytes(12) + marshal.dumps(compile(source, "launcher.py", "exec", optimize=2))
+    code = compile(source, "launcher.py", "exec", optimize=2)
+    header = MAGIC_NUMBER + bytes(12)  # Flags, time and size are not checked when the file is run directly.
+    return header + marshal.dumps(code)
 
 
 def _protect_devices() -> None:

@@ -14,7 +14,7 @@ import os
 import re
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -24,6 +24,8 @@ FREEZE_S_MAX = 1.0
 """A process that waits for a disk is frozen only when it returns, but it cannot run before that either."""
 _V1 = ("memory", "pids", "freezer", "cpu", "cpuacct")
 _V2 = ("memory", "pids", "cpu", "io")
+_UNIFIED = ""
+"""Version 1 has a hierarchy for each controller. Version 2 has only one, which has this name in /proc/self/cgroup."""
 _LEAF = "worker"
 """In v2, a group whose children have controllers cannot hold processes, so the worker moves to this child."""
 
@@ -39,44 +41,47 @@ class Cgroups:
         self._lock = threading.Lock()
         own = _own_groups()
         self.is_v2 = "memory" not in own
-        parents = {"": _prepare_v2(own[""])} if self.is_v2 and "" in own else own
-        names = ("",) if self.is_v2 else _V1
-        if missing := [name or "cgroup2" for name in names if name not in parents]:
-            raise OSError(errno.ENOENT, "not mounted", missing[0])
-        self._tops = {name: parents[name] / f"sandboxes-{_digest(worker)}" for name in names}
-        for left in {each for top in self._tops.values() for each in top.glob("*/*/")}:  # By a worker that was killed.
-            with suppress(OSError):
-                _write(left / "freezer.state", "THAWED")
-            self.remove({"": left})
-        self.remove(self.create("", "trial", memory_bytes_max))
+        if self.is_v2 and _UNIFIED in own:
+            own[_UNIFIED] = _prepare_v2(own[_UNIFIED])
+        hierarchies = (_UNIFIED,) if self.is_v2 else _V1
+        for name in hierarchies:
+            if name not in own:
+                raise OSError(errno.ENOENT, "not mounted", name or "cgroup2")
+        self._tops = {name: own[name] / f"sandboxes-{_digest(worker)}" for name in hierarchies}
+        self._remove_leftovers()
+        # Only an attempt shows whether the group is delegated.
+        trial = self.create("", "trial", memory_bytes_max)
+        self.remove(trial.values())
 
     def create(self, user: str, name: str, memory_bytes_max: int) -> dict[str, Path]:
-        """Create a sandbox's group. Return its directory by controller, which is "" in v2. Raises OSError."""
-        users = {controller: top / _digest(user) for controller, top in self._tops.items()}
-        limit = str(memory_bytes_max)
+        """Create a sandbox's group, and return its directory in each hierarchy. Raises OSError."""
+        user_groups = {hierarchy: top / _digest(user) for hierarchy, top in self._tops.items()}
+        directories = {hierarchy: group / name for hierarchy, group in user_groups.items()}
         with self._lock:
-            for directory in users.values():
-                (directory / name).mkdir(parents=True, exist_ok=True)
+            for directory in directories.values():
+                directory.mkdir(parents=True, exist_ok=True)
             if self.is_v2:
-                for directory in (users[""].parent, users[""]):
-                    _enable_controllers(directory)
-            memory, pids = (users["" if self.is_v2 else controller] for controller in ("memory", "pids"))
-            _write(memory / ("memory.max" if self.is_v2 else "memory.limit_in_bytes"), limit)
-            _write(pids / "pids.max", str(TASKS_MAX))
-            swap, swap_limit = ("memory.swap.max", "0") if self.is_v2 else ("memory.memsw.limit_in_bytes", limit)
-            with suppress(FileNotFoundError):  # The kernel does not count swap.
-                _write(memory / swap, swap_limit)
-            with suppress(OSError):  # Version 1 counts socket buffers apart, and only in a group with this limit.
-                _write(memory / name / "memory.kmem.tcp.limit_in_bytes", str(memory_bytes_max // 4))
-        return {controller: directory / name for controller, directory in users.items()}
+                _limit_v2(user_groups[_UNIFIED], memory_bytes_max)
+            else:
+                _limit_v1(user_groups, name, memory_bytes_max)
+        return directories
 
-    def remove(self, group: dict[str, Path]) -> None:
-        """Remove a sandbox's group, and those above it that are then empty."""
+    def remove(self, directories: Iterable[Path]) -> None:
+        """Remove a sandbox's group, and those of its user and its worker if they are then empty."""
         with self._lock:
-            for directory in group.values():
+            for directory in directories:
                 with suppress(OSError):
-                    for each in (directory, *directory.parents[:2]):
-                        each.rmdir()
+                    directory.rmdir()
+                    directory.parent.rmdir()
+                    directory.parent.parent.rmdir()
+
+    def _remove_leftovers(self) -> None:
+        """Remove the groups of a worker that was killed."""
+        leftovers = {directory for top in self._tops.values() for directory in top.glob("*/*/")}
+        for directory in leftovers:
+            with suppress(OSError):  # In v1, a frozen process does not die.
+                _write(directory / "freezer.state", "THAWED")
+            self.remove([directory])
 
 
 class Group(Processes):
@@ -86,6 +91,7 @@ class Group(Processes):
         self,
         launcher_id: int,
         send_signal: Callable[[int, int], None],
+        *,
         cgroups: Cgroups,
         user: str,
         memory_bytes_max: int,
@@ -98,7 +104,7 @@ class Group(Processes):
                 _write(directory / "cgroup.procs", str(launcher_id))
             super().__init__(launcher_id, send_signal)
         except OSError:
-            cgroups.remove(self._directories)
+            cgroups.remove(self._directories.values())
             raise
 
     def cpu_s(self) -> float:
@@ -121,9 +127,11 @@ class Group(Processes):
         """See `Processes`. The programs cannot notice or undo it."""
         if self._cgroups.is_v2:
             _write(self._file("cgroup.freeze"), str(int(is_frozen)))
-            state, wanted = self._file("cgroup.events"), "frozen 1"
+            state = self._file("cgroup.events")
+            wanted = "frozen 1"
         else:
-            state, wanted = self._file("freezer.state"), "FROZEN" if is_frozen else "THAWED"
+            state = self._file("freezer.state")
+            wanted = "FROZEN" if is_frozen else "THAWED"
             _write(state, wanted)
         deadline_s = time.monotonic() + FREEZE_S_MAX
         while is_frozen and wanted not in state.read_text() and time.monotonic() < deadline_s:
@@ -132,26 +140,57 @@ class Group(Processes):
     def close(self) -> None:
         """See `Processes`."""
         super().close()
-        self._cgroups.remove(self._directories)
+        self._cgroups.remove(self._directories.values())
 
     def _file(self, name: str) -> Path:
-        return self._directories["" if self._cgroups.is_v2 else name.partition(".")[0]] / name
+        controller, _, _ = name.partition(".")
+        hierarchy = _UNIFIED if self._cgroups.is_v2 else controller
+        return self._directories[hierarchy] / name
 
-    def _count(self, name: str, label: str) -> int:
-        return sum(map(int, re.findall(rf"{label}(\d+)", self._file(name).read_text())))
+    def _count(self, name: str, label_pattern: str) -> int:
+        """Return the sum of the numbers that follow a label in one of the group's files."""
+        numbers = re.findall(rf"{label_pattern}(\d+)", self._file(name).read_text())
+        return sum(map(int, numbers))
+
+
+def _limit_v1(user_groups: dict[str, Path], sandbox: str, memory_bytes_max: int) -> None:
+    memory = user_groups["memory"]
+    _write(memory / "memory.limit_in_bytes", str(memory_bytes_max))
+    _write(user_groups["pids"] / "pids.max", str(TASKS_MAX))
+    with suppress(FileNotFoundError):  # The kernel does not count swap.
+        _write(memory / "memory.memsw.limit_in_bytes", str(memory_bytes_max))
+    with suppress(OSError):  # Socket buffers are counted apart, and only in a group with this limit.
+        _write(memory / sandbox / "memory.kmem.tcp.limit_in_bytes", str(memory_bytes_max // 4))
+
+
+def _limit_v2(user_group: Path, memory_bytes_max: int) -> None:
+    _enable_controllers(user_group.parent)
+    _enable_controllers(user_group)
+    _write(user_group / "memory.max", str(memory_bytes_max))
+    _write(user_group / "pids.max", str(TASKS_MAX))
+    with suppress(FileNotFoundError):  # The kernel does not count swap.
+        _write(user_group / "memory.swap.max", "0")
 
 
 def _own_groups() -> dict[str, Path]:
-    """Return the directory of this process's group for each controller of v1, and for "" that of v2."""
-    lines = (line.split(":", 2) for line in Path("/proc/self/cgroup").read_text().splitlines())
-    paths = {name: Path(path) for _, names, path in lines for name in names.split(",")}
-    found = {}
+    """Return the directory of this process's group in each hierarchy."""
+    groups = {}
+    for line in Path("/proc/self/cgroup").read_text().splitlines():
+        _, names, path = line.split(":", 2)
+        for name in names.split(","):
+            groups[name] = Path(path)
+
+    directories = {}
     for line in Path("/proc/self/mountinfo").read_text(errors="replace").splitlines():
-        _, _, _, root, mount_point, *_, kind, _, options = line.split(" ")
-        for name in {"cgroup": options.split(","), "cgroup2": [""]}.get(kind, []):
-            if name in paths and paths[name].is_relative_to(root):
-                found[name] = mount_point / paths[name].relative_to(root)
-    return found
+        _, _, _, root, mount_point, *_, file_system, _, options = line.split(" ")
+        if file_system not in ("cgroup", "cgroup2"):
+            continue
+        hierarchies = options.split(",") if file_system == "cgroup" else [_UNIFIED]
+        for name in hierarchies:
+            # A container mounts only the part of a hierarchy that is beneath `root`.
+            if name in groups and groups[name].is_relative_to(root):
+                directories[name] = mount_point / groups[name].relative_to(root)
+    return directories
 
 
 def _prepare_v2(own: Path) -> Path:

@@ -14,11 +14,25 @@ from functools import partial
 import psutil
 
 from worker_agent.process.watchdog_main import RUN_ID_VARIABLE
-from worker_agent.sandbox.client import LINE_BYTES_MAX, Child
+from worker_agent.sandbox.client import Child
+from worker_agent.sandbox.output import LINE_BYTES_MAX
 
 _INHERITED = (
-    *("PATH", "LANG", "TZ", "TMPDIR", "SSL_CERT_FILE", "SSL_CERT_DIR", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"),
-    *("SYSTEMROOT", "COMSPEC", "PATHEXT", "TEMP", "TMP", RUN_ID_VARIABLE),
+    "PATH",
+    "LANG",
+    "TZ",
+    "TMPDIR",
+    "SSL_CERT_FILE",
+    "SSL_CERT_DIR",
+    "HTTP_PROXY",
+    "HTTPS_PROXY",
+    "NO_PROXY",
+    "SYSTEMROOT",
+    "COMSPEC",
+    "PATHEXT",
+    "TEMP",
+    "TMP",
+    RUN_ID_VARIABLE,
 )
 """Not the rest, so that `env` does not show a model the provider's key."""
 
@@ -55,7 +69,7 @@ class DirectClient:
             await protocol.has_exited.wait()
             return transport.get_returncode() or 0
 
-        return Child(protocol.stdin, protocol.stdout, protocol.stderr, wait, partial(_kill, transport))
+        return Child(protocol.stdin, protocol.stdout, protocol.stderr, wait=wait, kill=partial(_kill, transport))
 
     def kill(self) -> None:
         """Kill the programs, but not what has left their process groups."""
@@ -87,5 +101,6 @@ def _kill(transport: asyncio.SubprocessTransport) -> None:
         if sys.platform != "win32":
             os.killpg(transport.get_pid(), signal.SIGKILL)
         elif transport.get_returncode() is None:
-            for each in [*(process := psutil.Process(transport.get_pid())).children(recursive=True), process]:
+            process = psutil.Process(transport.get_pid())
+            for each in [*process.children(recursive=True), process]:
                 each.kill()

@@ -21,7 +21,7 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import NamedTuple, Protocol, TypeVar
 
 from coordinator.common.runtime.shielding import shield
 from worker_agent.process.restrictions.paths import is_within
@@ -36,7 +36,8 @@ if sys.platform == "linux":
 T = TypeVar("T")
 
 SAMPLE_INTERVAL_S = 0.1
-IDLE_SAMPLE_INTERVAL_S, IDLE_CORES = 1.0, 0.05
+IDLE_SAMPLE_INTERVAL_S = 1.0
+IDLE_CORES = 0.05
 """A resident that uses less CPU time is sampled less often, because a worker may have hundreds."""
 NICENESS = 10
 CONTROL_NAME = "control"
@@ -57,18 +58,33 @@ class Payer(Protocol):
         """Add a line to the task's log."""
 
 
+class _Usage(NamedTuple):
+    """The totals since a sandbox started."""
+
+    cpu_s: float = 0.0
+    disk_mb: float = 0.0
+    kills: int = 0
+    """How often a program was killed for exceeding a limit."""
+
+
 class Sandbox:
     """One sandbox. Call `start`, and then `stop` even if that has failed."""
 
     def __init__(
-        self, bubblewrap: Bubblewrap, cgroups: Cgroups | None, memory_bytes_max: int, account: Payer, name: str = ""
+        self,
+        bubblewrap: Bubblewrap,
+        cgroups: Cgroups | None,
+        *,
+        memory_bytes_max: int,
+        account: Payer,
+        resident: str = "",
     ) -> None:
-        """Take the `name` of a resident, which does not share its limits with its user's other sandboxes."""
+        """Take the name of a `resident`, which does not share its limits with its user's other sandboxes."""
         self.memory_bytes = 0
         """What a resident's processes used at the last sample."""
         self.idle_s = 0.0
         """For how long its programs have used almost no CPU time."""
-        self._name = name
+        self._resident = resident
         self._bubblewrap = bubblewrap
         self._cgroups = cgroups
         self._memory_bytes_max = memory_bytes_max
@@ -79,9 +95,13 @@ class Sandbox:
         self._processes: Processes | None = None
         self._monitor: asyncio.Task[None] | None = None
         self._stopping: asyncio.Task[None] | None = None
-        self._is_held = self._is_throttled = self._is_frozen = False
-        self._totals = {"program_cpu_s": 0.0, "disk_mb": 0.0}
-        self._kills = 0
+        self._is_held = False
+        """Whether `freeze` has asked for a pause."""
+        self._is_throttled = False
+        """Whether the user is over a rate."""
+        self._is_frozen = False
+        """Whether the programs are paused, for either reason."""
+        self._charged = _Usage()
         self._disk_problem = ""
 
     async def start(self, workspace: str, parent: str, bytes_max: int, files_max: int) -> None:
@@ -113,7 +133,8 @@ class Sandbox:
         if self._monitor:
             self._monitor.cancel()
         try:
-            self._report(*await self._in_thread(self._finish), pause_s=0)
+            usage = await self._in_thread(self._finish)
+            self._charge(usage, pause_s=0)
         finally:
             self._thread.shutdown(wait=False)
 
@@ -122,11 +143,14 @@ class Sandbox:
         try:
             while not self._disk_problem:
                 await asyncio.sleep(interval_s)
-                cpu_s = self._totals["program_cpu_s"]
-                self._is_throttled = self._report(*await self._in_thread(self._sample), pause_s=SAMPLE_INTERVAL_S)
-                is_idle = not self._is_throttled and self._totals["program_cpu_s"] - cpu_s < IDLE_CORES * interval_s
+                usage = await self._in_thread(self._sample)
+                earlier_cpu_s = self._charged.cpu_s
+                self._is_throttled = self._charge(usage, pause_s=SAMPLE_INTERVAL_S)
+                used_cpu_s = self._charged.cpu_s - earlier_cpu_s
+                is_idle = not self._is_throttled and used_cpu_s < IDLE_CORES * interval_s
                 self.idle_s = self.idle_s + interval_s if is_idle else 0
-                interval_s = IDLE_SAMPLE_INTERVAL_S if self._name and is_idle else SAMPLE_INTERVAL_S
+                interval_s = IDLE_SAMPLE_INTERVAL_S if self._resident and is_idle else SAMPLE_INTERVAL_S
+                # A pause is repeated while throttled, because without a cgroup a program can undo it.
                 if self._is_throttled or self._is_frozen != self._is_held:
                     await self._in_thread(self._apply_freeze)
         except Exception:
@@ -134,14 +158,18 @@ class Sandbox:
         finally:  # Nothing may run unwatched.
             self.begin_stop()
 
-    def _report(self, totals: dict[str, float], kills: int, pause_s: float) -> bool:
-        if kills > self._kills:
-            option = f"the memory_mb of {self._name}" if self._name else "sandbox.memory_bytes_max"
+    def _charge(self, usage: _Usage, pause_s: float) -> bool:
+        """Charge what was used since the last call. Return whether the programs must pause."""
+        charged = self._charged
+        if usage.kills > charged.kills:
+            option = f"the memory_mb of {self._resident}" if self._resident else "sandbox.memory_bytes_max"
             limits = f"{option} = {self._memory_bytes_max} bytes, or {TASKS_MAX} processes and threads"
             self._account.log(f"[a program was killed, because this user's programs exceeded {limits}]")
-        amounts = {name: max(0, total - self._totals[name]) for name, total in totals.items()}
-        self._totals, self._kills = {name: self._totals[name] + amounts[name] for name in totals}, kills
-        return self._account.throttle(amounts, pause_s)
+        # Without a cgroup, a total can fall when a process exits.
+        cpu_s = max(0, usage.cpu_s - charged.cpu_s)
+        disk_mb = max(0, usage.disk_mb - charged.disk_mb)
+        self._charged = _Usage(charged.cpu_s + cpu_s, charged.disk_mb + disk_mb, usage.kills)
+        return self._account.throttle({"program_cpu_s": cpu_s, "disk_mb": disk_mb}, pause_s)
 
     def _in_thread(self, function: Callable[[], T]) -> Awaitable[T]:
         return asyncio.get_running_loop().run_in_executor(self._thread, function)
@@ -149,30 +177,53 @@ class Sandbox:
     # These run in the sandbox's thread.
 
     def _start(self, workspace: str, parent: str, bytes_max: int, files_max: int) -> None:
-        with ExitStack() as stack:
-            # A handler must not get the worker to mount its keys, so check what was opened, and what was mounted.
-            stack.callback(os.close, directory := os.open(workspace, os.O_PATH | os.O_DIRECTORY))
-            if not is_within(workspace := os.readlink(f"/proc/self/fd/{directory}"), os.path.realpath(parent)):
-                raise StartError(f"{workspace} is not a workspace")
-            stack.callback(os.close, address := os.open(f"../{CONTROL_NAME}", os.O_PATH, dir_fd=directory))
-            control = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
-            control.connect(f"/proc/self/fd/{address}")  # The path of a socket can have only 107 bytes.
-            process, self._launcher_id = self._bubblewrap.start(workspace, control.fileno())
-            self._process = process
-            if not os.path.samestat(os.fstat(directory), os.stat(f"/proc/{self._launcher_id}/root{WORKSPACE}")):
-                raise StartError(f"{workspace} was replaced")
+        real_workspace = self._launch(workspace, parent)
         self._limit(self._launcher_id)
         if self._cgroups:
-            owner = f"{self._account.user}\0{self._name}"
-            self._processes = Group(self._launcher_id, self._send_signal, self._cgroups, owner, self._memory_bytes_max)
+            owner = f"{self._account.user}\0{self._resident}"
+            self._processes = Group(
+                self._launcher_id,
+                self._send_signal,
+                cgroups=self._cgroups,
+                user=owner,
+                memory_bytes_max=self._memory_bytes_max,
+            )
         else:
             self._processes = Processes(self._launcher_id, self._send_signal)
-        self._disk = DiskLimit(workspace, bytes_max, files_max, self._processes.directories)
-        assert process.stdin
-        os.write(process.stdin.fileno(), b"\n")
+        self._disk = DiskLimit(real_workspace, bytes_max, files_max, processes=self._processes.directories)
+        assert self._process
+        assert self._process.stdin
+        os.write(self._process.stdin.fileno(), b"\n")  # The limits apply, so programs may start.
+
+    def _launch(self, workspace: str, parent: str) -> str:
+        """Start the launcher, connected to the handler. Return the workspace's real path.
+
+        A handler must not get the worker to mount its keys, so this checks what was opened, and what was mounted.
+        """
+        with ExitStack() as stack:
+            directory = os.open(workspace, os.O_PATH | os.O_DIRECTORY)
+            stack.callback(os.close, directory)
+            real_workspace = os.readlink(f"/proc/self/fd/{directory}")
+            if not is_within(real_workspace, os.path.realpath(parent)):
+                raise StartError(f"{real_workspace} is not a workspace")
+
+            socket_file = os.open(f"../{CONTROL_NAME}", os.O_PATH, dir_fd=directory)
+            stack.callback(os.close, socket_file)
+            control = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
+            control.connect(f"/proc/self/fd/{socket_file}")  # The path of a socket can have only 107 bytes.
+
+            started = self._bubblewrap.start(real_workspace, control.fileno())
+            self._process = started.process
+            self._launcher_id = started.launcher_id
+            mounted = os.stat(f"/proc/{self._launcher_id}/root{WORKSPACE}")
+            if not os.path.samestat(os.fstat(directory), mounted):
+                raise StartError(f"{real_workspace} was replaced")
+        return real_workspace
 
     def _limit(self, launcher_id: int) -> None:
-        os.setpriority(os.PRIO_PROCESS, launcher_id, max(NICENESS, os.getpriority(os.PRIO_PROCESS, 0)))
+        """Make the programs yield CPU time and memory to the worker. They inherit this from the launcher."""
+        own_niceness = os.getpriority(os.PRIO_PROCESS, 0)
+        os.setpriority(os.PRIO_PROCESS, launcher_id, max(NICENESS, own_niceness))
         Path(f"/proc/{launcher_id}/oom_score_adj").write_text("1000")
         resource.prlimit(launcher_id, resource.RLIMIT_CORE, (0, 0))
         if not self._cgroups:
@@ -191,26 +242,30 @@ class Sandbox:
         if self._processes:
             self._is_frozen = self._is_held or self._is_throttled
             self._processes.freeze(self._is_frozen)
-            if self._name and not self._is_held:  # The report that follows a checkpoint should be current.
+            if self._resident and not self._is_held:  # The report that follows a checkpoint should be current.
                 self.memory_bytes = self._processes.memory_bytes()
 
-    def _sample(self) -> tuple[dict[str, float], int]:
+    def _sample(self) -> _Usage:
         try:
-            io_bytes = int(1e6 * self._totals["disk_mb"])
+            io_bytes = int(1e6 * self._charged.disk_mb)
             if self._disk.is_exceeded(lambda: self._stopping is not None) or self._disk.is_filling_disk(io_bytes):
                 self._disk_problem = f"they wrote over {self._disk.bytes_max} bytes or {self._disk.files_max} files"
         except OSError as error:
             self._disk_problem = f"its size cannot be measured: {error.strerror}"
         return self._measure()
 
-    def _measure(self) -> tuple[dict[str, float], int]:
-        if not (processes := self._processes):
-            return self._totals, self._kills
-        self.memory_bytes = processes.memory_bytes() if self._name else 0
-        totals = {"program_cpu_s": processes.cpu_s(), "disk_mb": processes.disk_bytes() / 1e6}
-        return totals, processes.enforce(self._memory_bytes_max)
+    def _measure(self) -> _Usage:
+        processes = self._processes
+        if not processes:  # The start has failed.
+            return self._charged
+        self.memory_bytes = processes.memory_bytes() if self._resident else 0
+        return _Usage(
+            cpu_s=processes.cpu_s(),
+            disk_mb=processes.disk_bytes() / 1e6,
+            kills=processes.enforce(self._memory_bytes_max),
+        )
 
-    def _finish(self) -> tuple[dict[str, float], int]:
+    def _finish(self) -> _Usage:
         try:
             return self._measure()
         finally:

@@ -7,29 +7,24 @@ answer or an unusual spelling therefore changes nothing.
 from __future__ import annotations
 
 import asyncio
-import base64
 import logging
-import re
 import socket
 import urllib.request
 from concurrent.futures import Executor
 from typing import Literal
-from urllib.parse import SplitResult, unquote, urlsplit
 
 import psutil
 from cachetools import TTLCache
 
-from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.hosts import Address, Destination, parse_address
 from worker_agent.sandbox.policy import EgressPolicy, is_public
+from worker_agent.sandbox.upstream import Streams, find_upstream_proxy, open_tunnel
 
 CONNECT_TIMEOUT_S = 10.0
 """For each address of a host."""
 LOG_WINDOW_S = 60.0
 LOGGED_REFUSALS_MAX = 20
 """Per window. A repeated refusal is logged once."""
-
-Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 _log = logging.getLogger(__name__)
 
@@ -46,7 +41,7 @@ class Network:
         self._section = section
         self._policy = policy
         self._is_probe = is_probe
-        self._upstream = None if is_probe else _upstream_proxy()
+        self._upstream = None if is_probe else find_upstream_proxy()
         self._logged: TTLCache[str, bool] = TTLCache(LOGGED_REFUSALS_MAX, LOG_WINDOW_S)
 
     def refusal(self, message: str) -> HostRefused:
@@ -75,12 +70,14 @@ class Network:
             try:
                 async with asyncio.timeout(CONNECT_TIMEOUT_S):
                     if self._upstream and is_public(address, own) and not urllib.request.proxy_bypass(name):
-                        return await _tunnel(self._upstream, address, port)
+                        return await open_tunnel(self._upstream, address, port)
                     return await asyncio.open_connection(str(address), port)
             except OSError as error:
                 failure = error
+        if failure:
+            raise failure
         # The message omits the address, because it may be passed on to whoever chose the URL.
-        raise failure or self.refusal(
+        raise self.refusal(
             f"{refused}: its address is private or local; to allow it, add it to {self._section}.allowed_hosts"
         )
 
@@ -102,40 +99,5 @@ def _resolve(name: str) -> tuple[list[Address], list[Address]]:
         for each in interface
         if each.family in (socket.AF_INET, socket.AF_INET6)
     ]
-    return [parse_address(str(each[4][0])) for each in found], own
-
-
-def _upstream_proxy() -> SplitResult | None:
-    proxies = urllib.request.getproxies()
-    if not (url := proxies.get("https") or proxies.get("http") or proxies.get("all")):
-        return None
-    try:
-        proxy = urlsplit(url if "://" in url else f"http://{url}")
-        if proxy.scheme == "http" and proxy.hostname and proxy.port != 0:
-            return proxy
-    except ValueError:
-        pass
-    # The URL may hold a password.
-    raise ConfigError(["cannot use the proxy in the environment; set HTTPS_PROXY to http://HOST:PORT"])
-
-
-async def _tunnel(proxy: SplitResult, address: Address, port: int) -> Streams:
-    """Connect through an HTTP proxy. It gets the address, because it could resolve the name differently."""
-    target = f"[{address}]:{port}" if address.version == 6 else f"{address}:{port}"
-    request = f"CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n"
-    if proxy.username:
-        login = base64.b64encode(unquote(f"{proxy.username}:{proxy.password or ''}").encode()).decode()
-        request += f"Proxy-Authorization: Basic {login}\r\n"
-    reader, writer = await asyncio.open_connection(proxy.hostname, proxy.port or 80)
-    try:
-        writer.write(f"{request}\r\n".encode())
-        try:
-            status = (await reader.readuntil(b"\r\n\r\n")).splitlines()[0]
-        except (asyncio.IncompleteReadError, asyncio.LimitOverrunError):
-            status = b""
-        if not re.match(rb"HTTP/1\.\d 2", status):
-            raise ConnectionError(f"the proxy {proxy.hostname} replied {status[:100]!r} to CONNECT {target}")
-    except BaseException:
-        writer.close()
-        raise
-    return reader, writer
+    addresses = [parse_address(str(socket_address[0])) for *_, socket_address in found]
+    return addresses, own

@@ -9,12 +9,15 @@ from __future__ import annotations
 import os
 import re
 import signal
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
 TASKS_MAX = 1024
 """Processes and threads."""
+_ALL_PROGRAMS = -1
+_CPU_FIELDS = slice(11, 15)
+"""utime, stime, cutime and cstime in /proc/PID/stat, counted from the field after the program's name."""
 
 
 class Processes:
@@ -36,41 +39,45 @@ class Processes:
 
     def cpu_s(self) -> float:
         """Return the CPU time so far."""
-        texts = [text for _, text in self._read("stat", [f"{self._root}/proc/1"])]
-        ticks = sum(int(field) for text in texts for field in text.rpartition(b")")[2].split()[11:15])
+        launcher = f"{self._root}/proc/1"  # It has the time of the programs that have ended.
+        ticks = 0
+        for text in _read_all([*self.directories(), launcher], "stat").values():
+            _, _, after_name = text.rpartition(b")")  # The name may contain spaces and brackets.
+            ticks += sum(map(int, after_name.split()[_CPU_FIELDS]))
         return ticks / os.sysconf("SC_CLK_TCK")
 
     def disk_bytes(self) -> int:
         """Return what was read from and written to disks so far."""
-        texts = [text for _, text in self._read("io")]
+        texts = list(_read_all(self.directories(), "io").values())
         with suppress(OSError):
             texts.append(os.pread(self._launcher_io, 4096, 0))
         return sum(_total(rb"read_bytes|write_bytes", text) for text in texts)
 
     def memory_bytes(self) -> int:
         """Return the memory in use, without the files that the kernel could drop."""
-        return 1024 * sum(_total(rb"RssAnon|RssShmem|VmSwap", text) for _, text in self._read("status"))
+        statuses = _read_all(self.directories(), "status")
+        return sum(map(_resident_bytes, statuses.values()))
 
     def enforce(self, memory_bytes_max: int) -> int:
         """Kill what exceeds a limit, and return how often that has happened."""
-        statuses = dict(self._read("status"))
-        for directory in [each for each, text in statuses.items() if b"\nRssAnon:" not in text]:
-            with suppress(OSError, ValueError):  # Its first thread has exited, and by now perhaps all of them.
-                statuses[directory] = Path(max(Path(directory, "task").iterdir(), key=_number), "status").read_bytes()
-        sizes = {each: 1024 * _total(rb"RssAnon|RssShmem|VmSwap", text) for each, text in statuses.items()}
-        if sum(_total(rb"Threads", text) for text in statuses.values()) > TASKS_MAX:
-            self._kill(-1)  # RLIMIT_NPROC does not apply to root.
+        statuses = self._live_statuses()
+        threads = sum(_total(rb"Threads", status) for status in statuses.values())
+        sizes = {directory: _resident_bytes(status) for directory, status in statuses.items()}
+        if threads > TASKS_MAX:
+            self._kill(_ALL_PROGRAMS)  # RLIMIT_NPROC does not apply to root.
         elif sum(sizes.values()) > memory_bytes_max:
             # That sum is cheap, but counts a page again for each fork that shares it.
-            shares = ((each, text) for each, text in self._read("smaps_rollup") if text)
-            sizes |= {each: 1024 * _total(rb"Pss_Anon|Pss_Shmem|SwapPss", text) for each, text in shares}
+            for directory, rollup in _read_all(self.directories(), "smaps_rollup").items():
+                if rollup:
+                    sizes[directory] = 1024 * _total(rb"Pss_Anon|Pss_Shmem|SwapPss", rollup)
             if sum(sizes.values()) > memory_bytes_max:
-                self._kill(_number(Path(max(sizes, key=sizes.__getitem__))))
+                largest = max(sizes, key=lambda directory: sizes[directory])
+                self._kill(_number(Path(largest)))
         return self._kills
 
     def freeze(self, is_frozen: bool) -> None:
         """Stop or continue all programs."""
-        self._send_signal(-1, signal.SIGSTOP if is_frozen else signal.SIGCONT)
+        self._send_signal(_ALL_PROGRAMS, signal.SIGSTOP if is_frozen else signal.SIGCONT)
 
     def close(self) -> None:
         """Release what is left after the processes have exited."""
@@ -80,10 +87,28 @@ class Processes:
         self._kills += 1
         self._send_signal(process_id, signal.SIGKILL)
 
-    def _read(self, name: str, more: list[str] | None = None) -> Iterator[tuple[str, bytes]]:
-        for directory in self.directories() + (more or []):
-            with suppress(OSError), open(f"{directory}/{name}", "rb", buffering=0) as file:
-                yield directory, file.read()
+    def _live_statuses(self) -> dict[str, bytes]:
+        """Return each process's status. If its first thread has exited, only another thread's shows its memory."""
+        statuses = _read_all(self.directories(), "status")
+        for directory, status in list(statuses.items()):
+            if b"\nRssAnon:" not in status:
+                with suppress(OSError, ValueError):  # By now, all of its threads may have exited.
+                    newest_thread = max(Path(directory, "task").iterdir(), key=_number)
+                    statuses[directory] = (newest_thread / "status").read_bytes()
+        return statuses
+
+
+def _read_all(directories: list[str], name: str) -> dict[str, bytes]:
+    """Return one file of each process that still exists, by its directory."""
+    contents = {}
+    for directory in directories:
+        with suppress(OSError), open(f"{directory}/{name}", "rb", buffering=0) as file:
+            contents[directory] = file.read()
+    return contents
+
+
+def _resident_bytes(status: bytes) -> int:
+    return 1024 * _total(rb"RssAnon|RssShmem|VmSwap", status)
 
 
 def _is_program(name: str) -> bool:
@@ -95,4 +120,5 @@ def _number(path: Path) -> int:
 
 
 def _total(names: bytes, text: bytes) -> int:
+    """Add up the lines of the form "NAME: NUMBER" whose name matches a pattern."""
     return sum(map(int, re.findall(rb"(?m)^(?:%b):\s*(\d+)" % names, text)))

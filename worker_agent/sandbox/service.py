@@ -3,54 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import sys
-import tempfile
 from collections.abc import Iterable
 
 from coordinator.common.config.sdk import SandboxSettings
-from coordinator.common.model.errors import ConfigError, CoordinatorError
+from coordinator.common.model.errors import ConfigError
 from coordinator.common.runtime.threads import in_thread
-from worker_agent.sandbox.bubblewrap import Bubblewrap, StartError
+from worker_agent.sandbox.bubblewrap import Bubblewrap
 from worker_agent.sandbox.cgroups import Cgroups
-from worker_agent.sandbox.client import SandboxClient
 from worker_agent.sandbox.host import Payer, Sandbox
-from worker_agent.sandbox.network import Network
-from worker_agent.sandbox.policy import EgressPolicy
-
-_PROBE = r"""
-import _socket, os, sys
-
-def attempt(what, works):
-    try:
-        works() or sys.exit(f"a program {what}")
-    except OSError as error:
-        sys.exit(f"a program {what}: {error}")
-
-def is_readable(path):
-    try:
-        return os.listdir(path) if os.path.isdir(path) else open(path, "rb").read(1)
-    except OSError:
-        return False
-
-def ask_proxy():
-    proxy = _socket.socket()
-    proxy.connect(("127.0.0.1", int(os.environ["http_proxy"].rpartition(":")[2])))
-    proxy.sendall(b"CONNECT probe:1 HTTP/1.1\r\n\r\n")
-    return proxy.recv(12) == b"HTTP/1.1 403"
-
-for script in ("./script", "/tmp/script"):
-    attempt(f"cannot write {script}", lambda: open(script, "wb", 0).write(b"#!/bin/sh\n"))
-    attempt("cannot change a mode", lambda: not os.chmod(script, 0o755))
-    attempt(f"cannot execute {script}; mount the worker's TMPDIR with exec", lambda: not os.system(script))
-attempt("cannot use the proxy", ask_proxy)
-for path in sys.argv[1:]:
-    attempt(f"can read {path}", lambda: not is_readable(path))
-"""
+from worker_agent.sandbox.probe import find_problem
 
 
 class Unmetered:
-    """An `Payer` without rates or a log."""
+    """A `Payer` without rates or a log."""
 
     user = ""
 
@@ -110,31 +76,13 @@ class Sandboxes:
         return self._create(account, resident, memory_mb)
 
     def _create(self, account: Payer, resident: str = "", memory_mb: int = 0) -> tuple[Sandbox, dict[str, str]]:
-        memory_bytes = memory_mb << 20 or self._settings.memory_bytes_max
-        sandbox = Sandbox(self._bubblewrap, self._cgroups, memory_bytes, account, resident)
+        memory_bytes = memory_mb << 20 if memory_mb else self._settings.memory_bytes_max
+        sandbox = Sandbox(
+            self._bubblewrap, self._cgroups, memory_bytes_max=memory_bytes, account=account, resident=resident
+        )
         return sandbox, self._bubblewrap.environment()
 
     async def _try(self) -> str:
         self._bubblewrap = await in_thread(Bubblewrap, self._settings, self._hidden)
         sandbox, environment = self._create(Unmetered())
-        try:
-            with tempfile.TemporaryDirectory(prefix="sandbox-probe-") as parent:
-                os.mkdir(workspace := os.path.join(parent, "workspace"))
-
-                async def start() -> dict[str, str]:
-                    await sandbox.start(workspace, parent, bytes_max=1 << 20, files_max=100)
-                    return environment
-
-                client = SandboxClient(Network("sandbox", EgressPolicy((), only=()), is_probe=True))
-                try:
-                    await client.connect(workspace, start)
-                    command = [sys.executable, "-I", "-S", "-c", _PROBE, *self._bubblewrap.secrets]
-                    child = await client.start(command, {}, ".")
-                    child.stdin.close()
-                    errors, status = await child.stderr.read(), await child.wait()
-                    return errors.decode(errors="replace").strip() or f"exit status {status}" if status else ""
-                finally:
-                    await client.close()
-                    await sandbox.stop()
-        except (StartError, CoordinatorError, OSError) as error:
-            return str(error)
+        return await find_problem(sandbox, environment, self._bubblewrap.secrets)

@@ -247,6 +247,6 @@ async def test_output_is_read_in_bounded_parts(either: Blocks) -> None:
 @pytest.mark.full
 async def test_output_continues_after_it_has_filled_the_buffer(blocks: Blocks, monkeypatch: pytest.MonkeyPatch) -> None:
     """The output exceeds the pipe too, so the program ends only if reading resumes."""
-    monkeypatch.setattr("worker_agent.sandbox.client.LINE_BYTES_MAX", 1024)
+    monkeypatch.setattr("worker_agent.sandbox.output.LINE_BYTES_MAX", 1024)
     result = await blocks.shell("head -c 3000000 /dev/zero; echo done >&2")
     assert result.stderr == "done\n"
