@@ -148,6 +148,7 @@ nav:
       - concepts/glossary.md
   - Reference:
       - reference/limits.md
+      - reference/known-issues.md
       - reference/errors.md
       - reference/sdk.md
       - reference/client.md
@@ -156,6 +157,7 @@ nav:
       - reference/options.md
       - reference/http.md
       - reference/protocols.md
+      - reference/models.md
       - reference/threads.md
       - reference/channels.md
       - reference/frameworks.md
