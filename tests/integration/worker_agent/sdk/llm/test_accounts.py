@@ -236,7 +236,7 @@ async def test_many_stalled_streams_of_bedrock_are_stopped_and_charged(model: St
 
 
 @pytest.fixture
-async def token_server(model: StandInModel) -> AsyncIterator[test_utils.RawTestServer]:
+async def token_server(model: StandInModel) -> AsyncIterator[test_utils.BaseTestServer]:
     """Replace the key for Vertex AI with a service account, and issue its tokens."""
 
     async def issue(request: web.BaseRequest) -> web.Response:
@@ -253,7 +253,7 @@ async def token_server(model: StandInModel) -> AsyncIterator[test_utils.RawTestS
 
 @each_caller
 async def test_vertex_uses_its_service_account_beside_a_key_for_gemini(
-    model: StandInModel, token_server: test_utils.RawTestServer, handler: Any
+    model: StandInModel, token_server: test_utils.BaseTestServer, handler: Any
 ) -> None:
     """While it gets no token, the task waits."""
     await run(handler, model=VERTEX)
