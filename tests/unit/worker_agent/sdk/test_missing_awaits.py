@@ -57,7 +57,7 @@ async def test_a_call_is_still_a_coroutine() -> None:
     async def handler(ctx: Context) -> Any:
         get = partial(ctx.state.get, "key", 1)
         assert all(map(inspect.iscoroutinefunction, (ctx.state.get, get)))
-        assert list(inspect.signature(ctx.state.get).parameters) == ["key", "default"]
+        assert list(inspect.signature(ctx.state.get).parameters) == ["key", "default", "type"]
         call = get()
         assert inspect.iscoroutine(call)
         async with asyncio.TaskGroup() as group:

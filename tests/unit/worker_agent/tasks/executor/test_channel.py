@@ -57,7 +57,7 @@ def test_every_request_is_served_by_one_end() -> None:
 
 async def test_a_call_keeps_its_wire_format(peer: Peer) -> None:
     reply = peer.channel.call(ReadState("key"), 7)
-    assert await peer.receive() == [CALL, 0, 7, False, ["ReadState", "key", False]]
+    assert await peer.receive() == [CALL, 0, 7, False, ["ReadState", "key", False, 0]]
     peer.send(RETURN, 0, "value")
     assert await reply == "value"
 
@@ -82,7 +82,7 @@ async def test_an_invalid_call_is_refused(peer: Peer, body: list[object]) -> Non
     peer.send(CALL, 0, body)
     assert (await peer.receive())[:2] == [RAISE, 0]
     peer.send(CALL, 1, ["ReadState", "a"])
-    assert await peer.receive() == [RETURN, 1, 0, False, "ReadState(key='a', is_fresh=False)"]
+    assert await peer.receive() == [RETURN, 1, 0, False, "ReadState(key='a', is_fresh=False, transaction=0)"]
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ async def test_a_subclass_travels_as_its_builtin_type(peer: Peer, value: object)
     """NumPy's strings and floats are such subclasses."""
     subclass = type("Subclass", (type(value),), {})
     reply = peer.channel.call(ReadState(subclass(value)), 7)
-    assert await peer.receive() == [CALL, 0, 7, False, ["ReadState", value, False]]
+    assert await peer.receive() == [CALL, 0, 7, False, ["ReadState", value, False, 0]]
     peer.send(RETURN, 0, "value")
     await reply
 
