@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Annotated
 
+from cronsim import CronSim, CronSimError
 from pydantic import Field, HttpUrl
 
 from worker_agent import App, Context, UserFacingError
@@ -114,8 +115,16 @@ async def check_time(
 
 def describe(kind: str, text: str, *, at: datetime | None, cron: str | None) -> str:
     """Return the line by which a reminder or a job is listed."""
-    when = f"{at:%a %Y-%m-%d %H:%M %Z}" if at else f"cron {cron}"
+    when = f"{at:%a %Y-%m-%d %H:%M %Z}" if at else in_words(cron or "")
     return f"{kind} ({when}): {' '.join(text.split())}"
+
+
+def in_words(cron: str) -> str:
+    """Explain a cron expression, so that the user knows how often a job would run before they approve it."""
+    try:
+        return CronSim(cron, datetime.now(UTC)).explain()
+    except (CronSimError, ValueError, AssertionError):
+        return cron  # Either a shorthand such as @daily, or a mistake that ctx.schedule will report.
 
 
 async def save(ctx: Context, reminder: Reminder, at: datetime | None = None) -> None:

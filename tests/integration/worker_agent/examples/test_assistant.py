@@ -820,7 +820,7 @@ async def test_a_job_uses_tools_and_speaks_only_through_notify(assistant: Assist
     assert "browser_open" in first.tools
     assert not {"send_mail", "schedule_job", "remind", "watch", "browser_click", "browser_type"} & set(first.tools)
 
-    await assistant.use(call("cancel", line="Job (cron 0 7 * * *): Check the weather."))
+    await assistant.use(call("cancel", line="Job (At 07:00 every day): Check the weather."))
     assert not [name for name in assistant.schedules("ann") if name.startswith(reminders.PREFIX)]
 
 
