@@ -38,4 +38,6 @@ def end_silence(run: RunContext[Any], response: parts.ModelResponse) -> parts.Mo
 
 
 def _is_empty(response: parts.ModelResponse) -> bool:
-    return not response.text and all(isinstance(each, parts.TextPart | parts.ThinkingPart) for each in response.parts)
+    if response.text and response.text.strip():  # Local models write blank lines after their reasoning.
+        return False
+    return all(isinstance(each, parts.TextPart | parts.ThinkingPart) for each in response.parts)

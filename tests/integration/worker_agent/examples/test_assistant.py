@@ -809,6 +809,7 @@ async def test_a_job_uses_tools_and_speaks_only_through_notify(assistant: Assist
     """It reaches a user without a channel, also in quiet hours. It cannot act for them, or schedule more work."""
     await assistant.use(call("remember", fact="She lives in Kobe."))
     await schedule_job(assistant, cron="0 7 * * *")
+    assert "At 07:00 every day" in assistant.texts("approval")[-1]
     assistant.model.requests.clear()
     assistant.model.script += [call("list_plans"), call("notify", text="Rain.", path="MEMORY.md"), "", "**NOTHING**"]
     await assistant.advance(2 * DAY_S)
@@ -890,7 +891,7 @@ async def test_a_silent_model_is_asked_once_more_and_the_user_is_told(model: str
         await assistant.say("Remind me.")
         assert len(assistant.model.requests) == 3
         assert assistant.texts("assistant")[-1] == ONLY_TOOLS.format(names="remind")
-        assistant.model.script += ["", ""]
+        assistant.model.script += ["\n\n", " "]
         await assistant.post("chat", "Well?", user="ann", thread="main")
         assert assistant.texts("end")[-1] == NO_REPLY
         assert not assistant.model.refusals
