@@ -170,6 +170,16 @@ async def test_interruptions(world: World, caller: Caller) -> None:
     assert world.prompt()[3:] == ["About a cat", "There was a cat.", INTERRUPTED, "Enough"]
 
 
+async def test_a_cough(world: World, caller: Caller) -> None:
+    """Twilio reports an interruption and no words. The turn goes on, and the cut sentence is said again."""
+    await call(caller)
+    hold = await start_story(world, caller)
+    await caller.interrupt("Once upon")
+    await eventually("the speech resumes", lambda: caller.unfinished.startswith("Once upon a time"))
+    hold.release()
+    assert await reply(caller, "wood.") == STORY
+
+
 async def test_a_reminder(world: World, caller: Caller) -> None:
     """The assistant says its text only after the PIN, and knows in the next turn that it has said it."""
     reminder = world.client.tasks.submit("remind", {"text": "Your train leaves at six."}, user=USER)
