@@ -63,9 +63,12 @@ class ChatPageRoutes:
         token, router = await self._tasks.authorize(request, "SubmitTasks")
         if not token.scope.user:
             raise Forbidden("the chat page needs the token of one user; make a link with `clusterctl threads link`")
+        catalog = await router.catalog.get()
+        delivered = [each.traits.delivers_thread for each in catalog.tasks.values() if each.traits.delivers_thread]
         session = {
             "user": token.scope.user,
-            "tasks": offered_tasks(await router.catalog.get(), token.scope),
+            "tasks": offered_tasks(catalog, token.scope),
+            "channel_threads": [*delivered, model.PHONE_THREAD],
             "attachments_max": model.ATTACHMENTS_MAX,
             "attachment_bytes_max": model.ATTACHMENT_BYTES_MAX,
         }

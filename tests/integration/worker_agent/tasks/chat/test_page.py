@@ -138,6 +138,15 @@ async def test_an_approval_and_a_stream_survive_a_reload(page: Page, chats: Chat
     await expect(replies(page)).to_have_text([HALF])
 
 
+async def test_it_does_not_start_in_the_thread_of_a_channel(page: Page, chats: Chats) -> None:
+    """That thread is only listed, although it is the latest."""
+    user = chats.user(["echo"])
+    chats.client.threads.post("echo", "spoken", user=user.name, thread="phone")
+    await sign_in(page, user)
+    await expect(page.get_by_role("link", name="spoken")).to_be_visible()
+    assert page.url.endswith("#thread=main")
+
+
 async def test_alternatives_are_buttons(page: Page, chats: Chats) -> None:
     """Each signal of `ctx.select` has one, and a message withdraws the question."""
     await sign_in(page, chats.user(["choose_drinks"]))

@@ -39,7 +39,9 @@ export class Chat {
     if (this.session.tasks.includes(latest?.task)) this.task = latest.task;
     // What was there before this browser first signed in is not news.
     localStorage[`read/${this.user}`] ??= latest?.updated_unix_ms ?? 0;
-    this.open(id ?? latest?.id ?? FIRST_THREAD);
+    // In a channel's thread, each reply would also go out as an SMS or a mail, or be worded for a call.
+    const latestOwn = this.heads.find((each) => !this.session.channel_threads.includes(each.id));
+    this.open(id ?? latestOwn?.id ?? FIRST_THREAD);
   }
 
   close() {
