@@ -38,7 +38,7 @@ from worker_agent.runtime.llm.defaults import PLAIN_TOKENS
 from worker_agent.runtime.llm.dialect import CHAT
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.errors import ModelError
-from worker_agent.runtime.llm.fitting import Capacity, ConversationSource, Fitting
+from worker_agent.runtime.llm.fitting import ConversationSource, Fitting
 from worker_agent.runtime.llm.formats import describe
 from worker_agent.runtime.llm.identity import identify_model_call
 from worker_agent.runtime.llm.messages import Message, Reply, trim_history
@@ -303,17 +303,9 @@ class Llm:
             fitted = replace(request, messages=messages)
             return await self._ask(fitted, model, listener=listener, reply_class=reply_class)
 
-        if model not in self._source.capacities:
-            self._source.capacities[model] = self._known_capacity(model)
+        self._source.add_configured_model(model, self._endpoint)
         fitting = Fitting(CHAT, self._meter.resources, user=self._context.user, model=model, source=self._source)
         return await fitting.send(request.messages, send)
-
-    def _known_capacity(self, model: str) -> Capacity:
-        settings = self._endpoint.settings
-        accounts = self._endpoint.accounts
-        # Some servers silently drop the beginning of a long prompt, so a window that is known is not left to them.
-        window_tokens = settings.window_tokens if model == settings.model else 0
-        return Capacity(window_tokens * 3 // 4, takes_documents=accounts.takes_documents(accounts.parse(model)))
 
     def _ask_for_summary(self, refused_tokens: int) -> None:
         thread = self._context.thread

@@ -11,7 +11,9 @@ from pydantic_ai.models import Model
 from pydantic_ai.models.wrapper import WrapperModel
 
 from worker_agent.integrations.common.history import Json
+from worker_agent.integrations.pydantic_ai.fallbacks import tried_model
 from worker_agent.integrations.pydantic_ai.messages import DIALECT, dump
+from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.fitting import ConversationSource, Fitting
 from worker_agent.sdk.context import current_context
 
@@ -43,14 +45,19 @@ class Correcting(WrapperModel):
         self, call: Callable[[list[parts.ModelMessage]], Awaitable[T]], messages: list[parts.ModelMessage]
     ) -> T:
         ctx = current_context()
-        fitting = Fitting(DIALECT, ctx._resources, user=ctx.user, model=self.model_name, source=self._source)
+        configured_name = tried_model.get()
+        if configured_name and self._source:
+            self._source.add_configured_model(configured_name, ctx._resources.get(ModelEndpoint))
+        model = configured_name or self.model_name
+        fitting = Fitting(DIALECT, ctx._resources, user=ctx.user, model=model, source=self._source)
         if not fitting.has_remedies:  # Converting a long history takes time, so first try without.
             try:
                 return await call(messages)
             except Exception as error:
                 if not await fitting.after_refusal(_split_requests(messages), error):
                     raise
-        return await fitting.send(_split_requests(messages), lambda fitted: call(_join_requests(fitted)))
+        prompt = _split_requests(messages)
+        return await fitting.send(prompt, lambda fitted: call(messages if fitted == prompt else _join_requests(fitted)))
 
 
 def _split_requests(messages: list[parts.ModelMessage]) -> list[Json]:

@@ -42,7 +42,7 @@ _TOO_LONG = re.compile(
     re.IGNORECASE,
 )
 """How providers and servers say that a prompt does not fit. They have no common code for it."""
-_BAD_REQUEST_STATUSES = (400, 415, 422)
+BAD_REQUEST_STATUSES = (400, 415, 422)
 _UNAVAILABLE_MODEL_STATUSES = (403, 404, 410)
 _MISUSE = {"UnsupportedProtocol", "LocalProtocolError"}
 _UNSENT = {"ConnectError", "ConnectTimeout", "PoolTimeout", "ProxyError", "MaxRetryError", *_MISUSE}
@@ -115,7 +115,7 @@ def status_error(host: str, status: int, headers: Mapping[str, str], body: str, 
     if status < 400:
         return ModelError(message)
     refusal = ModelRefusal(message)
-    refusal.is_bad_request = status in _BAD_REQUEST_STATUSES
+    refusal.is_bad_request = status in BAD_REQUEST_STATUSES
     refusal.is_model_unavailable = status in _UNAVAILABLE_MODEL_STATUSES
     return refusal
 

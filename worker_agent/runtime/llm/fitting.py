@@ -23,7 +23,8 @@ from typing import Generic, TypeVar
 
 from worker_agent.runtime.llm.dialect import Dialect, M
 from worker_agent.runtime.llm.documents import DocumentTexts
-from worker_agent.runtime.llm.errors import ModelRefusal, says_too_long
+from worker_agent.runtime.llm.endpoint import ModelEndpoint
+from worker_agent.runtime.llm.errors import BAD_REQUEST_STATUSES, ModelRefusal, says_too_long
 from worker_agent.runtime.llm.outages import find_outage
 from worker_agent.runtime.llm.refused import Refusals, file_digest
 from worker_agent.runtime.resources import Resources
@@ -31,7 +32,6 @@ from worker_agent.runtime.resources import Resources
 T = TypeVar("T")
 
 BUDGET_TOKENS_MIN = 256
-_BAD_REQUEST_STATUSES = (400, 415, 422)
 _NOT_FOUND_STATUS = 404
 """OpenAI's answer to the id of reasoning that it has stored for another key."""
 _log = logging.getLogger("task")
@@ -54,6 +54,16 @@ class ConversationSource:
     """Is told the estimated tokens of each prompt that was too long."""
     capacities: dict[str, Capacity] = field(default_factory=lambda: defaultdict(Capacity))
     """By model. The later calls of a tool loop start from what the earlier ones have found out."""
+
+    def add_configured_model(self, model: str, endpoint: ModelEndpoint) -> None:
+        """Start from what `[llm]` and a model's prefix say that it takes."""
+        if model in self.capacities:
+            return
+        settings = endpoint.settings
+        # Some servers silently drop the beginning of a long prompt, so a window that is known is not left to them.
+        window_tokens = settings.window_tokens if model == settings.model else 0
+        takes_documents = endpoint.accounts.takes_documents(endpoint.accounts.parse(model))
+        self.capacities[model] = Capacity(window_tokens * 3 // 4, takes_documents)
 
 
 class Fitting(Generic[M]):
@@ -161,7 +171,7 @@ class Fitting(Generic[M]):
         """Like `_shorten`, for any other error."""
         dialect = self._dialect
         status = getattr(error, "status_code", None)
-        is_bad_request = error.is_bad_request if isinstance(error, ModelRefusal) else status in _BAD_REQUEST_STATUSES
+        is_bad_request = error.is_bad_request if isinstance(error, ModelRefusal) else status in BAD_REQUEST_STATUSES
         earlier = prompt[: self._latest_message(prompt)]
         if is_bad_request:  # This comes first, because it loses nothing.
             self._suspected = replace(self._suspected, has_repeated_roles=True)

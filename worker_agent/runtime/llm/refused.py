@@ -52,8 +52,6 @@ class Refusals:
 
     def add(self, parts: RefusedParts, *, user: str, model: str) -> None:
         """Remember what a refused request had, and the accepted one after it did not."""
-        if not parts:
-            return
         with self._lock:
             known = self.get(user=user, model=model)
             self._parts[user, model] = RefusedParts(

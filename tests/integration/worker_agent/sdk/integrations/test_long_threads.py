@@ -103,6 +103,7 @@ class Chat(AppTester):
         tokens_max: int = 32_000,
         summarize: bool = True,
         replay: bool = True,
+        llm: LlmSettings | None = None,
     ) -> None:
         app = App()
         turns: list[Any] = []
@@ -115,7 +116,7 @@ class Chat(AppTester):
             return result if isinstance(result, list) else None
 
         self.model = model or StandInModel(default=answer)
-        config = ClusterConfig(llm=LlmSettings(model="qwen3", history_tokens_max=tokens_max))
+        config = ClusterConfig(llm=llm or LlmSettings(model="qwen3", history_tokens_max=tokens_max))
         super().__init__(app, config, model=self.model, replay=replay)
 
     async def say(self, text: str, *, replaces: str = "", **options: Any) -> Any:

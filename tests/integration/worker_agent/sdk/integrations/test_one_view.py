@@ -15,14 +15,18 @@ import pydantic_ai
 import pytest
 
 from coordinator.client import File
+from coordinator.common.config.sdk import LlmSettings
+from coordinator.features.threads.budget import text_tokens
 from coordinator.features.threads.history import NOT_BEGUN, STOPPED, SUMMARY_OPENING, UNANSWERED
 from tests.integration.worker_agent.sdk.integrations.test_long_threads import TURNS, Chat, answer, look, pay
 from tests.support.apps.frameworks.threads import FRAMEWORKS, SYSTEM
+from tests.support.pdf import pdf_with_text
 from tests.support.waiting import eventually
 from worker_agent import Context, PermanentError, current_context
 from worker_agent.integrations.common.approvals import DENIED
 from worker_agent.integrations.openai_agents import StateSession, repeatable, run
 from worker_agent.integrations.pydantic_ai import Durability
+from worker_agent.integrations.pydantic_ai.model import ConfiguredModel
 from worker_agent.runtime import history
 from worker_agent.sdk import adapter
 from worker_agent.testing import Hold, HttpError, ModelReply, ModelRequest, StandInModel, ToolCall
@@ -294,3 +298,28 @@ async def test_an_older_claude_goes_on_after_a_call_whose_thinking_is_gone() -> 
         await post(chat, "pay")
         await chat.say("no")
         assert chat.texts[-1] == "no"
+
+
+def configured_turn() -> Callable[[Context, str], Any]:
+    agent = pydantic_ai.Agent(name="a", tools=[look], capabilities=[ConfiguredModel(), Durability()])
+    return lambda _, message: agent.run(message)
+
+
+async def test_each_configured_model_gets_a_pdf_in_the_form_that_it_takes() -> None:
+    """Pydantic AI refuses to send one to Azure's Chat Completions. The two models differ only in their prefixes."""
+    llm = LlmSettings(model="azure:gpt-4o", fallback=("openai:gpt-4o",))
+    async with Chat(configured_turn, StandInModel([HttpError(503)], default=answer), llm=llm) as chat:
+        await chat.say("read this", attachments=[File(pdf_with_text("Rent is due"), "application/pdf")])
+        at_azure, at_openai = chat.model.requests
+        assert "Rent is due" in at_azure.parts[-1].text
+        assert at_openai.parts[-1].kind == "file"
+
+
+async def test_a_long_result_is_shortened_to_the_window_of_a_configured_model() -> None:
+    """Ollama would silently drop the beginning of the prompt."""
+    llm = LlmSettings(model="ollama:qwen3", window_tokens=4_000)
+    model = StandInModel([ToolCall("look", {"size": 10_000})], default=answer)
+    async with Chat(configured_turn, model, llm=llm) as chat:
+        await chat.say("look")
+        _, result = chat.texts
+        assert text_tokens(result) < llm.window_tokens
