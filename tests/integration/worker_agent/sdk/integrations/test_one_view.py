@@ -28,6 +28,7 @@ from worker_agent.integrations.openai_agents import StateSession, repeatable, ru
 from worker_agent.integrations.pydantic_ai import Durability
 from worker_agent.integrations.pydantic_ai.model import ConfiguredModel
 from worker_agent.runtime import history
+from worker_agent.runtime.llm.dialect import FILE_LEFT_OUT
 from worker_agent.sdk import adapter
 from worker_agent.testing import Hold, HttpError, ModelReply, ModelRequest, StandInModel, ToolCall
 
@@ -139,6 +140,8 @@ def outline(request: ModelRequest) -> list[str]:
             continue
         text = str(json.loads(part.text)) if part.kind == "tool_call" else part.text
         text = DENIED if text.startswith("User rejected") else text
+        # Once an old file is left out, the transcript can still name it. A framework's own message cannot.
+        text = FILE_LEFT_OUT if text == "[Attached file without a name (image/png)]" else text
         lines.append(f"{part.role} {part.kind} {text:.200} ({len(text)})")
     return lines
 
