@@ -21,6 +21,7 @@ from coordinator.common.model.errors import (
     Unreachable,
 )
 from coordinator.common.model.scope import Scope
+from coordinator.common.runtime.shielding import shield
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX, parse_reference
 from coordinator.features.blobs.transfer import load_value, store_value
 from coordinator.features.tasks.model import user_error
@@ -127,7 +128,8 @@ class ChatRoutes:
         except (asyncio.CancelledError, ConnectionError):
             # A chat client's Stop only closes the connection. With a thread or a key, it can come back for the reply.
             if thread is None and not has_own_key(request.headers):
-                await _cancel_unread(router, task_id)
+                # After a failed write, the server is about to cancel this handler too.
+                await shield(_cancel_unread(router, task_id))
             raise
         return response
 
