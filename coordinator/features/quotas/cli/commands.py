@@ -153,7 +153,7 @@ def _describe(response: GetQuotaUsageResponse, with_allocations: bool) -> str:
     rows = [row for account in response.accounts for row in _usage_rows(account)]
     blocks = [
         f"Profile: {response.profile}. Tier: {response.accounts[0].tier}. "
-        f"Open reservations: {response.open_reservations}.",
+        f"Open reservations in the cluster: {response.open_reservations}.",
         table(USAGE_COLUMNS, rows) if rows else "No limits and no usage.",
     ]
     if with_allocations:
