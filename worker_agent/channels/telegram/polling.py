@@ -14,9 +14,9 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from coordinator.common.model.errors import QueueFull
-from coordinator.features.threads.model import channel_task
-from worker_agent.channels.common import register_task
-from worker_agent.channels.inbound.router import submit_route
+from coordinator.features.threads.model import CHANNEL_DEADLINE_S, channel_task
+from worker_agent.channels.common import register_task, submit_detached
+from worker_agent.channels.directory import directory_user
 from worker_agent.channels.telegram.api import TIMEOUT_S, BotClient, Conflict
 from worker_agent.channels.telegram.updates import UPDATE_TYPES, Json, parse_update
 from worker_agent.errors import Outage, PermanentError
@@ -95,7 +95,15 @@ class Poller:
             ctx.log.warning("skipped update %s, which has an unknown form: %r", update["update_id"], error)
             return
         if incoming:
-            await submit_route(ctx, self._channel, incoming)
+            # A repeated poll may get other updates. `ctx.submit` would take that for changed code, and pause the task.
+            await submit_detached(
+                ctx,
+                channel_task(self._channel, "route"),
+                {"incoming": incoming},
+                user=directory_user(incoming.address),
+                deadline_s=CHANNEL_DEADLINE_S,
+                key=f"{update['update_id']} {incoming.id}",
+            )
 
         press = update.get("callback_query")
         if press:
