@@ -34,7 +34,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, shop: Path) -> Iterator[Lo
         patch.setenv("OPENAI_AGENTS_DISABLE_TRACING", "1")
         patch.setenv("CLUSTER__LLM__MODEL", "smollm")
         patch.setenv("SHOP_DIRECTORY", str(shop))
-        app = "tests.support.apps.frameworks.real_tools:app"
+        app = "tests.support.apps.real_tools:app"
         with app_cluster(tmp_path_factory.mktemp("cluster"), app, workers=1) as running:
             yield running
 
