@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from coordinator.common.model.errors import TaskFailed
@@ -135,4 +135,13 @@ def test_no_call_ends_with_the_reply_of_another(old: Program, change: str, data:
         new = reword(new, index)
     if data.draw(st.booleans()):
         new = change_model(new)
+    if change == "swap" and new[place].wording and new[other].wording:
+        # Swapping two stages of a chain and rewording both gives the same requests as only rewording them.
+        assume(all(call.reads == "input" for call in new))
     assert asyncio.run(deploy(old, new)) in (None, [call.purpose for call in new])
+
+
+def test_swapped_stages_of_a_chain_pause() -> None:
+    """Each call keeps its user message, so by itself it looks like an edit of its system prompt."""
+    chain = [Call(purpose, "previous", is_shown=False, is_acted_on=False) for purpose in ("summarize", "translate")]
+    assert asyncio.run(deploy(chain, chain[::-1])) is None
