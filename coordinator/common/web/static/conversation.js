@@ -76,7 +76,8 @@ function reply(event, events, page) {
 
 /** A notice may quote a stranger, and Markdown could disguise a link. */
 function notice(event, page) {
-  return html`<div class="announcement" role="note">${icon("bell")}${verbatim(event.text ?? "")}</div>
+  if (!event.text) return files(event, page);
+  return html`<div class="announcement" role="note">${icon("bell")}${verbatim(event.text)}</div>
     ${files(event, page)}`;
 }
 
