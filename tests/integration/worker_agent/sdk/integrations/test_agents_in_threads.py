@@ -271,11 +271,11 @@ async def test_a_framework_trims_a_full_history(
 @pytest.mark.parametrize(
     ("kind", "advice"),
     [
-        ("pydantic_ai", "durable=False, sequential=True"),
-        ("openai_agents", "@repeatable"),
-        ("langgraph", "the graph's state"),
-        ("pydantic_ai as advised", ""),
-        ("openai_agents as advised", ""),
+        ("pydantic_ai", "ctx.transaction"),
+        ("openai_agents", "ctx.transaction"),
+        ("langgraph", "ctx.transaction"),
+        ("pydantic_ai outside a step", ""),
+        ("openai_agents outside a step", ""),
     ],
 )
 async def test_a_tool_is_told_how_to_change_a_schedule(kind: str, advice: str, job: str) -> None:
