@@ -47,7 +47,7 @@ if services.has_browser:
 
 agent = Agent[None, str | None](
     name="job",
-    output_type=str | None,  # It need not write a reply.
+    output_type=str | None,  # type: ignore[arg-type]  # It need not write a reply.
     instructions=[memory.INSTRUCTIONS, INSTRUCTIONS],
     toolsets=toolsets,
     capabilities=[ConfiguredModel(), Durability()],

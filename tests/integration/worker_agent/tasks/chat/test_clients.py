@@ -162,7 +162,7 @@ def test_a_reply_ends_with_its_question_and_the_next_message_answers(
     """Any other message withdraws it. A client without a history needs the number."""
     headers = {"X-Thread-Id": thread} if thread else {}
     messages: list[Any] = []
-    task_ids = []
+    task_ids: list[str] = []
 
     def say(text: str) -> str:
         messages.append({"role": "user", "content": text})
