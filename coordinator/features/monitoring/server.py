@@ -27,6 +27,7 @@ from coordinator.features.monitoring.registry import (
     parse_scope,
     prometheus_name,
 )
+from coordinator.features.policy.machine import effective_config
 
 DEFAULT_POINTS = 360
 STEP_S_MAX = 366 * 86_400
@@ -108,7 +109,11 @@ class MetricsService(metrics_pb2_grpc.MetricsServiceServicer):
     ) -> metrics_pb2.PlanCapacityResponse:
         peak_factor = request.peak_factor if request.HasField("peak_factor") else None
         peak = await self._monitor.use_history(read_peak, self._master.clock.wall_ms())
-        return plan_capacity(request.users, peak_factor, peak)
+        # Like the history, this is available without a leader.
+        state = await self._master.read(cluster_pb2.CONSISTENCY_STALE, context)
+        scaling = effective_config(self._master.config, state).scaling
+        target_percents = {pool.name: pool.target_percent for pool in scaling.pools}
+        return plan_capacity(request.users, peak_factor, peak, target_percents=target_percents)
 
     async def GetLatestFrames(
         self, request: metrics_pb2.GetLatestFramesRequest, context: Call

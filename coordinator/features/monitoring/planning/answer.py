@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from coordinator.api.v1.metrics_pb2 import CapacityPlan, PlanCapacityResponse
 from coordinator.features.monitoring import capacity
 from coordinator.features.monitoring.planning.peak import Peak
-from coordinator.features.monitoring.planning.sizing import TARGET_PERCENT, Sizing, size_for
+from coordinator.features.monitoring.planning.sizing import Sizing, size_for
 
 STREAMS_PER_WORKER = 70
 """The replies to plan for on a two-core worker; see "How much one worker carries" in tools/docs/concepts/scaling.md."""
 SATURATED_PERCENT = 95
 
 
-def plan_capacity(users: int, peak_factor: float | None, peak: Peak | None) -> PlanCapacityResponse:
+def plan_capacity(
+    users: int, peak_factor: float | None, peak: Peak | None, *, target_percents: Mapping[str, float] | None = None
+) -> PlanCapacityResponse:
     """Return the plan for `users`: from the peak if it can be measured, or else from the benchmark.
+
+    `target_percents` has the `target_percent` of each pool with a scaling table.
 
     Raises:
         InvalidRequest: The number of users or the factor is out of range.
@@ -21,7 +27,7 @@ def plan_capacity(users: int, peak_factor: float | None, peak: Peak | None) -> P
     formula = capacity.plan(users, capacity.PEAK_FACTOR if peak_factor is None else peak_factor)
     response = PlanCapacityResponse(model=formula, growth=capacity.growth())
     planned_users = capacity.round_up(users * (peak_factor or 1))
-    sizing = size_for(planned_users, peak) if peak else None
+    sizing = size_for(planned_users, peak, target_percents=target_percents or {}) if peak else None
     if sizing:
         response.workers = sizing.instances
         response.measured.CopyFrom(CapacityPlan(users=planned_users, instances=sizing.instances))
@@ -51,7 +57,7 @@ def _describe(sizing: Sizing) -> str:
         f"{_count(round(largest.turns_at_peak), 'turn')} running on "
         f"{_count(round(largest.instances_at_peak), 'worker')} of pool {largest.pool}.",
         f"The turns used {cost.turns_percent:.0f}% of each worker's {cost.resource}, so a worker holds "
-        f"{_count(round(turns_each / cost.share_of_target), 'turn')} at {TARGET_PERCENT:.0f}% utilization.",
+        f"{_count(round(turns_each / cost.share_of_target), 'turn')} at {cost.target_percent:.0f}% utilization.",
     ]
     if len(sizing.pools) > 1:
         needs = ", ".join(f"{each.pool} {capacity.round_up(each.instances)}" for each in sizing.pools)

@@ -6,7 +6,8 @@ to the turns. Medians keep a deployment or a starting instance out of the cost.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from functools import partial
 from statistics import median
 from typing import NamedTuple
 
@@ -14,10 +15,11 @@ from coordinator.features.monitoring.capacity import round_up
 from coordinator.features.monitoring.planning.peak import Peak, Usage, Values
 
 TARGET_PERCENT = 70.0
+"""For the shard workers, and for a pool without a scaling table."""
 QUIET_SHARE = 0.25
 """A worker is quiet with up to this share of the turns that it had at the peak."""
-IDLE_PERCENT_MAX = 50.0
-"""Without this bound, no number of workers would do if each is near the target while idle."""
+IDLE_SHARE_MAX = 0.7
+"""A share of the target. Without this bound, no number of workers would do if each is near the target while idle."""
 MEASURABLE_PERCENT = 10.0
 """The turns must have used this much of a worker. Less is mostly noise."""
 MEMORY_PERCENT_MIN = 35.0
@@ -30,11 +32,12 @@ class Cost(NamedTuple):
     resource: str
     idle_percent: float
     turns_percent: float
+    target_percent: float
 
     @property
     def share_of_target(self) -> float:
         """The share that they used of what the target leaves for turns."""
-        return self.turns_percent / (TARGET_PERCENT - self.idle_percent)
+        return self.turns_percent / (self.target_percent - self.idle_percent)
 
 
 class PoolNeed(NamedTuple):
@@ -59,13 +62,22 @@ class Sizing(NamedTuple):
     further_shard_workers: int
 
 
-def size_for(users: float, peak: Peak) -> Sizing | None:
-    """Return what `users` need if they behave as those of the peak, or None if that was too light to measure."""
+def size_for(users: float, peak: Peak, *, target_percents: Mapping[str, float]) -> Sizing | None:
+    """Return what `users` need if they behave as those of the peak, or None if that was too light to measure.
+
+    `target_percents` has the utilization that the autoscaler keeps in each pool that it scales.
+    """
     cluster = peak.cluster
     # Tasks without a user count as one user each.
     users_at_peak = _median(cluster.peak, "active_users") or _median(cluster.peak, "busy_slots")
     pools = [
-        _size_pool(name, usage, users=users, users_at_peak=users_at_peak)
+        _size_pool(
+            name,
+            usage,
+            users=users,
+            users_at_peak=users_at_peak,
+            target_percent=target_percents.get(name, TARGET_PERCENT),
+        )
         for name, usage in peak.pools.items()
         if all(_median(usage.peak, metric) for metric in ("busy_slots", "total_instances", "slot_utilization"))
     ]
@@ -79,7 +91,9 @@ def size_for(users: float, peak: Peak) -> Sizing | None:
     separate = distinct_share * sum(round_up(each.instances) for each in pools)
 
     shard_workers = _median(cluster.peak, "shard_workers")
-    shard_cost = _cost("event loops", cluster, metric="shard_loop_utilization", count="shard_workers")
+    shard_cost = _cost(
+        "event loops", cluster, metric="shard_loop_utilization", count="shard_workers", target_percent=TARGET_PERCENT
+    )
     shard_workers_needed = shard_workers * shard_cost.share_of_target * users / users_at_peak
     return Sizing(
         instances=round_up(max(1, pools[0].instances, separate)),
@@ -89,13 +103,15 @@ def size_for(users: float, peak: Peak) -> Sizing | None:
     )
 
 
-def _size_pool(name: str, usage: Usage, *, users: float, users_at_peak: float) -> PoolNeed:
+def _size_pool(name: str, usage: Usage, *, users: float, users_at_peak: float, target_percent: float) -> PoolNeed:
+    slots_percent = _median(usage.peak, "slot_utilization")
+    cost_of = partial(_cost, usage=usage, count="total_instances", target_percent=target_percent)
     costs = [
-        Cost("slots", idle_percent=0, turns_percent=_median(usage.peak, "slot_utilization")),
-        _cost("event loops", usage, metric="loop_utilization", count="total_instances"),
+        Cost("slots", idle_percent=0, turns_percent=slots_percent, target_percent=target_percent),
+        cost_of("event loops", metric="loop_utilization"),
     ]
     if _median(usage.peak, "memory_utilization") >= MEMORY_PERCENT_MIN:
-        costs.append(_cost("memory", usage, metric="memory_utilization", count="total_instances"))
+        costs.append(cost_of("memory", metric="memory_utilization"))
     cost = max(costs, key=lambda each: each.share_of_target)
 
     instances = _median(usage.peak, "total_instances")
@@ -113,7 +129,7 @@ def _size_pool(name: str, usage: Usage, *, users: float, users_at_peak: float) -
     )
 
 
-def _cost(resource: str, usage: Usage, *, metric: str, count: str) -> Cost:
+def _cost(resource: str, usage: Usage, *, metric: str, count: str, target_percent: float) -> Cost:
     """Divide `metric`, which is a mean over as many workers as the metric `count` says."""
 
     def turns(values: Values) -> float:
@@ -129,7 +145,12 @@ def _cost(resource: str, usage: Usage, *, metric: str, count: str) -> Cost:
     # The lower quartile, because a worker that is starting is busy without turns.
     idle_percent = sorted(intercepts)[len(intercepts) // 4] if intercepts else 0
     idle_percent = max(0, min(idle_percent, peak_percent))
-    return Cost(resource, idle_percent=min(idle_percent, IDLE_PERCENT_MAX), turns_percent=peak_percent - idle_percent)
+    return Cost(
+        resource,
+        idle_percent=min(idle_percent, IDLE_SHARE_MAX * target_percent),
+        turns_percent=peak_percent - idle_percent,
+        target_percent=target_percent,
+    )
 
 
 def _median(samples: Sequence[Values], metric: str) -> float:

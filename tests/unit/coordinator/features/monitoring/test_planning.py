@@ -35,14 +35,16 @@ def minutes(count: int, *, users: int, instances: int = 1, **changes: float) -> 
     return [values | changes] * (6 * count)
 
 
-def plan(directory: Path, samples: Samples, pools: str = "a", **of_cluster: float) -> PlanCapacityResponse:
+def plan(
+    directory: Path, samples: Samples, pools: str = "a", *, target_percent: float = 70, **of_cluster: float
+) -> PlanCapacityResponse:
     now_ms = 100 * DAY_MS + 3 * STEP_MS
     with closing(History(directory / "history")) as history:
         for values in samples:
             now_ms += STEP_MS
             cluster = pack("cluster", now_ms, {"": values | of_cluster})
             history.append([cluster, pack("pool", now_ms, dict.fromkeys(pools, values))])
-        return plan_capacity(590, None, read_peak(history, now_ms))
+        return plan_capacity(590, None, read_peak(history, now_ms), target_percents={"a": target_percent})
 
 
 IDLE = minutes(3, users=0)
@@ -78,6 +80,12 @@ def test_the_scarcest_resource_decides(metric: str, resource: str, tmp_path: Pat
 @pytest.mark.parametrize(("instances", "expected"), [(5, 10), (10, 20)], ids=["shared", "separate"])
 def test_an_instance_that_serves_two_pools_counts_once(instances: int, expected: int, tmp_path: Path) -> None:
     assert plan(tmp_path, IDLE + PEAK, "ab", total_instances=instances).workers == expected
+
+
+def test_the_plan_is_for_the_utilization_that_the_autoscaler_keeps(tmp_path: Path) -> None:
+    response = plan(tmp_path, IDLE + PEAK, target_percent=40)
+    assert response.workers == 20
+    assert "holds 15 turns at 40% utilization" in response.basis
 
 
 def test_busy_shard_workers_are_named(tmp_path: Path) -> None:
