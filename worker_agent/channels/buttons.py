@@ -9,6 +9,7 @@ import msgspec
 from worker_agent.channels.provider import Provider, unknown_errors_as_outages
 from worker_agent.errors import Outage, PermanentError
 from worker_agent.sdk.context import Context, current_context
+from worker_agent.sdk.internals import Internals
 
 
 @dataclass(frozen=True)
@@ -48,7 +49,7 @@ class Buttons:
     async def _remove_closed(self, questions: list[Question]) -> list[Question]:
         """Return those that still show their buttons."""
         ctx = current_context()
-        status = await ctx.threads.get(self._provider.name)._status()
+        status = await Internals(ctx).thread_status(self._provider.name)
         open_ids = {each.id for each in status.approvals}
         remaining = []
         for question in questions:

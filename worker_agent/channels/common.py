@@ -17,6 +17,7 @@ from worker_agent.runtime.replay.identity import digest
 from worker_agent.runtime.values.blobs import TaskBlobs
 from worker_agent.sdk.app import App
 from worker_agent.sdk.context import Context
+from worker_agent.sdk.internals import Internals
 
 POOL = "channels"
 RECEIVED_KEPT = 200
@@ -62,7 +63,7 @@ async def submit_detached(
         message: For a turn, the fields of the user's message.
         key: Tells apart the caller's children that have the same name and user.
     """
-    blobs = TaskBlobs(ctx._runtime, user=user, generation=since_ms)
+    blobs = TaskBlobs(Internals(ctx).runtime, user=user, generation=since_ms)
     stored_arguments = await store_value(blobs, to_json(arguments), PAYLOAD_INLINE_BYTES_MAX)
     child = Submission(
         name=name,
@@ -79,7 +80,7 @@ async def submit_detached(
         thread=thread,
         message=message,
     )
-    return await ctx._submitter.submit(child)
+    return await Internals(ctx).submit(child)
 
 
 def raise_outage_if_pool_is_full(refusal: Exception) -> None:

@@ -15,6 +15,7 @@ from worker_agent.channels.links import Links
 from worker_agent.channels.provider import Provider, unknown_errors_as_outages
 from worker_agent.errors import Outage, PermanentError
 from worker_agent.sdk.context import Context, current_context
+from worker_agent.sdk.internals import Internals
 
 TIMEOUT_S = 2
 RENEWALS_MAX = 225
@@ -70,7 +71,7 @@ class Indicator:
                 return
 
     async def _renew(self) -> _Activity:
-        status = await current_context().threads.get(self._provider.name)._status()
+        status = await Internals(current_context()).thread_status(self._provider.name)
         turns = status.thread.turns
         if any(each.is_working for each in turns):
             await self._send()

@@ -14,6 +14,7 @@ from worker_agent.channels.provider import Linkable, unknown_errors_as_outages
 from worker_agent.errors import Outage, PermanentError, UserFacingError
 from worker_agent.protocol.requests import ReadState
 from worker_agent.sdk.context import Context
+from worker_agent.sdk.internals import Internals
 from worker_agent.sdk.threads import Thread
 
 LINK_PREFIX = channel_link_key("")
@@ -121,7 +122,7 @@ class Links:
 
     async def read_fresh(self, ctx: Context) -> Link | None:
         """Return the user's link as it is now, without the journal. Call it in a step."""
-        stored = await ctx._runtime.call(ReadState(self._link_key, is_fresh=True))
+        stored = await Internals(ctx).runtime.call(ReadState(self._link_key, is_fresh=True))
         return Link(**json.loads(stored)) if stored else None
 
     async def replace(self, ctx: Context, address: str, since_ms: int) -> None:

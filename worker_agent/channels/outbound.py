@@ -21,6 +21,7 @@ from worker_agent.channels.payments import OverBudget, Overdrafts, paying
 from worker_agent.channels.provider import Provider, unknown_errors_as_outages
 from worker_agent.errors import Outage, PermanentError
 from worker_agent.sdk.context import Context, current_context
+from worker_agent.sdk.internals import Internals
 
 OVER_BUDGET_NOTICE = "The usage limit has been reached, so I cannot send more messages here until it renews."
 
@@ -139,7 +140,7 @@ class Deliverer:
         return events[0]
 
     async def _is_open(self, approval_id: str) -> bool:
-        status = await current_context().threads.get(self._thread_id)._status()
+        status = await Internals(current_context()).thread_status(self._thread_id)
         return any(each.id == approval_id for each in status.approvals)
 
     async def _send(self, part: _Part, details: dict[str, str]) -> _Sent:

@@ -12,6 +12,7 @@ from worker_agent.errors import Outage, PermanentError, Throttled
 from worker_agent.protocol.requests import ReserveOutcome, ReserveTokens, Runtime, SettleTokens
 from worker_agent.runtime.metering.reservations import POLL_S_MIN
 from worker_agent.sdk.context import Context, current_context
+from worker_agent.sdk.internals import Internals
 
 
 class OverBudget(PermanentError):
@@ -38,7 +39,7 @@ async def paying(label: str, cost_usd: float, *, may_overdraw: bool = False, wai
     if not cost_usd:
         yield
         return
-    runtime = current_context()._runtime
+    runtime = Internals(current_context()).runtime
     usage = Usage(cost_usd=cost_usd)
     request = ReserveTokens(
         tokens=0, cost_usd=cost_usd, usage=usage, model=label, record=None, is_sent=may_overdraw, is_model_call=False

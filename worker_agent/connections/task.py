@@ -24,6 +24,7 @@ from worker_agent.runtime.connections import http
 from worker_agent.runtime.connections.store import ConnectionStore
 from worker_agent.sdk.connections import Action, Outcome
 from worker_agent.sdk.context import Context
+from worker_agent.sdk.internals import Internals
 from worker_agent.sdk.steps import Step
 
 LINKS_MAX = 4
@@ -96,7 +97,7 @@ class _Actions:
         self._ctx = ctx
         self._service = service
         self._redirect_uri = redirect_uri
-        self._store = ConnectionStore(ctx._runtime, service.name)
+        self._store = ConnectionStore(Internals(ctx).runtime, service.name)
 
     async def link(self, turn: str) -> Outcome:
         """Make a link for a turn."""
@@ -261,7 +262,7 @@ class _Actions:
             self._ctx.log.warning("the grant of connection %r was not revoked: %s", self._service.name, problem)
 
     async def _now_ms(self) -> int:
-        return await self._ctx._runtime.call(Now())
+        return await Internals(self._ctx).runtime.call(Now())
 
     def _explain(self, reason: str) -> str:
         return f"{self._service.title} was not connected, because {reason}."

@@ -51,6 +51,7 @@ from worker_agent.sdk.app import App
 from worker_agent.sdk.browser import user_owner
 from worker_agent.sdk.caller_history import without_authority
 from worker_agent.sdk.context import Context
+from worker_agent.sdk.internals import Internals
 
 _DELIBERATE = (PermanentError, RetryAfter, QuotaTooSmall)
 
@@ -163,7 +164,7 @@ class Runner:
         if meter := self._meters.get(task):
             meter.stop()
         if context := self._contexts.get(task):
-            context._abort_programs()
+            Internals(context).abort_programs()
 
     async def _run(
         self, invocation: Invocation, runtime: Runtime, replay: Replay, meter: Meter, on_start: Callable[[], object]
@@ -172,9 +173,16 @@ class Runner:
         decode = partial(self._decoder.decode, handler, is_shared=invocation.is_shared)
         inbox = Inbox(invocation, handler.definition.serial, runtime, replay, decode)
         self._inboxes[invocation.task_id, invocation.attempt] = inbox
-        context = Context(invocation, runtime, replay, self._resources, inbox, meter)
-        context._definition = handler.definition
-        context._parameter_name = handler.context_parameter or ""
+        context = Context(
+            invocation,
+            runtime=runtime,
+            replay=replay,
+            resources=self._resources,
+            inbox=inbox,
+            meter=meter,
+            definition=handler.definition,
+            parameter_name=handler.context_parameter,
+        )
         self._contexts[asyncio.current_task()] = context
         tracing = ExitStack() if "opentelemetry.trace" in sys.modules else None
         handler_package.set(str(getattr(handler.function, "__module__", "")).partition(".")[0])
@@ -198,11 +206,11 @@ class Runner:
                 try:
                     arguments = handler.bind(context, await decode(text, invocation.user))
                     if invocation.thread and (thread := context.thread):
-                        context._message = arguments.get("message")
+                        Internals(context).set_message(arguments.get("message"))
                         if "messages" in arguments:
                             arguments["messages"] = await thread.history()
                     else:
-                        context._arguments_json = text
+                        Internals(context).set_arguments(text)
                         is_conversation = handler.definition.chat or handler.definition.is_serial_in_thread
                         if is_conversation and "messages" in arguments:
                             arguments["messages"] = without_authority(arguments["messages"])
@@ -256,7 +264,7 @@ class Runner:
     def handle_timeout(self, task: object) -> tuple[float, str]:
         """Return `Replay.handle_timeout` for the attempt that an asyncio task runs."""
         context = self._contexts.get(task)
-        return context._replay.handle_timeout() if context else (0, "")
+        return Internals(context).replay.handle_timeout() if context else (0, "")
 
     def interrupt(self, task_id: str, attempt: int, message_id: str, may_take: bool) -> None:
         """Pass a newer message to `Inbox.interrupt` of an attempt, if it still runs."""

@@ -19,6 +19,7 @@ from worker_agent.runtime.replay.identity import identify
 from worker_agent.runtime.unawaited import must_be_awaited
 from worker_agent.runtime.values.payloads import ResultType
 from worker_agent.sdk.context import Context
+from worker_agent.sdk.internals import Internals
 
 if TYPE_CHECKING:
     from httpx import AsyncClient
@@ -104,7 +105,7 @@ class Resident:
         checkpoints: list[Checkpoint] = []
 
         async def call() -> Any:
-            running = ctx._resources.get(Running)
+            running = Internals(ctx).resources.get(Running)
             # In a TaskGroup, turns for two instances would otherwise cancel each other in every attempt.
             await stack.enter_async_context(running.locks.setdefault((ctx.task_id, ctx.attempt), asyncio.Lock()))
             stack.callback(_is_in_turn.reset, _is_in_turn.set(True))
@@ -117,9 +118,9 @@ class Resident:
                 checkpoints.append(await program.checkpoint())
             return value
 
-        async with AsyncExitStack() as stack, ctx._inbox.step() as run:
+        async with AsyncExitStack() as stack, Internals(ctx).inbox.step() as run:
             identity, result_type = identify(self.name, function, args, kwargs), ResultType.of(function)
-            result = await ctx._replay.step(
+            result = await Internals(ctx).replay.step(
                 identity, call, result_type, may_change_files=True, checkpoint=checkpoints.pop
             )
         return cast(T, result)

@@ -47,6 +47,7 @@ from worker_agent.runtime.llm.proxy.upstream import QUOTA_WAIT_S
 from worker_agent.runtime.workspace.blocks import borrow
 from worker_agent.sandbox.client import Child, SandboxEnded
 from worker_agent.sdk.context import Context
+from worker_agent.sdk.internals import Internals
 from worker_agent.sdk.workspace import Workspace
 
 CHECKPOINT_S = 60.0
@@ -103,7 +104,7 @@ class ResidentSetup:
         self.workspace = workspace
         """The resident's own directory and sandbox. Write a file that must not be stored to /tmp, with `run`."""
         self._model = model
-        self._runtime = ctx._runtime
+        self._runtime = Internals(ctx).runtime
 
     @property
     def model(self) -> Proxy:
@@ -128,8 +129,10 @@ class Program:
     def __init__(self, resident: Declaration, ctx: Context) -> None:
         self._resident = resident
         self._ctx = ctx
-        self._runtime = ctx._runtime
-        self._running, self._key = ctx._resources.get(Running).programs, (ctx.user, resident.name)
+        self._runtime = Internals(ctx).runtime
+        self._resources = Internals(ctx).resources
+        self._running = self._resources.get(Running).programs
+        self._key = (ctx.user, resident.name)
         self._lock = asyncio.Lock()
         self._proxy: Proxy | None = None
         self._state = "starting"
@@ -144,11 +147,11 @@ class Program:
         resident, ctx = self._resident, self._ctx
         with requires_extra("residents", f"resident {resident.name}"):
             self._httpx: Any = await asyncio.to_thread(__import__, "httpx")
-        if not ctx._resources.settings.sandbox.enabled:
+        if not self._resources.settings.sandbox.enabled:
             raise ConfigError([f"resident {resident.name} needs a network of its own; set sandbox.enabled = true"])
         root = await self._runtime.call(ReadState(RESIDENT_PREFIX + resident.name, is_fresh=True)) or ""
         async with AsyncExitStack() as stack:
-            files = borrow(self._runtime, ctx._resources, ctx.user, root, hosts=resident.hosts, is_kept=False)
+            files = borrow(self._runtime, self._resources, ctx.user, root, hosts=resident.hosts, is_kept=False)
             self._files = await stack.enter_async_context(files)
             stack.push_async_callback(self._files.programs.close)
             self._files.programs.gate = LeaseGate(self._runtime)

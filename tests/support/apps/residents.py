@@ -13,6 +13,7 @@ import httpx
 
 from coordinator.common.config.sdk import LlmSettings
 from worker_agent import App, Context, ResidentSetup, Step, current_context
+from worker_agent.sdk.internals import Internals
 
 PROGRAM = r"""
 import gzip, json, os, pathlib, sys, threading, time, urllib.request, uuid
@@ -164,7 +165,7 @@ async def tell_slowly(ctx: Context, delay_s: float) -> dict[str, Any]:
 @app.task
 async def tell_and_cancel(ctx: Context, text: str) -> None:
     """Cancel a new turn just as its result is being written, store that, and fail."""
-    journal, turn = ctx._replay.journal, asyncio.create_task(notes.turn(ctx, relay, {"say": text}))
+    journal, turn = Internals(ctx).replay.journal, asyncio.create_task(notes.turn(ctx, relay, {"say": text}))
     last_number, is_first = journal.last_number, not journal.unmatched
     while is_first and journal.last_number == last_number and not turn.done():  # noqa: ASYNC110
         await asyncio.sleep(0)

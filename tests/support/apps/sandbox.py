@@ -6,6 +6,7 @@ import subprocess
 
 from worker_agent import App, BlockingContext, Context, RunResult, Workspace, current_context
 from worker_agent.protocol.requests import StartSandbox
+from worker_agent.sdk.internals import Internals
 
 app = App()
 
@@ -50,7 +51,7 @@ async def interrupted(ctx: Context) -> list[str]:
 
 @app.task
 async def mount(ctx: Context, path: str) -> None:
-    await ctx._runtime.call(StartSandbox(path, 1, 1))
+    await Internals(ctx).runtime.call(StartSandbox(path, 1, 1))
 
 
 @app.task

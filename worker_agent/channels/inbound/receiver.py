@@ -33,6 +33,7 @@ from worker_agent.channels.provider import Provider
 from worker_agent.protocol.requests import SendSignal, Signal
 from worker_agent.runtime.replay.identity import digest
 from worker_agent.sdk.context import Context, current_context
+from worker_agent.sdk.internals import Internals
 
 
 class Receiver:
@@ -162,13 +163,13 @@ class Receiver:
 
     async def _awaits_answer(self) -> bool:
         """Return whether the thread has an approval that takes a yes or no, and that a message would withdraw."""
-        status = await current_context().threads.get(self._thread_id)._status()
+        status = await Internals(current_context()).thread_status(self._thread_id)
         return not all(each.outlasts_messages or each.takes_code for each in status.approvals)
 
     async def _answer_approval(self, secret: str, answer: Answer) -> bool:
         """Answer the open approval that has the answer's code, and return whether there was one."""
         ctx = current_context()
-        status = await ctx.threads.get(self._thread_id)._status()
+        status = await Internals(ctx).thread_status(self._thread_id)
         for approval in status.approvals:
             code = model.answer_code(secret, approval.id, self._provider.answer_code_digits)
             if not hmac.compare_digest(answer.code, code):
@@ -176,7 +177,7 @@ class Receiver:
             encoded = new_answer(approval.signal, answer.is_yes, approval.id)
             signal = Signal(id=encoded.id, name=encoded.name, value=encoded.value, sent_unix_ms=0, answers=approval.id)
             with suppress(Refused, TaskFinished, TaskNotFound):  # The approval has just been closed.
-                await ctx._runtime.call(SendSignal(approval.turn, signal))
+                await Internals(ctx).runtime.call(SendSignal(approval.turn, signal))
                 return True
         return False
 

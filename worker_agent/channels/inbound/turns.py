@@ -27,6 +27,7 @@ from worker_agent.channels.model import Incoming, Media
 from worker_agent.channels.provider import Provider, unknown_errors_as_outages
 from worker_agent.errors import PermanentError
 from worker_agent.sdk.context import Context, current_context
+from worker_agent.sdk.internals import Internals
 
 
 @dataclass
@@ -124,7 +125,6 @@ class Turns:
     async def _download(self, files: list[Media]) -> _Downloads:
         """Copy files from the provider into the user's blobs."""
         ctx = current_context()
-        thread = ctx.threads.get(self._thread_id)
         downloads = _Downloads()
         sizes: list[int] = []
         for media in files:
@@ -133,7 +133,8 @@ class Turns:
                 with unknown_errors_as_outages(self._provider):
                     content = await self._provider.download(media)
                 check_attachment_sizes([*sizes, len(content)])
-                attachment = await thread._store(File(content, media.media_type, media.filename))
+                file = File(content, media.media_type, media.filename)
+                attachment = await Internals(ctx).store_attachment(self._thread_id, file)
             except (PermanentError, InvalidRequest) as error:
                 ctx.log.warning("left out an attachment: %s", error)
                 downloads.missing.append(media.filename or media.media_type)

@@ -27,6 +27,7 @@ from worker_agent.channels.phone import pins
 from worker_agent.channels.phone.model import CODE_DIGITS, CallEvent, Decision, Progress, Stage, Verdict, Waiter
 from worker_agent.channels.phone.seal import Seal
 from worker_agent.sdk.context import Context, current_context
+from worker_agent.sdk.internals import Internals
 
 DEADLINE_S = 30
 """Of the tasks that a caller waits for."""
@@ -290,13 +291,13 @@ async def _tell(ctx: Context, waiter: Waiter | None, *, is_on_line: bool) -> boo
 
 
 async def _thread_length() -> int:
-    status = await current_context().threads.get(PHONE_THREAD)._status()
+    status = await Internals(current_context()).thread_status(PHONE_THREAD)
     return status.thread.length
 
 
 async def _position_to_resume(call_start: int) -> int:
     """Return the position before the last reply, which may not have been played, unless the caller has cut it off."""
-    page = await current_context().threads.get(PHONE_THREAD)._page(before=0, limit=10)
+    page = await Internals(current_context()).latest_events(PHONE_THREAD, limit=10)
     last_turn = page.thread.last_turn
     reports = [each.position for each in page.events if each.type == "heard" and each.turn_position >= last_turn]
     position = max(call_start, last_turn - 1, *reports)

@@ -17,6 +17,7 @@ from coordinator.features.threads.calls import File
 from worker_agent.errors import Outage, PermanentError
 from worker_agent.protocol.settings import SdkSettings
 from worker_agent.sdk.context import current_context
+from worker_agent.sdk.internals import Internals
 
 TIMEOUT_S = 30
 FILE_TIMEOUT_S = 120
@@ -78,7 +79,7 @@ class BotClient:
 
 
 async def _request(method: str, url: str, timeout_s: float, **content: Any) -> tuple[int, bytes]:
-    session = current_context()._resources.get(_Connections).session
+    session = Internals(current_context()).resources.get(_Connections).session
     try:
         async with session.request(method, url, timeout=aiohttp.ClientTimeout(timeout_s), **content) as response:
             return response.status, await response.read()

@@ -16,6 +16,7 @@ from worker_agent.errors import NonDeterministic
 from worker_agent.runtime.replay.identity import digest
 from worker_agent.runtime.replay.model_calls import ADVICE_FOR_DOUBT
 from worker_agent.sdk.context import Context
+from worker_agent.sdk.internals import Internals
 
 
 class _Start(NamedTuple):
@@ -39,7 +40,7 @@ class SwapCheck:
 
     def __init__(self, ctx: Context, agent_name: str, *, token: str, prompt: str, history: str = "") -> None:
         self._ctx = ctx
-        self._replay = ctx._replay
+        self._replay = Internals(ctx).replay
         self._agent_name = agent_name
         self._history = history
         self._twins_prefix = f"{self._replay.scope.path}/start of {digest([agent_name, prompt])} "

@@ -19,6 +19,7 @@ from worker_agent.integrations.langgraph.inputs import TURN_KEY
 from worker_agent.integrations.langgraph.run import GraphRun, current_run
 from worker_agent.runtime.llm.fitting import ConversationSource, Fitting
 from worker_agent.sdk.adapter import block_on
+from worker_agent.sdk.internals import Internals
 
 INVALID_CALL = "This tool call was not carried out, because its arguments are not valid JSON."
 
@@ -32,7 +33,7 @@ class _Prompt:
         if source and not any(TURN_KEY in each.response_metadata for each in messages):
             source = ConversationSource()  # A summary would not make this prompt shorter.
         ctx = run.adapter.ctx
-        self._fitting = Fitting(DIALECT, ctx._resources, user=ctx.user, model=name, source=source)
+        self._fitting = Fitting(DIALECT, Internals(ctx).resources, user=ctx.user, model=name, source=source)
         self._original = _with_valid_calls(messages)
         self.messages = self._original
 

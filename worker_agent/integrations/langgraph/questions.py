@@ -33,6 +33,7 @@ from worker_agent.integrations.langgraph.thread import VALUE, Row
 from worker_agent.runtime.replay.questions import ADVICE, quote_both
 from worker_agent.runtime.replay.work import before_effect
 from worker_agent.sdk.adapter import block_on
+from worker_agent.sdk.internals import Internals
 
 _ADVICE_FOR_CHANGE = f"{ADVICE}. Compute what a question says in an earlier node or a @task"
 _ADVICE_FOR_SKIP = (
@@ -58,7 +59,7 @@ class Asker:
         self.has_failed = False
         """Set for a tool call whose exception has become its result. That does not count as skipping the question."""
         self._run = run
-        self._replay = run.adapter.ctx._replay
+        self._replay = Internals(run.adapter.ctx).replay
         self._parent = current_asker.get()
         self._name = name
         self._id_of = id_of
@@ -135,14 +136,14 @@ class Asker:
         if self._refusal:  # The app or a ToolNode has caught it.
             raise self._refusal
         if self._answered and not self.has_failed:
-            if self._run.adapter.ctx._invocation.app_version:
+            if Internals(self._run.adapter.ctx).invocation.app_version:
                 self._on_loop(lambda: self._replay.remember(self._skip_marker(), True))
             self._refuse_skip()
 
     def _skip_marker(self) -> str:
         """Return the name of the recorded value which says that this version has ended without asking."""
         assert self._answered
-        return f"skipped {self._answered.id} in {self._run.adapter.ctx._invocation.app_version}"
+        return f"skipped {self._answered.id} in {Internals(self._run.adapter.ctx).invocation.app_version}"
 
     def _refuse_skip(self, new_step: str = "") -> None:
         assert self._answered

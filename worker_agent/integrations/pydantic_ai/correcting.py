@@ -16,6 +16,7 @@ from worker_agent.integrations.pydantic_ai.messages import DIALECT, dump
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.fitting import ConversationSource, Fitting
 from worker_agent.sdk.context import current_context
+from worker_agent.sdk.internals import Internals
 
 T = TypeVar("T")
 
@@ -47,9 +48,9 @@ class Correcting(WrapperModel):
         ctx = current_context()
         configured_name = tried_model.get()
         if configured_name and self._source:
-            self._source.add_configured_model(configured_name, ctx._resources.get(ModelEndpoint))
+            self._source.add_configured_model(configured_name, Internals(ctx).resources.get(ModelEndpoint))
         model = configured_name or self.model_name
-        fitting = Fitting(DIALECT, ctx._resources, user=ctx.user, model=model, source=self._source)
+        fitting = Fitting(DIALECT, Internals(ctx).resources, user=ctx.user, model=model, source=self._source)
         if not fitting.has_remedies:  # Converting a long history takes time, so first try without.
             try:
                 return await call(messages)

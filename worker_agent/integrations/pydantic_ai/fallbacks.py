@@ -19,6 +19,7 @@ from worker_agent.runtime.llm.errors import ModelError
 from worker_agent.runtime.llm.library.failures import refine
 from worker_agent.runtime.llm.outages import classify
 from worker_agent.sdk.context import current_context
+from worker_agent.sdk.internals import Internals
 
 T = TypeVar("T")
 
@@ -37,7 +38,7 @@ async def with_fallbacks(request: Callable[[], Awaitable[T]], retract: Callable[
 
     if tried_model.get():  # A loop further out is running already.
         return await request()
-    settings = current_context()._resources.settings.llm
+    settings = Internals(current_context()).resources.settings.llm
     models = list(dict.fromkeys([settings.model, *settings.fallback]))
     return await first_reply(models, ask, retract, classify=_meaning)
 

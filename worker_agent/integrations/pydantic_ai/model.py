@@ -17,6 +17,7 @@ from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.library.catalog import Catalog
 from worker_agent.runtime.llm.outages import classify
 from worker_agent.sdk.context import current_context
+from worker_agent.sdk.internals import Internals
 
 with requires_extra("llm", "ConfiguredModel"):
     from pydantic_ai import RunContext
@@ -59,7 +60,7 @@ class ConfiguredModel(AbstractCapability[Any]):
         if model_id != CONFIGURED_MODEL_ID:
             return None
         model = await _current_model()
-        return _WithFallbacks(model) if current_context()._resources.settings.llm.fallback else model
+        return _WithFallbacks(model) if Internals(current_context()).resources.settings.llm.fallback else model
 
     async def before_model_request(
         self, ctx: RunContext[Any], request_context: ModelRequestContext
@@ -97,7 +98,7 @@ class _Models:
 
 async def _current_model() -> Model:
     """Return the model that is being tried, or else `llm.model`. Raises ConfigError or InvalidRequest."""
-    resources = current_context()._resources
+    resources = Internals(current_context()).resources
     endpoint = resources.get(ModelEndpoint)
     http = await endpoint.http()
     models = resources.get(_Models)

@@ -13,6 +13,7 @@ from worker_agent.channels.mail_text import divide_text
 from worker_agent.channels.mailbox import REST_LEFT_OUT, Mail
 from worker_agent.runtime.llm import documents
 from worker_agent.runtime.parsing import process
+from worker_agent.sdk.internals import Internals
 from worker_agent.testing import AppTester
 
 HTML = b"Content-Type: text/html\r\n\r\n"
@@ -75,7 +76,7 @@ async def test_the_documents_of_one_user_hold_up_nobody_else(monkeypatch: pytest
 
     @app.task
     async def read(ctx: Context, name: str) -> str:
-        return await ctx._resources.get(documents.DocumentTexts).text_of(name.encode())
+        return await Internals(ctx).resources.get(documents.DocumentTexts).text_of(name.encode())
 
     async with AppTester(app) as tester:
         texts = documents.DocumentTexts(Mock())

@@ -16,6 +16,7 @@ from pydantic import create_model
 from tests.unit.worker_agent.sdk.test_replay import Crash, crash_once, retried, run, serve
 from worker_agent import Context, InvalidRequest, OutcomeUnknown, Step, Throttled
 from worker_agent.errors import NonDeterministic
+from worker_agent.sdk.internals import Internals
 
 
 @dataclass
@@ -52,7 +53,8 @@ async def test_a_captured_variable_fails_a_test_even_if_the_handler_catches_it(w
 
 async def test_a_captured_variable_only_warns_in_production() -> None:
     async def handler(ctx: Context, number: int = 7) -> int:
-        ctx._resources.settings = replace(ctx._resources.settings, is_development=False)
+        resources = Internals(ctx).resources
+        resources.settings = replace(resources.settings, is_development=False)
         return await ctx.step("create", lambda: number)
 
     with pytest.warns(RuntimeWarning, match="captures 'number'"):

@@ -13,6 +13,7 @@ from worker_agent.runtime.browser.sites import named_sites, site_of
 from worker_agent.sdk.adapter import Adapter
 from worker_agent.sdk.caller_history import client_message
 from worker_agent.sdk.context import Context
+from worker_agent.sdk.internals import Internals
 
 EVENTS_SEARCHED = 200
 """How far back in its thread a user's message names a site. The permission then lasts."""
@@ -84,7 +85,7 @@ def profile_store(ctx: Context) -> ProfileStore:
     """Return the store of the task's user. Raises InvalidRequest."""
     if not ctx.user:
         raise InvalidRequest("an agent's browser belongs to a user, and this task has none; submit it with a user")
-    return ProfileStore(ctx._runtime)
+    return ProfileStore(Internals(ctx).runtime)
 
 
 async def _sites_named_by_user(ctx: Context) -> set[str]:

@@ -13,6 +13,7 @@ from worker_agent.runtime.browser.loading import has_body
 from worker_agent.runtime.browser.sites import site_of
 from worker_agent.runtime.llm.documents import DocumentTexts
 from worker_agent.sdk.context import Context
+from worker_agent.sdk.internals import Internals
 
 if TYPE_CHECKING:
     from worker_agent.runtime.browser.tabs import Tab
@@ -47,9 +48,9 @@ async def read_url(ctx: Context, url: str, *, as_source: bool = False) -> Readin
     """
     profile = await profile_store(ctx).read()
     # No idle tab has this name, and a tab without a revision is closed afterwards.
-    async with ctx.browser._tab(f"reading/{secrets.token_hex(8)}", "") as tab:
+    async with Internals(ctx).browser_tab(f"reading/{secrets.token_hex(8)}") as tab:
         tab.open_sites = {*profile.permissions, site_of(url)} - {""}
-        tab.read_pdf = partial(ctx._resources.get(DocumentTexts).text_of, user=ctx.user)
+        tab.read_pdf = partial(Internals(ctx).resources.get(DocumentTexts).text_of, user=ctx.user)
         return await (_read_source(tab, url) if as_source else _read_page(tab, url))
 
 

@@ -19,6 +19,7 @@ from worker_agent.runtime.browser.sites import site_of
 from worker_agent.runtime.browser.tabs import Tab
 from worker_agent.runtime.llm.documents import DocumentTexts
 from worker_agent.sdk.context import Context
+from worker_agent.sdk.internals import Internals
 
 if TYPE_CHECKING:
     from playwright.async_api import ElementHandle
@@ -50,9 +51,9 @@ async def perform(ctx: Context, action: Action, *, trusted_sites: Collection[str
     if not isinstance(action, Open) and saved is None:
         return Outcome(NO_PAGE)
 
-    async with ctx.browser._tab(name, saved.revision if saved else "") as tab:
+    async with Internals(ctx).browser_tab(name, revision=saved.revision if saved else "") as tab:
         tab.open_sites = open_sites
-        tab.read_pdf = partial(ctx._resources.get(DocumentTexts).text_of, user=ctx.user)
+        tab.read_pdf = partial(Internals(ctx).resources.get(DocumentTexts).text_of, user=ctx.user)
         visit = _Visit(tab, profile, saved)
         tab.revision = ""  # If anything goes wrong from here on, the tab no longer matches what is saved.
         outcome = await visit.run(action)
