@@ -21,6 +21,7 @@ from coordinator.common.model.errors import InvalidArguments, InvalidRequest
 from coordinator.features.tasks.functions import Declaration, declare
 from coordinator.features.tasks.json_budget import OverBudget, current_json_budget
 from coordinator.features.tasks.payloads import to_json
+from coordinator.features.tasks.unset_fields import UNSET_FIELDS, mark_unset
 from coordinator.features.threads.model import CALLER_MESSAGES
 from worker_agent.runtime.values.ambiguity import (
     check_round_trip,
@@ -122,6 +123,12 @@ def _allow_caller_messages(model: type[pydantic.BaseModel], schema: dict[str, An
     return pydantic.create_model(model.__name__, __base__=model, caller_messages=(Any, field))
 
 
+def _allow_unset_fields(model: type[pydantic.BaseModel]) -> type[pydantic.BaseModel]:
+    """Return a model that accepts `UNSET_FIELDS` too. No schema has that key, because the owner's check skips it."""
+    field = pydantic.Field(None, alias=UNSET_FIELDS)
+    return pydantic.create_model(model.__name__, __base__=model, unset_fields=(Any, field))
+
+
 def _check_arguments(name: str, schema: str, decode: Callable[[str], Any], arguments: Mapping[str, Any]) -> None:
     def restore() -> Any:
         text = to_json(arguments)
@@ -184,7 +191,7 @@ class Handler:
             if definition.chat and "messages" not in self.parameters:
                 model = _allow_caller_messages(model, schema)
             definition.arguments_schema = json.dumps(schema)
-            self._decode = decoder(model, forbid_unknown_fields)
+            self._decode = decoder(_allow_unset_fields(model), forbid_unknown_fields)
             self._is_predictable = _is_predictable(model.__pydantic_core_schema__)
         except pydantic.PydanticUserError as error:
             reason = error.message.partition(". ")[0]
@@ -224,7 +231,10 @@ class Handler:
             if any(each["type"] == "extra_forbidden" and each["loc"][0] in self.parameters for each in errors):
                 message += '; give a renamed field both names with AliasChoices, or its model extra="ignore" to drop it'
             raise InvalidArguments(message) from None
-        return {name: getattr(values, f"argument_{name}") for name in self.parameters}
+        keywords = {name: getattr(values, f"argument_{name}") for name in self.parameters}
+        if values.unset_fields:
+            mark_unset(keywords, values.unset_fields)
+        return keywords
 
     def encode_result(self, result: object) -> str:
         """Return a result as JSON. Raises InvalidRequest, also if a typed call would silently get another class."""

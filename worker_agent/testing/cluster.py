@@ -38,6 +38,7 @@ from coordinator.features.schedules import status as decide
 from coordinator.features.schedules.model import Schedule
 from coordinator.features.tasks import model
 from coordinator.features.tasks.schema import find_problem
+from coordinator.features.tasks.unset_fields import UNSET_FIELDS
 from worker_agent.data.state.writes import PendingWrite
 from worker_agent.data.storage.interface import Reader
 from worker_agent.rehearsal.blobs import MemoryBlobs
@@ -185,6 +186,7 @@ class MemoryCluster:
         for row in sorted(stored, key=lambda each: each.task.sequence):
             if (task := row.task).caller_id and not task.pipeline.stage:
                 arguments = json.loads(self.blobs.load(read_arguments(self.owner.table.gate_of(task.id), row)))
+                arguments.pop(UNSET_FIELDS, None)
                 children[task.id] = task.pipeline.definition.name or task.name, arguments, task.user
         return children
 

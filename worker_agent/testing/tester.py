@@ -52,7 +52,7 @@ from worker_agent.handler.runner import Runner, describe_error
 from worker_agent.protocol.requests import Wait
 from worker_agent.protocol.settings import CacheTuning, SdkSettings
 from worker_agent.protocol.webhooks import BODY_BYTES_MAX, Reply
-from worker_agent.runtime.values.payloads import encode
+from worker_agent.runtime.values.payloads import encode_arguments
 from worker_agent.sandbox.service import Sandboxes
 from worker_agent.sdk.app import App
 from worker_agent.sdk.connections import Declaration
@@ -489,7 +489,8 @@ class AppTester:
     ) -> str:
         """Submit a task, or redrive the dead letter that has this label. Return its id."""
         check_arguments(name, arguments)
-        cluster, text = self._cluster, encode(arguments or {}, "the arguments")
+        cluster = self._cluster
+        text = encode_arguments(task_name(name), arguments or {})
         submission = task_pb2.TaskSubmission(name=task_name(name), arguments=text, user=user)
         submission.on_busy = model.parse_on_busy(on_busy)
         if label not in self._ids:

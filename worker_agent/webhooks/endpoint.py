@@ -15,7 +15,7 @@ from coordinator.features.tasks.json_budget import OverBudget, limited
 from coordinator.features.tasks.model import WEBHOOK_KEY_PREFIX, parse_priority
 from worker_agent.protocol.webhooks import NO_CONTENT, Reply, Routed
 from worker_agent.runtime.invoke import invoke
-from worker_agent.runtime.values.payloads import encode
+from worker_agent.runtime.values.payloads import encode_arguments
 from worker_agent.webhooks.model import Outcome, Submit, Verifier, WebhookRequest
 
 ARGUMENTS_BYTES_MAX = 4 * PAYLOAD_INLINE_BYTES_MAX
@@ -69,7 +69,7 @@ class Webhook:
         if submit.user is not None and not (isinstance(submit.user, str) and submit.user):
             raise InvalidRequest(f"webhook {self.path} gives an empty or invalid user; pass a string, or None")
         parse_priority(submit.priority)
-        arguments = encode(submit.arguments, "the arguments", ARGUMENTS_BYTES_MAX)
+        arguments = encode_arguments(name, submit.arguments, ARGUMENTS_BYTES_MAX)
         with suppress(OverBudget), limited(CHECKED_ITEMS_MAX):  # Other users' tasks share this event loop.
             check_arguments(tasks[name], submit.arguments)
         event = f"{self.path} {request.id}".encode(errors="backslashreplace")

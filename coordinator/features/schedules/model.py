@@ -20,7 +20,7 @@ from coordinator.common.model.keys import check_key
 from coordinator.features.cron.schedule import parser
 from coordinator.features.tasks.functions import TaskFunction, check_arguments, task_name
 from coordinator.features.tasks.model import CLASSES, parse_priority, state_name
-from coordinator.features.tasks.payloads import to_json
+from coordinator.features.tasks.payloads import arguments_to_json
 
 NAME_BYTES_MAX = 200
 ARGUMENTS_BYTES_MAX = 64 << 10
@@ -62,7 +62,7 @@ def define(
     if not isinstance(arguments, Mapping | None):
         raise InvalidArguments(f"the arguments of {task!r} must be a dictionary, got {type(arguments).__name__}")
     try:
-        text = to_json(dict(arguments or {}))
+        text = arguments_to_json(arguments or {})
     except ValueError as error:
         raise InvalidArguments(f"cannot encode the arguments of {task!r} as JSON: {error}") from None
     check_arguments(function, arguments)

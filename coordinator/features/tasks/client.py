@@ -42,7 +42,7 @@ from coordinator.features.tasks.functions import (
     task_name,
 )
 from coordinator.features.tasks.history import LogLine, OutputDecoder, Overview, Step
-from coordinator.features.tasks.payloads import to_json
+from coordinator.features.tasks.payloads import arguments_to_json
 from coordinator.features.tasks.summary import PoolSummary, QueueSummary, summarize_pools, summarize_queues
 from coordinator.features.tasks.waits import new_signal
 
@@ -631,7 +631,7 @@ def _submission(
     except (TypeError, ValueError) as error:
         raise InvalidRequest(f"invalid name or options for task {name!r}: {error}") from None
     try:
-        submission.arguments = to_json(arguments or {})
+        submission.arguments = arguments_to_json(arguments or {})
     except ValueError as error:
         raise InvalidArguments(f"cannot encode the arguments of {name!r} as JSON: {error}") from None
     return submission

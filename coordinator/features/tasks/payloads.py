@@ -12,6 +12,7 @@ from functools import cache, partial
 from typing import Any, NoReturn
 
 from coordinator.features.tasks.json_budget import JsonBudget, current_json_budget
+from coordinator.features.tasks.unset_fields import UNSET_FIELDS, find_unset
 
 _encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
 _LONG_BITS = 256
@@ -28,6 +29,15 @@ def to_json(value: object, *, converts_keys: bool = False) -> str:
         raise ValueError(str(error)) from None
     text.encode()  # Refuses lone surrogates.
     return text
+
+
+def arguments_to_json(arguments: Mapping[str, Any]) -> str:
+    """Return a task's arguments as JSON text, with a list of their models' unset fields. Raises ValueError."""
+    text = to_json(arguments)
+    unset = find_unset(arguments)
+    if not unset:
+        return text
+    return to_json(json.loads(text) | {UNSET_FIELDS: unset})
 
 
 def _refuse(value: object) -> NoReturn:

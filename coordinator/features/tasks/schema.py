@@ -20,6 +20,7 @@ from typing import Any, NamedTuple, NoReturn
 from coordinator.common.model.errors import CorruptData
 from coordinator.features.blobs.reference import Reference
 from coordinator.features.blobs.transfer import decompress
+from coordinator.features.tasks.unset_fields import UNSET_FIELDS
 
 PROBLEM_CHARS_MAX = 300
 NICENESS = 5
@@ -57,6 +58,7 @@ def find_problem(schema: str, text: str, *, may_backtrack: bool) -> str:
             raise ValueError("expected a JSON object")
         if lone := _LONE_SURROGATE.search(text.replace(r"\\", "_")):
             raise ValueError(f"{lone[0]} is half of a surrogate pair; send the whole character")
+        arguments.pop(UNSET_FIELDS, None)  # It describes the arguments, and is not one of them.
         # Without a validator, for example for a pattern in Python's dialect, only the handler process validates.
         if schema and (validate := compile_schema(schema, may_backtrack)):
             validate(arguments)

@@ -17,7 +17,7 @@ from coordinator.common.model.options import DAY_S
 from coordinator.common.model.scope import Scope
 from coordinator.features.blobs.reference import NAME_PREFIX, Reference, parse_reference
 from coordinator.features.tasks.model import find_definition
-from coordinator.features.tasks.payloads import to_json
+from coordinator.features.tasks.payloads import arguments_to_json
 
 MESSAGE_BYTES_MAX = 1 << 20
 ATTACHMENTS_MAX = 20
@@ -220,7 +220,7 @@ def turn_submission(
     if not (given := message_arguments(parameters, message.text)):
         raise InvalidRequest(f"task {task!r} takes no message; give it a parameter `message: str`")
     try:
-        text = to_json({**(arguments or {}), **given})
+        text = arguments_to_json({**(arguments or {}), **given})
     except ValueError as error:
         raise InvalidArguments(f"cannot encode the arguments of {task!r} as JSON: {error}") from None
     return TaskSubmission(

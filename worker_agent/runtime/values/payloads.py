@@ -6,7 +6,7 @@ import contextlib
 import inspect
 import json
 import threading
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from functools import lru_cache, partial
 from types import FunctionType, SimpleNamespace
 from typing import Any, NamedTuple, get_args, get_origin, get_type_hints
@@ -16,8 +16,8 @@ from pydantic_core import CoreConfig, SchemaValidator
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.blobs.reference import VALUE_BYTES_MAX, check_value_size
-from coordinator.features.tasks.functions import TaskFunction, check_arguments, task_name
-from coordinator.features.tasks.payloads import is_pydantic_2_12, to_json, to_plain
+from coordinator.features.tasks.payloads import arguments_to_json, is_pydantic_2_12, to_json, to_plain
+from coordinator.features.tasks.unset_fields import find_unset
 from worker_agent.runtime.values import shapes
 from worker_agent.runtime.values.ambiguity import CLASS_KINDS, check_renames, field_paths, find_ambiguity, nodes
 from worker_agent.runtime.values.sameness import is_equal, is_identical
@@ -42,10 +42,14 @@ def encode(value: object, what: str, bytes_max: int = VALUE_BYTES_MAX, *, conver
     return text
 
 
-def encode_arguments(task: TaskFunction | str, arguments: dict[str, Any]) -> str:
-    """Like `encode`. Also raises InvalidArguments if a task's function would get an argument as another class."""
-    text = encode(arguments, f"the arguments of {task_name(task)!r}")
-    check_arguments(task, arguments)
+def encode_arguments(name: str, arguments: Mapping[str, Any], bytes_max: int = VALUE_BYTES_MAX) -> str:
+    """Like `encode`, for the arguments of a task."""
+    what = f"the arguments of {name!r}"
+    try:
+        text = arguments_to_json(arguments)
+    except ValueError as error:
+        raise InvalidRequest(f"cannot encode {what} as JSON: {error}") from None
+    check_value_size(len(text.encode()), what, bytes_max)
     return text
 
 
@@ -187,8 +191,8 @@ class ResultType(NamedTuple):
                 return stored
             raise
 
-        # An annotation survives the renaming of a class. But validation marks all fields as set, and a provider's SDK,
-        # whose models allow extra fields, would then send them back as nulls.
+        # An annotation survives the renaming of a class. But a provider's SDK, whose models allow extra fields, builds
+        # them without validation, so they are restored in that way too.
         if packed.has_own_classes and not packed.has_open_models:
             stored = self._store_by_annotation(value, is_identical)
             if stored:
@@ -208,6 +212,9 @@ class ResultType(NamedTuple):
         if self.is_annotated:
             with contextlib.suppress(ValueError, AttributeError):
                 text = to_json(value, converts_keys=True)
+                unset = find_unset(value)
+                if unset:
+                    text = shapes.annotated_text(text, unset)
                 restored = self.decode(text)
                 if is_same(restored, value):
                     return text, restored
@@ -219,7 +226,7 @@ _of_global = lru_cache(1024)(ResultType.read)
 
 def _decode_result(hint: Any, text: str) -> Any:
     if text.startswith(shapes.PREFIX):
-        return shapes.unpack(text, _step_decoder)
+        return shapes.unpack(text, _step_decoder, hint)
     return _step_decoder(hint)(text)
 
 

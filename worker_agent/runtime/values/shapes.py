@@ -11,6 +11,7 @@ A value that JSON can hold is stored as just that. Any other is stored as `{"$mo
     [tag, class name, shape]        the parts of an object of a `ClassFamily`
     ["model", *ModelShape]          the fields of a pydantic model
     ["model_json", class name]      a model's own JSON, which has to be validated
+    ["annotated", unset fields]     a whole value, to be validated by its annotation; see unset_fields.py
 
 The first item of a list names its kind, so the tags of standard types and of families must differ.
 
@@ -30,6 +31,7 @@ from typing import Any
 from pydantic import BaseModel
 
 from coordinator.features.tasks.payloads import from_numpy, to_json
+from coordinator.features.tasks.unset_fields import mark_unset
 from worker_agent.runtime.values import stored_classes
 from worker_agent.runtime.values.standard_types import BY_CLASS, BY_TAG, AttributeDict, StandardType
 from worker_agent.runtime.values.stored_classes import FAMILIES, ModelShape
@@ -40,6 +42,7 @@ INT_BITS_MAX = 14_000
 PLACE_CHARS_MAX = 200
 _MODEL = "model"
 _MODEL_JSON = "model_json"
+_ANNOTATED = "annotated"
 
 Shape = Any
 Decoders = Callable[[Any], Callable[[str], Any]]
@@ -186,9 +189,23 @@ def _has_text_keys(mapping: dict[Any, Any]) -> bool:
     return set(map(type, mapping)) <= {str} and _is_unicode("".join(mapping))
 
 
-def unpack(text: str, decoders: Decoders) -> Any:
-    """Undo `Packed.text_with_shape`. Raises ValueError if a class is not loaded, or has changed too much."""
+def annotated_text(plain_text: str, unset: dict[str, Any]) -> str:
+    """Return the text for a value that its annotation restores, but for the unset fields of its models."""
+    return _encode({"$models": [_ANNOTATED, unset], "value": json.loads(plain_text)})
+
+
+def unpack(text: str, decoders: Decoders, hint: Any) -> Any:
+    """Undo `Packed.text_with_shape` or `annotated_text`. `hint` is the value's annotation.
+
+    Raises:
+        ValueError: A class is not loaded, or has changed too much.
+    """
     stored = json.loads(text)
+    match stored.get("$models"):
+        case [kind, unset] if kind == _ANNOTATED:
+            value = decoders(hint)(_encode(stored.get("value")))
+            mark_unset(value, unset)
+            return value
     try:
         return _restore(stored["value"], stored["$models"], decoders)
     except (ArithmeticError, AttributeError, LookupError, TypeError) as error:
