@@ -15,6 +15,7 @@ from weakref import WeakValueDictionary
 from coordinator.common.model.errors import QuotaTooSmall
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
 from coordinator.features.blobs.transfer import load_value, store_value
+from coordinator.features.tasks.losses import refuses_losses
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
 from worker_agent.errors import NonDeterministic, PermanentError, RetryAfter, Suspended, Throttled
 from worker_agent.handler.argument_trial import ArgumentDecoder
@@ -186,6 +187,7 @@ class Runner:
         self._contexts[asyncio.current_task()] = context
         tracing = ExitStack() if "opentelemetry.trace" in sys.modules else None
         handler_package.set(str(getattr(handler.function, "__module__", "")).partition(".")[0])
+        refuses_losses.set(self._resources.settings.is_development)
         owner = ChargedAttempt(self._refuses_unattributed, context, meter)
         started_tasks: set[asyncio.Task[Any]] = set()
         attempt_tasks.set(started_tasks)

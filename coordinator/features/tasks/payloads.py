@@ -12,6 +12,7 @@ from functools import cache, partial
 from typing import Any, NoReturn
 
 from coordinator.features.tasks.json_budget import JsonBudget, current_json_budget
+from coordinator.features.tasks.losses import report_losses
 from coordinator.features.tasks.unset_fields import UNSET_FIELDS, find_unset
 
 _encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
@@ -34,6 +35,7 @@ def to_json(value: object, *, converts_keys: bool = False) -> str:
 def arguments_to_json(arguments: Mapping[str, Any]) -> str:
     """Return a task's arguments as JSON text, with a list of their models' unset fields. Raises ValueError."""
     text = to_json(arguments)
+    report_losses(arguments)
     unset = find_unset(arguments)
     if not unset:
         return text

@@ -16,6 +16,7 @@ from pydantic_core import CoreConfig, SchemaValidator
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.blobs.reference import VALUE_BYTES_MAX, check_value_size
+from coordinator.features.tasks.losses import report_losses
 from coordinator.features.tasks.payloads import arguments_to_json, is_pydantic_2_12, to_json, to_plain
 from coordinator.features.tasks.unset_fields import find_unset
 from worker_agent.runtime.values import shapes
@@ -28,14 +29,21 @@ Change = Callable[[dict[str, Any]], Any]
 _marking_classes = threading.Lock()
 
 
-def encode(value: object, what: str, bytes_max: int = VALUE_BYTES_MAX, *, converts_keys: bool = False) -> str:
+def encode(
+    value: object, what: str, bytes_max: int = VALUE_BYTES_MAX, *, converts_keys: bool = False, is_typed: bool = False
+) -> str:
     """Return a value as JSON; see `to_plain` for the rules.
+
+    Args:
+        is_typed: The reader may restore its types, and then takes it for the same value. See losses.py.
 
     Raises:
         InvalidRequest: The value has no JSON form, or exceeds `bytes_max`. The message refers to it as `what`.
     """
     try:
         text = to_json(value, converts_keys=converts_keys)
+        if is_typed:
+            report_losses(value)
     except ValueError as error:
         raise InvalidRequest(f"cannot encode {what} as JSON: {error}") from None
     check_value_size(len(text.encode()), what, bytes_max)
@@ -188,6 +196,7 @@ class ResultType(NamedTuple):
             # Pydantic may know the type from the annotation.
             stored = self._store_by_annotation(value, is_equal)
             if stored:
+                report_losses(value)
                 return stored
             raise
 

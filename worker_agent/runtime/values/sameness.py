@@ -9,6 +9,7 @@ from zoneinfo import ZoneInfo
 
 from pydantic import BaseModel
 
+from coordinator.features.tasks.losses import named_zone
 from worker_agent.runtime.values.stored_classes import SCALARS
 
 
@@ -41,9 +42,15 @@ def is_identical(restored: Any, value: Any) -> bool:
         return is_identical(dict(restored), dict(value))
     if is_dataclass(value):
         return all(is_identical(getattr(restored, each.name), getattr(value, each.name)) for each in fields(value))
-    if isinstance(value, datetime | time) and (isinstance(value.tzinfo, ZoneInfo) or value.fold):
-        return False  # Its JSON has only an offset.
+    if isinstance(value, datetime | time) and _has_more_than_offset(value):
+        return False
     return bool(restored == value)
+
+
+def _has_more_than_offset(value: datetime | time) -> bool:
+    """Return whether a time has a zone or a fold, which its JSON lacks."""
+    zone = named_zone(value) if isinstance(value, datetime) else value.tzinfo
+    return isinstance(zone, ZoneInfo) or bool(value.fold)
 
 
 def _have_same_members(restored: Any, value: Any) -> bool:

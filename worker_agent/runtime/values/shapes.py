@@ -30,6 +30,7 @@ from typing import Any
 
 from pydantic import BaseModel
 
+from coordinator.features.tasks.losses import report_losses
 from coordinator.features.tasks.payloads import from_numpy, to_json
 from coordinator.features.tasks.unset_fields import mark_unset
 from worker_agent.runtime.values import stored_classes
@@ -140,9 +141,11 @@ class Packed:
         except Unstorable as error:
             # The model may have a serializer and a validator for that field.
             try:
-                return json.loads(to_json(model)), [_MODEL_JSON, stored_classes.model_class_name(model)]
+                plain = json.loads(to_json(model))
             except ValueError:
                 raise error from None
+            report_losses(model)
+            return plain, [_MODEL_JSON, stored_classes.model_class_name(model)]
         return plain, [_MODEL, *ModelShape.of(model, field_shapes)]
 
     def _pack_object(self, value: object) -> tuple[Any, Shape]:

@@ -20,6 +20,8 @@ from typing import Any, NamedTuple
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
+from coordinator.features.tasks.losses import named_zone
+
 
 class StandardType(NamedTuple):
     """How the values of one class are stored."""
@@ -79,6 +81,8 @@ def _zone_from_parts(parts: list[Any]) -> timezone:
 def _clock_to_parts(value: datetime | time) -> str | list[Any]:
     """Return ISO 8601 text. It has only an offset, so a zone with a name is a part of its own."""
     zone = value.tzinfo
+    if isinstance(value, datetime):
+        zone = named_zone(value) or zone  # One of pytz or dateutil comes back as a ZoneInfo.
     has_rules = isinstance(zone, ZoneInfo) and zone.key is not None
     has_own_name = isinstance(zone, timezone) and len(_zone_to_parts(zone)) > 1
     if has_rules or has_own_name:

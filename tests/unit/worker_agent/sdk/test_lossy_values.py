@@ -1,18 +1,23 @@
 """What JSON cannot say about a value is kept, or else reported: unset fields, time zones and hidden attributes."""
 
 import json
+from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from typing import Any, Literal
+from zoneinfo import ZoneInfo
 
 import pytest
+from dateutil import tz  # type: ignore[import-untyped]
 from pydantic import BaseModel, Field
 
-from coordinator.client import InvalidArguments
+from coordinator.client import InvalidArguments, InvalidRequest
 from coordinator.features.tasks import payloads
-from tests.unit.worker_agent.sdk.test_replay import crash_once, retried, serve
+from tests.unit.worker_agent.sdk.test_replay import crash_once, retried, run, serve
 from tests.unit.worker_agent.sdk.test_step_values import returning
 from worker_agent import App, Context, Step
 from worker_agent.runtime.values.payloads import ResultType
 from worker_agent.testing import AppTester
+
+# Unset fields
 
 
 class Address(BaseModel):
@@ -136,3 +141,90 @@ def test_a_result_with_unset_fields_survives_the_renaming_of_its_class() -> None
     text, _ = ResultType.annotated(Address).store(Address(city="Oslo"), "it", 1_000)
     assert json.loads(text) == {"$models": ["annotated", {"street": True}], "value": {"city": "Oslo", "street": None}}
     assert ResultType.annotated(Place).decode(text) == Place(city="Oslo")
+
+
+# Time zones
+
+BEFORE_SUMMER = datetime(2026, 3, 28, 9, tzinfo=ZoneInfo("Europe/Oslo"))
+
+
+class Meeting(BaseModel):
+    start: datetime
+
+
+class PytzZone(tzinfo):
+    """Like one of pytz, it has a name and one offset."""
+
+    zone = "Europe/Oslo"
+
+    def utcoffset(self, moment: datetime | None) -> timedelta:
+        return timedelta(hours=1)
+
+    def dst(self, moment: datetime | None) -> timedelta:
+        return timedelta()
+
+    def tzname(self, moment: datetime | None) -> str:
+        return "CET"
+
+
+@pytest.mark.parametrize("zone", [tz.gettz("Europe/Oslo"), PytzZone()], ids=["dateutil", "pytz"])
+@pytest.mark.parametrize("hint", [Any, Meeting])
+def test_a_steps_result_keeps_the_zone_of_a_library(zone: tzinfo, hint: Any) -> None:
+    _, meeting = ResultType.annotated(hint).store(Meeting(start=BEFORE_SUMMER.replace(tzinfo=zone)), "it", 1_000)
+    assert (meeting.start + timedelta(days=1)).isoformat() == "2026-03-29T09:00:00+02:00"
+
+
+def meeting_app(start: datetime) -> App:
+    """Return an app with one task for each way in which a time travels as JSON."""
+    app = App()
+    meeting = Meeting(start=start)
+
+    @app.task
+    async def attend(meeting: Meeting) -> None:
+        pass
+
+    @app.task
+    async def result() -> Meeting:
+        return meeting
+
+    @app.task
+    async def state(ctx: Context) -> None:
+        await ctx.state.put("meetings", [meeting])
+
+    @app.task
+    async def child(ctx: Context) -> None:
+        await ctx.call("attend", {"meeting": meeting})
+
+    @app.task
+    async def schedule(ctx: Context) -> None:
+        await ctx.schedule("daily", attend, {"meeting": meeting}, every_s=86_400)
+
+    return app
+
+
+@pytest.mark.parametrize("task", ["result", "state", "child", "schedule"])
+async def test_a_zone_with_daylight_saving_is_refused_in_development(task: str) -> None:
+    async with AppTester(meeting_app(BEFORE_SUMMER)) as tester:
+        with pytest.raises(InvalidRequest, match=r"Europe/Oslo keeps only its offset.*astimezone\(UTC\)"):
+            await tester.run(task, user="ann")
+
+
+@pytest.mark.parametrize("zone", [None, UTC, ZoneInfo("UTC"), ZoneInfo("Asia/Tokyo"), timezone(timedelta(hours=1))])
+async def test_a_time_whose_offset_says_everything_passes(zone: tzinfo | None) -> None:
+    async with AppTester(meeting_app(BEFORE_SUMMER.replace(tzinfo=zone))) as tester:
+        for task in ("result", "state", "child", "schedule"):
+            await tester.run(task, user="ann")
+
+
+async def test_a_result_that_is_read_as_text_may_have_any_zone() -> None:
+    async def handler() -> dict[str, Any]:
+        return {"start": BEFORE_SUMMER}
+
+    assert await run(serve(handler)) == {"start": "2026-03-28T09:00:00+01:00"}
+
+
+async def test_a_lost_zone_is_a_warning_outside_development() -> None:
+    """The JSON is what it has always been."""
+    with pytest.warns(RuntimeWarning, match="Europe/Oslo keeps only its offset"):
+        text = payloads.arguments_to_json({"start": BEFORE_SUMMER})
+    assert text == '{"start":"2026-03-28T09:00:00+01:00"}'
