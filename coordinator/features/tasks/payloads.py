@@ -35,7 +35,7 @@ def to_json(value: object, *, converts_keys: bool = False) -> str:
 def arguments_to_json(arguments: Mapping[str, Any]) -> str:
     """Return a task's arguments as JSON text, with a list of their models' unset fields. Raises ValueError."""
     text = to_json(arguments)
-    report_losses(arguments)
+    report_losses(arguments, of_hidden_values=True)
     unset = find_unset(arguments)
     if not unset:
         return text

@@ -196,7 +196,7 @@ class ResultType(NamedTuple):
             # Pydantic may know the type from the annotation.
             stored = self._store_by_annotation(value, is_equal)
             if stored:
-                report_losses(value)
+                report_losses(value, of_hidden_values=True)
                 return stored
             raise
 

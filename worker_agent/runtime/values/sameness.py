@@ -9,7 +9,7 @@ from zoneinfo import ZoneInfo
 
 from pydantic import BaseModel
 
-from coordinator.features.tasks.losses import named_zone
+from coordinator.features.tasks.losses import named_zone, private_data
 from worker_agent.runtime.values.stored_classes import SCALARS
 
 
@@ -39,7 +39,7 @@ def is_identical(restored: Any, value: Any) -> bool:
     if isinstance(value, set | frozenset):
         return _have_same_members(restored, value)
     if isinstance(value, BaseModel):
-        return is_identical(dict(restored), dict(value))
+        return is_identical(dict(restored) | private_data(restored), dict(value) | private_data(value))
     if is_dataclass(value):
         return all(is_identical(getattr(restored, each.name), getattr(value, each.name)) for each in fields(value))
     if isinstance(value, datetime | time) and _has_more_than_offset(value):

@@ -144,7 +144,7 @@ class Packed:
                 plain = json.loads(to_json(model))
             except ValueError:
                 raise error from None
-            report_losses(model)
+            report_losses(model, of_hidden_values=True)
             return plain, [_MODEL_JSON, stored_classes.model_class_name(model)]
         return plain, [_MODEL, *ModelShape.of(model, field_shapes)]
 

@@ -17,6 +17,8 @@ from typing import Any, NamedTuple
 
 from pydantic import AnyUrl, BaseModel
 
+from coordinator.features.tasks.losses import excluded_values, private_data
+
 SCALARS = frozenset({str, int, float, bool, type(None)})
 
 
@@ -142,17 +144,19 @@ class ModelShape(NamedTuple):
     """Its `model_fields_set`."""
     extra: list[str]
     absent: list[str]
-    """The fields that were deleted from the object, as LiteLLM does with empty ones."""
+    """The fields that were deleted from the object, as LiteLLM does with empty ones. Also the excluded ones whose
+    values are not stored, so that reading one raises AttributeError instead of giving its default."""
 
     @classmethod
     def of(cls, model: BaseModel, field_shapes: Any) -> ModelShape:
         """Return the shape of a model, given that of its `model_values`."""
+        deleted = [key for key in type(model).model_fields if key not in vars(model)]
         return cls(
             class_name=model_class_name(model),
             field_shapes=field_shapes,
             given=sorted(model.model_fields_set),
             extra=list(model.__pydantic_extra__ or {}),
-            absent=[key for key in type(model).model_fields if key not in vars(model)],
+            absent=deleted + excluded_values(model),
         )
 
 
@@ -173,7 +177,7 @@ def model_values(model: BaseModel) -> dict[str, Any]:
             is_kept = type(value) in SCALARS  # Such as `_request_id`.
         if is_kept:
             values[key] = value
-    return values
+    return values | private_data(model)
 
 
 def construct_model(shape: ModelShape, values: dict[str, Any]) -> BaseModel:
@@ -181,6 +185,7 @@ def construct_model(shape: ModelShape, values: dict[str, Any]) -> BaseModel:
     kind = find_model_class(shape.class_name)
     fields = kind.model_fields
     extra_values = {key: values.pop(key) for key in shape.extra}
+    private = {key: values.pop(key) for key in kind.__private_attributes__ if key in values}
     removed = {key for key in values if key not in fields and key in shape.given}
     missing = {
         key: not field.is_required() for key, field in fields.items() if key not in values and key not in shape.absent
@@ -191,6 +196,8 @@ def construct_model(shape: ModelShape, values: dict[str, Any]) -> BaseModel:
     construct = vars(BaseModel)["model_construct"].__func__
     model: BaseModel = construct(kind, set(shape.given) - removed, **values)
     vars(model).update(values)
+    if model.__pydantic_private__ is not None:
+        model.__pydantic_private__.update(private)
     for key in shape.absent:
         vars(model).pop(key, None)
     if model.__pydantic_extra__ is not None:

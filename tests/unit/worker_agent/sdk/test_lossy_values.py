@@ -1,13 +1,15 @@
 """What JSON cannot say about a value is kept, or else reported: unset fields, time zones and hidden attributes."""
 
+import asyncio
 import json
 from datetime import UTC, datetime, timedelta, timezone, tzinfo
-from typing import Any, Literal
+from decimal import Decimal
+from typing import Any, Literal, Self
 from zoneinfo import ZoneInfo
 
 import pytest
 from dateutil import tz  # type: ignore[import-untyped]
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, Field, PrivateAttr, model_validator
 
 from coordinator.client import InvalidArguments, InvalidRequest
 from coordinator.features.tasks import payloads
@@ -228,3 +230,82 @@ async def test_a_lost_zone_is_a_warning_outside_development() -> None:
     with pytest.warns(RuntimeWarning, match="Europe/Oslo keeps only its offset"):
         text = payloads.arguments_to_json({"start": BEFORE_SUMMER})
     assert text == '{"start":"2026-03-28T09:00:00+01:00"}'
+
+
+# Private attributes and excluded fields
+
+
+class Account(BaseModel, arbitrary_types_allowed=True):
+    name: str
+    token: str = Field("", exclude=True)
+    lock: asyncio.Lock = Field(default_factory=asyncio.Lock, exclude=True)
+    _scores: dict[str, Decimal] = PrivateAttr(default_factory=dict)
+    _initial: str = ""
+    _owner: Any = None
+
+    @model_validator(mode="after")
+    def derive(self) -> Self:
+        self._initial = self.name[0]
+        return self
+
+
+class Scored(BaseModel):
+    _score: float = 0.0
+
+
+def scored() -> Scored:
+    model = Scored()
+    model._score = 0.5
+    return model
+
+
+@pytest.mark.parametrize("is_annotated", [False, True])
+def test_a_steps_result_keeps_the_data_in_its_private_attributes(is_annotated: bool) -> None:
+    """One that holds an object, such as a client or the model's parent, gets its default."""
+    account = Account(name="Ann")
+    account._scores["tea"] = Decimal("0.5")
+    account._owner = account
+    _, restored = ResultType.annotated(Account if is_annotated else Any).store(account, "it", 1_000)
+    assert (restored._scores, restored._initial, restored._owner) == ({"tea": Decimal("0.5")}, "A", None)
+    assert ResultType.annotated(Scored if is_annotated else Any).store(scored(), "it", 1_000)[1] == scored()
+
+
+@pytest.mark.parametrize("hint", [Any, Account])
+async def test_an_excluded_field_of_a_steps_result_is_missing_instead_of_reset(hint: Any) -> None:
+    """It may be a secret, so it is not stored. The rest of the model is usable."""
+
+    async def handler(ctx: Context) -> Any:
+        account = await ctx.step(Step("load", inputs=[]), returning(Account(name="Ann", token="secret"), hint))
+        with pytest.raises(AttributeError, match="token"):
+            assert account.token
+        assert isinstance(account.lock, asyncio.Lock)
+        await ctx.step("show", repr, [account])
+        return account
+
+    assert await run(serve(handler)) == {"name": "Ann"}
+    assert "secret" not in ResultType.annotated(hint).store(Account(name="Ann", token="secret"), "it", 1_000)[0]
+    assert ResultType.annotated(hint).store(Account(name="Ann"), "it", 1_000)[1].token == ""
+
+
+@pytest.mark.parametrize(
+    ("value", "problem"),
+    [(Account(name="Ann", token="secret"), "Account.token is excluded"), ([scored()], "Scored._score is private")],
+)
+async def test_an_argument_does_not_lose_a_hidden_value_silently(value: Any, problem: str) -> None:
+    async def handler(ctx: Context) -> None:
+        await ctx.submit("draw", {"n": value})
+
+    with pytest.raises(InvalidRequest, match=problem):
+        await run(serve(handler))
+    with pytest.warns(RuntimeWarning, match=problem):
+        payloads.arguments_to_json({"value": value})
+
+
+async def test_hidden_values_pass_if_the_task_gets_the_same_ones() -> None:
+    """A result may leave out any, because that is what `exclude` is for."""
+
+    async def handler(ctx: Context) -> Account:
+        await ctx.submit("draw", {"n": [Account(name="Ann"), Scored()]})
+        return Account(name="Ann", token="secret")
+
+    assert await run(serve(handler)) == {"name": "Ann"}

@@ -30,10 +30,10 @@ class Profile(BaseModel):
 
 
 class Login(BaseModel):
-    _token: str = ""
+    _token: object = ""
 
     @classmethod
-    def with_token(cls, token: str) -> Login:
+    def with_token(cls, token: object) -> Login:
         login = cls()
         login._token = token
         return login
@@ -84,6 +84,7 @@ def record(
         lambda deps: deps.notes.update(old=True, new={"a": [1]}),
         lambda deps: deps.notes.update(day=date(2000, 1, 2), rows=[{"total": Decimal("1.50"), 7: (1, b"\xff")}]),
         lambda deps: deps.notes.update(seat=Seat(4)),
+        lambda deps: deps.notes.update(login=Login.with_token("t")),
         lambda deps: deps.tags.add("new"),
     ],
 )
@@ -103,7 +104,7 @@ def test_a_change_is_repeated(change: Callable[[Any], object]) -> None:
     [
         (lambda deps: setattr(deps, "client", queue.Queue()), [("client",)]),
         (lambda deps: deps.notes.update(lock=queue.Queue()), [("notes", "lock")]),
-        (lambda deps: deps.notes.update(login=Login.with_token("t")), [("notes", "login")]),
+        (lambda deps: deps.notes.update(login=Login.with_token(object())), [("notes", "login")]),
         (lambda deps: setattr(deps, "_connection", queue.Queue()), []),
         (lambda deps: deps.client.put(1), []),
         (lambda deps: deps.lazy, []),
