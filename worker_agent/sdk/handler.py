@@ -199,11 +199,11 @@ class Handler:
         if problem := find_ambiguity(model.__pydantic_core_schema__):
             raise TypeError(f"task {definition.name!r} has a parameter in which {problem}")
         returned = _without_errors(hints.get("return", Any)) if batch_size else hints.get("return", Any)
-        self._returns_objects = self._returns_datetimes = self._restores_keys = False
+        self._returns_objects = self._returns_times = self._restores_keys = False
         with contextlib.suppress(pydantic.PydanticUserError):  # Callers by name do not need the result's type.
             result = pydantic.TypeAdapter(returned)
             self._returns_objects = has_classes(result.core_schema)
-            self._returns_datetimes = any(each["type"] == "datetime" for each in nodes(result.core_schema))
+            self._returns_times = any(each["type"] in ("datetime", "time") for each in nodes(result.core_schema))
             keys = {each["keys_schema"]["type"] for each in nodes(result.core_schema) if "keys_schema" in each}
             self._restores_keys = bool(keys - {"str"}) and "any" not in keys
             definition.result_schema = json.dumps(result.json_schema(mode="serialization", schema_generator=_Schemas))
@@ -239,7 +239,7 @@ class Handler:
 
     def encode_result(self, result: object) -> str:
         """Return a result as JSON. Raises InvalidRequest, also if a typed call would silently get another class."""
-        text = encode(result, "the result", converts_keys=self._restores_keys, is_typed=self._returns_datetimes)
+        text = encode(result, "the result", converts_keys=self._restores_keys, is_typed=self._returns_times)
         try:
             if self._returns_objects:
                 check_round_trip(result, lambda: self._result_decoder()(text))

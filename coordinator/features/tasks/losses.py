@@ -41,6 +41,8 @@ def report_losses(value: object, *, of_hidden_values: bool = False) -> None:
         problem = ""
         if isinstance(part, datetime):
             problem = _describe_lost_zone(part)
+        elif isinstance(part, time) and isinstance(part.tzinfo, ZoneInfo) and part.utcoffset() is None:
+            problem = f"a time of day in {part.tzinfo} would lose its zone in JSON; pass the zone's name separately"
         elif of_hidden_values and is_model(part):
             problem = _describe_hidden_value(part)
         if problem and refuses_losses.get():

@@ -230,6 +230,8 @@ async def test_a_lost_zone_is_a_warning_outside_development() -> None:
     with pytest.warns(RuntimeWarning, match="Europe/Oslo keeps only its offset"):
         text = payloads.arguments_to_json({"start": BEFORE_SUMMER})
     assert text == '{"start":"2026-03-28T09:00:00+01:00"}'
+    with pytest.warns(RuntimeWarning, match="a time of day in Europe/Oslo would lose its zone"):
+        payloads.arguments_to_json({"start": BEFORE_SUMMER.timetz()})
 
 
 # Private attributes and excluded fields
