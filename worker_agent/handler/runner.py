@@ -46,6 +46,7 @@ from worker_agent.runtime.replay.timeouts import track_timeouts
 from worker_agent.runtime.resources import Resources
 from worker_agent.runtime.thread_context import carry_context
 from worker_agent.runtime.tracing import FIRST_SPAN_VALUE, attempt_span
+from worker_agent.runtime.unawaited import made_calls, refuse_unawaited
 from worker_agent.runtime.values.blobs import TaskBlobs, store_changes
 from worker_agent.runtime.workspace.copies import Copies
 from worker_agent.sdk.app import App
@@ -187,7 +188,9 @@ class Runner:
         self._contexts[asyncio.current_task()] = context
         tracing = ExitStack() if "opentelemetry.trace" in sys.modules else None
         handler_package.set(str(getattr(handler.function, "__module__", "")).partition(".")[0])
-        refuses_losses.set(self._resources.settings.is_development)
+        is_development = self._resources.settings.is_development
+        refuses_losses.set(is_development)
+        made_calls.set([] if is_development else None)
         owner = ChargedAttempt(self._refuses_unattributed, context, meter)
         started_tasks: set[asyncio.Task[Any]] = set()
         attempt_tasks.set(started_tasks)
@@ -257,6 +260,8 @@ class Runner:
             if started_tasks:  # Only now. After a failure or a suspension, the next attempt starts them again.
                 for message in describe_leftovers(started_tasks):
                     self._warn(message)
+            if is_development:
+                refuse_unawaited(started_tasks)
             text = handler.encode_result(result)
             text = await store_value(blobs, text, PAYLOAD_INLINE_BYTES_MAX)
             await store_changes(runtime, replay.changes)

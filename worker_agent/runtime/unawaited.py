@@ -1,7 +1,10 @@
-"""Turn a forgotten `await` in a condition into an error.
+"""Turn a forgotten `await` into an error.
 
 A coroutine is always true, so `if ctx.wait_for("approval"):` would go on without an approval. Python's coroutines
 cannot be subclassed, so the methods of `ctx` return a proxy that refuses to be tested.
+
+No object can refuse `is not None`, or being dropped. So `AppTester` and `clusterctl dev` also collect a handler's
+calls, and fail it if it returns without having started one of them.
 
 Frameworks use `inspect` to decide whether to await a callback or its result. So the proxies of a method and of its
 coroutine both report the class and the attributes of what they stand for.
@@ -9,8 +12,10 @@ coroutine both report the class and the attributes of what they stand for.
 
 from __future__ import annotations
 
+import asyncio
 import inspect
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator, Iterable
+from contextvars import ContextVar
 from functools import update_wrapper
 from types import CoroutineType, FunctionType, MethodType
 from typing import Any, NoReturn, TypeVar
@@ -18,6 +23,9 @@ from typing import Any, NoReturn, TypeVar
 from coordinator.common.model.errors import InvalidRequest
 
 Class = TypeVar("Class", bound=type)
+
+made_calls = ContextVar["list[_Call] | None"]("made_calls", default=None)
+"""The protected calls of the current attempt, if it collects them."""
 
 
 def must_be_awaited(owner: str) -> Callable[[Class], Class]:
@@ -41,6 +49,18 @@ def label_of(coroutine: object) -> str:
     return coroutine._label if isinstance(coroutine, _Call) else ""
 
 
+def refuse_unawaited(running: Iterable[asyncio.Task[Any]]) -> None:
+    """Raise InvalidRequest if one of `made_calls` has not started, unless a `running` task is about to start it."""
+    scheduled = {task.get_coro() for task in running}
+    unstarted = [call for call in made_calls.get() or () if inspect.getcoroutinestate(call) == inspect.CORO_CREATED]
+    forgotten = [call for call in unstarted if call not in scheduled]
+    for call in forgotten:
+        call.close()  # Otherwise Python would also warn that it was never awaited.
+    if forgotten:
+        label = label_of(forgotten[0])
+        raise InvalidRequest(f"{label}(...) was never awaited, so it did nothing; write `await {label}(...)`")
+
+
 class _Method:
     """An async method that returns a `_Call`."""
 
@@ -55,7 +75,11 @@ class _Method:
         return self._function if instance is None else MethodType(self, instance)
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> _Call:
-        return _Call(self._function(*args, **kwargs), self._label)
+        call = _Call(self._function(*args, **kwargs), self._label)
+        calls = made_calls.get()
+        if calls is not None:
+            calls.append(call)
+        return call
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._function, name)

@@ -51,6 +51,35 @@ async def test_a_call_cannot_be_compared_with_a_value() -> None:
         await run(serve(handler))
 
 
+@pytest.mark.parametrize("name", CALLS)
+async def test_a_call_that_was_never_started_fails_the_task_in_development(name: str) -> None:
+    """Its changes are not committed."""
+
+    async def handler(ctx: Context) -> None:
+        if CALLS[name](ctx) is not None:
+            await ctx.state.put("is_approved", True)
+
+    tester = serve(handler)
+    with pytest.raises(InvalidRequest, match=rf"was never awaited, so it did nothing; write `await {name}\("):
+        await run(tester)
+    assert not tester.state["ann"]
+
+
+async def test_a_call_may_be_awaited_later() -> None:
+    """Even after a wait, which ends the attempt that has made it. A task that is cancelled at once is no mistake."""
+
+    async def handler(ctx: Context) -> Any:
+        later = ctx.state.get("key", 1)
+        try:
+            await ctx.sleep(3_600)
+            return await later
+        finally:
+            later.close()
+            asyncio.create_task(ctx.state.get("key")).cancel()
+
+    assert await run(serve(handler)) == 1
+
+
 async def test_a_call_is_still_a_coroutine() -> None:
     """Asyncio and anyio run it, and a framework that inspects a callback finds that it has to await it."""
 
