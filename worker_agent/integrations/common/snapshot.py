@@ -9,7 +9,7 @@ class comes from:
 | Another that holds a resource         | Those that are public, and that its class declares              |
 
 A *resource* is anything but data, such as a socket or a function. So the inner state of a client or a semaphore is
-left out. It changes all the time, other tasks share it, and it is not part of the agent's.
+left out. It changes all the time, other tasks share it, and it is not part of the agent's. See also unrecorded.py.
 
 A *slot* is a path of attributes and string keys. A *change* is `[slot, is_in_place, text or None if removed]`. It holds
 the whole new value, so that repeating it, or one that overlaps it, does no harm. The text is a list of that one value,
@@ -23,7 +23,7 @@ import inspect
 import math
 import sys
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import Decimal
@@ -76,7 +76,7 @@ def snapshot(root: object, like: Snapshot | None = None) -> Snapshot:
             if like and like.get(path) is value and (*path, _IS_DATA) in like:
                 is_only_data = bool(like[*path, _IS_DATA])
             else:
-                is_only_data = _holds_only_data(value)
+                is_only_data = holds_only_data(value)
             parts[*path, _IS_DATA] = is_only_data
             fields = _recorded_fields(value, is_root=not path, is_only_data=is_only_data)
             found += [((*path, name), each) for name, each in fields.items()]
@@ -92,7 +92,8 @@ def _has_fields(value: object) -> bool:
     return has_attributes and kind.__new__ is object.__new__
 
 
-def _holds_only_data(root: object) -> bool:
+def holds_only_data(root: object) -> bool:
+    """Return whether a value has no resource at any depth."""
     seen: set[int] = set()
     found = [root]
     for value in found:  # The list grows on the way.
@@ -123,6 +124,16 @@ def _recorded_fields(value: object, *, is_root: bool, is_only_data: bool) -> dic
     else:
         recorded = public & declared
     return {name: each for name, each in attributes.items() if name in recorded}
+
+
+def left_out(parts: Snapshot) -> Iterator[tuple[tuple[Any, ...], object, object]]:
+    """Yield the path, the owner and the present value of each attribute that a snapshot's objects do not record."""
+    for path, owner in parts.items():
+        if (*path, _IS_DATA) in parts:
+            recorded = _recorded_fields(owner, is_root=not path, is_only_data=bool(parts[*path, _IS_DATA]))
+            for name, value in _attributes(owner).items():
+                if name not in recorded:
+                    yield (*path, name), owner, value
 
 
 @lru_cache(1024)

@@ -22,6 +22,7 @@ import pytest
 from pydantic import BaseModel, PlainSerializer, PlainValidator
 
 from worker_agent.integrations.common.snapshot import apply, changed_slots, describe, snapshot
+from worker_agent.integrations.common.unrecorded import warning_of_unrecorded
 
 
 class Profile(BaseModel):
@@ -234,3 +235,48 @@ def test_a_client_may_connect_and_disconnect_during_a_tool() -> None:
 
     assert record(connect, lambda: {"crm": LazyClient()})[1:] == ([], [])
     assert record(lambda deps: setattr(deps["crm"], "_connection", None), connected)[1:] == ([], [])
+
+
+class Basket:
+    notes: list[str]
+
+    def __init__(self) -> None:
+        self.notes = []
+        self.items: list[str] = []
+        self.jobs = queue.Queue[int]()
+        self._limit = asyncio.Semaphore(1)
+        self._connection: object = None
+
+
+class Session:
+    def __init__(self) -> None:
+        self.basket = Basket()
+        self.crm = LazyClient()
+        self._calls = 0
+
+
+@pytest.mark.parametrize(
+    ("change", "place"),
+    [
+        (lambda deps: deps.basket.items.append("book"), "deps.basket.items"),
+        (lambda deps: setattr(deps.basket, "coupon", "TEA"), "deps.basket.coupon"),
+        (lambda deps: setattr(deps.crm, "_visits", 1), "deps.crm._visits"),
+        (lambda deps: setattr(deps, "_calls", 1), "deps._calls"),
+    ],
+)
+def test_a_change_that_is_not_recorded_causes_a_warning(change: Callable[[Any], object], place: str) -> None:
+    assert record(change, Session)[1:] == ([], [])
+    deps = Session()
+    with pytest.warns(RuntimeWarning, match=f"has changed {place}, which"), warning_of_unrecorded(deps, "deps"):
+        change(deps)
+
+
+def test_recorded_changes_and_the_use_of_clients_cause_no_warning() -> None:
+    deps = Session()
+    with warning_of_unrecorded(deps, "deps"):
+        deps.basket.notes.append("called")
+        deps.basket.jobs.put(1)
+        deps.basket._limit.release()
+        deps.basket._connection = queue.Queue()
+    with warning_of_unrecorded(deps, "deps"):
+        deps.basket._connection = None

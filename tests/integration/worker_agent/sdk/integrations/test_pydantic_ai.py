@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any
@@ -173,6 +174,27 @@ async def test_deps_that_collect_values_without_a_json_form_are_refused_at_once(
     with pytest.raises(PermanentError, match=r"deps\.output is declared to collect .* durable=False"):
         await run_turn(turn)
     assert not model.visits(job)
+
+
+class Counting:
+    def __init__(self) -> None:
+        self.lock = threading.Lock()
+        self._calls = 0
+
+
+async def test_a_change_to_deps_that_is_not_recorded_causes_a_warning() -> None:
+    agent = Agent(TestModel(), name="shop", deps_type=Counting, capabilities=[Durability()])
+
+    @agent.tool
+    def count(run: RunContext[Counting]) -> str:
+        run.deps._calls += 1
+        return "counted"
+
+    async def turn(ctx: Context) -> None:
+        await agent.run("Count.", deps=Counting())
+
+    with pytest.warns(RuntimeWarning, match=r"a tool has changed deps\._calls, which a replay would not restore"):
+        await run_turn(turn)
 
 
 class Custom(AbstractToolset[None]):
