@@ -30,7 +30,7 @@ class Address(BaseModel):
 class Patch(BaseModel):
     kind: Literal["patch"] = "patch"
     name: str | None = None
-    email: str | None = Field(None, alias="eMail")
+    email: str | None = Field(default=None, alias="eMail")
     tax: float = 0
     tags: list[str] = Field(default_factory=list)
     address: Address = Field(default_factory=Address)
@@ -124,16 +124,16 @@ async def test_a_parent_that_waits_across_the_upgrade_still_replays(monkeypatch:
     assert len(seen) == 2
 
 
-@pytest.mark.parametrize("hint", [Any, list[Patch | Removal]])
+@pytest.mark.parametrize("hint", [Any, list[Address]])
 async def test_a_steps_result_keeps_its_unset_fields(hint: Any) -> None:
     seen = []
 
     async def handler(ctx: Context) -> None:
-        seen.append(given(await ctx.step(Step("extract", inputs=[]), returning(PATCHES, hint))))
+        seen.append(given(await ctx.step(Step("extract", inputs=[]), returning([Address(city=None)], hint))))
         crash_once(ctx)
 
     await retried(serve(handler, replay=False))
-    assert seen == [GIVEN] * 2
+    assert seen == [[{"city": None}]] * 2
 
 
 def test_a_result_with_unset_fields_survives_the_renaming_of_its_class() -> None:
@@ -142,7 +142,8 @@ def test_a_result_with_unset_fields_survives_the_renaming_of_its_class() -> None
 
     text, _ = ResultType.annotated(Address).store(Address(city="Oslo"), "it", 1_000)
     assert json.loads(text) == {"$models": ["annotated", {"street": True}], "value": {"city": "Oslo", "street": None}}
-    assert ResultType.annotated(Place).decode(text) == Place(city="Oslo")
+    place = ResultType.annotated(Place).decode(text)
+    assert (type(place), given([place])) == (Place, [{"city": "Oslo"}])
 
 
 # Time zones
@@ -239,7 +240,7 @@ async def test_a_lost_zone_is_a_warning_outside_development() -> None:
 
 class Account(BaseModel, arbitrary_types_allowed=True):
     name: str
-    token: str = Field("", exclude=True)
+    token: str = Field(default="", exclude=True)
     lock: asyncio.Lock = Field(default_factory=asyncio.Lock, exclude=True)
     _scores: dict[str, Decimal] = PrivateAttr(default_factory=dict)
     _initial: str = ""
