@@ -2263,6 +2263,8 @@ class TaskQuestion(Record, proto="task.TaskQuestion"):
     """The wait's prompt, or the tool call that needs an approval. A long one is cut."""
     takes_code: bool = False
     """The answer is a code, which the user can also send as a message, to the turn's thread or from a chat client."""
+    asked_unix_ms: int = 0
+    """When its wait began."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -2283,6 +2285,8 @@ class TaskSignal(Record, proto="task.TaskSignal"):
     answers: str = ""
     """The id of the TaskQuestion or the thread's approval that it answers, if any. If that is no longer open, it
     is refused instead of being kept for a later wait."""
+    asked_unix_ms: int = 0
+    """Set by the cluster, with `answers`: the question's `asked_unix_ms`. No other wait takes the signal."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

@@ -351,6 +351,7 @@ class Signal:
     sent_unix_ms: int
     sender: str = ""
     answers: str = ""
+    asked_unix_ms: int = 0
 
 
 @dataclass(frozen=True)

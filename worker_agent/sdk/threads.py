@@ -110,7 +110,7 @@ class UserApprovals(NamedTuple):
     takes_code: bool = False
     held_call_ids: Sequence[str] = ()
 
-    def opened(self) -> list[JournalEntry]:
+    def opened(self, started_ms: int) -> list[JournalEntry]:
         lines = [
             *dict.fromkeys(self.prompts.values()),
             *(f"Allow {each.name}({each.arguments})?" for each in self.calls),
@@ -129,7 +129,13 @@ class UserApprovals(NamedTuple):
             )
             for name, prompt in self.prompts.items()
         ]
-        asked = thread_entry(type="question", signal=" ".join(self.prompts), text=question, takes_code=self.takes_code)
+        asked = thread_entry(
+            type="question",
+            signal=" ".join(self.prompts),
+            text=question,
+            takes_code=self.takes_code,
+            unix_ms=started_ms,
+        )
         return [asked, *approvals]
 
     def closed(self, end: WaitEnd | None) -> list[JournalEntry]:

@@ -574,6 +574,7 @@ class TaskSignal(_message.Message):
     SENT_UNIX_MS_FIELD_NUMBER: _builtins.int
     SENDER_FIELD_NUMBER: _builtins.int
     ANSWERS_FIELD_NUMBER: _builtins.int
+    ASKED_UNIX_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """24 hexadecimal digits. A task takes one signal with each id."""
     name: _builtins.str
@@ -590,6 +591,8 @@ class TaskSignal(_message.Message):
     """The id of the TaskQuestion or the thread's approval that it answers, if any. If that is no longer open, it is
     refused instead of being kept for a later wait.
     """
+    asked_unix_ms: _builtins.int
+    """Set by the cluster, with `answers`: the question's `asked_unix_ms`. No other wait takes the signal."""
     def __init__(
         self,
         *,
@@ -599,10 +602,11 @@ class TaskSignal(_message.Message):
         sent_unix_ms: _builtins.int = ...,
         sender: _builtins.str = ...,
         answers: _builtins.str = ...,
+        asked_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers", "id", b"id", "name", b"name", "sender", b"sender", "sent_unix_ms", b"sent_unix_ms", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers", "asked_unix_ms", b"asked_unix_ms", "id", b"id", "name", b"name", "sender", b"sender", "sent_unix_ms", b"sent_unix_ms", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -662,12 +666,15 @@ class TaskQuestion(_message.Message):
     SIGNALS_FIELD_NUMBER: _builtins.int
     PROMPT_FIELD_NUMBER: _builtins.int
     TAKES_CODE_FIELD_NUMBER: _builtins.int
+    ASKED_UNIX_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Tells it from the task's other waits, also from those for the same signals."""
     prompt: _builtins.str
     """The wait's prompt, or the tool call that needs an approval. A long one is cut."""
     takes_code: _builtins.bool
     """The answer is a code, which the user can also send as a message, to the turn's thread or from a chat client."""
+    asked_unix_ms: _builtins.int
+    """When its wait began."""
     @_builtins.property
     def signals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Any one of these signals answers it."""
@@ -679,10 +686,11 @@ class TaskQuestion(_message.Message):
         signals: _abc.Iterable[_builtins.str] | None = ...,
         prompt: _builtins.str = ...,
         takes_code: _builtins.bool = ...,
+        asked_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "prompt", b"prompt", "signals", b"signals", "takes_code", b"takes_code"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_unix_ms", b"asked_unix_ms", "id", b"id", "prompt", b"prompt", "signals", b"signals", "takes_code", b"takes_code"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -50,6 +50,12 @@ class Pending:
         # Awaiting a child is a step itself. That one has nothing to lose, so only a step around it counts.
         return bool(self.until_ms) or self.work.parent is not None
 
+    def takes(self, signal: Signal) -> bool:
+        """Return whether a signal may end it. One that answers a certain question ends only that question's wait."""
+        if signal.asked_unix_ms and signal.asked_unix_ms != self.started_ms:
+            return False
+        return admits(self.signals, self.senders, signal.name, signal.sender)
+
 
 class Due(NamedTuple):
     """A reason to end a wait: a signal, or else its end time."""
@@ -108,7 +114,7 @@ def first_due(waits: Sequence[Pending], wakeup: Wakeup) -> Due | None:
     for pending in waits:
         has_signal = False
         for signal in wakeup.signals:
-            if admits(pending.signals, pending.senders, signal.name, signal.sender):
+            if pending.takes(signal):
                 candidates.append(Due(signal.sent_unix_ms, pending, signal))
                 has_signal = True
         # A signal that was sent after the end time is too late, even if this clock has not reached that time yet.

@@ -6,13 +6,20 @@ before, or if an operator has accepted this very change.
 A wait's prompt is compared once the answer is there, because a wait that times out has no answer to misapply. The
 built-in questions are not compared here. Their signals' names come from steps that are identified by the questions'
 data, so their wording may change.
+
+A button's answer names its question, and ends no other wait (pending.py). A plain signal has only a name. So once a
+question has gone unanswered, a plain signal of that name may be its late answer, and pauses a wait that asks another.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import TypedDict
+
 from coordinator.features.tasks.differences import Difference, difference_id
 from worker_agent.errors import NonDeterministic
-from worker_agent.protocol.requests import Invocation
+from worker_agent.protocol.requests import Invocation, Signal
 from worker_agent.runtime.replay.fatal import Fatal
 from worker_agent.runtime.replay.identity import digest
 from worker_agent.runtime.replay.journal import Journal
@@ -25,6 +32,36 @@ ADVICE = (
     "restore the old code, or cancel the task; `clusterctl tasks keep-replies` applies the answer to the new question, "
     "so use it only if just the wording differs"
 )
+UNANSWERED_MAX = 2
+"""For each signal name. Of two questions, at least one differs from any later one."""
+_LATE_ANSWER = Difference(
+    summary="a signal may be the late answer to an earlier question",
+    advice=(
+        "ask its sender; `clusterctl tasks keep-replies` applies it to the new question, or else cancel the task. "
+        "Give each question its own signal name, or ask again with the same prompt"
+    ),
+    can_keep_reply=True,
+)
+
+
+class _Shown(TypedDict):
+    """The stored form of a prompt."""
+
+    digest: str
+    text: str
+
+
+@dataclass
+class Question:
+    """What one wait asks."""
+
+    path: str
+    shown: _Shown | None
+    """None if the wait has no prompt."""
+    unanswered: dict[str, list[_Shown]] = field(default_factory=dict)
+    """For each of its signals, the earlier questions whose waits have ended without one."""
+    refusal: NonDeterministic | None = None
+    """The error that must pause the task if the wait gets an answer."""
 
 
 class Questions:
@@ -38,16 +75,43 @@ class Questions:
 
     def record(self, path: str, prompt: str) -> None:
         """Record what a wait asks, with the next write."""
-        self._values.remember(_value_name(path), {"digest": digest(prompt), "text": prompt[:STORED_CHARS_MAX]})
+        self._values.remember(_value_name(path), _Shown(digest=digest(prompt), text=prompt[:STORED_CHARS_MAX]))
 
-    async def compare(self, path: str, prompt: str, *, end_path: str) -> NonDeterministic | None:
-        """Return the error that must pause the task if a wait gets an answer, or None. Call it before the wait's end.
+    async def load(self, path: str, prompt: str, *, signals: Sequence[str], end_path: str) -> Question:
+        """Return a wait's question, and compare it with the recorded one. Call it before the wait's end.
 
         Raises:
             NonDeterministic: In a rehearsal, which never gets as far as an open wait's answer.
         """
-        recorded = await self._values.recall(_value_name(path))
-        if recorded is None or recorded["digest"] == digest(prompt) or self._is_settled(end_path):
+        shown = await self._values.recall(_value_name(path))
+        question = Question(path, shown)
+        if shown is None or self._is_settled(end_path):
+            return question
+        for name in signals:
+            question.unanswered[name] = await self._values.recall(_unanswered_name(name)) or []
+        question.refusal = self._compare(path, shown, prompt) or await self._recall_late_answer(path)
+        if question.refusal and self._invocation.is_rehearsal:
+            self._fatal.fail(question.refusal)
+        return question
+
+    def note_end(self, question: Question, answer: Signal | None) -> None:
+        """Record whether a wait has got an answer, with the next write. Set its `refusal` if that may be a late one."""
+        shown = question.shown
+        if shown is None:
+            return
+        for name, earlier in question.unanswered.items():
+            others = [each for each in earlier if each != shown]
+            unanswered = others if answer else [*others, shown][-UNANSWERED_MAX:]
+            if unanswered != earlier:
+                self._values.remember(_unanswered_name(name), unanswered)
+            is_plain_answer = answer is not None and answer.name == name and not answer.asked_unix_ms
+            if others and is_plain_answer:
+                detail = quote_both(others[-1]["text"], shown["text"])
+                self._values.remember(_late_answer_name(question.path), detail)
+                question.refusal = question.refusal or NonDeterministic(_LATE_ANSWER, detail)
+
+    def _compare(self, path: str, shown: _Shown, prompt: str) -> NonDeterministic | None:
+        if shown["digest"] == digest(prompt):
             return None
         # A signal's name may be random, and one change must give all its tasks the same difference.
         summary = "a wait asks another question than the one that was shown"
@@ -55,10 +119,14 @@ class Questions:
         difference = Difference(summary=summary, advice=advice, can_keep_reply=True)
         if self.is_accepted(difference, change=[path, prompt]):
             return None
-        error = NonDeterministic(difference, quote_both(recorded["text"], prompt))
-        if self._invocation.is_rehearsal:
-            self._fatal.fail(error)
-        return error
+        return NonDeterministic(difference, quote_both(shown["text"], prompt))
+
+    async def _recall_late_answer(self, path: str) -> NonDeterministic | None:
+        """Return the refusal that `note_end` has set in an earlier attempt, unless an operator has kept the answer."""
+        detail = await self._values.recall(_late_answer_name(path))
+        if detail is None or self.is_accepted(_LATE_ANSWER, change=_late_answer_name(path)):
+            return None
+        return NonDeterministic(_LATE_ANSWER, detail)
 
     def is_accepted(self, difference: Difference, *, change: object) -> bool:
         """Return whether an operator has accepted a difference, now or for the same `change` in an earlier attempt."""
@@ -93,3 +161,12 @@ def quote_both(shown: str, asked: str) -> str:
 
 def _value_name(path: str) -> str:
     return f"{path}/question"
+
+
+def _late_answer_name(path: str) -> str:
+    return f"{path}/late answer"
+
+
+def _unanswered_name(signal: str) -> str:
+    """It is under no path, so it outlasts a step in which the question was asked."""
+    return f"unanswered {signal}"

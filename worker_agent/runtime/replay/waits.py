@@ -17,7 +17,7 @@ from typing import Any
 
 from coordinator.features.tasks.waits import SIGNALS_MAX
 from worker_agent.errors import Released, Suspended
-from worker_agent.protocol.requests import DropSignals, Result, Runtime, Wait, Wakeup
+from worker_agent.protocol.requests import DropSignals, Result, Runtime, Signal, Wait, Wakeup
 from worker_agent.runtime.replay.branches import Branches
 from worker_agent.runtime.replay.commits import Commits
 from worker_agent.runtime.replay.fatal import Fatal, RequiredRequests
@@ -255,10 +255,10 @@ class Waits:
 
     async def _end_next(self, wakeup: Wakeup) -> bool:
         """End the wait whose time or signal came first. Return False if the wakeup has nothing to act on."""
-        # The worker shows only the oldest signal of each name, so a consumed one may be hiding the next.
-        consumed = [each.id for each in wakeup.signals if each.id in self.consumed_signals]
-        if consumed:
-            await self._drop_signals(consumed)
+        # The worker shows only the oldest signal of each name, so a spent one may be hiding the next.
+        spent = [each.id for each in wakeup.signals if self._is_spent(each)]
+        if spent:
+            await self._drop_signals(spent)
             return True
 
         due = first_due(self._unended(), wakeup)
@@ -273,6 +273,12 @@ class Waits:
             if due.signal.id in self.consumed_signals:
                 await self._drop_signals([due.signal.id])
         return True
+
+    def _is_spent(self, signal: Signal) -> bool:
+        """Return whether a signal has been consumed, or answers a question whose wait has ended without it."""
+        if signal.id in self.consumed_signals:
+            return True
+        return bool(signal.asked_unix_ms) and not any(each.takes(signal) for each in self._unended())
 
     async def _drop_signals(self, signal_ids: list[str]) -> None:
         await self._writer.flush(is_lazy=True)  # The entries that consume them must reach the worker first.

@@ -159,7 +159,12 @@ class Waiter:
         """Apply a notice's signals and request to yield. If a consumed signal is resent, the handler drops it again."""
         for each in notice.signals:
             signal = Signal(
-                id=each.id, name=each.name, value=each.value, sent_unix_ms=each.sent_unix_ms, sender=each.sender
+                id=each.id,
+                name=each.name,
+                value=each.value,
+                sent_unix_ms=each.sent_unix_ms,
+                sender=each.sender,
+                asked_unix_ms=each.asked_unix_ms,
             )
             self._signals.setdefault(each.id, signal)
         if notice.must_yield:

@@ -25,7 +25,13 @@ def apply_event(task: Task, event: ThreadEvent, now_ms: int) -> None:
         if not set(signals).isdisjoint(task.questions[index].signals):
             del task.questions[index]
     if event.type == "question" and signals:
-        task.questions.add(id=f"{signals[0]}.{now_ms}", signals=signals, prompt=event.text, takes_code=event.takes_code)
+        task.questions.add(
+            id=f"{signals[0]}.{now_ms}",
+            signals=signals,
+            prompt=event.text,
+            takes_code=event.takes_code,
+            asked_unix_ms=event.unix_ms,
+        )
         _trim(task)
 
 

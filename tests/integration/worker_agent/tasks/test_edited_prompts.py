@@ -66,6 +66,13 @@ def user(text: str) -> dict:
 async def ship(ctx: Context) -> None:
     await ctx.step("pack", str, 1)
     await ctx.wait_for("first")
+
+@app.task
+async def haggle(ctx: Context) -> list[object]:
+    answers = [await ctx.wait_for("ok", prompt="Pay 10?", timeout_s=0)]
+    for price in 20, 30:
+        answers.append(await ctx.wait_for("ok", prompt=f"Pay {price}?"))
+    return answers
 """
 
 
@@ -238,3 +245,23 @@ def test_an_acceptance_covers_only_the_requests_that_were_accepted(
     task.signal("wednesday")
     assert task.result(WAIT_S) == {"Praise it": "Prise it", "Criticize it": "Critisize it"}
     assert len(model.requests) == 2
+
+
+def test_an_operator_keeps_each_answer_that_may_be_late(one_worker: LocalCluster) -> None:
+    """The first question has timed out, so a plain signal pauses each of the later ones."""
+    client = one_worker.client()
+    task = client.tasks.submit("haggle", user="gus")
+
+    def is_asking_again() -> bool:
+        info = task.get()
+        is_long_wait = info.wait.until_unix_ms > info.submitted_unix_ms + 86_400_000
+        return not info.is_paused and is_long_wait
+
+    for price in 20, 30:
+        wait_until(is_asking_again, "it asks again")
+        task.signal("ok", price)
+        wait_until(lambda: task.get().is_paused, "the signal pauses it")
+        errors = "\n".join(each.error for each in task.get().attempts)
+        assert re.search(rf"late answer.*Pay 10\?.*Pay {price}\?", errors)
+        client.tasks.keep_replies([task.id])
+    assert task.result(WAIT_S) == [None, 20, 30]

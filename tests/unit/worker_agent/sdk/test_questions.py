@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from coordinator.features.tasks.waits import new_answer
 from worker_agent import App, Context, TaskFailed
 from worker_agent.testing import AppTester
 
@@ -53,3 +54,71 @@ async def test_a_question_may_change_if_it_times_out_or_has_been_acted_on(is_ans
     shop.price = 900
     await shop.tester.result(task)
     assert shop.charged == ([10] if is_answered else [])
+
+
+async def start_asking(*prompts: str, in_steps: bool = False) -> tuple[AppTester, str]:
+    """Start a task that asks questions in turn, with one signal name, and returns their answers."""
+    app = App()
+
+    async def ask(ctx: Context, prompt: str) -> object:
+        return await ctx.wait_for("ok", senders="user", prompt=prompt, timeout_s=60)
+
+    @app.task
+    async def buy(ctx: Context) -> list[object]:
+        answers = []
+        for prompt in prompts:
+            answers.append(await (ctx.step("ask", ask, ctx, prompt) if in_steps else ask(ctx, prompt)))
+            await ctx.sleep(10)
+        return answers
+
+    tester = AppTester(app)
+    return tester, await tester.start("buy", user="ann", task_id="t")
+
+
+def press_yes(tester: AppTester, task_id: str) -> None:
+    """Answer the open question by its id, as channels, the chat page, front ends and MCP clients do."""
+    cluster = tester._cluster
+    home, row = cluster.find(task_id)
+    [question] = cluster.owner.queries.open_questions(home, row.task)
+    cluster.driver.apply(cluster.owner.signal, home, row, new_answer("ok", True, question.id))
+
+
+@pytest.mark.parametrize("in_steps", [False, True])
+@pytest.mark.parametrize("after_s", [65, 75], ids=["between the waits", "during the second wait"])
+async def test_a_signal_that_may_be_a_late_answer_pauses_the_task(after_s: int, in_steps: bool) -> None:
+    tester, task = await start_asking("Charge 10?", "Charge 900?", in_steps=in_steps)
+    await tester.advance(after_s)
+    await tester.signal(task, "ok")
+    for _ in range(2):  # The second attempt finds the answer in the journal.
+        with pytest.raises(TaskFailed, match=r"late answer.*Charge 10\?.*Charge 900\?.*own signal name"):
+            await tester.result(task)
+        await tester.start("buy", user="ann", task_id="t")
+
+
+@pytest.mark.parametrize("prompt", ["", "Charge 10?"])
+async def test_a_late_signal_answers_the_same_question_again(prompt: str) -> None:
+    """Its name is then free for another question."""
+    tester, task = await start_asking(prompt, prompt, "Charge 900?")
+    await tester.advance(65)
+    await tester.signal(task, "ok", 1)
+    await tester.signal(task, "ok", 2)
+    assert await tester.result(task) == [None, 1, 2]
+
+
+async def test_a_button_answers_a_question_that_follows_an_unanswered_one() -> None:
+    tester, task = await start_asking("Charge 10?", "Charge 900?")
+    await tester.advance(75)
+    press_yes(tester, task)
+    assert await tester.result(task) == [None, True]
+
+
+@pytest.mark.parametrize("answers_again", [False, True])
+async def test_a_late_button_does_not_answer_the_next_question(answers_again: bool) -> None:
+    """The first question still looks open, because its task has not run since the timeout, as in a full pool."""
+    tester, task = await start_asking("Charge 10?", "Charge 900?")
+    tester._cluster.clock.advance(61)
+    press_yes(tester, task)
+    await tester.advance(15)
+    if answers_again:
+        press_yes(tester, task)
+    assert await tester.result(task) == [None, answers_again or None]

@@ -94,9 +94,11 @@ class Control:
 
         if task.thread:
             self._answers.on_signal(home, task, signal)
-        if question:  # It gets no second answer, even once the handler has consumed this one.
-            task.questions.remove(question)
         stored = _add_signal(task, signal, self._clock.wall_ms())
+        if question:
+            # Its wait may have ended without the owner's knowledge, and the next wait must not take this answer.
+            stored.asked_unix_ms = question.asked_unix_ms
+            task.questions.remove(question)  # It gets no second answer, even once the handler has consumed this one.
         if attempt:
             attempt.notify(AttemptNotice(signals=[stored]))
             self._table.save(home, row)

@@ -47,7 +47,7 @@ _TURN_FIELDS = {
         "held_call_ids",
     ),
     "answer": ("signal", "value", "sender"),
-    "question": ("signal", "text", "takes_code"),
+    "question": ("signal", "text", "takes_code", "unix_ms"),
     "long_history": ("value",),
 }
 """The types of events that a task may send for its own turn, and the fields that it may set in each."""
