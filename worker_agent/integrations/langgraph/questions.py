@@ -39,6 +39,10 @@ _ADVICE_FOR_CHANGE = f"{ADVICE}. Compute what a question says in an earlier node
 _ADVICE_FOR_SKIP = (
     "roll back, or cancel the task; `clusterctl tasks keep-replies` runs the new code, even if the answer was no"
 )
+_ADVICE_AFTER_SKIP = (
+    "its own code has already run to its end, even if the answer was no, so check what that has done. Then cancel "
+    "the task, or roll back; a rollback and `clusterctl tasks keep-replies` both run it again"
+)
 
 current_asker: ContextVar[Asker | None] = ContextVar("asker", default=None)
 
@@ -148,7 +152,8 @@ class Asker:
     def _refuse_skip(self, new_step: str = "") -> None:
         assert self._answered
         summary = f"{self._name} goes on without asking the question that was shown, and so ignores its answer"
-        difference = Difference(summary=summary, advice=_ADVICE_FOR_SKIP, step=new_step, can_keep_reply=True)
+        advice = _ADVICE_FOR_SKIP if new_step else _ADVICE_AFTER_SKIP
+        difference = Difference(summary=summary, advice=advice, step=new_step, can_keep_reply=True)
         if not self._is_accepted(difference, change=self._skip_marker()):
             detail = f"it was {_subject(self._answered.value)!r:.200}"
             self._pause(difference, f"{detail}; step {new_step!r} is new" if new_step else detail)
@@ -181,10 +186,21 @@ def _stored_interrupts(run: GraphRun) -> Iterator[Interrupt]:
 
 
 def _subject(question: Any) -> str:
-    """Return the text by which a question is compared. That of a tool approval has its calls, and not its wording."""
-    calls = [{"name": each.get("name"), "args": each.get("args")} for each in actions_of(question) if "args" in each]
+    """Return the text by which a question is compared."""
+    calls = [_subject_of_call(each) for each in actions_of(question) if "args" in each]
     plain = plain_input(calls or question)
     return plain if isinstance(plain, str) else json.dumps(plain, sort_keys=True, ensure_ascii=False)
+
+
+def _subject_of_call(action: Mapping[str, Any]) -> dict[str, Any]:
+    """Return what a person approves with a tool call. The app's own description may say more, such as a price."""
+    name = action.get("name")
+    subject = {"name": name, "args": action["args"]}
+    description = str(action.get("description") or "")
+    # The middleware's default only repeats the call after a prefix, which may be reworded.
+    if description and not description.endswith(f"\n\nTool: {name}\nArgs: {action['args']}"):
+        subject["description"] = description
+    return subject
 
 
 def actions_of(value: Any) -> list[Any]:

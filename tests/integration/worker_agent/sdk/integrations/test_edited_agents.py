@@ -17,11 +17,11 @@ from langchain_openai import ChatOpenAI
 
 from tests.support.apps.frameworks.threads import pay, work
 from tests.support.servers.scripted_model import ScriptedModel, call, script
-from worker_agent import App, Context
+from worker_agent import App, Context, current_context
 from worker_agent.integrations.langgraph import durable
 from worker_agent.integrations.openai_agents import run
 from worker_agent.integrations.pydantic_ai import Durability
-from worker_agent.testing import AppTester
+from worker_agent.testing import AppTester, StandInModel, ToolCall
 
 
 @dataclass(frozen=True)
@@ -117,3 +117,44 @@ async def test_a_turn_survives_an_edit_and_its_rollback(
 
     assert models == ["gpt-4.1", "gpt-4o"]
     assert model.visits(job) == dict.fromkeys(["a", "b", "c", "model/0", "model/1", "model/2", "model/3"], 1)
+
+
+class Shop:
+    def __init__(self) -> None:
+        self.price = 10
+        self.charged: list[int] = []
+
+    async def look_up_price(self, item: str) -> int:
+        return self.price
+
+    async def charge(self, price: int) -> None:
+        self.charged.append(price)
+
+
+async def test_a_tool_that_asks_about_a_looked_up_price_charges_that_price() -> None:
+    """This is the way that the guide to Pydantic AI recommends."""
+    shop = Shop()
+    app = App()
+    agent = pydantic_ai.Agent("openai:gpt-4.1", name="shop", capabilities=[Durability()])
+
+    @agent.tool_plain(durable=False, sequential=True)
+    async def buy(item: str) -> str:
+        ctx = current_context()
+        price = await ctx.step("look up", shop.look_up_price, item)
+        if await ctx.wait_for("buy", senders="user", prompt=f"Buy {item} for {price}?") is not True:
+            return "The user said no."
+        await ctx.step("charge", shop.charge, price)
+        return "Bought."
+
+    @app.task
+    async def turn(message: str) -> str:
+        return (await agent.run(message)).output
+
+    async with AppTester(app, model=StandInModel([ToolCall("buy", {"item": "tea"}), "Done."])) as tester:
+        task_id = await tester.post(turn, "Buy tea.", user="ann", thread="t")
+        [approval] = [each for each in tester.transcript("t", user="ann") if each.type == "approval"]
+        assert approval.text == "Buy tea for 10?"
+        shop.price = 900
+        await tester.signal(task_id, "buy", sender="user")
+        assert await tester.result(task_id) == "Done."
+    assert shop.charged == [10]

@@ -115,14 +115,14 @@ async def test_a_no_outlasts_a_higher_threshold_and_its_rollback(shape: str) -> 
 
 
 async def test_a_pause_does_not_repeat_a_node_that_has_skipped_its_question(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nothing can stop its own code the first time."""
+    """Nothing can stop its own code the first time, so the error says that it has run."""
     monkeypatch.setattr(LocalProcess, "app_version", "new")
     shop = Shop()
     async with serve(shop.graph("inline")) as tester:
         await tester.start("turn", user="ann", task_id="t")
         shop.threshold = 100
         await answer_all(tester, "t", lambda _: True)
-        with pytest.raises(NonDeterministic, match="without asking"):
+        with pytest.raises(NonDeterministic, match=r"without asking.*has already run"):
             await tester.run("turn", user="ann", task_id="t")
     assert shop.refunds == [10]
 
@@ -153,3 +153,31 @@ async def test_the_middleware_may_change_its_wording_but_not_drop_the_tool(guard
             with pytest.raises(TaskFailed, match="without asking"):
                 await tester.result(task_id)
     assert shop.refunds == []
+
+
+@pytest.mark.parametrize("mode", ["batched", "per_call"])
+async def test_a_yes_covers_the_price_in_a_tools_description(mode: Any) -> None:
+    shop = Shop()
+    app = App()
+    approval: Any = {"allowed_decisions": ["approve", "reject"], "description": lambda *_: f"Refund {shop.amount}?"}
+    middleware: Any = HumanInTheLoopMiddleware({"refund": approval}, interrupt_mode=mode)
+
+    @tool
+    def refund() -> None:
+        """Refund the order."""
+        shop.refund()
+
+    @app.task
+    async def turn() -> None:
+        agent = durable(create_agent(ChatOpenAI(model="gpt-4.1"), [refund], middleware=[middleware]))
+        await agent.ainvoke({"messages": [{"role": "user", "content": "Refund it."}]})
+
+    async with AppTester(app, model=StandInModel([ToolCall("refund", {}), "Done."])) as tester:
+        await tester.start(turn, user="ann", task_id="t")
+        shop.amount = 900
+        assert await answer_all(tester, "t", lambda _: True)
+        with pytest.raises(TaskFailed, match=r"another question.*Refund 10\?.*Refund 900\?"):
+            await tester.result("t")
+        shop.amount = 10
+        await tester.run(turn, user="ann", task_id="t")
+    assert shop.refunds == [10]
