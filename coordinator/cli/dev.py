@@ -109,7 +109,7 @@ def dev(
     Masters listen on ports from 7101 (gRPC), 7151 (Raft) and 7201 (HTTP); workers from 7301 (gRPC), 7351 (peer),
     7401 (HTTP) and 7501 (gateway). The dashboard uses port 7100, or another if that is taken.
 
-    With --full and without --app, it has the fifteen cron jobs of the example cluster.toml.
+    With --full and without --app, it has fifteen example cron jobs, which do nothing.
 
     \b
     Examples:

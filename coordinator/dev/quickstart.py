@@ -38,21 +38,21 @@ READY_TIMEOUT_S = 60.0
 START_TIMEOUT_S = 180.0
 """For all daemons to start. Where opening a file is slow, their imports alone take almost a minute on two cores."""
 _EXAMPLE_LOOPS = (
-    ("*/5 * * * *", "high", "call_again"),
-    ("*/10 * * * *", "high", "check_mail"),
-    ("*/15 * * * *", "medium", "watch_pages"),
-    ("*/15 * * * *", "medium", "send_held"),
-    ("*/30 * * * *", "medium", "heartbeat"),
-    ("*/30 * * * *", "medium", "watch_feeds"),
-    ("0 * * * *", "low", "morning_briefing"),
-    ("0 * * * *", "low", "take_notes"),
-    ("0 */2 * * *", "low", "chase_replies"),
-    ("0 */3 * * *", "low", "nudge_todos"),
-    ("0 */6 * * *", "low", "compact_memory"),
-    ("0 */12 * * *", "low", "report_failures"),
-    ("0 0 * * *", "low", "daily_summary"),
-    ("0 0 * * 0", "low", "weekly_review"),
-    ("0 0 1 * *", "low", "tidy_workspace"),
+    ("*/5 * * * *", "high"),
+    ("*/10 * * * *", "high"),
+    ("*/15 * * * *", "medium"),
+    ("*/15 * * * *", "medium"),
+    ("*/30 * * * *", "medium"),
+    ("*/30 * * * *", "medium"),
+    ("0 * * * *", "low"),
+    ("0 * * * *", "low"),
+    ("0 */2 * * *", "low"),
+    ("0 */3 * * *", "low"),
+    ("0 */6 * * *", "low"),
+    ("0 */12 * * *", "low"),
+    ("0 0 * * *", "low"),
+    ("0 0 * * 0", "low"),
+    ("0 0 1 * *", "low"),
 )
 
 
@@ -66,17 +66,19 @@ def default_config(*, is_full: bool) -> ClusterConfig:
 
 
 def with_example_jobs(config: ClusterConfig) -> ClusterConfig:
-    """Set the fifteen loops of the example cluster.toml, which is not installed."""
+    """Set fifteen jobs with the times of the loops in the example cluster.toml, which is not installed.
+
+    Those loops name the example assistant's tasks, which other apps lack. So these jobs only read the clock.
+    """
     jobs = tuple(
         CronJobSpec(
             id=f"loop_{number:02}",
             schedule=schedule,
             priority_class=PRIORITY_CLASSES[priority],
-            task=task,
-            fan_out=True,
+            python="time:time",
             jitter_s=30.0 if number > 1 else 0.0,
         )
-        for number, (schedule, priority, task) in enumerate(_EXAMPLE_LOOPS, 1)
+        for number, (schedule, priority) in enumerate(_EXAMPLE_LOOPS, 1)
     )
     return replace(config, cron=replace(config.cron, jobs=jobs))
 

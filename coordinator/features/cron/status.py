@@ -28,7 +28,7 @@ def problems(state: State, now_ms: WallMs) -> list[str]:
         have = "job has" if len(orphans) == 1 else "jobs have"
         found.append(f"{len(orphans)} cron {have} no owner: {format_names(orphans)}")
     defined = {"", *TASKS.of(state), *PIPELINES.of(state)}
-    submitted = {job.spec.task for job in JOBS.of(state).values() if not (job.paused or job.spec.fan_out)}
+    submitted = {job.spec.task for job in JOBS.of(state).values() if not job.paused}
     if unknown := sorted(submitted - defined):
         found.append(f"cron jobs submit unknown tasks: {format_names(unknown)}; see `clusterctl tasks catalog`")
     if JOBS.of(state) and state.time_ms - now_ms > TIME_AHEAD_MS:

@@ -175,8 +175,8 @@ def test_second_start_keeps_the_data(prepared: Path, tmp_path: Path) -> None:
         assert "(operator)" in Visitor(url).sign_in(secret).get("/").text
         assert secret not in (prepared / "logs" / "ui.log").read_text()
         first.run_loop("loop_14")
-        assert "fans out to 0 users" in str(first.json("cron", "history", "loop_14"))
         before = first.json("status")
+        assert "unknown tasks" not in str(before)
         assert first.ctl("nodes", "set-weight", "w1", "2").returncode == 0
     finally:
         assert first.end(signal.SIGINT) == 0
@@ -299,8 +299,10 @@ def test_usage_errors_exit_with_status_2(tmp_path: Path) -> None:
 
 
 def test_packaged_jobs_match_the_example_configuration() -> None:
-    """The installed package runs the same jobs as the cluster.toml in the repository."""
-    assert with_example_jobs(default_config(is_full=True)).cron.jobs == load(ROOT / "cluster.toml").cron.jobs
+    """The installed package has the jobs of the cluster.toml in the repository, without the assistant's tasks."""
+    loops = load(ROOT / "cluster.toml").cron.jobs
+    expected = tuple(replace(job, task="", fan_out=False, python="time:time") for job in loops)
+    assert with_example_jobs(default_config(is_full=True)).cron.jobs == expected
 
 
 def test_saved_configuration_is_reloaded(tmp_path: Path) -> None:

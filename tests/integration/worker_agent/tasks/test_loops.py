@@ -63,15 +63,15 @@ def wait_for_count(client: ClusterClient, job: str, count: int) -> None:
     wait_until(lambda: f"fans out to {count} users" in reasons(), f"the history shows {count} users")
 
 
-def test_a_loop_without_its_task_does_nothing(cluster: LocalCluster) -> None:
-    """Its launches succeed, and the status has no problem. A second job for the task is refused."""
+def test_a_loop_without_its_task_is_reported(cluster: LocalCluster) -> None:
+    """Its launches reach nobody, and the status names the task. A second job for the task is refused."""
     client = cluster.client()
     apply(cluster, "idle", "missing", YEARLY)
     wait_until(lambda: client.cron.list(job_id="idle").jobs[0].job.owner, "it has an owner")
     client.cron.trigger("idle")
     wait_for_count(client, "idle", 0)
     assert "fans out to 0" in ctl(cluster, "cron", "history", "idle")
-    assert not [each for each in client.status().problems if "cron" in each]
+    assert any("unknown tasks: missing;" in each for each in client.status().problems)
     assert "idle already fans out missing" in apply(cluster, "second", "missing", YEARLY)
 
 

@@ -210,9 +210,10 @@ def test_an_invalid_registration_is_refused(driver: MachineDriver, definitions: 
     assert message in driver.refuse(register_app=registration(**definitions)).message
 
 
-def test_status_names_unknown_tasks_of_cron_jobs(driver: MachineDriver) -> None:
+@pytest.mark.parametrize("fan_out", [False, True])
+def test_status_names_unknown_tasks_of_cron_jobs(driver: MachineDriver, fan_out: bool) -> None:
     """A typo shows before the job's first launch."""
     for name in ("chat", "voice", "chta"):
-        spec = job_spec_to_proto(CronJobSpec(name, "@daily", task=name))
+        spec = job_spec_to_proto(CronJobSpec(name, "@daily", task=name, fan_out=fan_out))
         driver.accept(apply_job=command_pb2.ApplyJob(spec=spec, source="api"))
     assert "unknown tasks: chta;" in "\n".join(problems(driver.state, driver.time_ms))
