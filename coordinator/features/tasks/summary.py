@@ -18,6 +18,8 @@ T = TypeVar("T")
 
 IDLE_ATTEMPTS = 0.1
 """Recent attempts fade without ever reaching zero. Fewer than this count as no traffic."""
+_REMOVED_TASKS_ADVICE = "If you have removed their handler or channel, delete any schedule for them, and cancel them"
+"""A schedule, such as a channel's poller, replaces each run that is cancelled."""
 
 
 class AtLeast(int):
@@ -170,12 +172,15 @@ def _pool(dispatchers: Sequence[PoolStats], silent_shards: Sequence[int]) -> Poo
     problems = [describe_incomplete(silent_shards)] if silent_shards else []
     # An idle pool may have scaled to zero on purpose.
     if not slots and (ready := sum(queue.ready for queue in queues)):
-        advice = f"see `clusterctl pools show {dispatchers[0].pool}`" if offers else NO_INSTANCE_ADVICE
+        if offers:
+            advice = f"see `clusterctl pools show {dispatchers[0].pool}`"
+        else:
+            advice = f"{NO_INSTANCE_ADVICE}. {_REMOVED_TASKS_ADVICE}"
         problems.append(f"no instance accepts tasks ({ready} ready); {advice}")
     elif unoffered := sum((Counter(each.unoffered) for each in dispatchers), Counter[str]()):
         problems.append(
             f"no instance offers {format_names(sorted(unoffered))} ({unoffered.total()} ready); start a worker whose "
-            "app has that in this pool, or cancel the tasks"
+            f"app has that in this pool. {_REMOVED_TASKS_ADVICE}"
         )
     return PoolSummary(
         name=dispatchers[0].pool,

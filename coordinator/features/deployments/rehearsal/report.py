@@ -21,7 +21,10 @@ from coordinator.features.tasks.differences import Difference, difference_id
 
 GROUPS_SHOWN_MAX = 10
 _STILL_RUNNING = "it is running now, and meets the new code only if it waits or is retried"
-_NO_HANDLER = "the new code has no task of that name, so these would wait for ever; keep the name, or cancel them"
+_NO_HANDLER = (
+    "the new code has no task of that name, so these would wait for ever; "
+    "keep the name, or delete any schedule for them and then cancel them"
+)
 _OTHER_APP = "this app has no task of that name, and the cluster has it from another app"
 
 
@@ -75,7 +78,7 @@ class Report:
         if self.would_lose_handler:
             return (
                 f"{_count_tasks(self.would_lose_handler)} would have no handler; "
-                "keep the old name until its tasks have ended, or cancel them"
+                "keep the old name until its tasks have ended, or delete any schedule for them and then cancel them"
             )
         if self.unreadable:
             return (

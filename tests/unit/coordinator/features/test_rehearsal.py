@@ -72,6 +72,7 @@ def test_a_missing_handler_refuses_only_for_a_task_of_this_app() -> None:
     assert not report.is_refused
     add_verdicts(report, tasks[:1], verdicts, own_names={"order"}, moves_running=False)
     assert report.is_refused
+    assert "delete any schedule" in report.refusal  # It would replace a cancelled run.
     assert "would lose their handler: 1 of task order" in report_text(report)
     assert "not checked: 1 of task mail" in report_text(report)
 

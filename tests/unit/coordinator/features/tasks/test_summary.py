@@ -38,6 +38,14 @@ def test_a_pool_without_slots_is_a_problem_only_while_tasks_are_ready() -> None:
     assert "no instance accepts tasks (7 ready)" in problem
 
 
+def test_the_advice_for_a_pool_without_instances_covers_a_removed_channel() -> None:
+    """Its poller is a schedule, which would replace a cancelled run."""
+    response = stats(1)
+    del response.pools[0].instances[:]
+    (problem,) = summarize_pools(response)[0].problems
+    assert "removed their handler or channel, delete any schedule" in problem
+
+
 def test_counts_that_lack_a_shard_never_look_exact() -> None:
     """That includes their sums, and the output for scripts."""
     (response := stats(204)).silent_shards.append(7)
