@@ -1,6 +1,6 @@
-"""clusterctl nodes join and leave: add or remove a worker that runs on this machine.
+"""Start or stop a worker on this machine, for `clusterctl nodes join` and `clusterctl nodes remove --drain`.
 
-Both commands are idempotent. Each step first checks whether it is done, so an interrupted command can be repeated.
+Both are idempotent. Each step first checks whether it is done, so an interrupted command can be repeated.
 """
 
 from __future__ import annotations
@@ -18,7 +18,6 @@ from coordinator.cli.drain import DrainMonitor
 from coordinator.client import ClusterClient
 from coordinator.common.config.loader import load, worker_settings
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
-from coordinator.common.console.completion import NODE
 from coordinator.common.console.formatting import duration, percent
 from coordinator.common.console.output import join_lines
 from coordinator.common.console.progress import Progress, wait_until
@@ -105,7 +104,7 @@ def join(
     if options["app"] is None and worker.joined_id() is None:
         options["app"] = worker_settings(cluster, node).app or _common_app(session)
     config = worker.build_config(cluster, **options | {"pools": options["pools"] or None})
-    view, process = _find_node(session.client(ClusterClient), node), worker.process(source)
+    view, process = find_node(session.client(ClusterClient), node), worker.process(source)
     if process is not None:
         session.say(f"{node} is already running (process {process.pid})")
     elif view is not None and view.connected:
@@ -133,27 +132,15 @@ def join(
         _wait_for_share(session, worker, process, wait_timeout)
 
 
-@click.command(cls=Command)
-@click.argument("node", type=NODE)
-@directory_option
-@click.option("--wait-timeout", type=float, default=3600.0, show_default=True, help="Seconds to wait for the drain.")
-@click.option("--force", is_flag=True, help="Terminate running cron jobs instead of waiting for them.")
-@dry_run_option
-@pass_session
-def leave(session: Session, node: str, directory: Path | None, wait_timeout: float, force: bool, dry_run: bool) -> None:
-    """Drain and stop a worker on this machine.
+def leave(session: Session, node: str, *, directory: Path | None, timeout_s: float, force: bool, dry_run: bool) -> None:
+    """Drain and stop a worker on this machine, and wait until the masters and Consul have deregistered it.
 
-    Waits for its tasks and cron runs, then until the masters and Consul deregister it. Refuses if a shard would fall
-    below its replica count. Uses the configuration saved by `nodes join` unless --config is given. Safe to repeat.
-
-    \b
-    Example:
-      clusterctl nodes leave w4
+    Points the session at the configuration that `nodes join` saved, unless --config was given. Raises LocalError.
     """
     worker = _local_worker(node, directory)
     cluster, source = _connect(session, worker, prefer_saved=not session.config_path)
     client = session.client(ClusterClient)
-    view, process = _find_node(client, node), worker.process(source)
+    view, process = find_node(client, node), worker.process(source)
     # An unknown id has left only if it once joined from here and is stopped. Anything else is a typo, a master or a
     # worker of another cluster, and must not be stopped.
     if view is None and (process is not None or worker.joined_id() is None):
@@ -165,7 +152,8 @@ def leave(session: Session, node: str, directory: Path | None, wait_timeout: flo
         if view.connected and process is None:
             raise LocalError(
                 f"{node} is running at {view.node.grpc_address}, but its process was not found here; "
-                "run this on its machine, or give its directory with --dir"
+                "run this on its machine, or give its directory with --dir; if a service runs it, run "
+                f"`clusterctl nodes drain {node} --wait`, stop the service, and repeat this command without --drain"
             )
         session.say(
             f"{node} has {view.replicas} shards, {view.jobs} jobs and {view.metrics.running_launches} running "
@@ -174,7 +162,7 @@ def leave(session: Session, node: str, directory: Path | None, wait_timeout: flo
         if not dry_run:
             if not view.node.drain_requested:
                 client.nodes.drain(node)
-            session.say(wait_drained(client, node, wait_timeout, force))
+            session.say(wait_drained(client, node, timeout_s, force))
     if dry_run:
         if process:
             session.say(f"would stop process {process.pid}")
@@ -264,7 +252,8 @@ def _connect(session: Session, worker: LocalWorker, *, prefer_saved: bool) -> tu
     return config, source
 
 
-def _find_node(client: ClusterClient, node: str) -> records.NodeView | None:
+def find_node(client: ClusterClient, node: str) -> records.NodeView | None:
+    """Return a worker, or None if the masters do not know it."""
     return next((view for view in client.nodes.list().nodes if view.node.id == node), None)
 
 
@@ -303,7 +292,7 @@ def _wait_for_share(session: Session, worker: LocalWorker, process: psutil.Proce
     def pending() -> str | None:
         if not is_alive(process):
             raise LocalError(f"{node} exited: {last_line(worker.log) or 'no output'} ({worker.log})")
-        view = _find_node(client, node)
+        view = find_node(client, node)
         if view is None or view.node.state not in IN_SERVICE or not view.connected:
             return f"waiting for {node} to register"
         if not view.metrics.health:
@@ -311,7 +300,7 @@ def _wait_for_share(session: Session, worker: LocalWorker, process: psutil.Proce
         app_errors = client.status().app_errors
         if node in app_errors:
             reason = app_errors[node] or f"see {worker.log}"
-            advice = f"it keeps trying, so fix the cause, or run `clusterctl nodes leave {node}`"
+            advice = f"it keeps trying, so fix the cause, or run `clusterctl nodes remove {node} --drain`"
             raise LocalError(f"{node} has joined, but its app cannot start: {reason}; {advice}")
         if view.node.drain_requested:
             client.nodes.undrain(node)  # A join supersedes an unfinished leave.
@@ -346,10 +335,11 @@ def _wait_deregistered(session: Session, config: ClusterConfig, node: str) -> No
     client, uses_consul = session.client(ClusterClient), config.discovery.backend == "consul"
 
     def pending() -> str | None:
-        view = _find_node(client, node)
+        view = find_node(client, node)
         if view is not None and view.node.state != "left":
             if view.node.state == "down":
                 client.nodes.remove(node)  # It exited without deregistering, and it holds no data.
+                session.say(f"{node} did not stop cleanly, so it was removed and its certificates are revoked")
             return f"the masters still list {node}"
         return f"Consul still lists {node}" if uses_consul and consul_lists(config, node) else None
 

@@ -23,7 +23,7 @@ COMMANDS = (
     CliCommand(
         "doctor", "coordinator.cli.doctor.command:doctor", "Check reachability, clocks, certificates, disks and more."
     ),
-    CliCommand("nodes", "coordinator.cli.nodes:nodes", "Inspect, admit and remove workers."),
+    CliCommand("nodes", "coordinator.cli.nodes:nodes", "Inspect and admit workers, or remove a worker or a machine."),
     CliCommand("shards", "coordinator.cli.shards:shards", "Inspect, locate, split and merge shards."),
     CliCommand("rebalance", "coordinator.cli.rebalance:rebalance", "Inspect, pause or tune shard balancing."),
     CliCommand("moves", "coordinator.cli.moves:moves", "Inspect or abort shard moves."),
@@ -32,7 +32,6 @@ COMMANDS = (
     CliCommand(
         "masters", "coordinator.cli.masters:masters", "List, add, remove or replace masters, or transfer leadership."
     ),
-    CliCommand("machines", "coordinator.cli.machines:machines", "Remove a machine with its master and its worker."),
     CliCommand("backup", "coordinator.cli.backup.commands:backup", "Create, list or verify backups."),
     CliCommand("restore", "coordinator.cli.backup.commands:restore", "Restore a cluster from a backup."),
     CliCommand("resume", "coordinator.cli.backup.commands:resume", "Let a restored cluster start to work."),
@@ -62,7 +61,7 @@ SECTIONS = {
     "Work and scaling": ("queues", "cron", "pools", "scale", "capacity", "bottlenecks"),
     "Monitoring": ("doctor", "health", "events", "alerts", "metrics"),
     "Machines and shards": (
-        "machines", "nodes", "masters", "shards", "moves", "rebalance", "backup", "restore", "resume", "wait",
+        "nodes", "masters", "shards", "moves", "rebalance", "backup", "restore", "resume", "wait",
     ),
     "Installation and access": ("serve", "init", "config", "certs", "tokens", "lb", "service", "completion"),
 }  # fmt: skip

@@ -9,8 +9,9 @@ import click
 
 from coordinator.api import records
 from coordinator.cli.drain import DrainMonitor, runs_of
-from coordinator.cli.join_leave import join, leave
+from coordinator.cli.join_leave import join
 from coordinator.cli.moves import planned_moves_table
+from coordinator.cli.removal import remove
 from coordinator.client import ClusterClient
 from coordinator.common.console.completion import NODE
 from coordinator.common.console.formatting import NOTHING, age, duration, local_time, percent, size, word
@@ -130,9 +131,9 @@ def summarize_moves(moves: Sequence[records.PlannedMove]) -> str:
     return f"{targets.total()} moves ({now} at once): {listed}"
 
 
-@click.group(cls=Group, commands=[join, leave, join_tokens])
+@click.group(cls=Group, commands=[join, remove, join_tokens])
 def nodes() -> None:
-    """Inspect, admit and remove workers."""
+    """Inspect and admit workers, or remove a worker or a machine."""
 
 
 @nodes.command("list")
@@ -235,23 +236,6 @@ def undrain(session: Session, node: str) -> None:
     """
     session.client(ClusterClient).nodes.undrain(node)
     session.show({}, lambda: f"{node} is no longer draining")
-
-
-@nodes.command("remove")
-@click.argument("node", type=NODE)
-@pass_session
-def remove(session: Session, node: str) -> None:
-    """Remove a worker that is permanently down or has left.
-
-    A running worker cannot be removed. Drain and stop it first (`clusterctl nodes leave` does both). Its certificates
-    are revoked, so it needs a new one, or a join token, to return.
-
-    \b
-    Example:
-      clusterctl nodes remove w9
-    """
-    session.client(ClusterClient).nodes.remove(node)
-    session.show({}, lambda: f"{node} was removed")
 
 
 @nodes.command("set-weight")

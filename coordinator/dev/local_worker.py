@@ -1,4 +1,4 @@
-"""A background worker on this machine, as managed by `clusterctl nodes join` and `leave`."""
+"""A background worker on this machine, as managed by `clusterctl nodes join` and `nodes remove`."""
 
 from __future__ import annotations
 

@@ -58,7 +58,8 @@ def clusterctl_arguments(tool: str, arguments: list[str]) -> list[str]:
     given = vars(parsed)
     before = [f"{option}={value}" for option in global_options for value in given[option]]
     timeout = [f"--wait-timeout={value}" for value in given["--timeout"]]
-    return [*before, "nodes", tool.removeprefix("node-"), *given["--id"], *timeout, *rest]
+    command = ["join"] if tool == "node-join" else ["remove", "--drain", "--keep-certificate"]
+    return [*before, "nodes", *command, *given["--id"], *timeout, *rest]
 
 
 def update_lock(arguments: list[str]) -> None:

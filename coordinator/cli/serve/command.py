@@ -15,7 +15,7 @@ import click
 
 from coordinator.api import records
 from coordinator.cli.dev import stop_cluster, stop_signals
-from coordinator.cli.machines import first_token_prefix
+from coordinator.cli.removal import first_token_prefix
 from coordinator.cli.serve.release import settle_release
 from coordinator.cli.serve.roster import WORKERS_MAX
 from coordinator.cli.serve.setup import detected_move, prepare, was_removed
@@ -215,8 +215,8 @@ def _unreachable_advice(machine: Machine, client: ClusterClient) -> str:
             host = split_address(master.grpc_address)[0]
             return (
                 f"the other machines cannot reach this one at {master.grpc_address}; open ports 7101 to 7501 to them; "
-                f"if the address is wrong, run `clusterctl machines remove {host}`, erase {machine.directory}, and "
-                "join again with --host"
+                f"if the address is wrong, run `clusterctl nodes remove --machine {host} --drain`, "
+                f"erase {machine.directory}, and join again with --host"
             )
     return ""
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 
 from coordinator.api import records
-from coordinator.cli.machines import Daemons, remove_daemons
+from coordinator.cli.removal import Daemons, remove_daemons
 from coordinator.cli.serve.release import import_current_release
 from coordinator.client import ClusterClient
 from coordinator.common.config.addresses import LOOPBACK, check_address, join_address, split_address
@@ -158,7 +158,8 @@ def _check_saved_host(machine: Machine, config: ClusterConfig) -> None:
 
 
 def _rejoin_advice(machine: Machine, host: str) -> str:
-    return f"run `clusterctl machines remove {host}` on another machine, erase {machine.directory}, and join again"
+    command = f"clusterctl nodes remove --machine {host}"
+    return f"run `{command}` on another machine, erase {machine.directory}, and join again"
 
 
 def detected_move(machine: Machine, config: ClusterConfig) -> str | None:

@@ -137,6 +137,20 @@ def test_join_and_leave(cluster: LocalCluster, worker: LocalWorker) -> None:
     assert "has already left" in again.stdout
 
 
+def test_a_running_worker_is_removed_only_with_drain(cluster: LocalCluster, worker: LocalWorker) -> None:
+    """Without the flag, nothing changes. With it, the worker stops and the masters forget it."""
+    assert tool("node-join", *arguments(cluster, worker)).returncode == 0
+    remove = ["--config", str(cluster.config_path), "nodes", "remove", "w9"]
+    refused = run_clusterctl(*remove)
+    assert refused.returncode == 1
+    assert "--drain" in refused.stderr
+    assert state_of(cluster, "w9") == "active"
+    removed = run_clusterctl(*remove, "--drain", "--dir", worker.directory, timeout_s=2 * WAIT_S)
+    assert removed.returncode == 0, removed.stderr
+    assert state_of(cluster, "w9") is None
+    assert worker.process() is None
+
+
 def test_leave_is_refused_if_too_few_replicas_would_remain(cluster: LocalCluster) -> None:
     """With two replicas per shard, one of two workers cannot leave, and the attempt changes nothing."""
     done = tool("node-leave", "--id", "w1", "--config", str(cluster.config_path))
@@ -151,9 +165,9 @@ def test_leave_is_refused_if_too_few_replicas_would_remain(cluster: LocalCluster
 @pytest.mark.parametrize(
     "command",
     [
-        "nodes leave typo",
-        "nodes leave typo --dry-run",
-        "nodes leave typo --force",
+        "nodes remove typo --drain",
+        "nodes remove typo --drain --dry-run",
+        "nodes remove typo --drain --force",
         "nodes drain typo",
         "nodes drain typo --dry-run",
         "nodes undrain typo",
@@ -170,7 +184,7 @@ def test_unknown_worker_is_an_error(cluster: LocalCluster, command: str, capsys:
 
 def test_leave_never_stops_a_master(cluster: LocalCluster) -> None:
     """A master's id is rejected, although a local process has that id."""
-    assert run(["--config", str(cluster.config_path), "nodes", "leave", "m1"]) == 1
+    assert run(["--config", str(cluster.config_path), "nodes", "remove", "--drain", "m1"]) == 1
     assert cluster.process("m1").process_id is not None
 
 
@@ -178,9 +192,9 @@ def test_wrong_directory_is_rejected(cluster: LocalCluster, tmp_path: Path, caps
     """Neither command uses the directory of another worker or cluster, or overwrites the cluster's configuration."""
     nodes = ["--config", str(cluster.config_path), "nodes"]
     LocalWorker("w8", tmp_path).save_config(dataclasses.replace(cluster.config, name="other"))
-    for command in ("join", "leave"):
+    for command in (["join"], ["remove", "--drain"]):
         for node, message in (("typo", "belongs to worker 'w8'"), ("w8", "belongs to cluster 'other'")):
-            assert run([*nodes, command, node, "--dir", str(tmp_path)]) == 1
+            assert run([*nodes, *command, node, "--dir", str(tmp_path)]) == 1
             assert message in capsys.readouterr().err
     assert run([*nodes, "join", "w8", "--dir", str(cluster.directory)]) == 1
     assert "would overwrite" in capsys.readouterr().err
@@ -189,7 +203,7 @@ def test_wrong_directory_is_rejected(cluster: LocalCluster, tmp_path: Path, caps
 def test_leave_can_be_repeated_after_removal(cluster: LocalCluster, tmp_path: Path) -> None:
     """A stopped worker that joined from this machine counts as left once the masters have forgotten it."""
     LocalWorker("w8", tmp_path).save_config(cluster.config)
-    assert run(["--config", str(cluster.config_path), "nodes", "leave", "w8", "--dir", str(tmp_path)]) == 0
+    assert run(["--config", str(cluster.config_path), "nodes", "remove", "--drain", "w8", "--dir", str(tmp_path)]) == 0
 
 
 @pytest.mark.full

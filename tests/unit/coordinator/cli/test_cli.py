@@ -493,6 +493,10 @@ class TestCommands:
         [
             ["nosuch"],
             ["nodes", "drain"],
+            ["nodes", "remove"],
+            ["nodes", "remove", "w1", "--machine", "10.0.0.3"],
+            ["nodes", "remove", "w1", "--dry-run"],
+            ["nodes", "remove", "--machine", "10.0.0.3", "--drain", "--dry-run"],
             ["-o", "xml", "status"],
             ["shards", "show", "x"],
             ["events", "--follow", "audit"],

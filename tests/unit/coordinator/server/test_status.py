@@ -424,6 +424,6 @@ def test_a_machine_that_is_down_gets_the_commands_to_rejoin_or_remove_it() -> No
     only_master = with_node(growing, node("w3", grpc_address="m3.example:7301"))
     (advice,) = (each for each in problems(growing, inputs) if each.startswith("machine "))
     assert "`clusterctl serve --join`" in advice
-    assert "`clusterctl machines remove m3.example`" in advice
+    assert "`clusterctl nodes remove --machine m3.example`" in advice
     for state in (fixed, only_master):
-        assert "machines remove" not in " ".join(problems(state, inputs))
+        assert "nodes remove --machine" not in " ".join(problems(state, inputs))
