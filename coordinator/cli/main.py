@@ -19,10 +19,10 @@ from coordinator.common.feature_list import FEATURES, CliCommand, resolve
 from coordinator.common.runtime.build import version_option
 
 COMMANDS = (
-    CliCommand("status", "coordinator.cli.status:status", "Show the cluster's health and a summary of its resources."),
     CliCommand(
-        "doctor", "coordinator.cli.doctor.command:doctor", "Check reachability, clocks, certificates, disks and more."
+        "status", "coordinator.cli.status:status", "Show the cluster's problems and resources, or check every daemon."
     ),
+    CliCommand("models", "coordinator.cli.models:models", "Check that a model and its key work."),
     CliCommand("nodes", "coordinator.cli.nodes:nodes", "Inspect and admit workers, or remove a worker or a machine."),
     CliCommand("shards", "coordinator.cli.shards:shards", "Inspect, locate, split and merge shards."),
     CliCommand("rebalance", "coordinator.cli.rebalance:rebalance", "Inspect, pause or tune shard balancing."),
@@ -59,7 +59,7 @@ SECTIONS = {
         "users", "threads", "state", "blobs", "secrets", "connections", "schedules", "channels", "residents", "quota",
     ),
     "Work and scaling": ("queues", "cron", "pools", "scale", "capacity", "bottlenecks"),
-    "Monitoring": ("doctor", "health", "events", "alerts", "metrics"),
+    "Monitoring": ("events", "alerts", "metrics", "models"),
     "Machines and shards": (
         "nodes", "masters", "shards", "moves", "rebalance", "backup", "restore", "resume", "wait",
     ),

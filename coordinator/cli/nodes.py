@@ -12,6 +12,7 @@ from coordinator.cli.drain import DrainMonitor, runs_of
 from coordinator.cli.join_leave import join
 from coordinator.cli.moves import planned_moves_table
 from coordinator.cli.removal import remove
+from coordinator.cli.worker_health import health_report, health_text
 from coordinator.client import ClusterClient
 from coordinator.common.console.completion import NODE
 from coordinator.common.console.formatting import NOTHING, age, duration, local_time, percent, size, word
@@ -83,6 +84,7 @@ def node_text(view: records.NodeView) -> str:
     pairs = [
         ("worker", node.id),
         ("state", f"{state_text(node)}, for {age(node.state_since_unix_ms, now_ms)}"),
+        ("health", health_text(view)),
         ("zone", node.zone or NOTHING),
         *([("machine", f"that of {node.first_worker}")] if node.first_worker else []),
         ("weight", f"{node.weight:g}"),
@@ -156,16 +158,23 @@ def list_nodes(session: Session) -> None:
 
 @nodes.command("show")
 @click.argument("node", type=NODE)
+@click.option("--check", is_flag=True, help="Exit with status 1 unless the worker is healthy.")
 @pass_session
-def show_node(session: Session, node: str) -> None:
-    """Show the details of a worker.
+def show_node(session: Session, node: str, check: bool) -> int:
+    """Show the details and the health checks of a worker.
+
+    Only workers with an application run the four checks. `clusterctl pools show` names instances that were ejected for
+    failing tasks.
 
     \b
-    Example:
+    Examples:
       clusterctl nodes show w1
+      clusterctl nodes show w1 -o json | jq '.metrics.health_reasons'
     """
     view = get_node(session.client(ClusterClient), node)
     session.show(view, lambda: node_text(view))
+    is_healthy = health_report(view)["status"] == "healthy"
+    return 1 if check and not is_healthy else 0
 
 
 @nodes.command("drain")

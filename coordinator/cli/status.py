@@ -1,17 +1,22 @@
-"""clusterctl status: summarize the cluster's health."""
+"""clusterctl status: summarize what the masters know, or check every daemon from this machine."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from pathlib import Path
 
 import click
 
 from coordinator.api import records
+from coordinator.cli.diagnosis.checks import evaluate
+from coordinator.cli.diagnosis.output import show_findings
+from coordinator.cli.diagnosis.report import build_report, write_report
+from coordinator.cli.diagnosis.survey import take_survey
 from coordinator.cli.masters import masters_table
 from coordinator.client import ClusterClient
 from coordinator.common.console.formatting import local_time
-from coordinator.common.console.output import join_lines
+from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.console.table import facts, paragraph
 from coordinator.common.model.errors import CoordinatorError, Expired, IndefiniteError, NoLeader, NotLeader, Overloaded
@@ -21,14 +26,19 @@ from coordinator.features.tasks.summary import PoolSummary, describe_incomplete
 NOTABLE_UTILIZATION_PERCENT = 70
 
 
-def status_text(response: records.GetStatusResponse, pools: Sequence[PoolSummary] = ()) -> str:
-    """Format the status, with the problems first."""
+def _problem_lines(response: records.GetStatusResponse) -> list[str]:
+    """Return the problems and notes, followed by an empty line if there are any."""
     critical = response.critical_problems
     warnings = [paragraph(problem, "critical: ") for problem in response.problems[:critical]]
     warnings += [paragraph(line, "app error: ") for line in _describe_app_errors(response.app_errors)]
     warnings += [paragraph(problem, "warning: ") for problem in response.problems[critical:]]
     warnings += [paragraph(line, "in progress: ") for line in response.progress]
     warnings += [paragraph(line, "note: ") for line in response.notes]
+    return [*warnings, ""] if warnings else []
+
+
+def status_text(response: records.GetStatusResponse, pools: Sequence[PoolSummary] = ()) -> str:
+    """Format the status, with the problems first."""
     states = ", ".join(f"{count} {state}" for state, count in sorted(response.nodes_by_state.items()) if count)
     shards = f"{response.shards}, {response.settings.replicas} replicas each"
     if response.shards_short_of_replicas:
@@ -50,7 +60,7 @@ def status_text(response: records.GetStatusResponse, pools: Sequence[PoolSummary
         ),
         (
             "health",
-            f"{len(response.problems)} problem(s), {critical} critical, see above"
+            f"{len(response.problems)} problem(s), {response.critical_problems} critical, see above"
             if response.problems
             else "good, no problems",
         ),
@@ -64,8 +74,7 @@ def status_text(response: records.GetStatusResponse, pools: Sequence[PoolSummary
         *([("tasks", _tasks_text(pools))] if pools else []),
         ("last change", local_time(response.time_unix_ms)),
     ]
-    parts = [*warnings, *([""] if warnings else []), facts(pairs), "", masters_table(response.masters)]
-    return join_lines(*parts)
+    return join_lines(*_problem_lines(response), facts(pairs), "", masters_table(response.masters))
 
 
 def _describe_app_errors(errors: Mapping[str, str]) -> list[str]:
@@ -101,20 +110,52 @@ def _tasks_text(pools: Sequence[PoolSummary]) -> str:
 
 
 @click.command(cls=Command)
+@click.option(
+    "--check", is_flag=True, help="Check every daemon from this machine. Exit with status 1 if a check fails."
+)
+@click.option(
+    "--report",
+    "report_path",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="Like --check, and write this JSON file for a bug report. It has no secrets, logs or users' text.",
+)
 @pass_session
-def status(session: Session) -> int:
-    """Show the cluster's health and a summary of its resources.
+def status(session: Session, check: bool, report_path: Path | None) -> int:
+    """Show the cluster's problems and resources, or check every daemon.
 
     Lists the problems first, including the alerts: critical ones before warnings, and causes before symptoms.
     If there is no leader, shows one master's view with a warning and exits with status 1. It also exits with 1 if the
-    app cannot start on some worker, and shows an operator the error. Otherwise the status is 0, even with problems; a
-    script should ask `clusterctl wait` or `clusterctl health`.
+    app cannot start on some worker, and shows an operator the error. Otherwise the status is 0, even with problems, so
+    a script should use --check.
+
+    --check connects to every daemon, so run it where your applications or workers run. After the problems, it lists
+    checks of reachability, the workers' health, clocks, certificates, confinement, disks, queues, and the versions of
+    the daemons and of your apps. A warning does not fail it. It changes nothing, and works without a leader.
 
     \b
     Examples:
       clusterctl status
-      clusterctl -o json status | jq '.problems'
+      clusterctl status -o json | jq '.problems'
+      clusterctl status --check
+      clusterctl status --check -o json | jq '.findings[] | select(.result != "ok")'
+      clusterctl status --report report.json
     """
+    if check or report_path:
+        return _check(session, report_path)
+    return _summarize(session)
+
+
+def _check(session: Session, report_path: Path | None) -> int:
+    survey = take_survey(session)
+    findings = evaluate(survey)
+    if report_path:
+        write_report(report_path, build_report(survey, findings))
+        advice = "It can name your machines, apps, pools and paths, so read it before you share it."
+        echo(f"Wrote {report_path}. {advice}", err=True)
+    return show_findings(session, findings, heading=_problem_lines(survey.status))
+
+
+def _summarize(session: Session) -> int:
     client = session.client(ClusterClient)
     try:
         response, exit_status = client.status(), 0

@@ -65,16 +65,6 @@ FEATURES: tuple[Feature, ...] = (
         event_kinds=("alert",),
     ),
     Feature(
-        "balancing",
-        commands=(
-            CliCommand(
-                "health",
-                "coordinator.features.tasks.balancing.cli.health:health",
-                "Show the health checks of all workers, or of NODE.",
-            ),
-        ),
-    ),
-    Feature(
         "tokens",
         machine="coordinator.features.auth.tokens.machine:PART",
         server="coordinator.features.auth.tokens.server:PART",

@@ -1,4 +1,4 @@
-"""Try real models through `ctx.llm`, for `clusterctl doctor --model`.
+"""Try real models through `ctx.llm`, for `clusterctl models check`.
 
 It reads a `ModelCheckJob` as JSON from its standard input, and prints a JSON list of findings.
 """
@@ -15,8 +15,8 @@ from typing import Any
 
 from pydantic import TypeAdapter
 
-from coordinator.cli.doctor.checks import Finding, Result
-from coordinator.cli.doctor.models import ModelCheckJob
+from coordinator.cli.diagnosis.checks import Finding, Result
+from coordinator.cli.models import ModelCheckJob
 from coordinator.common.config.loader import config_without_cluster
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
@@ -109,7 +109,7 @@ async def check_model(config: ClusterConfig, model: str) -> list[Finding]:
             findings.append(Finding(f"{model}: {name}", result, detail))
 
     async with AppTester(app, config, replay=False) as tester:
-        await tester.run(check, user="doctor")
+        await tester.run(check, user="model-check")
     usages = [call.usage for call in tester.model_calls if call.usage.tokens]
     if usages:
         result, detail = _cost([each.cost_usd for each in usages], tokens=sum(each.tokens for each in usages))

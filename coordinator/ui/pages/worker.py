@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 
 from coordinator.api.records import Shard
+from coordinator.cli.worker_health import CHECK_LABELS, LAYERS, health_report
 from coordinator.client import AsyncClusterClient
 from coordinator.common.console.session import now_unix_ms
-from coordinator.features.tasks.balancing.cli.health import CHECK_LABELS, LAYERS, health_report
 from coordinator.ui.cache import SLOW_REFRESH_S
 from coordinator.ui.charts import Points, lines_figure
 from coordinator.ui.pages.events import EVENTS_READ, latest_events

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from coordinator.cli.moves import copy_text
 from coordinator.cli.traffic import Busiest, find_busiest
+from coordinator.cli.worker_health import CHECK_LABELS, LAYERS, health_report
 from coordinator.client import AsyncClusterClient
-from coordinator.features.tasks.balancing.cli.health import CHECK_LABELS, LAYERS, health_report
 from coordinator.ui.cache import SLOW_REFRESH_S
 from coordinator.ui.ring import owner_paths
 from coordinator.ui.routing import Action, Context, Done, PageRoute, View, gather

@@ -57,7 +57,8 @@ _CAUSES = (
         "healthy_instances + pending_instances == 0 and oldest_wait_time > 5s",
         "pool",
         1,
-        "Tasks wait, but the pool has no healthy instance. Start a worker with --app, or see `clusterctl health`.",
+        "Tasks wait, but the pool has no healthy instance. Start a worker with --app, "
+        "or see `clusterctl status --check`.",
         pages=True,
         inhibited_by=["app_failing"],
     ),
@@ -318,7 +319,7 @@ _BUILT_IN = (
         "healthy_instances < (desired_instances - pending_instances) * 0.8",
         "pool",
         1,
-        "Too few instances are healthy. See `clusterctl health`.",
+        "Too few instances are healthy. See `clusterctl status --check`.",
         pages=True,
         inhibited_by=["pool_without_instances", _APP_FAILING.name],
     ),

@@ -50,7 +50,7 @@ def running(
         workers=(replace(config.workers[0], gateway_address=gateway), *config.workers[1:]),
     )
     grpcurl = require_program(GRPCURL)
-    # The cluster starts a stand-in of its own. This one is for the reader's commands, such as `clusterctl doctor`.
+    # The cluster starts its own stand-in. This one is for the reader's commands, such as `clusterctl models check`.
     with pytest.MonkeyPatch.context() as patch, StandInModel() as model:
         for name in [name for name in os.environ if name.startswith(("CLUSTER_", "XDG_STATE_HOME"))]:
             patch.delenv(name)

@@ -101,9 +101,11 @@ class Cluster:
     ports: dict[tuple[str, str], Forwarder] = field(default_factory=dict)
 
 
-def doctor(*options: str) -> dict[tuple[str, str], str]:
-    """Run `clusterctl doctor` and return the details by check and result."""
-    result = CliRunner().invoke(cli, [*options, "doctor", "-o", "json"], catch_exceptions=False, standalone_mode=False)
+def run_checks(*options: str) -> dict[tuple[str, str], str]:
+    """Run `clusterctl status --check` and return the details by check and result."""
+    result = CliRunner().invoke(
+        cli, [*options, "status", "--check", "-o", "json"], catch_exceptions=False, standalone_mode=False
+    )
     found: dict[tuple[str, str], str] = {}
     for each in json.loads(result.stdout)["findings"]:
         key = each["check"], each["result"]
@@ -114,12 +116,12 @@ def doctor(*options: str) -> dict[tuple[str, str], str]:
 
 def wait_healthy() -> None:
     def is_healthy() -> bool:
-        found = doctor()
+        found = run_checks()
         passed = {check for check, result in found if result == "ok"}
         wanted = {"reachability", "clocks", "certificates", "versions", "queues"}
         return wanted <= passed and "report" in found["queues", "ok"] and ("cluster", "failed") not in found
 
-    wait_until(is_healthy, "doctor passes")
+    wait_until(is_healthy, "the check passes")
 
 
 @pytest.fixture(scope="module")
@@ -164,11 +166,11 @@ def test_clients_use_the_advertised_addresses(cluster: Cluster) -> None:
     assert "environment: valid" in CliRunner().invoke(cli, ["config", "check"]).output
 
 
-def test_doctor_finds_ports_that_lead_to_another_daemon(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_check_finds_ports_that_lead_to_another_daemon(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """An open port does not count as reachable unless the right daemon answers."""
     for kind in ("GRPC", "HTTP"):
         monkeypatch.setattr(cluster.ports["m3", kind], "target", cluster.ports["m2", kind].target)
-    detail = doctor()["reachability", "failed"]
+    detail = run_checks()["reachability", "failed"]
     assert "cannot reach master m3" in detail
     assert "'m2' answered instead" in detail
 
@@ -216,12 +218,12 @@ async def test_keepalive_detects_a_frozen_worker(cluster: Cluster, monkeypatch: 
 
 
 @pytest.mark.full
-def test_doctor_works_without_a_quorum(cluster: Cluster) -> None:
+def test_the_check_works_without_a_quorum(cluster: Cluster) -> None:
     """It names the daemons that do not answer, even if no master does."""
     with frozen(cluster.daemons["m2"]), frozen(cluster.daemons["m3"]):
-        found = doctor("--timeout", "3")
+        found = run_checks("--timeout", "3")
     assert "cannot reach master m2" in found["reachability", "failed"]
-    found = doctor("--timeout", "0.5", "--address", f"127.0.0.1:{free_ports(1)[0]}")
+    found = run_checks("--timeout", "0.5", "--address", f"127.0.0.1:{free_ports(1)[0]}")
     assert "refused" in found["reachability", "failed"]
     assert not any(result == "ok" for _, result in found)
     wait_healthy()

@@ -173,8 +173,8 @@ def test_an_instance_that_fails_its_tasks_is_ejected(fleet: Fleet) -> None:
 
 
 def test_a_failed_dependency_diverts_every_balancer(fleet: Fleet, capsys: pytest.CaptureFixture[str]) -> None:
-    command = ["--config", str(fleet.cluster.config_path), "health"]
-    assert run(command) == 0
+    command = ["--config", str(fleet.cluster.config_path), "nodes", "show", "--check"]
+    assert run([*command, "w1"]) == 0
     with fleet.fault("outage", "w1"):
         for pool in ALGORITHMS:
             fleet.wait_routing(pool, w1="degraded: dependencies: gmail_api failed")
@@ -183,8 +183,13 @@ def test_a_failed_dependency_diverts_every_balancer(fleet: Fleet, capsys: pytest
         assert (code, document["status"], document["services"]["gmail_api"]) == (200, "degraded", "failed")
         assert routing_app.SECRET not in str(document) + fleet.cluster.process("w1").log.read_text()
         fleet.wait_verdict("degraded", "w1")
-        assert (run(command), run([*command, "w2"])) == (1, 0)
-        assert "w1 degraded ok ok ok failed dependencies: gmail_api failed" in " ".join(capsys.readouterr().out.split())
+        assert (run([*command, "w1"]), run([*command, "w2"])) == (1, 0)
+        assert run(["--config", str(fleet.cluster.config_path), "status", "--check"]) == 1
+        output = " ".join(capsys.readouterr().out.split())
+        assert (
+            "degraded; dependencies: gmail_api failed (tcp ok, http ok, application ok, dependencies failed)" in output
+        )
+        assert "health failed degraded: w1;" in output
 
 
 @pytest.mark.full

@@ -1,4 +1,4 @@
-"""The checks of `clusterctl doctor`."""
+"""The checks of `clusterctl status --check`."""
 
 import json
 from dataclasses import replace
@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from coordinator.api import records
-from coordinator.cli.doctor.checks import DAY_MS, evaluate
-from coordinator.cli.doctor.report import build_report
-from coordinator.cli.doctor.survey import ClockSample, DaemonFacts, Survey
+from coordinator.cli.diagnosis.checks import DAY_MS, evaluate
+from coordinator.cli.diagnosis.report import build_report
+from coordinator.cli.diagnosis.survey import ClockSample, DaemonFacts, Survey
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.runtime.build import build_version
@@ -29,6 +29,11 @@ WORKER = DaemonFacts(
 )
 
 
+def worker_view(name: str, health: str, state: records.NodeState = "active") -> records.NodeView:
+    metrics = records.NodeMetrics(health=health)
+    return records.NodeView(node=records.Node(id=name, state=state), metrics=metrics, connected=bool(health))
+
+
 @pytest.fixture
 def survey() -> Survey:
     survey = Survey(DAY_MS, local_certificates={"the CA": 900 * DAY_MS})
@@ -37,6 +42,7 @@ def survey() -> Survey:
         for name in MASTERS
     ]
     survey.status = records.GetStatusResponse(masters=masters)
+    survey.nodes = [worker_view("w0", "healthy")]
     for name in MASTERS:
         survey.daemons.append(replace(WORKER, role=Role.MASTER, id=name))
     return survey
@@ -72,6 +78,21 @@ def test_one_fault_gives_one_finding(survey: Survey, fault: dict[str, Any], expe
     """The other checks still pass."""
     survey.daemons.append(replace(WORKER, **fault))
     assert problem(survey).startswith(expected)
+
+
+@pytest.mark.parametrize(
+    ("health", "verdict"), [("degraded", "degraded"), ("starting", "starting"), ("", "unreachable")]
+)
+def test_a_worker_that_is_not_healthy_fails_the_check(survey: Survey, health: str, verdict: str) -> None:
+    """A worker that has left does not count."""
+    survey.nodes += [worker_view("w1", health), worker_view("w2", "", state="left")]
+    assert problem(survey) == f"health failed: {verdict}: w1; `clusterctl nodes show w1` gives the reasons"
+
+
+def test_a_cluster_without_workers_is_not_healthy(survey: Survey) -> None:
+    """A probe must not pass because there is nothing to check."""
+    survey.nodes = []
+    assert problem(survey) == "health failed: no worker has joined"
 
 
 def test_a_wrong_local_clock_is_not_blamed_on_the_cluster(survey: Survey) -> None:

@@ -12,7 +12,8 @@ from dataclasses import dataclass
 from typing import Literal
 
 from coordinator.api import records
-from coordinator.cli.doctor.survey import ClockSample, DaemonFacts, Survey
+from coordinator.cli.diagnosis.survey import ClockSample, DaemonFacts, Survey
+from coordinator.cli.worker_health import health_report
 from coordinator.common.config.addresses import is_loopback
 from coordinator.common.model.clock import CLOCK_OFFSET_MAX_S, CLOCK_OFFSET_WARN_S, format_offset
 from coordinator.common.model.formatting import format_names
@@ -40,7 +41,19 @@ class Finding:
 def evaluate(survey: Survey) -> list[Finding]:
     """Run every check."""
     findings = []
-    for check in (_cluster, _reachability, _clocks, _certificates, _confinement, _disks, _versions, _queues, _consul):
+    checks = (
+        _cluster,
+        _reachability,
+        _health,
+        _clocks,
+        _certificates,
+        _confinement,
+        _disks,
+        _versions,
+        _queues,
+        _consul,
+    )
+    for check in checks:
         found = [Finding(check.__name__.lstrip("_"), *each) for each in dict.fromkeys(check(survey))]
         findings += [each for each in found if each.result != "ok"] or found
     return findings
@@ -51,12 +64,9 @@ def _cluster(survey: Survey) -> Results:
     if survey.error:
         yield "failed", survey.error
     if status.shards_unavailable:
-        yield (
-            "failed",
-            f"{status.shards_unavailable} of {status.shards} shards are unavailable; see `clusterctl status`",
-        )
+        yield "failed", f"{status.shards_unavailable} of {status.shards} shards are unavailable"
     elif status.problems:
-        yield "warning", f"`clusterctl status` reports {len(status.problems)} problem(s)"
+        yield "warning", f"the masters report {len(status.problems)} problem(s)"
     yield "ok", f"{status.leader_id} is the leader of {status.cluster_name}"
 
 
@@ -90,6 +100,24 @@ def _reachability(survey: Survey) -> Results:
             link = f"from {format_names(peers)} to {master.id} at {master.peer_address}"
             yield "failed", f"no Raft connection {link}; check peer_address, peer_bind and the firewall"
     yield "ok", f"all {len(survey.daemons)} daemons answer at their advertised addresses"
+
+
+def _health(survey: Survey) -> Results:
+    """Name the workers that are not healthy. Their reasons stay out, because reports have findings."""
+    if survey.error:
+        yield "warning", "not checked: the masters are unavailable"
+        return
+    ids_by_verdict = defaultdict(list)
+    for view in survey.nodes:
+        if view.node.state != "left":
+            ids_by_verdict[health_report(view)["status"]].append(view.node.id)
+    if not ids_by_verdict:
+        yield "failed", "no worker has joined"
+    for verdict, ids in sorted(ids_by_verdict.items()):
+        if verdict == "healthy":
+            yield "ok", f"all {len(ids)} workers are healthy"
+        else:
+            yield "failed", f"{verdict}: {format_names(ids)}; `clusterctl nodes show {ids[0]}` gives the reasons"
 
 
 def _clocks(survey: Survey) -> Results:
@@ -211,7 +239,7 @@ def _queues(survey: Survey) -> Results:
     if survey.error or survey.queues_error:
         yield "warning", f"queues not checked: {survey.queues_error or 'the masters are unavailable'}"
     if survey.queues and (silent := survey.queues[0].silent_shards):
-        yield "failed", f"{describe_incomplete(silent)}; see `clusterctl status`"
+        yield "failed", describe_incomplete(silent)
     yield "ok", "all shards report their tasks" if survey.queues else "no queue is in use"
 
 

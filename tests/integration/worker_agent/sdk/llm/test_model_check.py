@@ -1,4 +1,4 @@
-"""`clusterctl doctor --model`, against the stand-in."""
+"""`clusterctl models check`, against the stand-in."""
 
 import json
 from pathlib import Path
@@ -31,7 +31,7 @@ def test_the_command_checks_the_model_and_its_fallbacks(tmp_path: Path) -> None:
             "CLUSTER__LLM__FALLBACK": f'["google:{GOOGLE_MODEL}"]',
             **dict.fromkeys(("GEMINI_API_KEY", "GOOGLE_API_KEY", "GOOGLE_GEMINI_BASE_URL"), ""),
         }
-        done = run_clusterctl("doctor", "--model", "-o", "json", directory=tmp_path, variables=variables)
+        done = run_clusterctl("models", "check", "-o", "json", directory=tmp_path, variables=variables)
     *working, broken = json.loads(done.stdout)["findings"]
     checks = {each["check"].partition(": ")[2]: each["result"] for each in working}
     assert checks == dict.fromkeys(("tool loop", "second turn", "prompt cache", "cost"), "ok")

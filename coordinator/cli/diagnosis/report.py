@@ -6,17 +6,20 @@ so a new field or option is private by default. Logs, the app's errors and the s
 
 from __future__ import annotations
 
+import json
 import os
 import platform
 from collections.abc import Sequence
 from dataclasses import asdict, fields
 from importlib import metadata
+from pathlib import Path
 from typing import Any
 
 from coordinator.api import records
-from coordinator.cli.doctor.checks import Finding
-from coordinator.cli.doctor.survey import Survey
+from coordinator.cli.diagnosis.checks import Finding
+from coordinator.cli.diagnosis.survey import Survey
 from coordinator.common.config.schema import list_options
+from coordinator.common.model.errors import CoordinatorError
 
 WITHHELD = "(set)"
 SECRET_NUMBERS = ("hash_seed",)
@@ -46,6 +49,14 @@ def build_report(survey: Survey, findings: Sequence[Finding]) -> dict[str, Any]:
         "changed_options": _changed_options(survey.config),
         "libraries": sorted({f"{each.name} {each.version}" for each in metadata.distributions()}),
     }
+
+
+def write_report(path: Path, report: dict[str, Any]) -> None:
+    """Write a report as JSON. Raises CoordinatorError."""
+    try:
+        path.write_text(json.dumps(report, indent=2) + "\n", encoding="utf-8")
+    except OSError as error:
+        raise CoordinatorError(f"cannot write {path}: {error.strerror}; check --report") from None
 
 
 def _app_figures(app: records.AppReleases) -> dict[str, Any]:

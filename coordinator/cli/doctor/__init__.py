@@ -1,1 +1,0 @@
-"""clusterctl doctor: `survey` collects facts about a deployment, and `checks` evaluates them."""

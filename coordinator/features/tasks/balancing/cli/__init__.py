@@ -1,1 +1,0 @@
-"""The `clusterctl health` command."""
