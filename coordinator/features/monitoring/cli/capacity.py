@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import click
 
 from coordinator.api.conversion import from_proto
 from coordinator.api.records import CapacityPlan, PlanCapacityResponse
 from coordinator.common.console.output import join_sections
 from coordinator.common.console.session import Group, Session, pass_session
-from coordinator.common.console.structure import to_plain
 from coordinator.common.console.table import Column, paragraph, table
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.features.monitoring import capacity as model
@@ -18,7 +19,6 @@ from coordinator.features.monitoring.planning.answer import plan_capacity
 
 MEASURE_TIMEOUT_S = 3.0
 RESOURCES = ("Instances", "CPU cores", "Memory (GB)", "Disk (GB)", "Network (Mbit/s)")
-PEAK_HELP = "Peak load relative to normal load."
 
 
 @click.group(cls=Group)
@@ -63,6 +63,8 @@ def plan(session: Session, users: int, peak: float | None, formula: bool) -> Non
     It measures what a turn cost at the last day's peak, and plans for 70% utilization. Without a cluster, or before
     it has had some load, it uses the benchmark's figure for streaming chat.
 
+    --formula also projects the specification's first two years, with at least 3 instances and a default peak of 1.
+
     \b
     Examples:
       clusterctl capacity plan --users 500
@@ -79,27 +81,15 @@ def plan(session: Session, users: int, peak: float | None, formula: bool) -> Non
     if formula:
         columns = [Column("RESOURCE"), Column("FORMULA", right=True)]
         rows = list(zip(RESOURCES, _resources(response.model), strict=True))
-        sections += [paragraph(model.FORMULA_NOTE), table(columns, rows)]
+        growth = [from_proto(CapacityPlan, each) for each in model.growth(peak or 1.0)]
+        response = replace(response, growth=growth)
+        sections += [paragraph(model.FORMULA_NOTE), table(columns, rows), _growth_table(growth)]
     session.show(response, lambda: join_sections(*sections))
 
 
-@capacity.command()
-@click.option("--peak", type=float, default=1.0, show_default=True, help=PEAK_HELP)
-@pass_session
-def growth(session: Session, peak: float) -> None:
-    """Project the first two years by the specification's formula.
-
-    Every row has at least 3 instances. This command needs no cluster.
-
-    \b
-    Examples:
-      clusterctl capacity growth --peak 1.5
-    """
-    plans = [from_proto(CapacityPlan, each) for each in model.growth(peak)]
+def _growth_table(plans: list[CapacityPlan]) -> str:
     columns = [Column("TIMELINE"), *(Column(title.upper(), right=True) for title in ("Users", *RESOURCES))]
-    rows = [[each.timeline, str(each.users), *_resources(each)] for each in plans]
-    scope = paragraph(f"{model.FORMULA_NOTE} For your app, run `clusterctl capacity plan`.")
-    session.show({"growth": [to_plain(each) for each in plans]}, lambda: join_sections(scope, table(columns, rows)))
+    return table(columns, [[each.timeline, str(each.users), *_resources(each)] for each in plans])
 
 
 def _resources(plan: CapacityPlan) -> list[str]:
