@@ -167,10 +167,10 @@ def issue_command(
 @click.argument("files", nargs=-1, type=click.Path(path_type=Path))
 @pass_session
 def show(session: Session, directory: Path | None, files: tuple[Path, ...]) -> None:
-    """Show certificate identities, validity and fingerprints.
+    """Show the certificate files on this machine.
 
-    Shows the whole directory by default, and warns about certificates that expire within 30 days. Use -o json for full
-    fingerprints.
+    Shows the identity, validity and fingerprint of each, and warns if one expires within 30 days. Reads the whole
+    directory by default. Use -o json for full fingerprints.
 
     \b
     Examples:
