@@ -93,24 +93,27 @@ class BrowserSettings:
 
 @dataclass(frozen=True, slots=True)
 class WorkspaceSettings:
-    """The directory that ctx.workspace() keeps for each user."""
+    """The directory that `ctx.workspace()` keeps for each user."""
 
     bytes_max: Annotated[int, Range(1, 1 << 32)] = 536_870_912
     """Total size of one user's files, before compression. Keep it below a third of blobs.user_bytes_max."""
     files_max: Annotated[int, Range(1, 1_000_000)] = 50_000
     """Files, directories and links of one user."""
     cache_bytes_max: Annotated[int, Range(0, 1 << 44)] = 2_147_483_648
-    """Size of the local copies that each handler process keeps between tasks. Each file counts 16 KiB more."""
+    """Size of the local copies that each handler process keeps between tasks. Each file counts as its size plus 16
+    KiB."""
 
 
 @dataclass(frozen=True, slots=True)
 class SandboxSettings:
-    """The sandbox in which the programs of ctx.workspace() run. Needs Linux and bubblewrap."""
+    """The sandbox in which the programs of `ctx.workspace()` run. Needs Linux and bubblewrap."""
 
     enabled: bool = True
-    """False runs them as ordinary subprocesses, which can reach other users' files and any address, without limits."""
+    """If false, programs run as ordinary subprocesses. They then have no limits, and can reach other users' files and
+    any address."""
     memory_bytes_max: Annotated[int, Range(32 << 20, 1 << 44)] = 4_294_967_296
-    """Memory of one user's programs on one worker, including their files in /tmp. Beyond it, the largest is killed."""
+    """Memory of one user's programs on one worker, including their files in /tmp. When they exceed it, the largest
+    program is killed."""
     residents_bytes_max: Annotated[int, Range(0, 1 << 44)] = 0
     """Memory that resident programs may reserve on one worker; 0 for half of its machine's or container's."""
     allowed_hosts: tuple[str, ...] = ()
@@ -128,17 +131,17 @@ class PriceSettings:
     """The price of one model, in US dollars per million tokens. It overrides the table of the genai-prices package."""
 
     model: Annotated[str, NO_NUL]
-    """The name that calls use, without the provider's prefix, or the one that the provider's replies have."""
+    """The model's name as calls give it, without the provider's prefix, or as the provider reports it in replies."""
     input_usd_per_million: Annotated[float, Range(0, 1_000_000)]
-    """For the prompt."""
+    """Price of the prompt."""
     output_usd_per_million: Annotated[float, Range(0, 1_000_000)]
-    """For the reply, including reasoning."""
+    """Price of the reply, including reasoning."""
     cached_usd_per_million: Annotated[float, Range(-1, 1_000_000)] = -1.0
-    """For the part of the prompt that the provider had cached; -1 for the same as other input."""
+    """Price of input that the provider read from its cache; -1 uses the normal input price."""
     cache_write_usd_per_million: Annotated[float, Range(-1, 1_000_000)] = -1.0
-    """For the part of the prompt that the provider wrote to its cache; -1 for the same as other input."""
+    """Price of input that the provider wrote to its cache; -1 uses the normal input price."""
     cache_write_1h_usd_per_million: Annotated[float, Range(-1, 1_000_000)] = -1.0
-    """For what Anthropic caches for an hour; -1 for the same as other writes."""
+    """Price of input that Anthropic caches for an hour; -1 uses the price of other cache writes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,7 +150,7 @@ class EndpointSettings:
 
     name: Annotated[str, TableName()]
     base_url: Annotated[str, API_URL] = field(repr=False)
-    """Such as "http://gpu.internal:8000/v1"."""
+    """The server's URL, such as "http://gpu.internal:8000/v1"."""
     api_key_variable: Annotated[str, _KEY_VARIABLE] = ""
     """The name of the environment variable that holds its key; empty if it needs none."""
 
@@ -170,8 +173,9 @@ class LlmSettings:
     """The models of ctx.llm. Needs the llm extra. For each provider's key, see tools/docs/agents/models.md."""
 
     model: Annotated[str, NO_NUL] = "gpt-6.1-terra"
-    """The model of calls that do not name one. Begin it with a provider or an endpoint, as in "anthropic:NAME". A bare
-    name is at `base_url`, with the Responses API at OpenAI and Chat Completions elsewhere."""
+    """The model of calls that do not name one. Begin it with a provider or an endpoint, as in "anthropic:NAME". A name
+    without a prefix is sent to `base_url`. That uses the Responses API if the server is OpenAI, and Chat Completions
+    otherwise."""
     fallback: tuple[str, ...] = ()
     """The models to try in turn when a call's own model fails, is rate-limited or has been retired."""
     base_url: Annotated[str, API_URL] = field(default="", repr=False)
@@ -179,15 +183,15 @@ class LlmSettings:
     api_key: Annotated[str, NO_NUL] = field(default="", repr=False)
     """The key for `base_url`. Set it with CLUSTER__LLM__API_KEY on each worker; empty uses OPENAI_API_KEY."""
     api_key_file: Annotated[str, NO_NUL] = ""
-    """A file that holds that key instead, relative to this one. It is read for every call."""
+    """A file to read the key from instead, relative to the configuration file. It is read for every call."""
     effort: Literal["auto", "", "none", "minimal", "low", "medium", "high", "xhigh", "max"] = "auto"
-    """How hard `model` thinks; empty leaves that to its provider. "auto" is "high" for OpenAI's reasoning models, and
-    empty for others. In a phone call, it thinks as little as it can."""
+    """The reasoning effort of `model`; empty uses the provider's default. "auto" is "high" for OpenAI's reasoning
+    models, and empty for others. Phone calls use the lowest effort that the model supports."""
     reply_tokens_max: Annotated[int, Range(0, 10_000_000)] = 0
-    """The max_tokens of calls that do not set it. It includes thinking. 0 is 32,768 for a model that thinks, and 4,096
-    for others."""
+    """The max_tokens of calls that do not set it. It includes reasoning tokens. 0 means 32,768 for a reasoning model,
+    and 4,096 for others."""
     history_tokens_max: Annotated[int, Range(1_000, 10_000_000)] = 32_000
-    """A thread whose history is longer than this, or than half of the window, is summarized in the background."""
+    """A thread is summarized in the background when its history exceeds this, or half of the context window."""
     window_tokens: Annotated[int, Range(0, 100_000_000)] = 0
     """The context window of `model`; 0 looks it up by the model's name. Set it for a server of your own."""
     timeout_s: Annotated[float, Range(0.01, DAY_S)] = 540.0

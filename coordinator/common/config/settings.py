@@ -154,7 +154,7 @@ class SessionSettings:
     suspect_s: Annotated[
         float, Range(0.02, 3600), Compare("at least", "heartbeat_s", 2), Compare("less than", "session_lease_s")
     ] = 1.5
-    """The primaries of a worker fail over after it has been silent for this long."""
+    """When a worker has sent no heartbeat for this long, other replicas take over as the primaries of its shards."""
 
     def for_worker(self, is_stateless: bool) -> "SessionSettings":
         """Return the timers for one kind of worker.
@@ -173,36 +173,40 @@ class PlacementSettings:
     """Placement of shards and cron jobs on workers."""
 
     shards: Annotated[int, Range(1, 65_536)] = 64
-    """Initial shard count, and the lower limit for automatic merges. Eight per worker balance well; more cost CPU
-    time."""
+    """Initial shard count, and the lower limit for automatic merges. Eight shards per worker are enough for an even
+    load, and more of them use more CPU time."""
     replicas: Annotated[int, Range(1, 7)] = 2
     """Initial number of replicas per shard. Change it later with `clusterctl rebalance --replicas`."""
     replicas_follow_workers: bool = False
-    """In a new cluster, make `replicas` an upper limit: a shard has a replica on each of up to three workers, and
-    on all but one of more. With three or more replicas, a write needs two. Draining or removing a worker lowers both
-    numbers again; its failure does not."""
+    """Let the number of replicas grow with the number of workers, up to `replicas`. Only a new cluster reads this. With
+    up to three workers, every worker has a replica of each shard. With more, all but one have. Once there are three
+    replicas, a write must reach two of them. Both numbers fall again when a worker is drained or removed, but not when
+    it fails."""
     moves_max: Annotated[int, Range(1, 10_000)] = 16
     """Concurrent shard moves in the cluster. Repairs only wait for other repairs."""
     worker_moves_max: Annotated[int, Range(1, 10_000), Compare("at most", "moves_max")] = 4
-    """Concurrent moves to one worker and, separately, from it."""
+    """Concurrent moves to one worker. The same limit applies to moves from it."""
     repair_delay_s: Annotated[float, Range(0, 7 * DAY_S)] = 30.0
     """How long to wait for a lost worker before copying its shards elsewhere. A shard with one copy left is repaired
     immediately."""
     replica_wait_s: Annotated[float, Range(0, math.inf)] = 30.0
-    """If all replicas of a shard stopped, how long the first to return waits for a second before it serves. Its disk
-    could be out of date. With inf it waits until one returns or you run `clusterctl shards recover`. A shard's
-    only in-sync replica does not wait, such as the last of several workers that were stopped one by one."""
+    """After all replicas of a shard have stopped, the first one to return may have outdated data. It waits this long
+    for another replica before it serves. With `inf`, it waits until one returns or you run `clusterctl shards recover`.
+    It does not wait if it was the only in-sync replica, as when the workers were stopped one by one and it was the
+    last."""
     move_cooldown_s: Annotated[float, Range(0, 7 * DAY_S)] = 60.0
     """Time before rebalancing may move the same shard again."""
     users_max: Annotated[int, Range(2, 1_000_000_000)] = 1_200
-    """Split a shard that has more users, or more than 128 MiB. Requests wait during a split, so a shard that has
-    nevertheless passed 256 MiB is only split by `clusterctl shards split`."""
+    """Split a shard that has more users than this, or more than 128 MiB of data. Requests wait during a split, so a
+    shard above 256 MiB is not split automatically; use `clusterctl shards split`."""
     merge_below_users: Annotated[int, Range(0, 500_000_000), Compare("at most", "users_max", 1 / 2)] = 400
-    """Merge two adjacent shards that together have fewer users, and at most 64 MiB; 0 disables merging."""
+    """Merge two adjacent shards that together have fewer users than this, and at most 64 MiB of data; 0 disables
+    merging."""
     merge_after_s: Annotated[float, Range(0, 7 * DAY_S)] = 600.0
     """How long two shards must stay that small before they merge."""
     memory_percent_max: Annotated[float, Range(1, 100)] = 80.0
-    """Move shards, one at a time, off a worker whose machine uses more memory; 100 disables this."""
+    """Move shards, one at a time, off a worker whose machine uses more than this share of its memory; 100 disables
+    this."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,11 +214,11 @@ class MoveSettings:
     """Stalled shard moves, and quarantine."""
 
     copy_stall_s: Annotated[float, Range(0.1, 7 * DAY_S)] = 20.0
-    """Roll back a move whose target accepts no data for this long, not counting throttling or the time to clear its
-    earlier copy. Other targets are then preferred for 1 s, and for up to 8 s if it happens again. A copy that makes
-    progress may take any time."""
+    """Roll back a move whose target accepts no data for this long. Time spent throttled, or deleting an earlier copy,
+    does not count. Other workers are then preferred as targets for 1 s, or for up to 8 s after repeated stalls. A copy
+    that makes progress may take any time."""
     quarantine_workers: Annotated[int, Range(0, 7)] = 3
-    """Quarantine a shard that is the only common cause of this many workers crashing in ten minutes; 0 disables
+    """Quarantine a shard if this many workers crash within ten minutes and it is their only common cause; 0 disables
     quarantine. The shard is not placed on further workers for ten minutes, or until `clusterctl shards release`."""
 
 
@@ -230,10 +234,11 @@ class StateSettings:
     """How long a primary may serve reads without contacting a replica. A new primary waits for this lease to expire."""
     lag_timeout_s: Annotated[float, Range(0.05, 600)] = 3.0
     """Remove an in-sync replica that has not acknowledged a write for this long; writes wait until then. Low values
-    remove healthy replicas on overloaded machines. A primary's own disk gets three quarters of this time."""
+    remove healthy replicas on overloaded machines. A write to the primary's own disk may take three quarters of this
+    time."""
     slow_replica_s: Annotated[float, Range(0.01, 600)] = 0.1
-    """A worker leaves the in-sync sets if its disk syncs or round trips take longer than this, and five times as long
-    as the others'. Raise it if you keep a replica in a distant region on purpose."""
+    """Writes stop waiting for a worker whose disk syncs or round trips take longer than this, and also five times as
+    long as those of the other workers. Raise it if you keep a replica in a distant region on purpose."""
     min_in_sync: Annotated[int, Range(1, 7), Compare("at most", "placement.replicas")] = 1
     """In-sync replicas required to accept and acknowledge a write. With 2, every acknowledged write survives the
     permanent loss of a worker. With 1, writes continue when a single copy is left."""
@@ -267,8 +272,8 @@ class WorkerSettings:
     gateway_address: Annotated[str, OPTIONAL_WORKER_ADDRESS] = AUTOMATIC_ADDRESS
     """Address of the HTTP gateway, served by workers that run an app; "" disables it."""
     peer_address: Annotated[str, OPTIONAL_WORKER_ADDRESS] = ""
-    """Address at which other workers reach a shard worker, for replication and tasks. Empty means the gRPC address,
-    with a port that is 50 higher if that is fixed."""
+    """Address at which other workers reach a shard worker, for replication and tasks. If empty, it is the host of the
+    gRPC address. The port is then the gRPC port plus 50, or a free one if the gRPC port is 0."""
     grpc_bind: Annotated[str, OPTIONAL_WORKER_ADDRESS] = ""
     """Address to listen on, if it differs from grpc_address, as with NAT or a published container port."""
     http_bind: Annotated[str, OPTIONAL_WORKER_ADDRESS] = ""
@@ -288,22 +293,22 @@ class WorkerSettings:
     launches_max: Annotated[int, Range(1, 10_000)] = 32
     """Concurrent cron launches, including those dispatched early. Others go to another worker or wait for a slot."""
     run_output_bytes_max: Annotated[int, Range(0, 1 << 30)] = 1_048_576
-    """Output kept per run for `clusterctl cron logs`. Longer output loses its middle."""
+    """Output kept per run for `clusterctl cron logs`. If the output is longer, its middle is dropped."""
     total_output_bytes_max: Annotated[int, Range(0, 1 << 40)] = 268_435_456
     """Output kept for all runs together. The oldest is deleted first."""
     stop_grace_s: Annotated[float, Range(0, 3600)] = 5.0
     """Time between asking a run to stop and killing it. At shutdown, open HTTP requests and then app hooks each get
     this long."""
     step_grace_s: Annotated[float, Range(0, 3600)] = 60.0
-    """How long running tasks get after SIGTERM. In the second half of it, they start no new step. After Ctrl-C, they
-    get at most `stop_grace_s`."""
+    """How long running tasks may continue after SIGTERM. They start no new step in the second half of this time. After
+    Ctrl-C, they get at most `stop_grace_s`."""
     app: Annotated[str, IMPORT_PATH] = ""
     """The app whose tasks this worker runs, as "module:app"; empty for none. See tools/docs/agents/handlers.md."""
     pools: tuple[str, ...] = ()
     """Serve only these pools of the app; empty for all."""
     slots: Annotated[int, Range(0, 100_000)] = 0
-    """Tasks that run at once in each pool for which the app sets no size. 0 is 500, or fewer with less than 2 GiB of
-    memory; it is 10 on an instance that the scaling policy "rules" starts."""
+    """Tasks that run at once in each pool for which the app sets no size. 0 means 500, or fewer with less than 2 GiB of
+    memory. On an instance started by the scaling policy "rules", 0 means 10."""
     dedicated: bool = False
     """Run only P0 tasks."""
     handler_memory_bytes_max: Annotated[int, Range(64 << 20, 1 << 44)] = 4_294_967_296
@@ -334,8 +339,8 @@ class ClusterConfig:
     data_directory: Annotated[str, DIRECTORY] = "data"
     """Parent of each daemon's own data directory, relative to the configuration file."""
     masters_changed: bool = False
-    """Set this after masters were added or removed; `clusterctl serve` does. The [masters] tables then only tell a
-    daemon its own addresses and where to look first, and there may be up to seven."""
+    """Set this after masters were added or removed; `clusterctl serve` sets it for you. A daemon then uses the
+    [masters] tables only for its own addresses and to find the cluster. There may be up to seven tables."""
     masters: tuple[MasterSettings, ...] = ()
     """Sorted by id."""
     raft: RaftSettings = field(default_factory=RaftSettings)

@@ -19,7 +19,7 @@ PUBLIC_KEY = matches(
 
 @dataclass(frozen=True, slots=True)
 class BackupSettings:
-    """Scheduled backups, which a master with a `url` takes. They include the CA's key and the configuration.
+    """Scheduled backups. Only masters that have a `url` take them. They include the CA's key and the configuration.
     `clusterctl config apply` changes `interval_s` and `keep` without a restart."""
 
     url: Annotated[str, LOCATION] = field(default="", repr=False)
@@ -28,12 +28,12 @@ class BackupSettings:
     recipients: Annotated[tuple[str, ...], PUBLIC_KEY] = field(default=(), repr=False)
     """The age or SSH public keys to encrypt to. Keep the private keys off the cluster's machines."""
     interval_s: Annotated[float, Range(1, 366 * DAY_S)] = 86_400.0
-    """Time between backups, and so the most that a restore can lose."""
+    """Time between backups. A restore can lose the writes of this period."""
     keep: Annotated[int, Range(1, 10_000)] = 7
     """Backups to keep. Older ones are deleted after each new one, except for the last complete one."""
     warn_if_missing: bool = True
     """Report a problem while the data has one copy and `url` is empty, or while the backups are on the data's disk.
-    Turn it off if you take or copy backups yourself. `clusterctl dev` does, because its data is disposable."""
+    Turn it off if you take or copy backups yourself. `clusterctl dev` turns it off, because its data is disposable."""
 
     def check(self, report: Report, path: KeyPath) -> None:
         """Refuse unencrypted backups."""

@@ -110,8 +110,8 @@ class CronJobSpec:
     task_user: str = ""
     """The user whose state the task sees."""
     fan_out: bool = False
-    """Make the job a loop: run the task for each user who has enabled it, spread over the interval, in the job's
-    priority class."""
+    """Run the task once for each user who has enabled it. The runs are spread over the interval, and have the job's
+    priority class. Such a job is called a loop."""
     environment: StringMap = field(default=(), repr=False)
     """Extra environment variables. The API redacts the values, but the masters store them and backups contain them."""
     secret_files: StringMap = ()
@@ -140,7 +140,7 @@ class CronJobSpec:
     overlap_limit: Annotated[int, Range(1, 1000)] = 10
     """Most concurrent runs with "allow", or waiting runs with "queue". Further launches are skipped."""
     catch_up: CatchUpPolicy = CatchUpPolicy.LATEST
-    """Which scheduled times to launch after an outage made them miss start_deadline_s."""
+    """Which missed runs to start after an outage. A run is missed if it is later than start_deadline_s."""
     catch_up_window_s: Annotated[float, Range(0.1, 366 * DAY_S)] = 3600.0
     """How far back "all" looks. "latest" has no age limit."""
     catch_up_limit: Annotated[int, Range(1, 1000)] = 10

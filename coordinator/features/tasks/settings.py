@@ -72,16 +72,18 @@ class PoolSettings:
     reserved_slots: Annotated[int, Range(0, 100_000)] = 0
     """Slots of the pool that only P0 tasks may use. Other classes always keep at least one slot."""
     waiting_max: Annotated[int, Range(1, 10_000_000)] = 200_000
-    """Unfinished tasks per queue, except those in a long wait. Further submissions are refused. One user can fill
-    90 % of it. Each shard worker learns of the others' tasks a second late, so a burst can exceed it."""
+    """Submissions are refused when a queue has this many unfinished tasks. Tasks in a long wait do not count, and one
+    user may use 90% of the limit. A burst can exceed it, because workers learn each other's counts about a second
+    late."""
     background_per_s: Annotated[float, Range(0.001, 1_000_000)] = 100.0
     """Rate at which the pool starts background tasks."""
     cross_user_instances: bool = False
-    """Let stateless instances run the pool's `cross_user` tasks, and submit those of any pool and of webhooks. Each
-    instance that may serve the pool can then act as any user, in any pool."""
+    """Let stateless instances run this pool's `cross_user` tasks. They may then also submit `cross_user` tasks to any
+    pool, and submit the tasks of webhooks. Each instance that may serve the pool can then act as any user, in any
+    pool."""
     names: tuple[str, ...] = ()
-    """The pool's tasks and pipelines. Stateless instances can register no others in it, and these in no other pool.
-    Empty lets them register any name that is free."""
+    """The names of the pool's tasks and pipelines. Stateless instances may register only these names in this pool, and
+    may not register them in another. If empty, they may register any unused name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +94,7 @@ class TaskSettings:
     """An instance that cannot reach a task's owner for this long loses that task. Keep it above the shard
     failover time."""
     attempts_max: Annotated[int, Range(1, 1000)] = 3
-    """Default number of failed runs, without a finished step between them, that make a task a dead letter."""
+    """By default, a task becomes a dead letter after this many failed attempts. Finishing a step resets the count."""
     timeout_s: Annotated[float, Range(0.01, 30 * DAY_S)] = 600.0
     """Default time for which a task may run without finishing a step."""
     backoff_s: Annotated[float, Range(0, DAY_S), Compare("at most", "backoff_s_max")] = 1.0
@@ -104,11 +106,12 @@ class TaskSettings:
     dead_letter_ttl_s: Annotated[float, Range(1, 366 * DAY_S)] = 604_800.0
     """How long a failed task is kept."""
     history_bytes_max: Annotated[int, Range(1 << 10, 1 << 40)] = 268_435_456
-    """Budget for each shard's tasks with their journals. Beyond it, the oldest finished tasks of the users who have the
-    most are deleted early. It is also the limit for one task's journal."""
+    """Space for the tasks and journals of one shard. When it is full, old finished tasks are deleted early, starting
+    with the users who have the most. It is also the limit for one task's journal."""
     user_bytes_max: Annotated[int, Range(1 << 10, 1 << 40)] = 134_217_728
-    """Size of one user's unfinished tasks and dead letters, with their journals, at which further submissions and
-    signals are refused. Tasks without a user are spread over 64 such shares. Values stored as blobs do not count."""
+    """Space for one user's unfinished tasks and dead letters, including their journals. When it is full, submissions
+    and signals are refused. Tasks without a user are divided into 64 groups, each with this limit. Values stored as
+    blobs do not count."""
     recurring_per_s: Annotated[float, Range(0.001, 1_000_000)] = 50.0
     """Rate at which each worker with shards starts the runs of recurring schedules that are due together. Raise it if
     such runs are late while the workers have CPU time to spare."""

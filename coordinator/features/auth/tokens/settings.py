@@ -21,26 +21,27 @@ class SignInSettings:
     every worker the same table."""
 
     issuer: Annotated[str, SECURE_URL] = ""
-    """The `iss` claim of its tokens, exactly; empty to accept no such tokens."""
+    """The exact `iss` claim of the service's tokens. If empty, no such tokens are accepted."""
     jwks_url: Annotated[str, SECURE_URL] = ""
-    """Where its public keys are; empty to read that from its OpenID Connect or OAuth metadata."""
+    """The URL of the service's public keys. If empty, the URL is read from its OpenID Connect or OAuth metadata."""
     audiences: tuple[str, ...] = ()
-    """A token's `audience_claim` must have one of these. Required."""
+    """A token's `audience_claim` must contain one of these values. Required."""
     audience_claim: Annotated[str, matches(".+", "is empty; name a claim")] = "aud"
     """The claim that says which app a token is for. If your issuer sets no `aud`, name another, such as `client_id`
     or `azp`. Users must not be able to choose its value."""
     user_claim: Annotated[str, matches(".+", "is empty; name a claim")] = "sub"
-    """The claim that has the user's id. Users must not be able to choose its value. An `email` counts only if
+    """The claim that contains the user's id. Users must not be able to choose its value. An `email` counts only if
     `email_verified` is true."""
     tasks: Annotated[tuple[str, ...], NAME] = ()
-    """The tasks and pipelines that its users may submit and see. Required."""
+    """The tasks and pipelines that signed-in users may submit and see. Required."""
     priority_max: Literal["", "P0", "P1", "P2", "P3", "P4", "P5", "P6"] = ""
-    """The most urgent class that its users may use; empty for each task's own."""
+    """The most urgent priority class that signed-in users may request. If empty, the limit is each task's own class."""
     allow_schedules: bool = False
-    """Whether its users may create schedules and delayed tasks, which go on spending after their token has expired.
-    Handlers can always do so for them."""
+    """Whether signed-in users may create schedules and delayed tasks. These still run, and cost money, after the user's
+    token has expired. Handlers can always create them for a user."""
     gateway_url: Annotated[str, BASE_URL] = ""
-    """The gateways' public address, as MCP clients know it. Set it behind a proxy; empty for that of each request."""
+    """The gateways' public address, as MCP clients know it. Set it if they are behind a proxy. If empty, the address is
+    taken from each request."""
 
     def check(self, report: Report, path: KeyPath) -> None:
         """Require the limits, because anyone may be able to get some token from the issuer."""

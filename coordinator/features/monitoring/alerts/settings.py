@@ -27,8 +27,8 @@ class AlertSettings:
     group_wait_s: Annotated[float, Range(0, 3600)] = 10.0
     """Delay a rule's first notification this long, so that alerts that fire together share one message."""
     group_interval_s: Annotated[float, Range(0, DAY_S)] = 300.0
-    """Minimum time between notifications while a rule's set of firing alerts changes, and before it is resolved.
-    A critical alert for a new subject is sent sooner."""
+    """Minimum time before a rule sends another notification, because its firing alerts have changed or are resolved. A
+    critical alert for a new subject is sent sooner."""
     repeat_s: Annotated[float, Range(60, 365 * DAY_S)] = 14_400.0
     """Send a reminder this often while nothing changes."""
     channels: tuple[ChannelSettings, ...] = ()

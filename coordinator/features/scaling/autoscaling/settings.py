@@ -65,13 +65,15 @@ class PoolScalingSettings:
 
     name: Annotated[str, TableName()] = ""
     policy: Literal["tracking", "rules"] = "tracking"
-    """"tracking" follows target_percent and keeps the scale-out rules as backstops. "rules" uses only thresholds."""
+    """"tracking" sizes the pool to stay near target_percent, and still applies the scale-out rules. "rules" uses only
+    thresholds."""
     instances_min: Annotated[int, Range(0, 100_000), Compare("at most", "instances_max")] = 1
     """Smallest size. With 0, an idle pool stops completely and the next task starts it again."""
     instances_max: Annotated[int, Range(1, 100_000)] = 100
     """Largest size. Both limits include workers that were started by hand, which are never stopped."""
     target_percent: Annotated[float, Range(10, 95)] = 70.0
-    """The utilization to keep, or the share of busy slots if the app names them. A bursty load gets more headroom."""
+    """The target utilization. If the app sets the pool's number of slots, it is the target share of busy slots. A
+    bursty load gets more headroom."""
     window_s: Annotated[float, Range(1, 3600)] = 60.0
     """Demand is averaged over this time. Bursts are detected over a tenth of it."""
     scale_out_cooldown_s: Annotated[float, Range(0, DAY_S)] = 60.0

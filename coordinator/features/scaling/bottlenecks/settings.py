@@ -47,11 +47,12 @@ class BottleneckSettings:
     remediation: Literal["on", "dry-run", "off"] = "on"
     """Whether to act on bottlenecks. "dry-run" only records the actions as events."""
     for_s: Annotated[float, Range(0, DAY_S)] = 30.0
-    """How long a signature must match to become active, and must not match to clear."""
+    """A bottleneck is reported after its signature has matched for this long. It clears after the same time without a
+    match."""
     cooldown_s: Annotated[float, Range(1, DAY_S)] = 300.0
     """Minimum time between two scale-outs or two restarts in a pool, and between two cache changes on a worker."""
     provider_outage: tuple[str, ...] = (PROVIDER_UNAVAILABLE, PROVIDER_FAILING, PROVIDER_HANGING)
-    """Indicators per pool, of which one is enough. There is no action, because more instances would not help."""
+    """Indicators per pool. One true indicator is enough. There is no action, because more instances would not help."""
     gpt_throttling: tuple[str, ...] = PROVIDER_THROTTLING
     """Indicators per pool. The action is to scale out."""
     memory_pressure: tuple[str, ...] = (

@@ -31,12 +31,12 @@ class ProvisionerSettings:
     network: str = ""
     """Docker: the network to attach containers to; empty for the default bridge."""
     start_command: tuple[str, ...] = field(default=(), repr=False)
-    """Command: starts worker-agent somewhere with the WORKER_AGENT_* and CLUSTER__* variables that it is given, then
-    exits."""
+    """For kind "command": starts worker-agent on some machine, passes on its own WORKER_AGENT_* and CLUSTER__*
+    variables, and exits."""
     stop_command: tuple[str, ...] = field(default=(), repr=False)
-    """Command: removes the instance $WORKER_AGENT_ID."""
+    """For kind "command": removes the instance $WORKER_AGENT_ID."""
     list_command: tuple[str, ...] = field(default=(), repr=False)
-    """Command: prints the id of each instance of $WORKER_AGENT_POOL, one per line."""
+    """For kind "command": prints the id of each instance of $WORKER_AGENT_POOL, one per line."""
 
     def check(self, report: Report, path: KeyPath) -> None:
         """Require the options that the platform needs."""
