@@ -19,31 +19,63 @@ OPTION_REFERENCE = "tools/docs/reference/options.md"
 _ROOT_LINK = "../" * OPTION_REFERENCE.count("/")
 
 MAIN_OPTIONS = {
-    "worker.app": "To run your application.",
-    "llm.model": "To use another model by default.",
-    "llm.base_url": "To send models without a provider's prefix to a server of your own.",
-    "llm.api_key_file": "To keep the provider's key in a file, which you can replace without a restart.",
-    "worker.gateway_address": "To give HTTP callers a fixed port.",
-    "worker.gateway_origins": "When your web pages call the gateway directly.",
-    "sign_in.issuer": "When users should call with the tokens of your own sign-in service.",
-    "tasks.timeout_s": "When one step may take more than ten minutes.",
-    "tasks.result_ttl_s": "When callers fetch results, or repeat submissions, more than a day later.",
-    "sandbox.allowed_hosts": "When an agent's programs need a private address, such as a package mirror.",
-    "backup.url": "Before production: there are no scheduled backups without it.",
-    "backup.recipients": "Together with `backup.url`, to encrypt the backups.",
-    "alerts.channels.NAME.url": "Before production: alerts reach nobody without it.",
+    "masters.ID": "Always. `clusterctl init` and `clusterctl serve` write these tables for you.",
+    "cluster.name": "Before the first start, if you have several clusters.",
+    "cluster.data_directory": "To keep the data on another disk.",
+    "security.directory": "To keep the certificates elsewhere.",
+    "discovery.backend": "To use Consul.",
+    "discovery.consul.address": "When the Consul agent is not at its usual address.",
     "placement.replicas": "Before the first start, to 3, if data must survive the loss of two workers.",
     "state.min_in_sync": "To 2, with three replicas, if no acknowledged write may depend on one disk.",
     "placement.shards": "Before the first start, if more than about eight workers will hold data.",
+    "worker.app": "To run your application.",
     "worker.zone": "When workers are in several racks or zones that can fail separately.",
+    "worker.grpc_address": "To give a worker a fixed port, as a firewall needs.",
+    "worker.gateway_address": "To give HTTP callers a fixed port.",
+    "worker.gateway_tls": "When HTTP callers or a proxy reach the gateway over a network.",
+    "worker.gateway_origins": "When your web pages call the gateway directly.",
+    "worker.hidden_paths": "When the workers' machines hold secrets that handlers must not read.",
+    "sign_in": "When users should call with the tokens of your own sign-in service.",
+    "llm.model": "To use another model by default.",
+    "llm.fallback": "To keep answering while a provider is down.",
+    "llm.base_url": "To send models without a provider's prefix to a server of your own.",
+    "llm.api_key_file": "To keep the provider's key in a file, which you can replace without a restart.",
+    "llm.endpoints.NAME": "To use several model servers of your own.",
+    "llm.prices": "When a model's price is unknown, or yours is different.",
+    "tasks.timeout_s": "When one step may take more than ten minutes.",
+    "tasks.result_ttl_s": "When callers fetch results, or repeat submissions, more than a day later.",
+    "tasks.pools.NAME.balancer": "To spread a pool's tasks by another algorithm.",
+    "tasks.pools.NAME.reserved_slots": "To keep slots free for the most urgent tasks.",
+    "tasks.sources.NAME": "To take tasks from Redis or RabbitMQ.",
+    "cron.jobs": "To run a command or a task on a schedule.",
+    "sandbox.allowed_hosts": "When an agent's programs need a private address, such as a package mirror.",
+    "sandbox.read_only_paths": "When an agent's programs are installed outside /usr.",
+    "browser.allowed_hosts": "When the browser needs a private address.",
     "blobs.url": "When users' files outgrow the workers' disks.",
+    "cache.redis_url": "To share cached values between workers.",
+    "backup.url": "Before production: there are no scheduled backups without it.",
+    "backup.recipients": "Together with `backup.url`, to encrypt the backups.",
+    "backup.interval_s": "When losing a day's writes is too much.",
+    "backup.keep": "To keep more or fewer than seven backups.",
+    "alerts.channels.NAME.url": "Before production: alerts reach nobody without it.",
+    "scaling.pools.NAME.instances_min": "To keep instances ready, or to let an idle pool stop.",
     "scaling.pools.NAME.instances_max": "To autoscale a pool, up to what you will pay for.",
     "provisioner.kind": "When the autoscaler should start instances elsewhere than on the leader's machine.",
+    "provisioner.image": "When it starts them with Kubernetes or Docker.",
+    "logging.level": "To investigate a problem.",
 }
-_MAIN_ROWS = "\n".join(
-    f"| [`{name}`](#{name.rpartition('.')[0].replace('.', '').lower()}) | {when} |"
-    for name, when in MAIN_OPTIONS.items()
-)
+"""The options, or whole tables, that people set, and when. The reference marks all others as tuning."""
+
+_MAIN_TABLES = ("masters.ID", "sign_in", "llm.endpoints.NAME", "llm.prices", "tasks.sources.NAME", "cron.jobs")
+
+
+def _link(name: str) -> str:
+    """Link an entry of MAIN_OPTIONS to the section of its table."""
+    table = name if name in _MAIN_TABLES else name.rpartition(".")[0]
+    return f"[`{name}`](#{table.replace('.', '').lower()})"
+
+
+_MAIN_ROWS = "\n".join(f"| {_link(name)} | {when} |" for name, when in MAIN_OPTIONS.items())
 
 _INTRODUCTION = f"""\
 # Configuration options
@@ -57,6 +89,9 @@ In `cluster.toml`, only the masters are required, and most clusters change no op
 | --- | --- |
 {_MAIN_ROWS}
 
+The sections below list every other option under **Tuning**. Leave those at their defaults, unless a guide, an error
+message or a measurement gives you a reason.
+
 ## Rules for all options
 
 All daemons use the same file; only `[worker]`, `[workers]` and `[logging]` may differ between machines. The file is
@@ -69,6 +104,8 @@ An environment variable `CLUSTER__SECTION__KEY` overrides the file, for example 
 Option names include the unit: `_s` is seconds and `_ms` is milliseconds. Ranges include both ends. In a table name,
 replace `ID`, `NAME` or `POOL` with a name of your choice.
 """
+
+_TABLE_HEADER = ("| Option | Values | Default | Description |", "| --- | --- | --- | --- |")
 
 _TYPE_NAMES = {
     bool: "boolean",
@@ -109,15 +146,26 @@ def _render_table(cls: Any, path: str, defaults: Any = None, is_array: bool = Fa
     yield from ("", f"## `[[{path}]]`" if is_array else f"## `[{path or 'cluster'}]`")
     if path:
         yield from ("", _to_markdown(cls.__doc__))
-    if options := [option for option in list_options(cls) if not option.table_class]:
-        yield from ("", "| Option | Values | Default | Description |", "| --- | --- | --- | --- |")
+    table = path or "cluster"
     descriptions = _field_docstrings(cls)
-    for option in options:
+    main_rows: list[str] = []
+    tuning_rows: list[str] = []
+    for option in list_options(cls):
+        if option.table_class:
+            continue
         if option.name not in descriptions:
             raise ValueError(f"{cls.__name__}.{option.name} has no docstring; add one for {OPTION_REFERENCE}")
         value = getattr(defaults, option.name, option.default)
         default = "required" if value is dataclasses.MISSING else f"`{_format(option.dump(value))}`"
-        yield f"| `{option.key}` | {_describe_values(option)} | {default} | {_to_markdown(descriptions[option.name])} |"
+        row = f"| `{option.key}` | {_describe_values(option)} | {default} | {_to_markdown(descriptions[option.name])} |"
+        if table in _MAIN_TABLES or f"{table}.{option.key}" in MAIN_OPTIONS:
+            main_rows.append(row)
+        else:
+            tuning_rows.append(row)
+    if main_rows:
+        yield from ("", *_TABLE_HEADER, *main_rows)
+    if tuning_rows:
+        yield from ("", "**Tuning**", "", *_TABLE_HEADER, *tuning_rows)
     for option in list_options(cls):
         if option.table_class:
             yield from _render_subtable(option, f"{path}.{option.key}".lstrip("."))

@@ -74,8 +74,13 @@ def test_reference_names_every_option_with_its_default() -> None:
         else:
             assert f"\n| `{option.key}` |" in sections[table or "cluster"], (table, option.key)
     for name in MAIN_OPTIONS:
-        table, _, key = name.replace(".NAME", "").rpartition(".")
-        assert f"\n| `{key}` |" in sections[table], name
+        path = re.sub(r"\.[A-Z]+\b", "", name)
+        if path in sections:
+            assert "**Tuning**" not in sections[path], name
+        else:
+            table, _, key = path.rpartition(".")
+            assert f"\n| `{key}` |" in sections[table].partition("**Tuning**")[0], name
+    assert "| `heartbeat_s` |" in sections["session"].partition("**Tuning**")[2]
     assert "| `heartbeat_s` | number, 0.01 to 60 | `0.5` |" in sections["session"]
     for target in re.findall(r"\]\(([^#)]+)", text):
         assert (reference.parent / target).exists(), target
