@@ -128,7 +128,7 @@ class Tour:
         self._tell_owners()
 
     def _kill_leader(self) -> None:
-        self._begin("5. The leader dies", page="events")
+        self._begin("5. The leader dies", page="")  # The overview shows each master's role.
         victim = self._cluster.wait_leader()
         self._cluster.kill(victim)
         killed_s = time.monotonic()
