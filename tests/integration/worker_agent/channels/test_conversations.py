@@ -220,7 +220,7 @@ async def test_the_guide(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_the_readme(monkeypatch: pytest.MonkeyPatch) -> None:
     """The README's assistant streams a model's reply into a thread, and schedules its greeting."""
     monkeypatch.setenv("BOT_TOKEN", BOT_TOKEN)
-    exec(block("README.md", "Fleet Coordinator"), module := dict[str, Any]())
+    exec(block("README.md", "Write an agent"), module := dict[str, Any]())
     async with Provider().serving() as provider:
         async with AppTester(module["app"], ClusterConfig(llm=LlmSettings(base_url=provider.url))) as tester:
             assert await tester.result(await tester.post("ask", "hi", user="ann", thread="web")) == "HI"
