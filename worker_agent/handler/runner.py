@@ -211,7 +211,6 @@ class Runner:
                 try:
                     arguments = handler.bind(context, await decode(text, invocation.user))
                     if invocation.thread and (thread := context.thread):
-                        Internals(context).set_message(arguments.get("message"))
                         if "messages" in arguments:
                             arguments["messages"] = await thread.history()
                     else:

@@ -76,10 +76,6 @@ class Internals:
 
     # For the runner.
 
-    def set_message(self, message: object) -> None:
-        """Keep the argument `message` of a turn in a thread."""
-        self._ctx._message = message
-
     def set_arguments(self, arguments_json: str) -> None:
         """Keep the arguments of a task outside a thread, which may hold its caller's history."""
         self._ctx._arguments_json = arguments_json

@@ -5,6 +5,7 @@ from functools import cache
 
 from pydantic_ai import Agent
 
+from tests.support.histories import with_history
 from tools.dev.telephone import ACCOUNT_SID, AUTH_TOKEN, NUMBER, PUBLIC_URL
 from worker_agent import App, Context
 from worker_agent.channels import Phone
@@ -34,7 +35,7 @@ def agent() -> Agent[None, str]:
 
 @app.task(serial="thread")
 async def chat(message: str) -> str:
-    return (await agent().run(message)).output
+    return (await agent().run(message, **await with_history())).output
 
 
 @app.task

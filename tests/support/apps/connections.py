@@ -12,6 +12,7 @@ import httpx2
 from pydantic_ai import Agent, ModelMessage, ModelResponse, TextPart, ToolCallPart, ToolReturnPart, UserPromptPart
 from pydantic_ai.models.function import AgentInfo, DeltaToolCall, DeltaToolCalls, FunctionModel
 
+from tests.support.histories import with_history
 from worker_agent import App, BlockingContext, Context, Step, current_context
 from worker_agent.channels.mailbox import Mail, Mailbox
 from worker_agent.connections import Gmail, McpServer
@@ -89,7 +90,7 @@ agent = Agent(
 
 @app.task(serial="thread", chat=True, summarize=False)
 async def chat(ctx: Context, message: str) -> str:
-    return (await agent.run(message)).output
+    return (await agent.run(message, **await with_history())).output
 
 
 @app.task

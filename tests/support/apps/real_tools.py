@@ -15,9 +15,10 @@ from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware
 from langchain_openai import ChatOpenAI
 
+from tests.support.histories import with_history
 from worker_agent import App, Context, current_context
 from worker_agent.integrations.langgraph import durable
-from worker_agent.integrations.openai_agents import run
+from worker_agent.integrations.openai_agents import StateSession, run
 from worker_agent.integrations.pydantic_ai import Durability
 from worker_agent.integrations.pydantic_ai.model import ConfiguredModel
 
@@ -77,7 +78,7 @@ pydantic_agent.tool_plain(requires_approval=True)(refund)
 
 @app.task(name="pydantic_ai", serial="thread")
 async def pydantic_turn(message: str) -> str:
-    return (await pydantic_agent.run(message)).output
+    return (await pydantic_agent.run(message, **await with_history())).output
 
 
 # This one uses the Responses API, and the others use Chat Completions.
@@ -90,7 +91,7 @@ openai_agent = agents.Agent[None](
 
 @app.task(name="openai_agents", serial="thread")
 async def openai_turn(ctx: Context, message: str) -> str:
-    return str((await run(ctx, openai_agent, message)).final_output)
+    return str((await run(ctx, openai_agent, message, session=StateSession(ctx))).final_output)
 
 
 middleware: Any = [HumanInTheLoopMiddleware({"refund": True})]

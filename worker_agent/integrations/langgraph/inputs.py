@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import takewhile
 from typing import Any
 
 from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMessage, convert_to_messages
@@ -31,13 +32,17 @@ async def with_thread_input(adapter: Adapter, input: Any) -> Any:
 
 
 def with_client_history(adapter: Adapter, input: Any) -> Any:
-    """Add a chat client's history and attachments to an input of one user's message, after any system messages."""
+    """Add a chat client's history and attachments to an input that ends with a user's message.
+
+    As in a thread, the history precedes the input. Only the system messages at its start stay first.
+    """
     messages = _messages_of(input)
-    if [each.type for each in messages if each.type != "system"] != ["human"] or messages[-1].type != "human":
+    if not messages or messages[-1].type != "human":
         return input
-    *system, last = messages
+    system = list(takewhile(lambda each: each.type == "system", messages))
+    *earlier, last = messages[len(system) :]
     history = [from_chat(each.as_chat()) for each in adapter.client_history() or ()]
-    return input | {"messages": [*system, *history, _with_files(last, adapter.client_files())]}
+    return input | {"messages": [*system, *history, *earlier, _with_files(last, adapter.client_files())]}
 
 
 def from_chat(message: dict[str, Any]) -> BaseMessage:

@@ -12,6 +12,7 @@ import agents
 from agents import Agent, RunConfig, Runner, TResponseInputItem
 from pydantic_core import to_jsonable_python
 
+from coordinator.common.model.errors import InvalidRequest
 from worker_agent.errors import PermanentError
 from worker_agent.integrations.common import snapshot, steps
 from worker_agent.integrations.common.approvals import Approver, PendingCall, ask_caller, decide
@@ -50,6 +51,8 @@ async def run(
 
     Raises:
         PermanentError: The agent uses something that a replay would repeat or skip.
+        InvalidRequest: The task answers a thread or a chat client, and an agent that returns text gets a string with
+            neither a `session` nor `stream=False`.
     """
     whole = StreamedRun(ctx, agent, input, _session=session, _approve=approve, _config=run_config, _options=options)
     async for _ in whole._events(stream=stream, has_reader=False):
@@ -143,24 +146,27 @@ class StreamedRun:
         return config
 
     async def _open(self, current: RunnerCall, stream: bool | None) -> _Opening:
-        """Decide whether the run replies to the user's message, and if so, give it the history and the attachments."""
+        """Decide whether the run replies to the user's message, and if so, give it the attachments."""
         adapter = Adapter(self._ctx)
         session = self._session
         items = to_jsonable_python(agents.ItemHelpers.input_to_new_input_list(self._input))
         if not self._ctx.thread:
             current.stream = bool(stream)
-        if not self._ctx.thread and not adapter.has_chat_client:
-            return _Opening(self._input, items, session)
-
-        may_be_shown = current.has_reader or stream is not False
-        is_reply = may_be_shown and adapter.is_own_message(self._input) and self._agent.output_type in (None, str)
         is_nested = bool(current_call.get() or adapter.step_name)
-        if is_nested or not (is_reply or session or stream):
+        if is_nested or not adapter.is_in_conversation:
             return _Opening(self._input, items, session)
 
-        provider_has_history = self._options.get("conversation_id") or self._options.get("previous_response_id")
-        if is_reply and not session and not provider_has_history:
-            session = StateSession(self._ctx, resume=False)
+        may_be_reply = (current.has_reader or stream is not False) and self._agent.output_type in (None, str)
+        # The values are None in a conversation's first turn.
+        provider_has_history = "conversation_id" in self._options or "previous_response_id" in self._options
+        if may_be_reply and isinstance(self._input, str) and not session and not provider_has_history:
+            raise InvalidRequest(
+                "an agent runs without a history in a conversation; pass session=StateSession(ctx) to answer with it, "
+                'or the input [{"role": "user", "content": text}] to send only that text'
+            )
+        if not (session or stream or (may_be_reply and provider_has_history)):
+            return _Opening(self._input, items, session)
+
         if self._ctx.thread:
             current.transcript = ToolCallTracker(adapter)
             current.stream = stream

@@ -10,6 +10,7 @@ from langchain.agents import create_agent
 
 from tests.support.apps.frameworks import app
 from tests.support.apps.frameworks.threads import chat_model
+from tests.support.histories import with_history
 from worker_agent import Context, FrontEnd
 from worker_agent.integrations import langgraph, openai_agents
 from worker_agent.integrations.pydantic_ai import Durability, front_end_toolset
@@ -20,14 +21,15 @@ __all__ = ["app"]
 @app.task(name="pydantic_ai.page", serial="thread")
 async def pydantic_turn(message: str, front_end: FrontEnd | None = None) -> str:
     agent = pydantic_ai.Agent("openai:gpt-4o", name="a", capabilities=[Durability()])
-    return (await agent.run(message, toolsets=[front_end_toolset(front_end)])).output
+    return (await agent.run(message, toolsets=[front_end_toolset(front_end)], **await with_history())).output
 
 
 @app.task(name="openai_agents.page", serial="thread")
 async def openai_turn(ctx: Context, message: str, front_end: FrontEnd | None = None) -> str:
     agent = agents.Agent[None](name="a", model="gpt-4o")
     with_page = agent.clone(tools=[*openai_agents.front_end_tools(front_end), *agent.tools])
-    return str((await openai_agents.run(ctx, with_page, message)).final_output)
+    result = await openai_agents.run(ctx, with_page, message, session=openai_agents.StateSession(ctx))
+    return str(result.final_output)
 
 
 @app.task(name="langgraph.page", serial="thread")

@@ -1,6 +1,6 @@
 """One agent in each framework, with the same tools, as the turns of threads.
 
-FRAMEWORK.turn has no line for history or streaming. FRAMEWORK.reader reads the events, and emits the text itself.
+FRAMEWORK.turn has no line for streaming. FRAMEWORK.reader reads the events, and emits the text itself.
 """
 
 from __future__ import annotations
@@ -20,10 +20,11 @@ from pydantic_ai.messages import PartDeltaEvent, PartStartEvent, TextPart, TextP
 
 from coordinator.client import records
 from tests.support.apps.frameworks import app
+from tests.support.histories import with_history
 from tests.support.servers.visits import visit
 from worker_agent import Context, current_context
 from worker_agent.integrations.langgraph import durable
-from worker_agent.integrations.openai_agents import run, run_streamed
+from worker_agent.integrations.openai_agents import StateSession, run, run_streamed
 from worker_agent.integrations.pydantic_ai import Durability, History, emit_text
 
 FRAMEWORKS = ["pydantic_ai", "openai_agents", "langgraph"]
@@ -76,7 +77,7 @@ def pydantic_agent(**options: Any) -> pydantic_ai.Agent[None, str]:
 
 @app.task(name="pydantic_ai.turn", serial="thread", chat=True)
 async def pydantic_turn(message: str) -> str:
-    return (await pydantic_agent().run(message)).output
+    return (await pydantic_agent().run(message, **await with_history())).output
 
 
 @app.task(name="pydantic_ai.explicit", serial=True, chat=True)
@@ -94,7 +95,7 @@ async def _read(_: Any, events: Any) -> None:
 
 @app.task(name="pydantic_ai.reader", serial="thread")
 async def pydantic_reader(message: str) -> str:
-    return (await pydantic_agent(event_stream_handler=_read).run(message)).output
+    return (await pydantic_agent(event_stream_handler=_read).run(message, **await with_history())).output
 
 
 openai_agent = agents.Agent[None](
@@ -111,12 +112,12 @@ openai_agent.tools.append(openai_agent.as_tool("delegate", ""))
 
 @app.task(name="openai_agents.turn", serial="thread", chat=True)
 async def openai_turn(ctx: Context, message: str) -> str:
-    return str((await run(ctx, openai_agent, message)).final_output)
+    return str((await run(ctx, openai_agent, message, session=StateSession(ctx))).final_output)
 
 
 @app.task(name="openai_agents.reader", serial="thread")
 async def openai_reader(ctx: Context, message: str) -> str:
-    result = run_streamed(ctx, openai_agent, message)
+    result = run_streamed(ctx, openai_agent, message, session=StateSession(ctx))
     event: Any
     async for event in result.stream_events():
         if event.type == "raw_response_event" and event.data.type == "response.output_text.delta":

@@ -30,6 +30,7 @@ from coordinator.features.threads.history import NOTICE_LABEL
 from tests.support.apps import mcp_server
 from tests.support.apps.frameworks import app, threads
 from tests.support.apps.frameworks.threads import FRAMEWORKS, SYSTEM, TURNS, chat_model, outline
+from tests.support.histories import with_history
 from tests.support.samples import PAGES, page_name, read_samples
 from tests.support.servers.scripted_model import ScriptedModel, call, say, script
 from tests.support.waiting import WAIT_S, eventually
@@ -252,10 +253,10 @@ async def test_a_framework_trims_a_full_history(
     async def chat(ctx: Context, message: str) -> None:
         if framework == "pydantic_ai":
             last = ProcessHistory[None](lambda messages: messages[-3:] if trims else messages)
-            await threads.pydantic_agent().run(message, capabilities=[last])
+            await threads.pydantic_agent().run(message, **await with_history(last))
         elif framework == "openai_agents":
             config = agents.RunConfig(session_input_callback=lambda old, new: (old[-2:] if trims else old) + new)
-            await run(ctx, threads.openai_agent, message, run_config=config)
+            await run(ctx, threads.openai_agent, message, session=StateSession(ctx), run_config=config)
         else:
             await durable(create_agent(chat_model(), middleware=[trim] * trims)).ainvoke(ask(message))
 
@@ -287,10 +288,12 @@ async def test_a_tool_is_told_how_to_change_a_schedule(kind: str, advice: str, j
     async def chat(ctx: Context, message: str) -> None:
         if "pydantic_ai" in kind:
             tools = [pydantic_ai.Tool(remind) if advice else pydantic_ai.Tool(remind, durable=False, sequential=True)]
-            await pydantic_ai.Agent("openai:gpt-4o", name="a", tools=tools, capabilities=[Durability()]).run(message)
+            agent = pydantic_ai.Agent("openai:gpt-4o", name="a", tools=tools, capabilities=[Durability()])
+            await agent.run(message, **await with_history())
         elif "openai_agents" in kind:
             plain = agents.function_tool(remind)
-            await run(ctx, threads.openai_agent.clone(tools=[plain if advice else repeatable(plain)]), message)
+            reminder = threads.openai_agent.clone(tools=[plain if advice else repeatable(plain)])
+            await run(ctx, reminder, message, session=StateSession(ctx))
         else:
             await durable(create_agent(chat_model(), [tool(remind)])).ainvoke(ask(message))
 
@@ -306,9 +309,9 @@ async def test_the_author_names_who_approves(framework: str, job: str) -> None:
 
     async def chat(ctx: Context, message: str) -> None:
         if framework == "pydantic_ai":
-            await threads.pydantic_agent(approve=approve).run(message)
+            await threads.pydantic_agent(approve=approve).run(message, **await with_history())
         elif framework == "openai_agents":
-            await run(ctx, threads.openai_agent, message, approve=approve)
+            await run(ctx, threads.openai_agent, message, session=StateSession(ctx), approve=approve)
         else:
             await threads.graph(senders="token/finance").ainvoke(ask(message))
 
@@ -346,7 +349,8 @@ async def test_a_guardrail_is_private_and_holds_the_text_back(job: str) -> None:
         return agents.GuardrailFunctionOutput(None, "rude" in output)
 
     async def chat(ctx: Context, message: str) -> Any:
-        return (await run(ctx, threads.openai_agent.clone(output_guardrails=[check]), message)).final_output
+        guarded = threads.openai_agent.clone(output_guardrails=[check])
+        return (await run(ctx, guarded, message, session=StateSession(ctx))).final_output
 
     async with running(chat) as tester:
         for message in "kind", "rude":
@@ -361,7 +365,7 @@ async def test_a_handoff_and_an_mcp_error_have_results(job: str) -> None:
         expert = agents.Agent[None](name="expert", model="gpt-4o", mcp_servers=[server])
 
         async def chat(ctx: Context, message: str) -> None:
-            await run(ctx, threads.openai_agent.clone(handoffs=[expert]), message)
+            await run(ctx, threads.openai_agent.clone(handoffs=[expert]), message, session=StateSession(ctx))
 
         async with running(chat) as tester:
             await reply(
@@ -426,10 +430,10 @@ async def test_each_interrupt_is_one_approval(kind: str, job: str) -> None:
 async def test_other_readers_decide_what_is_said(kind: str, job: str) -> None:
     async def chat(ctx: Context, message: str) -> None:
         if kind == "run_stream":
-            async with threads.pydantic_agent().run_stream(message) as result:
+            async with threads.pydantic_agent().run_stream(message, **await with_history()) as result:
                 await ctx.emit((await result.get_output()).upper())
         elif kind == "run_stream_events":
-            async with threads.pydantic_agent().run_stream_events(message) as stream:
+            async with threads.pydantic_agent().run_stream_events(message, **await with_history()) as stream:
                 await ctx.emit([each async for each in stream][-1].result.output.upper())  # type: ignore[union-attr]
         else:
             async with aclosing(threads.graph().astream(ask(message), stream_mode="updates")) as updates:

@@ -16,10 +16,11 @@ from langchain_core.tools import StructuredTool
 from langchain_openai import ChatOpenAI
 
 from tests.support.apps.frameworks.threads import pay, work
+from tests.support.histories import with_history
 from tests.support.servers.scripted_model import ScriptedModel, call, script
 from worker_agent import App, Context, current_context
 from worker_agent.integrations.langgraph import durable
-from worker_agent.integrations.openai_agents import run
+from worker_agent.integrations.openai_agents import StateSession, run
 from worker_agent.integrations.pydantic_ai import Durability
 from worker_agent.testing import AppTester, StandInModel, ToolCall
 
@@ -54,12 +55,12 @@ def pydantic_agent(version: Version, model: str) -> pydantic_ai.Agent[None, str]
 
 
 async def with_pydantic_ai(ctx: Context, version: Version, message: str) -> str:
-    return (await pydantic_agent(version, version.model).run(message)).output
+    return (await pydantic_agent(version, version.model).run(message, **await with_history())).output
 
 
 async def with_pydantic_ai_and_the_model_of_the_run(ctx: Context, version: Version, message: str) -> str:
     agent = pydantic_agent(version, Version().model)
-    return (await agent.run(message, model=f"openai:{version.model}")).output
+    return (await agent.run(message, model=f"openai:{version.model}", **await with_history())).output
 
 
 async def with_openai_agents(ctx: Context, version: Version, message: str) -> str:
@@ -73,7 +74,7 @@ async def with_openai_agents(ctx: Context, version: Version, message: str) -> st
             agents.function_tool(pay, description_override=version.description, needs_approval=True),
         ],
     )
-    return str((await run(ctx, agent, message)).final_output)
+    return str((await run(ctx, agent, message, session=StateSession(ctx))).final_output)
 
 
 async def with_langgraph(ctx: Context, version: Version, message: str) -> str:
@@ -148,7 +149,7 @@ async def test_a_tool_that_asks_about_a_looked_up_price_charges_that_price() -> 
 
     @app.task
     async def turn(message: str) -> str:
-        return (await agent.run(message)).output
+        return (await agent.run(message, **await with_history())).output
 
     async with AppTester(app, model=StandInModel([ToolCall("buy", {"item": "tea"}), "Done."])) as tester:
         task_id = await tester.post(turn, "Buy tea.", user="ann", thread="t")

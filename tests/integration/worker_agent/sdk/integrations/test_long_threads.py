@@ -29,13 +29,14 @@ from coordinator.common.model.scope import Scope
 from coordinator.features.threads.history import INTERRUPTED, LEFT_OUT, SUMMARY_OPENING
 from coordinator.features.threads.model import CALLER_MESSAGES
 from tests.support.apps.frameworks.threads import FRAMEWORKS, SYSTEM, chat_model
+from tests.support.histories import with_history
 from tests.support.pdf import pdf_with_text
 from tests.support.waiting import eventually
 from worker_agent import App, Context
 from worker_agent.integrations.common import history
 from worker_agent.integrations.langgraph import durable
 from worker_agent.integrations.openai_agents import StateSession, run
-from worker_agent.integrations.pydantic_ai import Durability, History
+from worker_agent.integrations.pydantic_ai import Durability
 from worker_agent.runtime.llm import documents
 from worker_agent.runtime.llm.chat import references
 from worker_agent.sdk.caller_history import CLIENT_NOTE, PART_LEFT_OUT
@@ -61,16 +62,23 @@ def pay(amount: int) -> str:
     return f"paid {amount}"
 
 
+def turn_of(agent: pydantic_ai.Agent[Any, str]) -> Callable[[Context, str], Any]:
+    async def turn(_: Context, message: str) -> None:
+        await agent.run(message, **await with_history())
+
+    return turn
+
+
 def pydantic_turn() -> Callable[[Context, str], Any]:
     tools = [pydantic_ai.Tool(look), pydantic_ai.Tool(pay, requires_approval=True)]
     agent = pydantic_ai.Agent("openai:gpt-4o", name="a", system_prompt=SYSTEM, tools=tools, capabilities=[Durability()])
-    return lambda _, message: agent.run(message)
+    return turn_of(agent)
 
 
 def openai_turn() -> Callable[[Context, str], Any]:
     tools: Any = [agents.function_tool(look), agents.function_tool(pay, needs_approval=True)]
     agent = agents.Agent[None](name="a", model="gpt-4o", instructions=SYSTEM, tools=tools)
-    return lambda ctx, message: run(ctx, agent, message)
+    return lambda ctx, message: run(ctx, agent, message, session=StateSession(ctx))
 
 
 def graph_turn() -> Callable[[Context, str], Any]:
@@ -232,12 +240,6 @@ async def test_a_taken_message_that_is_edited_away_never_reaches_the_model(frame
             await ctx.step("hold", released.wait)
             taken = [each.arguments["message"] for each in await ctx.take_pending()]
             joined = ", ".join([message, *taken])
-            if framework == "pydantic_ai":
-                stored = History(ctx)
-                agent = pydantic_ai.Agent("openai:gpt-4o", name="a", capabilities=[Durability()])
-                return await agent.run(joined, message_history=await stored.load(), capabilities=[stored])
-            if framework == "openai_agents":
-                return await run(ctx, agents.Agent(name="a", model="gpt-4o"), joined, session=StateSession(ctx))
             return await agent_turn(ctx, joined)
 
         return turn
@@ -437,7 +439,7 @@ def pydantic_cart() -> Callable[[Context, str], Any]:
 
     async def turn(_: Context, message: str) -> list[str]:
         cart = Cart()
-        await agent.run(message, deps=cart)
+        await agent.run(message, deps=cart, **await with_history())
         return cart.items
 
     return turn

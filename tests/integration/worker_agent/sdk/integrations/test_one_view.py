@@ -18,7 +18,7 @@ from coordinator.client import File
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.features.threads.budget import text_tokens
 from coordinator.features.threads.history import NOT_BEGUN, STOPPED, SUMMARY_OPENING, UNANSWERED
-from tests.integration.worker_agent.sdk.integrations.test_long_threads import TURNS, Chat, answer, look, pay
+from tests.integration.worker_agent.sdk.integrations.test_long_threads import TURNS, Chat, answer, look, pay, turn_of
 from tests.support.apps.frameworks.threads import FRAMEWORKS, SYSTEM
 from tests.support.pdf import pdf_with_text
 from tests.support.waiting import eventually
@@ -220,10 +220,10 @@ async def send(to: str) -> str:
 def mail_turn(framework: str) -> Callable[[Context, str], Any]:
     if framework == "openai_agents":
         mailer = agents.Agent[None](name="a", model="gpt-4o", tools=[repeatable(agents.function_tool(send))])
-        return lambda ctx, message: run(ctx, mailer, message)
+        return lambda ctx, message: run(ctx, mailer, message, session=StateSession(ctx))
     tools = [pydantic_ai.Tool(send, durable=False, sequential=True)]
     agent = pydantic_ai.Agent("openai:gpt-4o", name="a", tools=tools, capabilities=[Durability()])
-    return lambda _, message: agent.run(message)
+    return turn_of(agent)
 
 
 @pytest.mark.parametrize("framework", ["pydantic_ai", "openai_agents"])
@@ -293,7 +293,7 @@ async def test_an_older_claude_goes_on_after_a_call_whose_thinking_is_gone() -> 
             model_settings={"thinking": "low"},
             capabilities=[Durability()],
         )
-        return lambda _, message: agent.run(message)
+        return turn_of(agent)
 
     async with Chat(
         claude_turn, StandInModel([ModelReply(reasoning="Hm.", tool_calls=[PAYMENT])], default=answer)
@@ -305,7 +305,7 @@ async def test_an_older_claude_goes_on_after_a_call_whose_thinking_is_gone() -> 
 
 def configured_turn() -> Callable[[Context, str], Any]:
     agent = pydantic_ai.Agent(name="a", tools=[look], capabilities=[ConfiguredModel(), Durability()])
-    return lambda _, message: agent.run(message)
+    return turn_of(agent)
 
 
 async def test_each_configured_model_gets_a_pdf_in_the_form_that_it_takes() -> None:
