@@ -2859,6 +2859,8 @@ class Thread(Record, proto="thread.Thread"):
     """The position of the user's latest message, which may be superseded; 0 if there is none."""
     has_resident: bool = False
     """A resident program has answered in it. That keeps its own history, so the thread cannot be rewound or reset."""
+    last_refusal: int = 0
+    """The position of its latest refusal, or 0."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -2910,11 +2912,12 @@ class ThreadEvent(Record, proto="thread.ThreadEvent"):
     "notice": a text for the user that is not the assistant's words, such as a channel's answer to a command.
     "tool": the result of a tool call. "approval": the turn waits for the user's answer. "answer": that wait has
     ended. "end": the turn has ended. "rewind": the events that it `covers` are superseded, as by an edit of a
-    message. "reset": the same for the whole conversation before it. "summary": its text stands for the events
-    that it `covers` in a model's history. "heard": a caller has interrupted its turn. In a model's history, its
-    text replaces all that the turn has said. "draft": more of an assistant's message that is still being
-    written. It is not stored. "waiting": the turn waits for a provider or is paused, and the text says so. It
-    is not stored either."""
+    message. "reset": the same for the whole conversation before it. "refusal": the handler has refused its
+    turn's message. The user still sees that turn, but no model reads it. "summary": its text stands for the
+    events that it `covers` in a model's history. "heard": a caller has interrupted its turn. In a model's
+    history, its text replaces all that the turn has said. "draft": more of an assistant's message that is still
+    being written. It is not stored. "waiting": the turn waits for a provider or is paused, and the text says
+    so. It is not stored either."""
     position: int = 0
     """Starts at 1. It is the cursor for reading on. A draft has none."""
     id: str = ""
@@ -2960,6 +2963,8 @@ class ThreadEvent(Record, proto="thread.ThreadEvent"):
     superseded_by: int = 0
     """The position of the rewind or reset that has superseded it; 0 if it is visible. A follower gets each event
     as it was stored, and must apply the `covers` of later rewinds and resets itself."""
+    is_refused: bool = False
+    """Its turn has a "refusal". A read sets this, so a follower does not get it."""
     covers: ThreadSpan = field(default_factory=ThreadSpan._absent)
     """The events that a rewind, a reset or a summary applies to."""
     previous_summary: int = 0

@@ -61,9 +61,13 @@ class ThreadHistory:
 
     @property
     def taken_back(self) -> list[Turn]:
-        """The turns whose replies are superseded, because a message that they had taken was edited away."""
+        """The turns of which a framework may keep nothing.
+
+        They were refused, or their replies are superseded, because a message that they had taken was edited away.
+        """
         ended = (each for each in self.turns if each.task_ids and each.position not in self.open_positions)
-        return [each for each in ended if not each.state and not each.is_own]
+        edited = [each for each in ended if not each.state and not each.is_own]
+        return [*edited, *(each for each in self.turns if each.is_refused)]
 
     @property
     def opening(self) -> list[str]:

@@ -236,7 +236,7 @@ class Threads:
         """Return the messages that contain all words of a query, in any case.
 
         The most recently updated thread comes first, and its newest message. Messages that were summarized, or precede
-        a reset, are included. Those that were edited away are not.
+        a reset, are included. Those that were edited away or refused are not.
 
         Args:
             query: The words, of up to 200 characters together.
@@ -296,8 +296,8 @@ class Thread:
     async def history(self, *, pdf_as_text: bool = False) -> builtins.list[dict[str, Any]]:
         """Return the conversation as messages for `ctx.llm.chat` or another client, ending with this turn's.
 
-        A long one begins with its latest summary. What was edited away is left out, and so are messages that still wait
-        for their turn. The latest 20 MiB of images, PDFs, Word and text files are included.
+        A long one begins with its latest summary. What was edited away or refused is left out, and so are messages that
+        still wait for their turn. The latest 20 MiB of images, PDFs, Word and text files are included.
 
         Args:
             pdf_as_text: Give the text of each PDF in place of the document. `ctx.llm` does that itself where needed.
@@ -325,15 +325,17 @@ class Thread:
         Args:
             before: Only events before this position. Pass that of a page's first event to go back.
             limit: The most events to return.
-            include_superseded: Also return what the user has edited away, and what precedes a reset.
+            include_superseded: Also return what the user has edited away, what precedes a reset, and refused turns.
         """
         before = check_count("before", before)
         limit = check_count("limit", limit, 1)
         reading = ThreadReading(self._replay, self.id, "all" if include_superseded else "visible")
         await reading.begin(["events", before, limit], before=before, limit=limit)
-        while reading.has_more and len(reading.events) < limit:
-            await reading.read_more(limit - len(reading.events))
-        return [from_proto(records.ThreadEvent, each) for each in reading.events]
+        while True:
+            events = [each for each in reading.events if include_superseded or not each.is_refused]
+            if len(events) >= limit or not reading.has_more:
+                return [from_proto(records.ThreadEvent, each) for each in events[-limit:]]
+            await reading.read_more(limit)
 
     async def attachments(self) -> builtins.list[records.Attachment]:
         """Return the attachments of this turn's message."""
@@ -440,6 +442,28 @@ class Thread:
         title = model.check_title(title)
         entry = thread_entry(self.id, type="title", text=title)
         await write_entries(self._replay, "ctx.thread.set_title", [self.id, title], [entry])
+
+    async def refuse_message(self) -> None:
+        """Keep this turn from every later history, summary, search and `events`. Call it when a guard rejects it.
+
+        That covers the user's message, any that the turn has taken, and the reply. The user still sees them all. The
+        handler goes on, so return or raise what the user should read.
+
+        Raises:
+            InvalidRequest: The task is not a turn of this thread.
+
+        Examples:
+            ```python
+            if "password" in message:
+                await ctx.thread.refuse_message()
+                return "Please do not send passwords."
+            ```
+        """
+        if not self._is_own:
+            raise InvalidRequest(f"this task is not a turn of thread {self.id!r}; only a turn can refuse its message")
+        self._inbox.note_effect()
+        entry = thread_entry(self.id, type="refusal")
+        await write_entries(self._replay, "ctx.thread.refuse_message", self.id, [entry])
 
     async def reset(self) -> None:
         """Start the conversation anew at once: supersede its events, and cancel its turns. Nothing is deleted.
@@ -565,6 +589,7 @@ class BlockingThread(BlockingView[Thread]):
     say = blocking(Thread.say)
     search = blocking(Thread.search)
     set_title = blocking(Thread.set_title)
+    refuse_message = blocking(Thread.refuse_message)
     reset = blocking(Thread.reset)
     stop = blocking(Thread.stop)
     delete = blocking(Thread.delete)

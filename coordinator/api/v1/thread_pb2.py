@@ -24,59 +24,63 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1f\x63oordinator/api/v1/thread.proto\x12\x12\x63oordinator.api.v1\"\xad\x06\n\x0bThreadEvent\x12\x0c\n\x04type\x18\x01 \x01(\t\x12\x10\n\x08position\x18\x02 \x01(\r\x12\n\n\x02id\x18\x03 \x01(\t\x12\x0c\n\x04turn\x18\x04 \x01(\t\x12\x0f\n\x07unix_ms\x18\x05 \x01(\x03\x12\x0c\n\x04text\x18\x06 \x01(\t\x12\x11\n\treasoning\x18\x07 \x01(\t\x12\x30\n\ntool_calls\x18\x08 \x03(\x0b\x32\x1c.coordinator.api.v1.ToolCall\x12\x14\n\x0ctool_call_id\x18\t \x01(\t\x12\x10\n\x08is_error\x18\n \x01(\x08\x12\x33\n\x0b\x61ttachments\x18\x0b \x03(\x0b\x32\x1e.coordinator.api.v1.Attachment\x12\x0e\n\x06signal\x18\x0c \x01(\t\x12\x13\n\x0b\x61pproval_id\x18\r \x01(\t\x12\r\n\x05value\x18\x0e \x01(\t\x12\x0e\n\x06sender\x18\x0f \x01(\t\x12\r\n\x05state\x18\x10 \x01(\t\x12\x12\n\nerror_code\x18\x11 \x01(\t\x12\r\n\x05taker\x18\x12 \x01(\t\x12\x10\n\x08is_reset\x18\x13 \x01(\x08\x12\x16\n\x0ewaiting_reason\x18< \x01(\t\x12\x15\n\rfinish_reason\x18\x1e \x01(\t\x12\x15\n\rturn_position\x18( \x01(\r\x12\x15\n\rsuperseded_by\x18) \x01(\r\x12.\n\x06\x63overs\x18* \x01(\x0b\x32\x1e.coordinator.api.v1.ThreadSpan\x12\x18\n\x10previous_summary\x18+ \x01(\r\x12\x12\n\ntool_names\x18, \x03(\t\x12\x14\n\x0cis_withdrawn\x18- \x01(\x08\x12\x19\n\x11outlasts_messages\x18. \x01(\x08\x12\x19\n\x11is_front_end_call\x18\x46 \x01(\x08\x12\x12\n\ntakes_code\x18Z \x01(\x08\x12\x11\n\tis_notice\x18n \x01(\x08\x12\x16\n\rheld_call_ids\x18\xe8\x07 \x03(\t\x12\x13\n\nstep_names\x18\xe9\x07 \x03(\t\x12\x12\n\nelapsed_ms\x18\x32 \x01(\x03\x12,\n\x05usage\x18\x33 \x01(\x0b\x32\x1d.coordinator.api.v1.TurnUsage\"\\\n\tTurnUsage\x12\x0e\n\x06tokens\x18\x01 \x01(\x01\x12\x15\n\routput_tokens\x18\x02 \x01(\x01\x12\x10\n\x08\x63ost_usd\x18\x03 \x01(\x01\x12\x16\n\x0eunpriced_calls\x18\x04 \x01(\x04\"6\n\nThreadSpan\x12\r\n\x05start\x18\x01 \x01(\r\x12\x0b\n\x03\x65nd\x18\x02 \x01(\r\x12\x0c\n\x04kept\x18\x03 \x03(\r\"N\n\x0cThreadRewind\x12\x10\n\x08position\x18\x01 \x01(\r\x12\x11\n\x04seen\x18\x02 \x01(\rH\x00\x88\x01\x01\x12\x10\n\x08is_reset\x18\x03 \x01(\x08\x42\x07\n\x05_seen\"-\n\x0bThreadHeard\x12\x10\n\x08position\x18\x01 \x01(\r\x12\x0c\n\x04text\x18\x02 \x01(\t\"7\n\x08ToolCall\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x11\n\targuments\x18\x03 \x01(\t\"R\n\nAttachment\x12\x12\n\nmedia_type\x18\x01 \x01(\t\x12\x10\n\x08\x66ilename\x18\x02 \x01(\t\x12\x11\n\treference\x18\x03 \x01(\t\x12\x0b\n\x03url\x18\x04 \x01(\t\"\x9d\x02\n\x06Thread\x12\n\n\x02id\x18\x01 \x01(\t\x12\r\n\x05title\x18\x02 \x01(\t\x12\x0c\n\x04task\x18\x03 \x01(\t\x12\x17\n\x0f\x63reated_unix_ms\x18\x04 \x01(\x03\x12\x17\n\x0fupdated_unix_ms\x18\x05 \x01(\x03\x12\x0e\n\x06length\x18\x06 \x01(\r\x12+\n\x05turns\x18\x07 \x03(\x0b\x32\x1c.coordinator.api.v1.OpenTurn\x12\x14\n\x0clast_summary\x18\x08 \x01(\r\x12\x13\n\x0blast_rewind\x18\t \x01(\r\x12\x12\n\nlast_reset\x18\n \x01(\r\x12\x13\n\x0blast_posted\x18\x0b \x01(\r\x12\x11\n\tlast_turn\x18\x0c \x01(\r\x12\x14\n\x0chas_resident\x18\r \x01(\x08\"\x8d\x01\n\x08OpenTurn\x12\n\n\x02id\x18\x01 \x01(\t\x12\x10\n\x08position\x18\x02 \x01(\r\x12\x13\n\x0bhas_started\x18\x03 \x01(\x08\x12\r\n\x05taker\x18\x04 \x01(\t\x12\x14\n\x0cneeds_answer\x18\x05 \x01(\x08\x12\x15\n\rsuperseded_by\x18\x06 \x01(\r\x12\x12\n\nis_working\x18\x07 \x01(\x08\"\x88\x01\n\x0bThreadRange\x12\x0e\n\x06thread\x18\x01 \x01(\t\x12\x12\n\x05\x61\x66ter\x18\x02 \x01(\rH\x00\x88\x01\x01\x12\x0e\n\x06\x62\x65\x66ore\x18\x03 \x01(\r\x12\r\n\x05limit\x18\x04 \x01(\r\x12\x0c\n\x04view\x18\x05 \x01(\t\x12\r\n\x05\x61s_of\x18\x06 \x01(\r\x12\x0f\n\x07summary\x18\x07 \x01(\rB\x08\n\x06_after\"\xe1\x01\n\nThreadPage\x12*\n\x06thread\x18\x01 \x01(\x0b\x32\x1a.coordinator.api.v1.Thread\x12/\n\x06\x65vents\x18\x02 \x03(\x0b\x32\x1f.coordinator.api.v1.ThreadEvent\x12\x32\n\tapprovals\x18\x03 \x03(\x0b\x32\x1f.coordinator.api.v1.ThreadEvent\x12\x30\n\x07summary\x18\x04 \x01(\x0b\x32\x1f.coordinator.api.v1.ThreadEvent\x12\x10\n\x08has_more\x18\x05 \x01(\x08\"K\n\x0cThreadSearch\x12\r\n\x05query\x18\x01 \x01(\t\x12\x0e\n\x06thread\x18\x02 \x01(\t\x12\r\n\x05start\x18\x03 \x01(\t\x12\r\n\x05limit\x18\x04 \x01(\r\"n\n\x0bThreadMatch\x12\x0e\n\x06thread\x18\x01 \x01(\t\x12\r\n\x05title\x18\x02 \x01(\t\x12\x10\n\x08position\x18\x03 \x01(\r\x12\x0c\n\x04type\x18\x04 \x01(\t\x12\x0f\n\x07unix_ms\x18\x05 \x01(\x03\x12\x0f\n\x07\x65xcerpt\x18\x06 \x01(\t\"O\n\rThreadMatches\x12\x30\n\x07matches\x18\x01 \x03(\x0b\x32\x1f.coordinator.api.v1.ThreadMatch\x12\x0c\n\x04next\x18\x02 \x01(\t\"/\n\x0fThreadListRange\x12\r\n\x05start\x18\x01 \x01(\t\x12\r\n\x05limit\x18\x02 \x01(\r\"G\n\nThreadList\x12+\n\x07threads\x18\x01 \x03(\x0b\x32\x1a.coordinator.api.v1.Thread\x12\x0c\n\x04next\x18\x02 \x01(\t\"\xec\x01\n\tThreadRow\x12*\n\x06thread\x18\x01 \x01(\x0b\x32\x1a.coordinator.api.v1.Thread\x12*\n\x05turns\x18\x02 \x03(\x0b\x32\x1b.coordinator.api.v1.TurnRow\x12\x10\n\x08sequence\x18\x03 \x01(\x04\x12\x18\n\x10updated_sequence\x18\x04 \x01(\x04\x12\x13\n\x0bis_deleting\x18\x05 \x01(\x08\x12\x16\n\x0etitle_position\x18\x06 \x01(\r\x12\x14\n\x0csummary_task\x18\x07 \x01(\t\x12\x18\n\x10summary_failures\x18\x08 \x01(\r\"=\n\nRewindsRow\x12/\n\x06\x65vents\x18\x01 \x03(\x0b\x32\x1f.coordinator.api.v1.ThreadEvent\"\x9d\x04\n\x07TurnRow\x12\n\n\x02id\x18\x01 \x01(\t\x12\x10\n\x08position\x18\x02 \x01(\r\x12\x14\n\x0clast_message\x18\x03 \x01(\r\x12\x16\n\x0estored_outputs\x18\x04 \x01(\r\x12\x14\n\x0cstored_chars\x18\x05 \x01(\x04\x12=\n\tapprovals\x18\x06 \x03(\x0b\x32*.coordinator.api.v1.TurnRow.ApprovalsEntry\x12H\n\x0funtaken_answers\x18\x46 \x03(\x0b\x32/.coordinator.api.v1.TurnRow.UntakenAnswersEntry\x12\x15\n\rsuperseded_by\x18\x14 \x01(\r\x12\x14\n\x0cis_withdrawn\x18\x15 \x01(\x08\x12\x12\n\nopen_calls\x18\x16 \x03(\t\x12\x17\n\x0ereported_steps\x18\xe8\x07 \x01(\r\x12\x19\n\x11summary_arguments\x18\x17 \x01(\t\x12\x12\n\nhas_notice\x18< \x01(\x08\x12\x35\n\x0eresident_usage\x18\x32 \x01(\x0b\x32\x1d.coordinator.api.v1.TurnUsage\x1a\x30\n\x0e\x41pprovalsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\x1a\x35\n\x13UntakenAnswersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\"+\n\x0cThreadTotals\x12\x0c\n\x04rows\x18\x01 \x01(\x04\x12\r\n\x05\x62ytes\x18\x02 \x01(\x04\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1f\x63oordinator/api/v1/thread.proto\x12\x12\x63oordinator.api.v1\"\xc1\x06\n\x0bThreadEvent\x12\x0c\n\x04type\x18\x01 \x01(\t\x12\x10\n\x08position\x18\x02 \x01(\r\x12\n\n\x02id\x18\x03 \x01(\t\x12\x0c\n\x04turn\x18\x04 \x01(\t\x12\x0f\n\x07unix_ms\x18\x05 \x01(\x03\x12\x0c\n\x04text\x18\x06 \x01(\t\x12\x11\n\treasoning\x18\x07 \x01(\t\x12\x30\n\ntool_calls\x18\x08 \x03(\x0b\x32\x1c.coordinator.api.v1.ToolCall\x12\x14\n\x0ctool_call_id\x18\t \x01(\t\x12\x10\n\x08is_error\x18\n \x01(\x08\x12\x33\n\x0b\x61ttachments\x18\x0b \x03(\x0b\x32\x1e.coordinator.api.v1.Attachment\x12\x0e\n\x06signal\x18\x0c \x01(\t\x12\x13\n\x0b\x61pproval_id\x18\r \x01(\t\x12\r\n\x05value\x18\x0e \x01(\t\x12\x0e\n\x06sender\x18\x0f \x01(\t\x12\r\n\x05state\x18\x10 \x01(\t\x12\x12\n\nerror_code\x18\x11 \x01(\t\x12\r\n\x05taker\x18\x12 \x01(\t\x12\x10\n\x08is_reset\x18\x13 \x01(\x08\x12\x16\n\x0ewaiting_reason\x18< \x01(\t\x12\x15\n\rfinish_reason\x18\x1e \x01(\t\x12\x15\n\rturn_position\x18( \x01(\r\x12\x15\n\rsuperseded_by\x18) \x01(\r\x12\x12\n\nis_refused\x18/ \x01(\x08\x12.\n\x06\x63overs\x18* \x01(\x0b\x32\x1e.coordinator.api.v1.ThreadSpan\x12\x18\n\x10previous_summary\x18+ \x01(\r\x12\x12\n\ntool_names\x18, \x03(\t\x12\x14\n\x0cis_withdrawn\x18- \x01(\x08\x12\x19\n\x11outlasts_messages\x18. \x01(\x08\x12\x19\n\x11is_front_end_call\x18\x46 \x01(\x08\x12\x12\n\ntakes_code\x18Z \x01(\x08\x12\x11\n\tis_notice\x18n \x01(\x08\x12\x16\n\rheld_call_ids\x18\xe8\x07 \x03(\t\x12\x13\n\nstep_names\x18\xe9\x07 \x03(\t\x12\x12\n\nelapsed_ms\x18\x32 \x01(\x03\x12,\n\x05usage\x18\x33 \x01(\x0b\x32\x1d.coordinator.api.v1.TurnUsage\"\\\n\tTurnUsage\x12\x0e\n\x06tokens\x18\x01 \x01(\x01\x12\x15\n\routput_tokens\x18\x02 \x01(\x01\x12\x10\n\x08\x63ost_usd\x18\x03 \x01(\x01\x12\x16\n\x0eunpriced_calls\x18\x04 \x01(\x04\"6\n\nThreadSpan\x12\r\n\x05start\x18\x01 \x01(\r\x12\x0b\n\x03\x65nd\x18\x02 \x01(\r\x12\x0c\n\x04kept\x18\x03 \x03(\r\"N\n\x0cThreadRewind\x12\x10\n\x08position\x18\x01 \x01(\r\x12\x11\n\x04seen\x18\x02 \x01(\rH\x00\x88\x01\x01\x12\x10\n\x08is_reset\x18\x03 \x01(\x08\x42\x07\n\x05_seen\"-\n\x0bThreadHeard\x12\x10\n\x08position\x18\x01 \x01(\r\x12\x0c\n\x04text\x18\x02 \x01(\t\"7\n\x08ToolCall\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x11\n\targuments\x18\x03 \x01(\t\"R\n\nAttachment\x12\x12\n\nmedia_type\x18\x01 \x01(\t\x12\x10\n\x08\x66ilename\x18\x02 \x01(\t\x12\x11\n\treference\x18\x03 \x01(\t\x12\x0b\n\x03url\x18\x04 \x01(\t\"\xb3\x02\n\x06Thread\x12\n\n\x02id\x18\x01 \x01(\t\x12\r\n\x05title\x18\x02 \x01(\t\x12\x0c\n\x04task\x18\x03 \x01(\t\x12\x17\n\x0f\x63reated_unix_ms\x18\x04 \x01(\x03\x12\x17\n\x0fupdated_unix_ms\x18\x05 \x01(\x03\x12\x0e\n\x06length\x18\x06 \x01(\r\x12+\n\x05turns\x18\x07 \x03(\x0b\x32\x1c.coordinator.api.v1.OpenTurn\x12\x14\n\x0clast_summary\x18\x08 \x01(\r\x12\x13\n\x0blast_rewind\x18\t \x01(\r\x12\x12\n\nlast_reset\x18\n \x01(\r\x12\x13\n\x0blast_posted\x18\x0b \x01(\r\x12\x11\n\tlast_turn\x18\x0c \x01(\r\x12\x14\n\x0chas_resident\x18\r \x01(\x08\x12\x14\n\x0clast_refusal\x18\x0e \x01(\r\"\x8d\x01\n\x08OpenTurn\x12\n\n\x02id\x18\x01 \x01(\t\x12\x10\n\x08position\x18\x02 \x01(\r\x12\x13\n\x0bhas_started\x18\x03 \x01(\x08\x12\r\n\x05taker\x18\x04 \x01(\t\x12\x14\n\x0cneeds_answer\x18\x05 \x01(\x08\x12\x15\n\rsuperseded_by\x18\x06 \x01(\r\x12\x12\n\nis_working\x18\x07 \x01(\x08\"\x88\x01\n\x0bThreadRange\x12\x0e\n\x06thread\x18\x01 \x01(\t\x12\x12\n\x05\x61\x66ter\x18\x02 \x01(\rH\x00\x88\x01\x01\x12\x0e\n\x06\x62\x65\x66ore\x18\x03 \x01(\r\x12\r\n\x05limit\x18\x04 \x01(\r\x12\x0c\n\x04view\x18\x05 \x01(\t\x12\r\n\x05\x61s_of\x18\x06 \x01(\r\x12\x0f\n\x07summary\x18\x07 \x01(\rB\x08\n\x06_after\"\xe1\x01\n\nThreadPage\x12*\n\x06thread\x18\x01 \x01(\x0b\x32\x1a.coordinator.api.v1.Thread\x12/\n\x06\x65vents\x18\x02 \x03(\x0b\x32\x1f.coordinator.api.v1.ThreadEvent\x12\x32\n\tapprovals\x18\x03 \x03(\x0b\x32\x1f.coordinator.api.v1.ThreadEvent\x12\x30\n\x07summary\x18\x04 \x01(\x0b\x32\x1f.coordinator.api.v1.ThreadEvent\x12\x10\n\x08has_more\x18\x05 \x01(\x08\"K\n\x0cThreadSearch\x12\r\n\x05query\x18\x01 \x01(\t\x12\x0e\n\x06thread\x18\x02 \x01(\t\x12\r\n\x05start\x18\x03 \x01(\t\x12\r\n\x05limit\x18\x04 \x01(\r\"n\n\x0bThreadMatch\x12\x0e\n\x06thread\x18\x01 \x01(\t\x12\r\n\x05title\x18\x02 \x01(\t\x12\x10\n\x08position\x18\x03 \x01(\r\x12\x0c\n\x04type\x18\x04 \x01(\t\x12\x0f\n\x07unix_ms\x18\x05 \x01(\x03\x12\x0f\n\x07\x65xcerpt\x18\x06 \x01(\t\"O\n\rThreadMatches\x12\x30\n\x07matches\x18\x01 \x03(\x0b\x32\x1f.coordinator.api.v1.ThreadMatch\x12\x0c\n\x04next\x18\x02 \x01(\t\"/\n\x0fThreadListRange\x12\r\n\x05start\x18\x01 \x01(\t\x12\r\n\x05limit\x18\x02 \x01(\r\"G\n\nThreadList\x12+\n\x07threads\x18\x01 \x03(\x0b\x32\x1a.coordinator.api.v1.Thread\x12\x0c\n\x04next\x18\x02 \x01(\t\"\xec\x01\n\tThreadRow\x12*\n\x06thread\x18\x01 \x01(\x0b\x32\x1a.coordinator.api.v1.Thread\x12*\n\x05turns\x18\x02 \x03(\x0b\x32\x1b.coordinator.api.v1.TurnRow\x12\x10\n\x08sequence\x18\x03 \x01(\x04\x12\x18\n\x10updated_sequence\x18\x04 \x01(\x04\x12\x13\n\x0bis_deleting\x18\x05 \x01(\x08\x12\x16\n\x0etitle_position\x18\x06 \x01(\r\x12\x14\n\x0csummary_task\x18\x07 \x01(\t\x12\x18\n\x10summary_failures\x18\x08 \x01(\r\"\xae\x01\n\nRewindsRow\x12/\n\x06\x65vents\x18\x01 \x03(\x0b\x32\x1f.coordinator.api.v1.ThreadEvent\x12>\n\x08refusals\x18\x02 \x03(\x0b\x32,.coordinator.api.v1.RewindsRow.RefusalsEntry\x1a/\n\rRefusalsEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\"\x9d\x04\n\x07TurnRow\x12\n\n\x02id\x18\x01 \x01(\t\x12\x10\n\x08position\x18\x02 \x01(\r\x12\x14\n\x0clast_message\x18\x03 \x01(\r\x12\x16\n\x0estored_outputs\x18\x04 \x01(\r\x12\x14\n\x0cstored_chars\x18\x05 \x01(\x04\x12=\n\tapprovals\x18\x06 \x03(\x0b\x32*.coordinator.api.v1.TurnRow.ApprovalsEntry\x12H\n\x0funtaken_answers\x18\x46 \x03(\x0b\x32/.coordinator.api.v1.TurnRow.UntakenAnswersEntry\x12\x15\n\rsuperseded_by\x18\x14 \x01(\r\x12\x14\n\x0cis_withdrawn\x18\x15 \x01(\x08\x12\x12\n\nopen_calls\x18\x16 \x03(\t\x12\x17\n\x0ereported_steps\x18\xe8\x07 \x01(\r\x12\x19\n\x11summary_arguments\x18\x17 \x01(\t\x12\x12\n\nhas_notice\x18< \x01(\x08\x12\x35\n\x0eresident_usage\x18\x32 \x01(\x0b\x32\x1d.coordinator.api.v1.TurnUsage\x1a\x30\n\x0e\x41pprovalsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\x1a\x35\n\x13UntakenAnswersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\"+\n\x0cThreadTotals\x12\x0c\n\x04rows\x18\x01 \x01(\x04\x12\r\n\x05\x62ytes\x18\x02 \x01(\x04\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'coordinator.api.v1.thread_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
+  _globals['_REWINDSROW_REFUSALSENTRY']._loaded_options = None
+  _globals['_REWINDSROW_REFUSALSENTRY']._serialized_options = b'8\001'
   _globals['_TURNROW_APPROVALSENTRY']._loaded_options = None
   _globals['_TURNROW_APPROVALSENTRY']._serialized_options = b'8\001'
   _globals['_TURNROW_UNTAKENANSWERSENTRY']._loaded_options = None
   _globals['_TURNROW_UNTAKENANSWERSENTRY']._serialized_options = b'8\001'
   _globals['_THREADEVENT']._serialized_start=56
-  _globals['_THREADEVENT']._serialized_end=869
-  _globals['_TURNUSAGE']._serialized_start=871
-  _globals['_TURNUSAGE']._serialized_end=963
-  _globals['_THREADSPAN']._serialized_start=965
-  _globals['_THREADSPAN']._serialized_end=1019
-  _globals['_THREADREWIND']._serialized_start=1021
-  _globals['_THREADREWIND']._serialized_end=1099
-  _globals['_THREADHEARD']._serialized_start=1101
-  _globals['_THREADHEARD']._serialized_end=1146
-  _globals['_TOOLCALL']._serialized_start=1148
-  _globals['_TOOLCALL']._serialized_end=1203
-  _globals['_ATTACHMENT']._serialized_start=1205
-  _globals['_ATTACHMENT']._serialized_end=1287
-  _globals['_THREAD']._serialized_start=1290
-  _globals['_THREAD']._serialized_end=1575
-  _globals['_OPENTURN']._serialized_start=1578
-  _globals['_OPENTURN']._serialized_end=1719
-  _globals['_THREADRANGE']._serialized_start=1722
-  _globals['_THREADRANGE']._serialized_end=1858
-  _globals['_THREADPAGE']._serialized_start=1861
-  _globals['_THREADPAGE']._serialized_end=2086
-  _globals['_THREADSEARCH']._serialized_start=2088
-  _globals['_THREADSEARCH']._serialized_end=2163
-  _globals['_THREADMATCH']._serialized_start=2165
-  _globals['_THREADMATCH']._serialized_end=2275
-  _globals['_THREADMATCHES']._serialized_start=2277
-  _globals['_THREADMATCHES']._serialized_end=2356
-  _globals['_THREADLISTRANGE']._serialized_start=2358
-  _globals['_THREADLISTRANGE']._serialized_end=2405
-  _globals['_THREADLIST']._serialized_start=2407
-  _globals['_THREADLIST']._serialized_end=2478
-  _globals['_THREADROW']._serialized_start=2481
-  _globals['_THREADROW']._serialized_end=2717
-  _globals['_REWINDSROW']._serialized_start=2719
-  _globals['_REWINDSROW']._serialized_end=2780
-  _globals['_TURNROW']._serialized_start=2783
-  _globals['_TURNROW']._serialized_end=3324
-  _globals['_TURNROW_APPROVALSENTRY']._serialized_start=3221
-  _globals['_TURNROW_APPROVALSENTRY']._serialized_end=3269
-  _globals['_TURNROW_UNTAKENANSWERSENTRY']._serialized_start=3271
-  _globals['_TURNROW_UNTAKENANSWERSENTRY']._serialized_end=3324
-  _globals['_THREADTOTALS']._serialized_start=3326
-  _globals['_THREADTOTALS']._serialized_end=3369
+  _globals['_THREADEVENT']._serialized_end=889
+  _globals['_TURNUSAGE']._serialized_start=891
+  _globals['_TURNUSAGE']._serialized_end=983
+  _globals['_THREADSPAN']._serialized_start=985
+  _globals['_THREADSPAN']._serialized_end=1039
+  _globals['_THREADREWIND']._serialized_start=1041
+  _globals['_THREADREWIND']._serialized_end=1119
+  _globals['_THREADHEARD']._serialized_start=1121
+  _globals['_THREADHEARD']._serialized_end=1166
+  _globals['_TOOLCALL']._serialized_start=1168
+  _globals['_TOOLCALL']._serialized_end=1223
+  _globals['_ATTACHMENT']._serialized_start=1225
+  _globals['_ATTACHMENT']._serialized_end=1307
+  _globals['_THREAD']._serialized_start=1310
+  _globals['_THREAD']._serialized_end=1617
+  _globals['_OPENTURN']._serialized_start=1620
+  _globals['_OPENTURN']._serialized_end=1761
+  _globals['_THREADRANGE']._serialized_start=1764
+  _globals['_THREADRANGE']._serialized_end=1900
+  _globals['_THREADPAGE']._serialized_start=1903
+  _globals['_THREADPAGE']._serialized_end=2128
+  _globals['_THREADSEARCH']._serialized_start=2130
+  _globals['_THREADSEARCH']._serialized_end=2205
+  _globals['_THREADMATCH']._serialized_start=2207
+  _globals['_THREADMATCH']._serialized_end=2317
+  _globals['_THREADMATCHES']._serialized_start=2319
+  _globals['_THREADMATCHES']._serialized_end=2398
+  _globals['_THREADLISTRANGE']._serialized_start=2400
+  _globals['_THREADLISTRANGE']._serialized_end=2447
+  _globals['_THREADLIST']._serialized_start=2449
+  _globals['_THREADLIST']._serialized_end=2520
+  _globals['_THREADROW']._serialized_start=2523
+  _globals['_THREADROW']._serialized_end=2759
+  _globals['_REWINDSROW']._serialized_start=2762
+  _globals['_REWINDSROW']._serialized_end=2936
+  _globals['_REWINDSROW_REFUSALSENTRY']._serialized_start=2889
+  _globals['_REWINDSROW_REFUSALSENTRY']._serialized_end=2936
+  _globals['_TURNROW']._serialized_start=2939
+  _globals['_TURNROW']._serialized_end=3480
+  _globals['_TURNROW_APPROVALSENTRY']._serialized_start=3377
+  _globals['_TURNROW_APPROVALSENTRY']._serialized_end=3425
+  _globals['_TURNROW_UNTAKENANSWERSENTRY']._serialized_start=3427
+  _globals['_TURNROW_UNTAKENANSWERSENTRY']._serialized_end=3480
+  _globals['_THREADTOTALS']._serialized_start=3482
+  _globals['_THREADTOTALS']._serialized_end=3525
 # @@protoc_insertion_point(module_scope)

@@ -47,6 +47,7 @@ class ThreadEvent(_message.Message):
     FINISH_REASON_FIELD_NUMBER: _builtins.int
     TURN_POSITION_FIELD_NUMBER: _builtins.int
     SUPERSEDED_BY_FIELD_NUMBER: _builtins.int
+    IS_REFUSED_FIELD_NUMBER: _builtins.int
     COVERS_FIELD_NUMBER: _builtins.int
     PREVIOUS_SUMMARY_FIELD_NUMBER: _builtins.int
     TOOL_NAMES_FIELD_NUMBER: _builtins.int
@@ -69,6 +70,7 @@ class ThreadEvent(_message.Message):
     "end": the turn has ended.
     "rewind": the events that it `covers` are superseded, as by an edit of a message.
     "reset": the same for the whole conversation before it.
+    "refusal": the handler has refused its turn's message. The user still sees that turn, but no model reads it.
     "summary": its text stands for the events that it `covers` in a model's history.
     "heard": a caller has interrupted its turn. In a model's history, its text replaces all that the turn has said.
     "draft": more of an assistant's message that is still being written. It is not stored.
@@ -116,6 +118,8 @@ class ThreadEvent(_message.Message):
     """The position of the rewind or reset that has superseded it; 0 if it is visible. A follower gets each event as it
     was stored, and must apply the `covers` of later rewinds and resets itself.
     """
+    is_refused: _builtins.bool
+    """Its turn has a "refusal". A read sets this, so a follower does not get it."""
     previous_summary: _builtins.int
     """On "summary": the position of the summary that it continues, or 0."""
     is_withdrawn: _builtins.bool
@@ -184,6 +188,7 @@ class ThreadEvent(_message.Message):
         finish_reason: _builtins.str = ...,
         turn_position: _builtins.int = ...,
         superseded_by: _builtins.int = ...,
+        is_refused: _builtins.bool = ...,
         covers: Global___ThreadSpan | None = ...,
         previous_summary: _builtins.int = ...,
         tool_names: _abc.Iterable[_builtins.str] | None = ...,
@@ -199,7 +204,7 @@ class ThreadEvent(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["covers", b"covers", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "attachments", b"attachments", "covers", b"covers", "elapsed_ms", b"elapsed_ms", "error_code", b"error_code", "finish_reason", b"finish_reason", "held_call_ids", b"held_call_ids", "id", b"id", "is_error", b"is_error", "is_front_end_call", b"is_front_end_call", "is_notice", b"is_notice", "is_reset", b"is_reset", "is_withdrawn", b"is_withdrawn", "outlasts_messages", b"outlasts_messages", "position", b"position", "previous_summary", b"previous_summary", "reasoning", b"reasoning", "sender", b"sender", "signal", b"signal", "state", b"state", "step_names", b"step_names", "superseded_by", b"superseded_by", "taker", b"taker", "takes_code", b"takes_code", "text", b"text", "tool_call_id", b"tool_call_id", "tool_calls", b"tool_calls", "tool_names", b"tool_names", "turn", b"turn", "turn_position", b"turn_position", "type", b"type", "unix_ms", b"unix_ms", "usage", b"usage", "value", b"value", "waiting_reason", b"waiting_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "attachments", b"attachments", "covers", b"covers", "elapsed_ms", b"elapsed_ms", "error_code", b"error_code", "finish_reason", b"finish_reason", "held_call_ids", b"held_call_ids", "id", b"id", "is_error", b"is_error", "is_front_end_call", b"is_front_end_call", "is_notice", b"is_notice", "is_refused", b"is_refused", "is_reset", b"is_reset", "is_withdrawn", b"is_withdrawn", "outlasts_messages", b"outlasts_messages", "position", b"position", "previous_summary", b"previous_summary", "reasoning", b"reasoning", "sender", b"sender", "signal", b"signal", "state", b"state", "step_names", b"step_names", "superseded_by", b"superseded_by", "taker", b"taker", "takes_code", b"takes_code", "text", b"text", "tool_call_id", b"tool_call_id", "tool_calls", b"tool_calls", "tool_names", b"tool_names", "turn", b"turn", "turn_position", b"turn_position", "type", b"type", "unix_ms", b"unix_ms", "usage", b"usage", "value", b"value", "waiting_reason", b"waiting_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -414,6 +419,7 @@ class Thread(_message.Message):
     LAST_POSTED_FIELD_NUMBER: _builtins.int
     LAST_TURN_FIELD_NUMBER: _builtins.int
     HAS_RESIDENT_FIELD_NUMBER: _builtins.int
+    LAST_REFUSAL_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Chosen by whoever writes to it first."""
     title: _builtins.str
@@ -438,6 +444,8 @@ class Thread(_message.Message):
     """The position of the user's latest message, which may be superseded; 0 if there is none."""
     has_resident: _builtins.bool
     """A resident program has answered in it. That keeps its own history, so the thread cannot be rewound or reset."""
+    last_refusal: _builtins.int
+    """The position of its latest refusal, or 0."""
     @_builtins.property
     def turns(self) -> _containers.RepeatedCompositeFieldContainer[Global___OpenTurn]:
         """The turns that have not ended, oldest first. Not stored."""
@@ -458,10 +466,11 @@ class Thread(_message.Message):
         last_posted: _builtins.int = ...,
         last_turn: _builtins.int = ...,
         has_resident: _builtins.bool = ...,
+        last_refusal: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_unix_ms", b"created_unix_ms", "has_resident", b"has_resident", "id", b"id", "last_posted", b"last_posted", "last_reset", b"last_reset", "last_rewind", b"last_rewind", "last_summary", b"last_summary", "last_turn", b"last_turn", "length", b"length", "task", b"task", "title", b"title", "turns", b"turns", "updated_unix_ms", b"updated_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_unix_ms", b"created_unix_ms", "has_resident", b"has_resident", "id", b"id", "last_posted", b"last_posted", "last_refusal", b"last_refusal", "last_reset", b"last_reset", "last_rewind", b"last_rewind", "last_summary", b"last_summary", "last_turn", b"last_turn", "length", b"length", "task", b"task", "title", b"title", "turns", b"turns", "updated_unix_ms", b"updated_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -825,23 +834,49 @@ Global___ThreadRow: _TypeAlias = ThreadRow  # noqa: Y015
 
 @_typing.final
 class RewindsRow(_message.Message):
-    """The index of a thread's rewinds and resets, which saves looking for their events."""
+    """The index of a thread's rewinds, resets and refusals, which saves looking for their events."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class RefusalsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     EVENTS_FIELD_NUMBER: _builtins.int
+    REFUSALS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___ThreadEvent]:
-        """Oldest first. Each has only its `type`, `id`, `position` and `covers`."""
+        """The rewinds and resets, oldest first. Each has only its `type`, `id`, `position` and `covers`."""
+
+    @_builtins.property
+    def refusals(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """The positions of the refusals, by their `turn_position`."""
 
     def __init__(
         self,
         *,
         events: _abc.Iterable[Global___ThreadEvent] | None = ...,
+        refusals: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events", "refusals", b"refusals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -65,6 +65,8 @@ _TOOLS_RAN = (
     "[The user has taken back a part of the conversation here. These tools had been called in it, and what they did "
     "has not been undone: {names}.]"
 )
+REFUSED = "[A message of the user was refused here. It is left out, together with the reply.]"
+_TOOLS_RAN_IN_REFUSED = "\n[These tools had been called for it, and what they did has not been undone: {names}.]"
 _WITHDRAWN = (
     "[The user was asked: {question}\nThey sent a new message instead of answering, so that was not approved and did "
     "not run.]"
@@ -74,6 +76,8 @@ _PORTABLE_CALL_ID = re.compile(r"[a-zA-Z0-9_-]{1,40}")
 """Anthropic allows these characters, and Chat Completions this length."""
 _NOT_IN_TOOL_NAME = re.compile(r"[^a-zA-Z0-9_-]")
 TOOL_NAME_CHARS_MAX = 64
+TOOL_NAMES_MAX = 50
+_STORED_NAME_CHARS_MAX = 128
 
 
 class TextMessage(NamedTuple):
@@ -101,6 +105,8 @@ class Turn:
     heard: str | None = None
     """If a caller has interrupted it, all that they heard. Its `events` then have no other text of the assistant."""
     has_failed: bool = False
+    is_refused: bool = False
+    """Whether its handler has refused its message. It then has only its positions and its `note`."""
     state: str = ""
     """How the task of its first message has ended, if the history has that event."""
     unknown_calls: set[str] = field(default_factory=set)
@@ -149,7 +155,9 @@ def turns_of(
         elif start >= first_position and start not in waiting_starts:
             others.setdefault(taker_starts.get(start, start), []).append(event)
 
-    turns = sorted([_turn(each, version) for each in others.values()], key=attrgetter("position"))
+    refused = {taker_starts.get(each.turn_position, each.turn_position) for each in events if each.is_refused}
+    turns = [_refused_turn(each) if start in refused else _turn(each, version) for start, each in others.items()]
+    turns.sort(key=attrgetter("position"))
     if own:
         turns.append(_turn(own, version))
         turns[-1].is_own = True
@@ -197,6 +205,30 @@ def unasked_messages(events: Sequence[ThreadEvent], position: int) -> list[TextM
         for at, text in said.items()
         if text and start < at < position
     ]
+
+
+def tools_that_ran(events: Sequence[ThreadEvent]) -> list[str]:
+    """Return the names of the tools that some events have called, each once."""
+    answers = {each.approval_id: each.value for each in events if each.type == "answer"}
+    not_run: set[tuple[str, str]] = set()
+    for event in events:
+        if event.type == "approval" and not _has_run(event, answers.get(event.id, "")):
+            not_run.update((event.turn, call.id) for call in event.tool_calls)
+        elif event.type == "tool" and event.is_withdrawn:
+            not_run.add((event.turn, event.tool_call_id))
+    names: list[str] = []
+    for event in events:
+        names += event.tool_names  # An earlier rewind's note is superseded with it.
+        calls = [call for call in event.tool_calls if (event.turn, call.id) not in not_run]
+        names += [call.name[:_STORED_NAME_CHARS_MAX] for call in calls]
+    return list(dict.fromkeys(names))[:TOOL_NAMES_MAX]
+
+
+def _has_run(approval: ThreadEvent, answer: str) -> bool:
+    """Return whether an approval's calls have run. `answer` is JSON, or empty if there is none."""
+    if approval.is_front_end_call:  # The answer is its result.
+        return bool(answer)
+    return answer == "true"  # A refusal may be a text with its reason.
 
 
 def is_text_file(media_type: str) -> bool:
@@ -297,6 +329,16 @@ def _turn(events: list[ThreadEvent], version: int) -> Turn:
     for event in turn.events:
         turn.tokens += MESSAGE_TOKENS + sum(_sizes(event))
     return turn
+
+
+def _refused_turn(events: list[ThreadEvent]) -> Turn:
+    """Return a turn without any of its texts, because the reply and the tool calls may quote the message."""
+    note = REFUSED
+    tool_names = tools_that_ran(events)
+    if tool_names:
+        note += _TOOLS_RAN_IN_REFUSED.format(names=", ".join(map(valid_tool_name, tool_names)))
+    positions = {each.turn_position for each in events}
+    return Turn(events[0].position, turn_positions=positions, note=note, is_refused=True, tokens=text_tokens(note))
 
 
 def held_results(approval: ThreadEvent) -> dict[str, str]:

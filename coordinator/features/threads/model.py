@@ -36,7 +36,7 @@ View: TypeAlias = Literal["all", "visible", "history"]
 HEAD, EVENTS, RECENT, TOTALS = (THREAD_PREFIX + name for name in ("head/", "events/", "recent/", "totals"))
 """The hidden keys: head/ID has a ThreadRow, events/ID/POSITION a ThreadEvent, and recent/SEQUENCE/ID is empty."""
 REWINDS = THREAD_PREFIX + "rewinds/"
-"""rewinds/ID has a RewindsRow, once the thread has been rewound or reset."""
+"""rewinds/ID has a RewindsRow, once the thread has a rewind, a reset or a refusal."""
 ROW_OVERHEAD_BYTES = 64
 OWN_PREFIX = "threads/"
 PHONE_THREAD = "phone"

@@ -206,6 +206,8 @@ class _ThreadRows:
             thread.length += 1
             if event.type in REWIND_TYPES:
                 self._rewinds[thread.id].events.append(index_entry(event))
+            elif event.type == "refusal":
+                self._rewinds[thread.id].refusals[event.turn_position] = event.position
         if thread.length == full_length and thread.id in self._rewinds:
             key = threads.REWINDS + thread.id
             rows[key] = self._rewinds.pop(thread.id).SerializeToString()

@@ -57,7 +57,7 @@ class ThreadWindow(Generic[M]):
         return position > max(history.last_summary, history.last_rewind, self.first_position if history.is_cut else 0)
 
     async def is_superseded(self, position: int) -> bool:
-        """Return whether a rewind or a reset has taken a turn back. Only rarely does this need to read the thread."""
+        """Return whether a rewind, a reset or a refusal has taken a turn back. This rarely needs to read the thread."""
         if position in self._taken_back:
             return True
         if self.keeps(position) or position > self.history.last_rewind:

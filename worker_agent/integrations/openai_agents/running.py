@@ -131,6 +131,12 @@ class StreamedRun:
                 options.pop("context", None)  # The state has it, together with the approvals.
                 await self._ask(current, start, self._result.interruptions)
             await self._store_end(current)
+        except agents.InputGuardrailTripwireTriggered:
+            thread = self._ctx.thread if current.transcript else None  # A private run may have any other input.
+            # The journal of a turn that has waited since an earlier version lacks this step.
+            if thread and await self._ctx.patched("guardrail refuses message"):
+                await thread.refuse_message()
+            raise
         finally:
             await self._close(current, session)
 

@@ -55,6 +55,7 @@ _THREAD_FIELDS = {
     "assistant": (*_TURN_FIELDS["assistant"], "is_notice"),
     "summary": ("text", "covers", "previous_summary", "position"),
     "reset": (),
+    "refusal": (),
     "stop": (),
     "title": ("text",),
 }
@@ -145,6 +146,8 @@ class ThreadChanges:
             self._summaries.add(home, head, event, task=attempt.task)
         elif event.type == "reset":
             self._rewinds.reset_for(home, head, attempt.task)
+        elif event.type == "refusal":
+            self._rewinds.refuse_for(home, head, attempt.task)
         elif event.type == "stop":
             self._rewinds.stop_for(home, head, attempt.task)
         else:

@@ -126,6 +126,7 @@ def _read_events(home: Home, thread: Thread, wanted: ThreadRange, limit: int) ->
     if thread.last_rewind > length:
         rewinds = [each for each in rewinds if each.position <= length]
     coverage = Coverage(rewinds, page.summary)
+    refusals = rows.read_refusals(home, thread)
 
     # Without `after`, read backwards, so that a page that is cut short has the newest events.
     is_backwards = not wanted.HasField("after")
@@ -147,6 +148,8 @@ def _read_events(home: Home, thread: Thread, wanted: ThreadRange, limit: int) ->
         if len(events) == limit or size_bytes >= PAGE_BYTES:
             page.has_more = True
             break
+        if event.turn_position in refusals:
+            event.is_refused = refusals[event.turn_position] <= length
         events.append(event)
         size_bytes += event.ByteSize()
     page.events.extend(reversed(events) if is_backwards else events)

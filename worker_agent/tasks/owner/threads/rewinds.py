@@ -1,4 +1,4 @@
-"""Rewind, reset and stop threads. Pure. coordinator/features/threads/spans.py works out what readers then see.
+"""Rewind, reset and stop threads, and refuse turns. Pure. features/threads/spans.py works out what is superseded.
 
 Turns can overlap, so the events after a message are not all of its turn or of later ones. A rewind looks at them, and
 keeps those of earlier turns. The turns that it cancels are marked, so that whatever they still write is superseded too.
@@ -14,6 +14,7 @@ from coordinator.api.v1.task_pb2 import Task
 from coordinator.api.v1.thread_pb2 import RewindsRow, ThreadEvent, ThreadRewind, ThreadRow, ThreadSpan, TurnRow
 from coordinator.common.model.errors import QueueFull, RefusalReason, Refused
 from coordinator.features.threads import model
+from coordinator.features.threads.history import tools_that_ran
 from coordinator.features.threads.spans import Coverage, index_entry
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.table import TaskTable
@@ -25,8 +26,6 @@ EXAMINED_BYTES_MAX = 16 << 20
 """A rewind looks at this much after its message, on the event loop. Whatever follows is superseded unseen."""
 INDEX_BYTES_MAX = 1 << 20
 """Of the row that lists a thread's rewinds, which every read parses. That is room for about 20,000."""
-TOOL_NAMES_MAX = 50
-_TOOL_NAME_CHARS_MAX = 128
 
 
 class Rewinds:
@@ -71,7 +70,7 @@ class Rewinds:
                 event.covers.kept.append(each.position)
             else:
                 superseded.append(each)
-        event.tool_names.extend(_tools_that_ran(superseded))
+        event.tool_names.extend(tools_that_ran(superseded))
         if head.title_position >= start:  # It would go on showing the message that was edited away.
             head.thread.title = ""
             head.title_position = 0
@@ -94,6 +93,23 @@ class Rewinds:
             turns = [each for each in turns if each.position < own.position]
         self._store(home, head, event, turns)
 
+    def refuse_for(self, home: Home, head: ThreadRow, task: Task) -> None:
+        """Store a refusal for a handler's own turn, and for each turn whose message it has taken."""
+        refused = rows.read_refusals(home, head.thread)
+        edit = self._transcripts.begin(home, head)
+        for turn in head.turns:
+            row = self._table.row(home, turn.id)
+            is_taken = row is not None and row.task.taker_id == task.id
+            if turn.position in refused or not (turn.id == task.id or is_taken):
+                continue
+            position = self._transcripts.append(edit, ThreadEvent(type="refusal"), turn)
+            _add_to_index(edit, RewindsRow(refusals={turn.position: position}))
+            head.thread.last_refusal = position
+            if head.title_position == turn.position:  # A list of threads or a search could give it to a model.
+                head.thread.title = ""
+                head.title_position = 0
+        self._transcripts.save(edit)
+
     def stop_for(self, home: Home, head: ThreadRow, task: Task) -> None:
         """Cancel a thread's turns for a handler. If that runs one of them, cancel only the earlier ones."""
         self._cancel_turns(home, list(takewhile(lambda turn: turn.id != task.id, head.turns)))
@@ -113,7 +129,7 @@ class Rewinds:
         edit = self._transcripts.begin(home, head)
         event.covers.end = thread.length + 1
         position = self._transcripts.append(edit, event)
-        _add_to_index(edit, event)
+        _add_to_index(edit, RewindsRow(events=[index_entry(event)]))
         thread.last_rewind = position
         if event.type == "reset":
             thread.last_reset = position
@@ -172,38 +188,15 @@ def _visible_from(home: Home, head: ThreadRow, position: int) -> list[ThreadEven
     return events
 
 
-def _tools_that_ran(events: Sequence[ThreadEvent]) -> list[str]:
-    """Return the names of the tools that some events have called, each once."""
-    answers = {each.approval_id: each.value for each in events if each.type == "answer"}
-    not_run: set[tuple[str, str]] = set()
-    for event in events:
-        if event.type == "approval" and not _has_run(event, answers.get(event.id, "")):
-            not_run.update((event.turn, call.id) for call in event.tool_calls)
-        elif event.type == "tool" and event.is_withdrawn:
-            not_run.add((event.turn, event.tool_call_id))
-    names: list[str] = []
-    for event in events:
-        names += event.tool_names  # An earlier rewind's note is superseded with it.
-        names += [call.name[:_TOOL_NAME_CHARS_MAX] for call in event.tool_calls if (event.turn, call.id) not in not_run]
-    return list(dict.fromkeys(names))[:TOOL_NAMES_MAX]
-
-
-def _has_run(approval: ThreadEvent, answer: str) -> bool:
-    """Return whether an approval's calls have run. `answer` is JSON, or empty if there is none."""
-    if approval.is_front_end_call:  # The answer is its result.
-        return bool(answer)
-    return answer == "true"  # A refusal may be a text with its reason.
-
-
 def _is_index_full(home: Home, thread: str) -> bool:
     return len(home.get(model.REWINDS + thread) or b"") >= INDEX_BYTES_MAX
 
 
-def _add_to_index(edit: ThreadEdit, rewind: ThreadEvent) -> None:
+def _add_to_index(edit: ThreadEdit, entry: RewindsRow) -> None:
     key = model.REWINDS + edit.head.thread.id
     old = edit.home.get(key) or b""
     # Serialized messages merge by concatenation, so the earlier entries need no parsing.
-    new = old + RewindsRow(events=[index_entry(rewind)]).SerializeToString()
+    new = old + entry.SerializeToString()
     edit.home.put(key, new)
     if old:
         edit.totals.bytes += len(new) - len(old)

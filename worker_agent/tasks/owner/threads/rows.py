@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from coordinator.api.v1.task_pb2 import Task
@@ -65,6 +65,13 @@ def read_rewinds(home: Home, thread: Thread) -> Sequence[ThreadEvent]:
     if not thread.last_rewind:
         return []
     return RewindsRow.FromString(home.get(model.REWINDS + thread.id) or b"").events
+
+
+def read_refusals(home: Home, thread: Thread) -> Mapping[int, int]:
+    """Return the positions of a thread's refusals, by those of their turns."""
+    if not thread.last_refusal:
+        return {}
+    return RewindsRow.FromString(home.get(model.REWINDS + thread.id) or b"").refusals
 
 
 def read_events(home: Home, thread: str, positions: Iterable[int]) -> list[ThreadEvent]:

@@ -104,7 +104,8 @@ class _Scan:
 
     def examine(self, thread: Thread, before: int) -> int:
         """Add a thread's matches before a position, until the page is full. Return the last position examined."""
-        rewinds = self._rewinds_of(thread)
+        index = self._index_of(thread)
+        rewinds = index.events
         # What precedes a reset is still the user's conversation. What was edited away is not.
         edits = Coverage([each for each in rewinds if each.type == "rewind"])
         resets = {each.position for each in rewinds if each.type == "reset"}
@@ -118,16 +119,18 @@ class _Scan:
                 self.room_bytes -= len(item.value) + _ROW_COST_BYTES
                 if event.type in ("user", "assistant", "notice") and self._query.matches(event.text):
                     is_late_event_of_edit = event.superseded_by and event.superseded_by not in resets
-                    if not is_late_event_of_edit and not edits.superseded_by(event.position):
+                    is_edited_away = is_late_event_of_edit or edits.superseded_by(event.position)
+                    if not is_edited_away and event.turn_position not in index.refusals:
                         self._add(thread, event)
                 if self.is_full:
                     return event.position
             before = event.position
         return 1
 
-    def _rewinds_of(self, thread: Thread) -> list[ThreadEvent]:
-        items = self._reader.get(self._user, [model.REWINDS + thread.id]) if thread.last_rewind else []
-        return [each for item in items for each in RewindsRow.FromString(item.value).events]
+    def _index_of(self, thread: Thread) -> RewindsRow:
+        has_index = thread.last_rewind or thread.last_refusal
+        items = self._reader.get(self._user, [model.REWINDS + thread.id]) if has_index else []
+        return RewindsRow.FromString(items[0].value if items else b"")
 
     def _add(self, thread: Thread, event: ThreadEvent) -> None:
         self.page.matches.add(

@@ -37,7 +37,7 @@ TOOLS = [{"type": "function", "function": {"name": name}} for name in ("look", "
 PAYMENT = ToolCall("pay", {"amount": 5})
 ACTIONS = [
     *("message", "photo", "tool", "long", "edit", "reset", "notice", "reminder", "canned", "stop", "refusal", "crash"),
-    *("approve", "deny", "withdraw", "stop at approval"),
+    *("approve", "deny", "withdraw", "stop at approval", "rejected"),
 ]
 each_caller = pytest.mark.parametrize("framework", [*FRAMEWORKS, "ctx.llm"])
 
@@ -67,6 +67,8 @@ def make_turn(framework: str) -> Callable[[Context, str], Any]:
             await ctx.emit("We open at nine.")
         else:
             await agent_turn(ctx, message)
+        if ctx.thread and message.startswith("rejected"):
+            await ctx.thread.refuse_message()
         if message.startswith("crash"):
             raise PermanentError("after the reply")
 
@@ -97,7 +99,7 @@ async def stop_in_reply(chat: Chat, text: str) -> None:
 async def act(chat: Chat, action: str, number: int) -> None:
     text = f"{action} {number}"
     match action:
-        case "message" | "canned" | "crash":
+        case "message" | "canned" | "crash" | "rejected":
             await post(chat, text)
         case "photo":
             await post(chat, text, attachments=[PHOTO])
