@@ -110,7 +110,7 @@ class ChatMessages:
         else:
             file = {"filename": attachment.filename or "document.pdf", "file_data": _data_url(kind, content)}
             return {"type": "file", "file": file}
-        return {"type": "text", "text": f"{_label(attachment)}\n{text}"}
+        return {"type": "text", "text": f"{file_label(attachment)}\n{text}"}
 
     async def _recorded_text(self, attachment: AnyAttachment, content: bytes) -> str:
         """Return a document's text. Another version of its parser, or a busier machine, could change it in a replay."""
@@ -129,7 +129,7 @@ class ChatMessages:
 
 def name_part(attachment: AnyAttachment) -> Json:
     """Return the part of a message that only names an attachment."""
-    return {"type": "text", "text": _label(attachment)}
+    return {"type": "text", "text": file_label(attachment)}
 
 
 def workspace_path(attachment: AnyAttachment) -> str:
@@ -173,7 +173,8 @@ def positions_with_content(history: ThreadHistory) -> set[int]:
     return positions
 
 
-def _label(attachment: AnyAttachment) -> str:
+def file_label(attachment: AnyAttachment) -> str:
+    """Return the line that names an attachment. Its part of a message is either a file, or begins with this."""
     return f"[Attached file {attachment.filename or attachment.url or 'without a name'} ({attachment.media_type})]"
 
 

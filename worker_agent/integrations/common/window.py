@@ -16,7 +16,7 @@ from coordinator.api import records
 from coordinator.common.model.logs import POSITION_MAX
 from coordinator.features.threads.budget import first_kept, text_tokens
 from coordinator.features.threads.history import LEFT_OUT, OUTCOME_UNKNOWN, Turn, is_unasked, repair_calls
-from worker_agent.runtime.attachments import positions_with_content, text_message
+from worker_agent.runtime.attachments import file_label, positions_with_content, text_message
 from worker_agent.runtime.history import ThreadHistory
 from worker_agent.runtime.llm.dialect import CHAT, Dialect, Json, M
 from worker_agent.runtime.llm.fitting import ConversationSource
@@ -134,9 +134,10 @@ class ThreadWindow(Generic[M]):
         for turn in sorted(turns, key=attrgetter("position")):
             own = [each for position in sorted(turn.turn_positions) for each in stored.get(position, ())]
             own, added = self._choose(turn, own)
-            with_files = {each.position for each in turn.events if each.type == "user" and each.attachments}
-            if not with_files <= with_content:
-                own = dialect.without_files(own)
+            with_files = [each for each in turn.events if each.type == "user" and each.attachments]
+            if any(each.position not in with_content for each in with_files):
+                labels = [file_label(file) for each in with_files for file in each.attachments]
+                own = dialect.with_labels_only(own, labels)
             results = dialect.results(own)
             used_ids.update(results)
             repair_calls(added, used_ids)

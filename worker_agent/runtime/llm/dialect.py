@@ -87,6 +87,25 @@ class Dialect(Generic[M]):
 
         return self._edited(messages, edit)
 
+    def with_labels_only(self, messages: Sequence[M], labels: Sequence[str]) -> list[M]:
+        """Return a turn's messages in which the user's attachments are only named, and all other files left out.
+
+        Args:
+            labels: The `file_label` of each attachment, in order. A framework's part has no name for an image.
+        """
+        pending = list(labels)
+
+        def named(part: Any) -> Any:
+            text = part["text"] if _is_text(part) else part
+            is_attachment = pending and (_is_file(part) or (isinstance(text, str) and text.startswith(pending[0])))
+            return self.text_part(pending.pop(0)) if is_attachment else part
+
+        def edit(content: Any) -> Any:
+            return [*map(named, content)] if isinstance(content, list) else content
+
+        edited = [self.edit_content(each, edit) if self.role(each) == "user" else each for each in messages]
+        return self.without_files(edited)
+
     def files(self, messages: Sequence[M]) -> list[Any]:
         """Return the parts of the user's and the tools' messages that are files."""
         given = [each for each in messages if self.role(each) in ("user", "tool")]

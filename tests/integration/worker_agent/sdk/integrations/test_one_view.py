@@ -28,7 +28,6 @@ from worker_agent.integrations.openai_agents import StateSession, repeatable, ru
 from worker_agent.integrations.pydantic_ai import Durability
 from worker_agent.integrations.pydantic_ai.model import ConfiguredModel
 from worker_agent.runtime import history
-from worker_agent.runtime.llm.dialect import FILE_LEFT_OUT
 from worker_agent.sdk import adapter
 from worker_agent.testing import Hold, HttpError, ModelReply, ModelRequest, StandInModel, ToolCall
 
@@ -142,8 +141,6 @@ def outline(request: ModelRequest) -> list[str]:
             continue
         text = str(json.loads(part.text)) if part.kind == "tool_call" else part.text
         text = DENIED if text.startswith("User rejected") else text
-        # Once an old file is left out, the transcript can still name it. A framework's own message cannot.
-        text = FILE_LEFT_OUT if text == "[Attached file without a name (image/png)]" else text
         lines.append(f"{part.role} {part.kind} {text:.200} ({len(text)})")
     return lines
 
@@ -179,6 +176,20 @@ async def test_a_stopped_turn_keeps_its_message_its_photo_and_its_reply(framewor
         assert (len(message), reply[:4], result) == (17_500, "Once", UNANSWERED)
         assert reply.endswith(STOPPED)
         assert [part.kind for part in chat.request.parts].count("file") == 1
+
+
+@each_caller
+async def test_files_that_are_left_out_keep_their_names(framework: str) -> None:
+    """After two failed turns, a model gets no earlier file."""
+    files = [File(b"a note", "text/plain", "note.txt"), File(PHOTO.content, "image/png", "receipt.png")]
+    async with Chat(partial(make_turn, framework)) as chat:
+        await chat.say("see these", attachments=files)
+        for number in range(2):
+            await act(chat, "crash", number)
+        for text in "which files?", "again":
+            await chat.say(text)
+            names = ["[Attached file note.txt (text/plain)]", "[Attached file receipt.png (image/png)]"]
+            assert chat.texts[:4] == ["see these", *names, "Fine."]
 
 
 @each_caller
