@@ -29,7 +29,7 @@ from worker_agent.testing.stand_in.server import Server
 USAGE = {"prompt_tokens": 30, "completion_tokens": 12}
 TOKENS = 42
 STALLED_WORDS = ["one ", "two ", "and ", "ten "]
-STALLED_TOKENS = 11
+STALLED_TOKENS = 9
 """The estimate of the prompt "stall", and those words."""
 MODEL = LlmSettings().model
 """The one that a proxy allows by default."""

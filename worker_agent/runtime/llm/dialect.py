@@ -12,16 +12,10 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any, Generic, Literal, TypeAlias, TypeVar
 
-from coordinator.features.threads.budget import (
-    FILE_TOKENS,
-    MESSAGE_TOKENS,
-    fair_share,
-    first_kept,
-    shorten,
-    text_tokens,
-)
+from coordinator.features.threads.budget import MESSAGE_TOKENS, fair_share, first_kept, shorten
 from coordinator.features.threads.history import LEFT_OUT, SUMMARY_OPENING
-from worker_agent.runtime.llm.messages import shortened
+from worker_agent.runtime.llm.messages import estimate_tokens, shortened
+from worker_agent.runtime.metering.message_text import is_file
 
 M = TypeVar("M")
 Json: TypeAlias = dict[str, Any]
@@ -30,7 +24,6 @@ Role = Literal["system", "user", "assistant", "tool"]
 FILE_LEFT_OUT = "[A file is left out here.]"
 NO_MESSAGE = "(no message)"
 """Stands for the side that has not spoken, if a model wants the two to take turns."""
-_FILE_TYPES = ("image", "image_url", "input_image", "file", "input_file", "audio", "input_audio", "video")
 _PDF_URL = "data:application/pdf;base64,"
 
 
@@ -83,7 +76,7 @@ class Dialect(Generic[M]):
         def edit(content: Any) -> Any:
             if not isinstance(content, list):
                 return content
-            return [self.text_part(FILE_LEFT_OUT) if _is_file(part) and is_left_out(part) else part for part in content]
+            return [self.text_part(FILE_LEFT_OUT) if is_file(part) and is_left_out(part) else part for part in content]
 
         return self._edited(messages, edit)
 
@@ -97,7 +90,7 @@ class Dialect(Generic[M]):
 
         def named(part: Any) -> Any:
             text = part["text"] if _is_text(part) else part
-            is_attachment = pending and (_is_file(part) or (isinstance(text, str) and text.startswith(pending[0])))
+            is_attachment = pending and (is_file(part) or (isinstance(text, str) and text.startswith(pending[0])))
             return self.text_part(pending.pop(0)) if is_attachment else part
 
         def edit(content: Any) -> Any:
@@ -110,7 +103,7 @@ class Dialect(Generic[M]):
         """Return the parts of the user's and the tools' messages that are files."""
         given = [each for each in messages if self.role(each) in ("user", "tool")]
         lists = [each for message in given for each in self.contents(message) if isinstance(each, list)]
-        return [part for parts in lists for part in parts if _is_file(part)]
+        return [part for parts in lists for part in parts if is_file(part)]
 
     def pdfs(self, messages: Sequence[M]) -> set[str]:
         """Return the PDFs among `files`, in base64."""
@@ -223,13 +216,14 @@ def _content_sizes(content: Any) -> list[int]:
         return []
     if _has_parts(content):
         return [size for part in content for size in _content_sizes(part)]
-    if _is_file(content):
-        return [FILE_TOKENS]
-    return [text_tokens(content["text"] if _is_text(content) else _as_text(content))]
+    if _is_text(content):
+        return [estimate_tokens(content["text"])]
+    # A model reads a tool's data as text, even where that looks like a file.
+    return [estimate_tokens(content if is_file(content) else _as_text(content))]
 
 
 def _shorten_content(content: Any, tokens_max: int) -> Any:
-    if _is_file(content) or sum(_content_sizes(content)) <= tokens_max:
+    if is_file(content) or sum(_content_sizes(content)) <= tokens_max:
         return content
     if _is_text(content):
         return content | {"text": shorten(content["text"], tokens_max)}
@@ -239,11 +233,7 @@ def _shorten_content(content: Any, tokens_max: int) -> Any:
 
 
 def _has_parts(content: Any) -> bool:
-    return isinstance(content, list) and any(_is_file(part) or _is_text(part) for part in content)
-
-
-def _is_file(part: Any) -> bool:
-    return isinstance(part, dict) and (part.get("type") in _FILE_TYPES or part.get("kind") == "binary")
+    return isinstance(content, list) and any(is_file(part) or _is_text(part) for part in content)
 
 
 def _is_text(part: Any) -> bool:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from coordinator.features.threads.budget import TOKEN_BYTES
-from worker_agent.runtime.llm.messages import PromptSize
+from coordinator.features.threads.budget import text_tokens
+from worker_agent.runtime.llm.messages import split_files
 from worker_agent.runtime.metering.call import CallRefused, ModelRequest
 from worker_agent.runtime.metering.counts import COUNT_MAX
 from worker_agent.runtime.metering.files import estimate_files
@@ -56,10 +56,11 @@ def describe(api: str, url: str, body: Mapping[str, Any], reply_tokens: int, upl
         CallRefused: A limit or a number of replies is not a positive integer. Servers read those in different ways.
     """
     operation = OPERATIONS[api]
-    prompt = PromptSize([body.get(name) for name in (*_CONTENT, *_DEFINITIONS)])
-    files = estimate_files(prompt.files)
-    input_tokens = prompt.text_tokens(TOKEN_BYTES) + files.typical
-    input_tokens_max = prompt.text_tokens() + files.generous
+    text, file_parts = split_files([body.get(name) for name in (*_CONTENT, *_DEFINITIONS)])
+    tokens = text_tokens(text)
+    files = estimate_files(file_parts)
+    input_tokens = tokens + files.typical
+    input_tokens_max = tokens * 4 // 3 + files.generous  # Code and many languages have more tokens than English.
     limit = max(_count(body, name) for name in LIMIT_NAMES) or reply_tokens
     replies = max(1, _count(body, "n"), _count(body, "best_of"))
     units: dict[str, float] = {}

@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.threads.budget import FILE_TOKENS, MESSAGE_TOKENS, shorten, text_tokens
+from coordinator.features.threads.budget import FILE_TOKENS, shorten, text_tokens
 from coordinator.features.threads.history import ARGUMENTS_LEFT_OUT
-from worker_agent.runtime.metering.message_text import ATTACHMENT_TYPES
+from worker_agent.runtime.metering.message_text import is_file
 
 Message = Mapping[str, Any]
 """A message of the Chat Completions API, such as {"role": "user", "content": "hi"}."""
 
-# Every model has its own tokenizer, which the API does not expose.
-TOKEN_BYTES_CAUTIOUS = 3
 PRIVATE_FIELD = "private_parts"
 """The field of an assistant's message that holds `Reply.private_parts`."""
 
@@ -74,43 +71,38 @@ def _is_part(value: object) -> bool:
     return isinstance(value, dict) and value.get("type") in kinds and value["type"] in value
 
 
-def estimate_tokens(value: object, token_bytes: int = TOKEN_BYTES_CAUTIOUS) -> int:
-    """Estimate the tokens of a text, messages or tool definitions. The default errs on the high side for prose.
+def estimate_tokens(value: object) -> int:
+    """Estimate the tokens of a text, messages or tool definitions: one for four bytes, and 1,000 for each file.
+
+    Every model has its own tokenizer, so leave a margin.
 
     Args:
         value: A string or a JSON value.
-        token_bytes: The assumed bytes per token.
     """
-    size = PromptSize(value)
-    return size.text_tokens(token_bytes) + FILE_TOKENS * len(size.files)
+    if isinstance(value, list | tuple):  # Despite rounding, a conversation must be the sum of its messages.
+        return sum(map(estimate_tokens, value))
+    text, files = split_files(value)
+    return text_tokens(text) + FILE_TOKENS * len(files)
 
 
-class PromptSize:
-    """Measures a text or a JSON value once, for any number of estimates. Every call does so with its whole history."""
-
-    def __init__(self, value: object) -> None:
-        self.files: list[Mapping[str, Any]] = []
-        self._fixed_tokens = 0
-        self._texts_bytes: list[int] = []
-        pending = [value]
-        while pending:
-            item = pending.pop()
-            if isinstance(item, str):
-                self._texts_bytes.append(len(item) if item.isascii() else len(item.encode(errors="replace")))
-            elif isinstance(item, (list, tuple)):
-                pending += item
-            elif isinstance(item, (dict, Mapping)):  # The first is much quicker to check.
-                if item.get("type") in ATTACHMENT_TYPES and "role" not in item:
-                    self.files.append(item)
-                else:
-                    self._fixed_tokens += MESSAGE_TOKENS
-                    pending += [each for name, each in item.items() if name != PRIVATE_FIELD]
-            elif item is not None:
-                pending.append(str(item))
-
-    def text_tokens(self, token_bytes: int = TOKEN_BYTES_CAUTIOUS) -> int:
-        """Return the estimate without the files, for an assumed number of bytes per token."""
-        return self._fixed_tokens + sum([math.ceil(each / token_bytes) for each in self._texts_bytes])
+def split_files(value: object) -> tuple[str, list[dict[str, Any]]]:
+    """Return the keys and values in a JSON value as one text, in no particular order, and its files apart from that."""
+    texts: list[str] = []
+    files: list[dict[str, Any]] = []
+    pending = [value]
+    while pending:
+        item = pending.pop()
+        if isinstance(item, str):
+            texts.append(item)
+        elif isinstance(item, (list, tuple)):
+            pending += item
+        elif isinstance(item, dict) and is_file(item):
+            files.append(item)
+        elif isinstance(item, (dict, Mapping)):  # The first is much quicker to check.
+            pending += [(name, each) for name, each in item.items() if name != PRIVATE_FIELD]
+        elif item is not None:
+            texts.append(str(item))
+    return " ".join(texts), files
 
 
 def trim_history(messages: Sequence[Message], tokens_max: int) -> list[Message]:

@@ -123,8 +123,9 @@ class PartialReply:
         if self.is_counted:
             return counted
         reply = self.reply
-        output = estimate_tokens([reply.text, reply.reasoning, reply.tool_calls], TOKEN_BYTES)
-        output = max(output + self._other_bytes // TOKEN_BYTES, self.pieces)
+        output = estimate_tokens([reply.text, reply.reasoning, reply.tool_calls])
+        output_min = max(self.pieces, 1 if reply.text else 0)
+        output = max(output + self._other_bytes // TOKEN_BYTES, output_min)
         if self.charges_most:
             output = max(output, self.request.output_tokens_reserved)
         return replace(counted, output_tokens=max(output, counted.output_tokens), is_estimate=True)

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from cachetools import LRUCache, cached
 
+from coordinator.features.threads.budget import FILE_TOKENS, TOKEN_BYTES
 from worker_agent.runtime.metering.pdf_size import measure_pdf
 
 
@@ -23,7 +24,7 @@ class FileTokens(NamedTuple):
     generous: int
 
 
-IMAGE = FileTokens(1_000, 6_000)
+IMAGE = FileTokens(FILE_TOKENS, 6_000)
 """Providers scale a large image down, so its size hardly matters."""
 PAGE = FileTokens(2_000, 3_000)
 """A provider reads both the text of a page and an image of it."""
@@ -87,7 +88,7 @@ def _estimate_content(media_type: str, encoded: str) -> FileTokens:
 
 
 def _estimate_text(size_bytes: int) -> FileTokens:
-    return FileTokens(size_bytes // 4, size_bytes // 2)
+    return FileTokens(size_bytes // TOKEN_BYTES, size_bytes // 2)
 
 
 # Every turn sends the files of its history again. The key is a hash, so that the cache keeps no file alive.

@@ -6,7 +6,7 @@ import json
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-ATTACHMENT_TYPES = ("image_url", "input_audio", "file", "input_image", "input_file", "image", "document")
+_FILE_TYPES = ("image", "image_url", "input_image", "file", "input_file", "audio", "input_audio", "video")
 
 
 class CallPart(NamedTuple):
@@ -15,6 +15,15 @@ class CallPart(NamedTuple):
     name: str
     arguments: str
     """JSON, unless the model has made a mistake."""
+
+
+def is_file(part: object) -> bool:
+    """Return whether a part of a message is a file, for any provider or framework."""
+    if not isinstance(part, dict) or "role" in part:
+        return False
+    kind = part.get("type")
+    is_anthropic_document = kind == "document" and "source" in part
+    return kind in _FILE_TYPES or is_anthropic_document or part.get("kind") == "binary"
 
 
 def message_text(message: Mapping[str, Any]) -> str:
@@ -53,7 +62,7 @@ def part_text(part: object) -> str:
             return message_text({"content": result})
         case {"functionResponse": {"response": {"return_value": str(text)}}}:
             return text
-        case {"type": kind} if kind in ATTACHMENT_TYPES:
+        case {"type": kind} if is_file(part):
             return f"[{kind}]"
     call = tool_call_of(part)
     return f"{call.name}({call.arguments})" if call else json.dumps(part, ensure_ascii=False)

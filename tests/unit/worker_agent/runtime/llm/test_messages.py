@@ -6,6 +6,8 @@ import pytest
 
 from coordinator.common.model.errors import InvalidRequest
 from worker_agent import estimate_tokens, trim_history
+from worker_agent.runtime.llm.dialect import CHAT
+from worker_agent.runtime.llm.formats import describe
 
 
 def test_trimming_keeps_system_messages_and_the_newest_whole_turns_that_fit() -> None:
@@ -22,3 +24,12 @@ def test_trimming_keeps_system_messages_and_the_newest_whole_turns_that_fit() ->
 def test_an_image_is_not_counted_as_text() -> None:
     image: dict[str, Any] = {"type": "image_url", "image_url": {"url": "data:image/png;base64," + "A" * 400_000}}
     assert estimate_tokens([{"role": "user", "content": [image]}]) < 2_000
+
+
+def test_an_author_the_meter_and_a_history_count_alike() -> None:
+    """They differ only in the few tokens around a text."""
+    image = {"type": "image_url", "image_url": {"url": "data:image/png;base64,AAAA"}}
+    messages = [{"role": "user", "content": [{"type": "text", "text": "blå " * 4_000}, image]}]
+    metered = describe("chat/completions", "https://models.example", {"messages": messages}, reply_tokens=1)
+    assert estimate_tokens(messages) == metered.input_tokens
+    assert estimate_tokens(messages) == pytest.approx(CHAT.tokens(messages), abs=10)
