@@ -43,6 +43,7 @@ from worker_agent.runtime.llm.formats import describe
 from worker_agent.runtime.llm.identity import identify_model_call
 from worker_agent.runtime.llm.messages import Message, Reply, trim_history
 from worker_agent.runtime.llm.proxy.server import BlockingProxy, Proxy
+from worker_agent.runtime.llm.silence import reply_for_silence
 from worker_agent.runtime.metering.call import ModelResponse
 from worker_agent.runtime.metering.meter import Meter
 from worker_agent.runtime.metrics import record
@@ -160,7 +161,8 @@ class Llm:
         Raises:
             Throttled: The quota requires a wait.
             InvalidRequest: The request can never succeed.
-            UserFacingError: The user's message has a URL or a file id in place of a file.
+            UserFacingError: The user's message has a URL or a file id in place of a file. Or the streamed reply to a
+                conversation is empty. If it follows tool calls, it gets a fixed text instead.
             ModelError: The provider failed or refused the request, the token limit cut off a tool call or left no room
                 for an answer, or the reply does not fit `response_format`.
 
@@ -210,6 +212,8 @@ class Llm:
         ask = partial(first_reply, models, ask_one, self._replay.retract_step)
         if cache_ttl_s:
             ask = partial(self._ask_unless_cached, ask, fields, ttl_s=cache_ttl_s, stream=stream)
+        if stream and is_conversation:
+            ask = partial(self._ask_for_user, ask, request.messages)
 
         identity = identify_model_call(fields, all_messages, is_shown=stream)
         reply = await self._step(identity, ask, is_shown=is_shown)
@@ -327,6 +331,17 @@ class Llm:
         account = accounts.get(name.provider)
         client = await chat_client(self._meter.resources)
         return await client.ask(request, name=name, account=account, meter=self._meter, listener=listener)
+
+    async def _ask_for_user(self, ask: Callable[[], Awaitable[Reply]], messages: list[dict[str, Any]]) -> Reply:
+        """Return the reply of `ask`, with a fixed text if it is empty. See `reply_for_silence`."""
+        reply = await ask()
+        if reply.text.strip() or reply.tool_calls:
+            return reply
+        self._replay.retract_step()
+        turn = messages[CHAT.turn_starts(messages)[-1] :]
+        text = reply_for_silence(call["function"]["name"] for each in turn for call in each.get("tool_calls") or ())
+        await self._context.emit(text)
+        return replace(reply, text=text, private_parts="")
 
     async def _ask_unless_cached(
         self, ask: Callable[[], Awaitable[Reply]], fields: dict[str, Any], *, ttl_s: float, stream: bool

@@ -156,9 +156,7 @@ class ThreadWindow(Generic[M]):
         """Return what stays of the framework's messages of a turn, and the transcript's messages that follow them."""
         transcribed = self._transcribed.get(turn.position)
         if transcribed is None:
-            said = [each for each in turn.events if is_unasked(each) and each.text and each.position >= self._since]
-            note = [{"role": "user", "content": turn.note}] if turn.note else []
-            return own, [*map(text_message, said), *note]
+            return self._with_ending(turn, own)
 
         # The transcript does not show everything: not a subgraph's calls before it ends, nor an approval for staff.
         # Without those, the model might repeat a payment.
@@ -171,9 +169,20 @@ class ThreadWindow(Generic[M]):
             return [], transcribed
         while self._dialect.role(own[-1]) == "assistant":
             own = own[:-1]
-        # What follows the last result is the reply as the user has got it, and the note.
-        given = [index for index, each in enumerate(turn.events) if each.type in ("user", "tool")]
-        return own, transcribed[max(given, default=-1) + 1 :]
+        return own, transcribed[_reply_start(turn) :]
+
+    def _with_ending(self, turn: Turn, own: list[M]) -> tuple[list[M], list[Json]]:
+        """Like `_choose`, for a turn that keeps the framework's messages."""
+        dialect = self._dialect
+        # Some providers refuse an empty message. One without any content is something else, such as a hosted tool.
+        if own and dialect.contents(own[-1]):
+            while own and dialect.is_blank_reply(own[-1]):
+                own = own[:-1]
+        said = [each for each in turn.events if is_unasked(each) and each.text and each.position >= self._since]
+        if own and dialect.role(own[-1]) == "tool":  # The user may have got a reply that is not the model's.
+            said += [each for each in turn.events[_reply_start(turn) :] if not is_unasked(each)]
+        note = [{"role": "user", "content": turn.note}] if turn.note else []
+        return own, [*map(text_message, said), *note]
 
     def _shortened(self, messages: list[M], tokens_max: int) -> list[M]:
         dialect = self._dialect
@@ -183,6 +192,12 @@ class ThreadWindow(Generic[M]):
         if dialect.tokens(messages) > self.history.room_tokens:  # It would push every turn out, including itself.
             return dialect.without_files(messages)
         return messages
+
+
+def _reply_start(turn: Turn) -> int:
+    """Return the index of the event after a turn's last result. There begins the reply as the user has got it."""
+    given = [index for index, each in enumerate(turn.events) if each.type in ("user", "tool")]
+    return max(given, default=-1) + 1
 
 
 def _with_plain_reply(message: Json) -> Json:

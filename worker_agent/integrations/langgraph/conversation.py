@@ -22,6 +22,8 @@ from worker_agent.integrations.common.window import ThreadWindow
 from worker_agent.integrations.langgraph.inputs import NO_TURN, TURN_KEY, from_chat
 from worker_agent.integrations.langgraph.thread import Row, ThreadIndex
 from worker_agent.runtime.llm.dialect import Dialect, Role
+from worker_agent.runtime.llm.silence import reply_for_silence
+from worker_agent.sdk.adapter import Adapter
 
 _DEEP_AGENTS_SUMMARY = "_summarization_event"
 """The channel in which Deep Agents keeps a summary of its own, with an index into `messages`."""
@@ -43,7 +45,7 @@ def _without_reasoning(message: BaseMessage) -> BaseMessage | None:
 
 
 def _contents(message: BaseMessage) -> list[Any]:
-    calls = message.tool_calls if isinstance(message, AIMessage) else []
+    calls: list[Any] = [*message.tool_calls, *message.invalid_tool_calls] if isinstance(message, AIMessage) else []
     return [message.content, *(call["args"] for call in calls)]
 
 
@@ -96,6 +98,22 @@ def arrange(
         channels[_DEEP_AGENTS_SUMMARY].update([None])
         return {"messages", _DEEP_AGENTS_SUMMARY}
     return {"messages"}
+
+
+async def end_silence(adapter: Adapter, state: Any) -> None:
+    """Give a fixed text to a graph's final reply if the model has said nothing. See `reply_for_silence`."""
+    if not adapter.is_in_conversation or not isinstance(state, dict) or state.get("structured_response") is not None:
+        return
+    messages = state.get("messages")
+    if not isinstance(messages, list) or not messages or not all(isinstance(each, BaseMessage) for each in messages):
+        return
+    if not DIALECT.is_blank_reply(messages[-1]):
+        return
+    turn = messages[DIALECT.turn_starts(messages)[-1] :]
+    text = reply_for_silence(call["name"] for each in turn if isinstance(each, AIMessage) for call in each.tool_calls)
+    messages[-1] = _edit_content(messages[-1], lambda _: text)
+    if adapter.ctx.thread:
+        await adapter.emit_reply(text)
 
 
 def _by_turn(messages: Sequence[BaseMessage], last_position: int) -> dict[int, list[BaseMessage]]:

@@ -21,6 +21,7 @@ from worker_agent.integrations.common.swaps import SwapCheck
 from worker_agent.integrations.common.transcript import ToolCallTracker
 from worker_agent.integrations.openai_agents.runner_call import RunnerCall, current_call
 from worker_agent.integrations.openai_agents.session import StateSession, results_of, with_files
+from worker_agent.runtime.llm.silence import reply_for_silence
 from worker_agent.runtime.replay.identity import digest
 from worker_agent.sdk.adapter import Adapter
 from worker_agent.sdk.context import Context
@@ -131,6 +132,8 @@ class StreamedRun:
                 options.pop("context", None)  # The state has it, together with the approvals.
                 await self._ask(current, start, self._result.interruptions)
             await self._store_end(current)
+            if current.transcript or current.source:
+                await self._end_silence(current)
         except agents.InputGuardrailTripwireTriggered:
             thread = self._ctx.thread if current.transcript else None  # A private run may have any other input.
             # The journal of a turn that has waited since an earlier version lacks this step.
@@ -206,6 +209,18 @@ class StreamedRun:
         # After `cancel`, the SDK's items may lack tool calls that have run.
         if turn and (self._result.final_output is not None or len(current.added) > len(turn.messages)):
             await turn.save(current.added, is_end=True)
+
+    async def _end_silence(self, current: RunnerCall) -> None:
+        """Give a fixed text to a reply in which the model has said nothing. See `reply_for_silence`."""
+        result = self._result
+        is_blank = isinstance(result.final_output, str) and not result.final_output.strip()
+        is_from_tool = any(isinstance(each, agents.ToolCallOutputItem) for each in result.new_items[-1:])
+        if not is_blank or is_from_tool:
+            return
+        calls = [each for each in result.new_items if isinstance(each, agents.ToolCallItem)]
+        result.final_output = reply_for_silence(each.tool_name for each in calls if each.tool_name)
+        if current.emits_text:
+            await self._ctx.emit(result.final_output)
 
     async def _close(self, current: RunnerCall, session: StateSession | None) -> None:
         if current.result and not current.result.is_complete:

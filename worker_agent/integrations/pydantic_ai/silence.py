@@ -12,14 +12,11 @@ from typing import Any
 from pydantic_ai import RunContext
 from pydantic_ai import messages as parts
 
-from worker_agent.errors import UserFacingError
-
-NO_REPLY = "Sorry, I could not come up with a reply. Please try again."
-ONLY_TOOLS = "I have used my tools ({names}), but could not come up with a reply. You can ask me how it went."
-"""It does not say "done", because a tool's result may be a refusal."""
+from worker_agent.runtime.llm.silence import reply_for_silence
+from worker_agent.sdk.context import current_context
 
 
-def end_silence(run: RunContext[Any], response: parts.ModelResponse) -> parts.ModelResponse:
+async def end_silence(run: RunContext[Any], response: parts.ModelResponse, *, emits_text: bool) -> parts.ModelResponse:
     """Return a response, with a fixed text if it is the run's second empty one in a row.
 
     Raises:
@@ -31,10 +28,10 @@ def end_silence(run: RunContext[Any], response: parts.ModelResponse) -> parts.Mo
     earlier = [each for each in own_messages if isinstance(each, parts.ModelResponse)]
     if not earlier or not _is_empty(earlier[-1]):
         return replace(response, parts=[])  # OpenAI would refuse the next request for reasoning that nothing follows.
-    names = dict.fromkeys(call.tool_name.replace("_", " ") for each in earlier for call in each.tool_calls)
-    if not names:
-        raise UserFacingError(NO_REPLY)
-    return replace(response, parts=[parts.TextPart(ONLY_TOOLS.format(names=", ".join(names)))])
+    text = reply_for_silence(call.tool_name for each in earlier for call in each.tool_calls)
+    if emits_text:
+        await current_context().emit(text)
+    return replace(response, parts=[parts.TextPart(text)])
 
 
 def _is_empty(response: parts.ModelResponse) -> bool:

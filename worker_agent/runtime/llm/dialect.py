@@ -123,6 +123,14 @@ class Dialect(Generic[M]):
 
         return self._edited(messages, edit)
 
+    def is_blank_reply(self, message: M) -> bool:
+        """Return whether a message is the assistant's, and has neither a text, a file nor a tool call."""
+        if self.role(message) != "assistant" or self.has_calls(message):
+            return False
+        contents = [each if isinstance(each, list) else [each] for each in self.contents(message)]
+        parts = [part["text"] if _is_text(part) else part for each in contents for part in each]
+        return not any(part.strip() if isinstance(part, str) else is_file(part) for part in parts)
+
     def turn_starts(self, messages: Sequence[M]) -> list[int]:
         """Return 0 and the indexes of the user's messages. One directly after a result may hold that tool's images."""
         roles = enumerate(pairwise(map(self.role, messages)), start=1)

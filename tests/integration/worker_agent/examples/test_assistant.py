@@ -34,9 +34,9 @@ from worker_agent import App, Context, File, PermanentError
 from worker_agent.examples.assistant import app, chat, jobs, reminders, services
 from worker_agent.examples.assistant.agenda import DAY_S, HOUR_S
 from worker_agent.examples.models import ANTHROPIC_MODEL, GOOGLE_MODEL, OPENAI_MODEL
-from worker_agent.integrations.pydantic_ai.silence import NO_REPLY, ONLY_TOOLS
 from worker_agent.runtime.llm.documents import WORD_TYPE
 from worker_agent.runtime.llm.outages import find_outage
+from worker_agent.runtime.llm.silence import NO_REPLY, ONLY_TOOLS
 from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt
 from worker_agent.tasks.executor.holder import Held
 from worker_agent.testing import AppTester, Hold, HttpError, ModelReply, ModelRequest, StandInModel, ToolCall

@@ -28,6 +28,7 @@ from worker_agent.integrations.openai_agents import StateSession, repeatable, ru
 from worker_agent.integrations.pydantic_ai import Durability
 from worker_agent.integrations.pydantic_ai.model import ConfiguredModel
 from worker_agent.runtime import history
+from worker_agent.runtime.llm.silence import NO_REPLY, ONLY_TOOLS
 from worker_agent.sdk import adapter
 from worker_agent.testing import Hold, HttpError, ModelReply, ModelRequest, StandInModel, ToolCall
 
@@ -220,6 +221,23 @@ async def test_a_model_that_needs_alternating_roles_refuses_once(framework: str)
         await chat.say("hello?")
         assert len(refused) == 1
         assert [part.kind for part in chat.request.parts].count("file") == 1
+
+
+@each_caller
+@pytest.mark.parametrize("silence", ["", "\n\n", ModelReply(reasoning="Hm.")], ids=["empty", "blank", "reasoning"])
+async def test_the_user_is_told_that_the_model_has_said_nothing(framework: str, silence: str | ModelReply) -> None:
+    """Pydantic AI first asks once more. No later prompt has an empty message."""
+    silences = [silence] * (2 if framework == "pydantic_ai" else 1)
+    only_tools = ONLY_TOOLS.format(names="look")
+    model = StandInModel([*silences, ToolCall("look"), *silences], default=answer)
+    async with Chat(partial(make_turn, framework), model) as chat:
+        for text in "hi", "look":
+            await post(chat, text)
+        told = [each.text for each in chat.transcript("a", user="ann") if each.type in ("assistant", "end")]
+        assert [each.strip() for each in told if each.strip()] == [NO_REPLY, only_tools]
+        await chat.say("well?")
+        await chat.say("thanks")
+        assert chat.texts == ["hi", "look", "seen ", only_tools, "well?", "Fine.", "thanks"]
 
 
 async def send(to: str) -> str:
