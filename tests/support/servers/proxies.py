@@ -11,7 +11,6 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from coordinator.dev.daemons import program
-from coordinator.dev.local_cluster import LocalCluster
 from coordinator.dev.ports import free_ports
 from tests.support.waiting import wait_until
 from tools.dev.conda_package import CondaPackage
@@ -50,12 +49,13 @@ http {
 class Proxy:
     """One proxy and its watcher. Their output goes to the test's."""
 
-    def __init__(self, executable: Path, cluster: LocalCluster) -> None:
+    def __init__(self, executable: Path, config_path: Path, *, address: str = "") -> None:
+        """Keep its files beside the cluster's configuration. By default, listen on a free port of loopback."""
         self.name = executable.name
-        self.address = f"127.0.0.1:{free_ports(1)[0]}"
+        self.address = address or f"127.0.0.1:{free_ports(1)[0]}"
         self._executable = executable
-        self._cluster = cluster
-        self._directory = cluster.directory / self.name
+        self._config_path = config_path
+        self._directory = config_path.parent / self.name
         self.file = self._directory / ("agents.yml" if self.name == "traefik" else "agents.conf")
 
     @contextmanager
@@ -76,7 +76,7 @@ class Proxy:
         watch = ["lb", "watch", self.name, "--file", self.file.name, "--listen", self.address, *watch_options]
         if reload_signal:
             watch += ["--reload", f"test ! -f pid || kill -{reload_signal} $(cat pid)"]
-        with self._process(program("clusterctl"), "--config", self._cluster.config_path, *watch):
+        with self._process(program("clusterctl"), "--config", self._config_path, *watch):
             wait_until(self.file.exists, f"{self.file} is written")
             with self._process(self._executable, *shlex.split(arguments)):
                 yield

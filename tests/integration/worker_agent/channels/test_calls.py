@@ -240,7 +240,7 @@ async def test_a_call_outlasts_its_gateway(
     world: World, network: Network, caller: Caller, package: Package, fault: str
 ) -> None:
     """The call continues behind a proxy, without a PIN, and the reply that was cut off is said again."""
-    proxy = Proxy(require_program(package), world.cluster)
+    proxy = Proxy(require_program(package), world.cluster.config_path)
 
     def is_listening() -> bool:
         with socket.socket() as probe:

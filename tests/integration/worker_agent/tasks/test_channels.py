@@ -100,7 +100,7 @@ def untrusted(cluster: LocalCluster) -> str:
 
 @pytest.fixture(scope="module")
 def nginx(cluster: LocalCluster, untrusted: str) -> Iterator[str]:
-    proxy = Proxy(require_program(NGINX), cluster)
+    proxy = Proxy(require_program(NGINX), cluster.config_path)
 
     def is_listening() -> bool:
         with socket.socket() as probe:

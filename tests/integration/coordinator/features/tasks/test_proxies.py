@@ -101,7 +101,7 @@ async def test_no_request_fails_while_instances_leave(tmp_path: Path, executable
         pem.write_bytes(site.certificate.read_bytes() + site.key.read_bytes())
         trust = ssl.create_default_context(cafile=site.ca)
         trust.check_hostname = False
-        proxies = [Proxy(executable, cluster) for executable in executables]
+        proxies = [Proxy(executable, cluster.config_path) for executable in executables]
         for proxy in proxies:
             stack.enter_context(proxy.running(*(["--certificate", str(pem)] if scheme == "https" else [])))
         headers = {"Authorization": f"Bearer {client.tokens.create('web', allow_no_user=True)}"}
