@@ -517,6 +517,9 @@ class AppInstance(Record, proto="catalog.AppInstance"):
     """Set by the masters: this incarnation has a session."""
     weight: float = 0.0
     """Set by the masters: the worker's weight."""
+    refuses_webhooks: bool = False
+    """Its app has webhooks or connections, whose requests its gateway would refuse for lack of
+    `cross_user_instances`."""
     cache_switches: CacheSwitches = field(default_factory=CacheSwitches._absent)
     """Set by the masters in response to a bottleneck."""
     restart_unix_ms: int = 0

@@ -26,7 +26,7 @@ from coordinator.api.v1 import cluster_pb2 as coordinator_dot_api_dot_v1_dot_clu
 from coordinator.api.v1 import enrolment_types_pb2 as coordinator_dot_api_dot_v1_dot_enrolment__types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n coordinator/api/v1/catalog.proto\x12\x12\x63oordinator.api.v1\x1a coordinator/api/v1/cluster.proto\x1a(coordinator/api/v1/enrolment_types.proto\"\xc9\x01\n\nTaskTraits\x12\x14\n\x0chas_own_line\x18\x01 \x01(\x08\x12\x18\n\x10outlasts_outages\x18\x02 \x01(\x08\x12\"\n\x1ais_refused_while_suspended\x18\x03 \x01(\x08\x12\x17\n\x0f\x64\x65livers_thread\x18\x04 \x01(\t\x12\x1a\n\x12summarizes_threads\x18\x05 \x01(\x08\x12\x1d\n\x15ignores_thread_header\x18\x06 \x01(\x08\x12\x13\n\x0bis_listener\x18\x14 \x01(\x08\"\xf5\x03\n\x0eTaskDefinition\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04pool\x18\x02 \x01(\t\x12\x32\n\x08priority\x18\x03 \x01(\x0e\x32 .coordinator.api.v1.TaskPriority\x12\x0e\n\x06serial\x18\x04 \x01(\x08\x12\x14\n\x0c\x61ttempts_max\x18\x05 \x01(\r\x12\x11\n\ttimeout_s\x18\x06 \x01(\x01\x12\x18\n\x10\x61rguments_schema\x18\x07 \x01(\t\x12\x15\n\rresult_schema\x18\x08 \x01(\t\x12\x13\n\x0b\x64\x65scription\x18\t \x01(\t\x12\x13\n\ncross_user\x18\xfe\x03 \x01(\x08\x12,\n\x07on_busy\x18\x80\x05 \x01(\x0e\x32\x1a.coordinator.api.v1.OnBusy\x12\r\n\x04\x63hat\x18\xfe\x08 \x01(\x08\x12\x0c\n\x03mcp\x18\xe2\t \x01(\t\x12\x1b\n\x13is_serial_in_thread\x18\x14 \x01(\x08\x12\x1a\n\x12resident_memory_mb\x18\x15 \x01(\r\x12.\n\x06traits\x18\x16 \x01(\x0b\x32\x1e.coordinator.api.v1.TaskTraits\x12\x30\n\x07notices\x18\x1e \x01(\x0b\x32\x1f.coordinator.api.v1.TaskNotices\x12\x0c\n\x04loop\x18\x1f \x01(\t\x12\x0b\n\x03\x61pp\x18\n \x01(\t\"@\n\rPipelineStage\x12\x0c\n\x04task\x18\x01 \x01(\t\x12\x11\n\tparameter\x18\x02 \x01(\t\x12\x0e\n\x06\x62uffer\x18\x03 \x01(\r\"\xab\x01\n\x12PipelineDefinition\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x31\n\x06stages\x18\x02 \x03(\x0b\x32!.coordinator.api.v1.PipelineStage\x12\x32\n\x08priority\x18\x03 \x01(\x0e\x32 .coordinator.api.v1.TaskPriority\x12\x13\n\x0b\x64\x65scription\x18\x04 \x01(\t\x12\x0b\n\x03\x61pp\x18\x05 \x01(\t\"\x87\x04\n\x0b\x41ppInstance\x12\n\n\x02id\x18\x01 \x01(\t\x12\x13\n\x0bincarnation\x18\x02 \x01(\t\x12\x0b\n\x03\x61pp\x18\x03 \x01(\t\x12\x39\n\x05slots\x18\x04 \x03(\x0b\x32*.coordinator.api.v1.AppInstance.SlotsEntry\x12\x17\n\x0fgateway_address\x18\x05 \x01(\t\x12\x13\n\x0bgateway_tls\x18\x06 \x01(\x08\x12\x13\n\x0bis_draining\x18\x07 \x01(\x08\x12\x10\n\x08is_alive\x18\x08 \x01(\x08\x12\x0e\n\x06weight\x18\t \x01(\x01\x12:\n\x0e\x63\x61\x63he_switches\x18\xbe\x01 \x01(\x0b\x32!.coordinator.api.v1.CacheSwitches\x12\x18\n\x0frestart_unix_ms\x18\xbf\x01 \x01(\x03\x12S\n\x12\x64\x65\x66inition_digests\x18\xc0\x01 \x03(\x0b\x32\x36.coordinator.api.v1.AppInstance.DefinitionDigestsEntry\x12\x17\n\x0eorphaned_names\x18\xc1\x01 \x03(\t\x1a,\n\nSlotsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\x1a\x38\n\x16\x44\x65\x66initionDigestsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x06:\x02\x38\x01\"L\n\rCacheSwitches\x12\x10\n\x08\x63ompress\x18\x01 \x01(\x08\x12\x14\n\x0cwrite_behind\x18\x02 \x01(\x08\x12\x13\n\x0bmore_memory\x18\x03 \x01(\x08\"h\n\x04Loop\x12\x0c\n\x04task\x18\x01 \x01(\t\x12\x0c\n\x04\x63ron\x18\x02 \x01(\t\x12\x10\n\x08timezone\x18\x03 \x01(\t\x12\x32\n\x08priority\x18\x04 \x01(\x0e\x32 .coordinator.api.v1.TaskPriority\"\xe8\x05\n\x07\x43\x61talog\x12\x35\n\x05tasks\x18\x01 \x03(\x0b\x32&.coordinator.api.v1.Catalog.TasksEntry\x12=\n\tpipelines\x18\x02 \x03(\x0b\x32*.coordinator.api.v1.Catalog.PipelinesEntry\x12=\n\tinstances\x18\x03 \x03(\x0b\x32*.coordinator.api.v1.Catalog.InstancesEntry\x12\r\n\x05pools\x18\x05 \x03(\t\x12\x35\n\x05loops\x18\x06 \x03(\x0b\x32&.coordinator.api.v1.Catalog.LoopsEntry\x12\x12\n\nis_on_hold\x18\x07 \x01(\x08\x12\x11\n\x08timeline\x18\xd4\x07 \x01(\x06\x12;\n\x08releases\x18\x08 \x03(\x0b\x32).coordinator.api.v1.Catalog.ReleasesEntry\x1aP\n\nTasksEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x31\n\x05value\x18\x02 \x01(\x0b\x32\".coordinator.api.v1.TaskDefinition:\x02\x38\x01\x1aX\n\x0ePipelinesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x35\n\x05value\x18\x02 \x01(\x0b\x32&.coordinator.api.v1.PipelineDefinition:\x02\x38\x01\x1aQ\n\x0eInstancesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12.\n\x05value\x18\x02 \x01(\x0b\x32\x1f.coordinator.api.v1.AppInstance:\x02\x38\x01\x1a\x46\n\nLoopsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\'\n\x05value\x18\x02 \x01(\x0b\x32\x18.coordinator.api.v1.Loop:\x02\x38\x01\x1a/\n\rReleasesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01J\x06\x08\xe4\x05\x10\xe5\x05\"u\n\x11GetCatalogRequest\x12\x34\n\x0b\x63onsistency\x18\x01 \x01(\x0e\x32\x1f.coordinator.api.v1.Consistency\x12\x15\n\rknown_version\x18\x02 \x01(\x04\x12\x13\n\x0binstance_id\x18\x03 \x01(\t\"c\n\x12GetCatalogResponse\x12,\n\x07\x63\x61talog\x18\x01 \x01(\x0b\x32\x1b.coordinator.api.v1.Catalog\x12\x0f\n\x07version\x18\x02 \x01(\x04\x12\x0e\n\x06\x64igest\x18\x03 \x01(\x0c\"\xe7\x01\n\x12RegisterAppRequest\x12\x31\n\x08instance\x18\x01 \x01(\x0b\x32\x1f.coordinator.api.v1.AppInstance\x12\x31\n\x05tasks\x18\x02 \x03(\x0b\x32\".coordinator.api.v1.TaskDefinition\x12\x39\n\tpipelines\x18\x03 \x03(\x0b\x32&.coordinator.api.v1.PipelineDefinition\x12\x12\n\nrequest_id\x18\x04 \x01(\t\x12\x1c\n\x14unless_healthy_pools\x18\x05 \x03(\t\"\x15\n\x13RegisterAppResponse\"\x1e\n\x0ePoolDefinition\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x7f\n\x0bRegisterApp\x12\x33\n\x03\x61pp\x18\x01 \x01(\x0b\x32&.coordinator.api.v1.RegisterAppRequest\x12;\n\x0b\x63onstraints\x18\x92\x04 \x01(\x0b\x32%.coordinator.api.v1.WorkerConstraints\"=\n\x18\x44\x65leteDefinitionsRequest\x12\r\n\x05names\x18\x01 \x03(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"\x1b\n\x19\x44\x65leteDefinitionsResponse\"D\n\x0bTaskNotices\x12\x10\n\x08provider\x18\x01 \x01(\t\x12\x0e\n\x06paused\x18\x02 \x01(\t\x12\x13\n\x0bover_budget\x18\x03 \x01(\t*\xc7\x01\n\x0cTaskPriority\x12\x1d\n\x19TASK_PRIORITY_UNSPECIFIED\x10\x00\x12\x14\n\x10TASK_PRIORITY_P0\x10\x01\x12\x14\n\x10TASK_PRIORITY_P1\x10\x02\x12\x14\n\x10TASK_PRIORITY_P2\x10\x03\x12\x14\n\x10TASK_PRIORITY_P3\x10\x04\x12\x14\n\x10TASK_PRIORITY_P4\x10\x05\x12\x14\n\x10TASK_PRIORITY_P5\x10\x06\x12\x14\n\x10TASK_PRIORITY_P6\x10\x07*K\n\x06OnBusy\x12\x17\n\x13ON_BUSY_UNSPECIFIED\x10\x00\x12\x11\n\rON_BUSY_QUEUE\x10\x01\x12\x15\n\x11ON_BUSY_INTERRUPT\x10\x02\x32\xbf\x02\n\x0e\x43\x61talogService\x12[\n\nGetCatalog\x12%.coordinator.api.v1.GetCatalogRequest\x1a&.coordinator.api.v1.GetCatalogResponse\x12^\n\x0bRegisterApp\x12&.coordinator.api.v1.RegisterAppRequest\x1a\'.coordinator.api.v1.RegisterAppResponse\x12p\n\x11\x44\x65leteDefinitions\x12,.coordinator.api.v1.DeleteDefinitionsRequest\x1a-.coordinator.api.v1.DeleteDefinitionsResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n coordinator/api/v1/catalog.proto\x12\x12\x63oordinator.api.v1\x1a coordinator/api/v1/cluster.proto\x1a(coordinator/api/v1/enrolment_types.proto\"\xc9\x01\n\nTaskTraits\x12\x14\n\x0chas_own_line\x18\x01 \x01(\x08\x12\x18\n\x10outlasts_outages\x18\x02 \x01(\x08\x12\"\n\x1ais_refused_while_suspended\x18\x03 \x01(\x08\x12\x17\n\x0f\x64\x65livers_thread\x18\x04 \x01(\t\x12\x1a\n\x12summarizes_threads\x18\x05 \x01(\x08\x12\x1d\n\x15ignores_thread_header\x18\x06 \x01(\x08\x12\x13\n\x0bis_listener\x18\x14 \x01(\x08\"\xf5\x03\n\x0eTaskDefinition\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04pool\x18\x02 \x01(\t\x12\x32\n\x08priority\x18\x03 \x01(\x0e\x32 .coordinator.api.v1.TaskPriority\x12\x0e\n\x06serial\x18\x04 \x01(\x08\x12\x14\n\x0c\x61ttempts_max\x18\x05 \x01(\r\x12\x11\n\ttimeout_s\x18\x06 \x01(\x01\x12\x18\n\x10\x61rguments_schema\x18\x07 \x01(\t\x12\x15\n\rresult_schema\x18\x08 \x01(\t\x12\x13\n\x0b\x64\x65scription\x18\t \x01(\t\x12\x13\n\ncross_user\x18\xfe\x03 \x01(\x08\x12,\n\x07on_busy\x18\x80\x05 \x01(\x0e\x32\x1a.coordinator.api.v1.OnBusy\x12\r\n\x04\x63hat\x18\xfe\x08 \x01(\x08\x12\x0c\n\x03mcp\x18\xe2\t \x01(\t\x12\x1b\n\x13is_serial_in_thread\x18\x14 \x01(\x08\x12\x1a\n\x12resident_memory_mb\x18\x15 \x01(\r\x12.\n\x06traits\x18\x16 \x01(\x0b\x32\x1e.coordinator.api.v1.TaskTraits\x12\x30\n\x07notices\x18\x1e \x01(\x0b\x32\x1f.coordinator.api.v1.TaskNotices\x12\x0c\n\x04loop\x18\x1f \x01(\t\x12\x0b\n\x03\x61pp\x18\n \x01(\t\"@\n\rPipelineStage\x12\x0c\n\x04task\x18\x01 \x01(\t\x12\x11\n\tparameter\x18\x02 \x01(\t\x12\x0e\n\x06\x62uffer\x18\x03 \x01(\r\"\xab\x01\n\x12PipelineDefinition\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x31\n\x06stages\x18\x02 \x03(\x0b\x32!.coordinator.api.v1.PipelineStage\x12\x32\n\x08priority\x18\x03 \x01(\x0e\x32 .coordinator.api.v1.TaskPriority\x12\x13\n\x0b\x64\x65scription\x18\x04 \x01(\t\x12\x0b\n\x03\x61pp\x18\x05 \x01(\t\"\xa1\x04\n\x0b\x41ppInstance\x12\n\n\x02id\x18\x01 \x01(\t\x12\x13\n\x0bincarnation\x18\x02 \x01(\t\x12\x0b\n\x03\x61pp\x18\x03 \x01(\t\x12\x39\n\x05slots\x18\x04 \x03(\x0b\x32*.coordinator.api.v1.AppInstance.SlotsEntry\x12\x17\n\x0fgateway_address\x18\x05 \x01(\t\x12\x13\n\x0bgateway_tls\x18\x06 \x01(\x08\x12\x13\n\x0bis_draining\x18\x07 \x01(\x08\x12\x10\n\x08is_alive\x18\x08 \x01(\x08\x12\x0e\n\x06weight\x18\t \x01(\x01\x12\x18\n\x10refuses_webhooks\x18\n \x01(\x08\x12:\n\x0e\x63\x61\x63he_switches\x18\xbe\x01 \x01(\x0b\x32!.coordinator.api.v1.CacheSwitches\x12\x18\n\x0frestart_unix_ms\x18\xbf\x01 \x01(\x03\x12S\n\x12\x64\x65\x66inition_digests\x18\xc0\x01 \x03(\x0b\x32\x36.coordinator.api.v1.AppInstance.DefinitionDigestsEntry\x12\x17\n\x0eorphaned_names\x18\xc1\x01 \x03(\t\x1a,\n\nSlotsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\x1a\x38\n\x16\x44\x65\x66initionDigestsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x06:\x02\x38\x01\"L\n\rCacheSwitches\x12\x10\n\x08\x63ompress\x18\x01 \x01(\x08\x12\x14\n\x0cwrite_behind\x18\x02 \x01(\x08\x12\x13\n\x0bmore_memory\x18\x03 \x01(\x08\"h\n\x04Loop\x12\x0c\n\x04task\x18\x01 \x01(\t\x12\x0c\n\x04\x63ron\x18\x02 \x01(\t\x12\x10\n\x08timezone\x18\x03 \x01(\t\x12\x32\n\x08priority\x18\x04 \x01(\x0e\x32 .coordinator.api.v1.TaskPriority\"\xe8\x05\n\x07\x43\x61talog\x12\x35\n\x05tasks\x18\x01 \x03(\x0b\x32&.coordinator.api.v1.Catalog.TasksEntry\x12=\n\tpipelines\x18\x02 \x03(\x0b\x32*.coordinator.api.v1.Catalog.PipelinesEntry\x12=\n\tinstances\x18\x03 \x03(\x0b\x32*.coordinator.api.v1.Catalog.InstancesEntry\x12\r\n\x05pools\x18\x05 \x03(\t\x12\x35\n\x05loops\x18\x06 \x03(\x0b\x32&.coordinator.api.v1.Catalog.LoopsEntry\x12\x12\n\nis_on_hold\x18\x07 \x01(\x08\x12\x11\n\x08timeline\x18\xd4\x07 \x01(\x06\x12;\n\x08releases\x18\x08 \x03(\x0b\x32).coordinator.api.v1.Catalog.ReleasesEntry\x1aP\n\nTasksEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x31\n\x05value\x18\x02 \x01(\x0b\x32\".coordinator.api.v1.TaskDefinition:\x02\x38\x01\x1aX\n\x0ePipelinesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x35\n\x05value\x18\x02 \x01(\x0b\x32&.coordinator.api.v1.PipelineDefinition:\x02\x38\x01\x1aQ\n\x0eInstancesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12.\n\x05value\x18\x02 \x01(\x0b\x32\x1f.coordinator.api.v1.AppInstance:\x02\x38\x01\x1a\x46\n\nLoopsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\'\n\x05value\x18\x02 \x01(\x0b\x32\x18.coordinator.api.v1.Loop:\x02\x38\x01\x1a/\n\rReleasesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01J\x06\x08\xe4\x05\x10\xe5\x05\"u\n\x11GetCatalogRequest\x12\x34\n\x0b\x63onsistency\x18\x01 \x01(\x0e\x32\x1f.coordinator.api.v1.Consistency\x12\x15\n\rknown_version\x18\x02 \x01(\x04\x12\x13\n\x0binstance_id\x18\x03 \x01(\t\"c\n\x12GetCatalogResponse\x12,\n\x07\x63\x61talog\x18\x01 \x01(\x0b\x32\x1b.coordinator.api.v1.Catalog\x12\x0f\n\x07version\x18\x02 \x01(\x04\x12\x0e\n\x06\x64igest\x18\x03 \x01(\x0c\"\xe7\x01\n\x12RegisterAppRequest\x12\x31\n\x08instance\x18\x01 \x01(\x0b\x32\x1f.coordinator.api.v1.AppInstance\x12\x31\n\x05tasks\x18\x02 \x03(\x0b\x32\".coordinator.api.v1.TaskDefinition\x12\x39\n\tpipelines\x18\x03 \x03(\x0b\x32&.coordinator.api.v1.PipelineDefinition\x12\x12\n\nrequest_id\x18\x04 \x01(\t\x12\x1c\n\x14unless_healthy_pools\x18\x05 \x03(\t\"\x15\n\x13RegisterAppResponse\"\x1e\n\x0ePoolDefinition\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x7f\n\x0bRegisterApp\x12\x33\n\x03\x61pp\x18\x01 \x01(\x0b\x32&.coordinator.api.v1.RegisterAppRequest\x12;\n\x0b\x63onstraints\x18\x92\x04 \x01(\x0b\x32%.coordinator.api.v1.WorkerConstraints\"=\n\x18\x44\x65leteDefinitionsRequest\x12\r\n\x05names\x18\x01 \x03(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"\x1b\n\x19\x44\x65leteDefinitionsResponse\"D\n\x0bTaskNotices\x12\x10\n\x08provider\x18\x01 \x01(\t\x12\x0e\n\x06paused\x18\x02 \x01(\t\x12\x13\n\x0bover_budget\x18\x03 \x01(\t*\xc7\x01\n\x0cTaskPriority\x12\x1d\n\x19TASK_PRIORITY_UNSPECIFIED\x10\x00\x12\x14\n\x10TASK_PRIORITY_P0\x10\x01\x12\x14\n\x10TASK_PRIORITY_P1\x10\x02\x12\x14\n\x10TASK_PRIORITY_P2\x10\x03\x12\x14\n\x10TASK_PRIORITY_P3\x10\x04\x12\x14\n\x10TASK_PRIORITY_P4\x10\x05\x12\x14\n\x10TASK_PRIORITY_P5\x10\x06\x12\x14\n\x10TASK_PRIORITY_P6\x10\x07*K\n\x06OnBusy\x12\x17\n\x13ON_BUSY_UNSPECIFIED\x10\x00\x12\x11\n\rON_BUSY_QUEUE\x10\x01\x12\x15\n\x11ON_BUSY_INTERRUPT\x10\x02\x32\xbf\x02\n\x0e\x43\x61talogService\x12[\n\nGetCatalog\x12%.coordinator.api.v1.GetCatalogRequest\x1a&.coordinator.api.v1.GetCatalogResponse\x12^\n\x0bRegisterApp\x12&.coordinator.api.v1.RegisterAppRequest\x1a\'.coordinator.api.v1.RegisterAppResponse\x12p\n\x11\x44\x65leteDefinitions\x12,.coordinator.api.v1.DeleteDefinitionsRequest\x1a-.coordinator.api.v1.DeleteDefinitionsResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -47,10 +47,10 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CATALOG_LOOPSENTRY']._serialized_options = b'8\001'
   _globals['_CATALOG_RELEASESENTRY']._loaded_options = None
   _globals['_CATALOG_RELEASESENTRY']._serialized_options = b'8\001'
-  _globals['_TASKPRIORITY']._serialized_start=3334
-  _globals['_TASKPRIORITY']._serialized_end=3533
-  _globals['_ONBUSY']._serialized_start=3535
-  _globals['_ONBUSY']._serialized_end=3610
+  _globals['_TASKPRIORITY']._serialized_start=3360
+  _globals['_TASKPRIORITY']._serialized_end=3559
+  _globals['_ONBUSY']._serialized_start=3561
+  _globals['_ONBUSY']._serialized_end=3636
   _globals['_TASKTRAITS']._serialized_start=133
   _globals['_TASKTRAITS']._serialized_end=334
   _globals['_TASKDEFINITION']._serialized_start=337
@@ -60,45 +60,45 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_PIPELINEDEFINITION']._serialized_start=907
   _globals['_PIPELINEDEFINITION']._serialized_end=1078
   _globals['_APPINSTANCE']._serialized_start=1081
-  _globals['_APPINSTANCE']._serialized_end=1600
-  _globals['_APPINSTANCE_SLOTSENTRY']._serialized_start=1498
-  _globals['_APPINSTANCE_SLOTSENTRY']._serialized_end=1542
-  _globals['_APPINSTANCE_DEFINITIONDIGESTSENTRY']._serialized_start=1544
-  _globals['_APPINSTANCE_DEFINITIONDIGESTSENTRY']._serialized_end=1600
-  _globals['_CACHESWITCHES']._serialized_start=1602
-  _globals['_CACHESWITCHES']._serialized_end=1678
-  _globals['_LOOP']._serialized_start=1680
-  _globals['_LOOP']._serialized_end=1784
-  _globals['_CATALOG']._serialized_start=1787
-  _globals['_CATALOG']._serialized_end=2531
-  _globals['_CATALOG_TASKSENTRY']._serialized_start=2149
-  _globals['_CATALOG_TASKSENTRY']._serialized_end=2229
-  _globals['_CATALOG_PIPELINESENTRY']._serialized_start=2231
-  _globals['_CATALOG_PIPELINESENTRY']._serialized_end=2319
-  _globals['_CATALOG_INSTANCESENTRY']._serialized_start=2321
-  _globals['_CATALOG_INSTANCESENTRY']._serialized_end=2402
-  _globals['_CATALOG_LOOPSENTRY']._serialized_start=2404
-  _globals['_CATALOG_LOOPSENTRY']._serialized_end=2474
-  _globals['_CATALOG_RELEASESENTRY']._serialized_start=2476
-  _globals['_CATALOG_RELEASESENTRY']._serialized_end=2523
-  _globals['_GETCATALOGREQUEST']._serialized_start=2533
-  _globals['_GETCATALOGREQUEST']._serialized_end=2650
-  _globals['_GETCATALOGRESPONSE']._serialized_start=2652
-  _globals['_GETCATALOGRESPONSE']._serialized_end=2751
-  _globals['_REGISTERAPPREQUEST']._serialized_start=2754
-  _globals['_REGISTERAPPREQUEST']._serialized_end=2985
-  _globals['_REGISTERAPPRESPONSE']._serialized_start=2987
-  _globals['_REGISTERAPPRESPONSE']._serialized_end=3008
-  _globals['_POOLDEFINITION']._serialized_start=3010
-  _globals['_POOLDEFINITION']._serialized_end=3040
-  _globals['_REGISTERAPP']._serialized_start=3042
-  _globals['_REGISTERAPP']._serialized_end=3169
-  _globals['_DELETEDEFINITIONSREQUEST']._serialized_start=3171
-  _globals['_DELETEDEFINITIONSREQUEST']._serialized_end=3232
-  _globals['_DELETEDEFINITIONSRESPONSE']._serialized_start=3234
-  _globals['_DELETEDEFINITIONSRESPONSE']._serialized_end=3261
-  _globals['_TASKNOTICES']._serialized_start=3263
-  _globals['_TASKNOTICES']._serialized_end=3331
-  _globals['_CATALOGSERVICE']._serialized_start=3613
-  _globals['_CATALOGSERVICE']._serialized_end=3932
+  _globals['_APPINSTANCE']._serialized_end=1626
+  _globals['_APPINSTANCE_SLOTSENTRY']._serialized_start=1524
+  _globals['_APPINSTANCE_SLOTSENTRY']._serialized_end=1568
+  _globals['_APPINSTANCE_DEFINITIONDIGESTSENTRY']._serialized_start=1570
+  _globals['_APPINSTANCE_DEFINITIONDIGESTSENTRY']._serialized_end=1626
+  _globals['_CACHESWITCHES']._serialized_start=1628
+  _globals['_CACHESWITCHES']._serialized_end=1704
+  _globals['_LOOP']._serialized_start=1706
+  _globals['_LOOP']._serialized_end=1810
+  _globals['_CATALOG']._serialized_start=1813
+  _globals['_CATALOG']._serialized_end=2557
+  _globals['_CATALOG_TASKSENTRY']._serialized_start=2175
+  _globals['_CATALOG_TASKSENTRY']._serialized_end=2255
+  _globals['_CATALOG_PIPELINESENTRY']._serialized_start=2257
+  _globals['_CATALOG_PIPELINESENTRY']._serialized_end=2345
+  _globals['_CATALOG_INSTANCESENTRY']._serialized_start=2347
+  _globals['_CATALOG_INSTANCESENTRY']._serialized_end=2428
+  _globals['_CATALOG_LOOPSENTRY']._serialized_start=2430
+  _globals['_CATALOG_LOOPSENTRY']._serialized_end=2500
+  _globals['_CATALOG_RELEASESENTRY']._serialized_start=2502
+  _globals['_CATALOG_RELEASESENTRY']._serialized_end=2549
+  _globals['_GETCATALOGREQUEST']._serialized_start=2559
+  _globals['_GETCATALOGREQUEST']._serialized_end=2676
+  _globals['_GETCATALOGRESPONSE']._serialized_start=2678
+  _globals['_GETCATALOGRESPONSE']._serialized_end=2777
+  _globals['_REGISTERAPPREQUEST']._serialized_start=2780
+  _globals['_REGISTERAPPREQUEST']._serialized_end=3011
+  _globals['_REGISTERAPPRESPONSE']._serialized_start=3013
+  _globals['_REGISTERAPPRESPONSE']._serialized_end=3034
+  _globals['_POOLDEFINITION']._serialized_start=3036
+  _globals['_POOLDEFINITION']._serialized_end=3066
+  _globals['_REGISTERAPP']._serialized_start=3068
+  _globals['_REGISTERAPP']._serialized_end=3195
+  _globals['_DELETEDEFINITIONSREQUEST']._serialized_start=3197
+  _globals['_DELETEDEFINITIONSREQUEST']._serialized_end=3258
+  _globals['_DELETEDEFINITIONSRESPONSE']._serialized_start=3260
+  _globals['_DELETEDEFINITIONSRESPONSE']._serialized_end=3287
+  _globals['_TASKNOTICES']._serialized_start=3289
+  _globals['_TASKNOTICES']._serialized_end=3357
+  _globals['_CATALOGSERVICE']._serialized_start=3639
+  _globals['_CATALOGSERVICE']._serialized_end=3958
 # @@protoc_insertion_point(module_scope)

@@ -365,6 +365,7 @@ class AppInstance(_message.Message):
     IS_DRAINING_FIELD_NUMBER: _builtins.int
     IS_ALIVE_FIELD_NUMBER: _builtins.int
     WEIGHT_FIELD_NUMBER: _builtins.int
+    REFUSES_WEBHOOKS_FIELD_NUMBER: _builtins.int
     CACHE_SWITCHES_FIELD_NUMBER: _builtins.int
     RESTART_UNIX_MS_FIELD_NUMBER: _builtins.int
     DEFINITION_DIGESTS_FIELD_NUMBER: _builtins.int
@@ -385,6 +386,8 @@ class AppInstance(_message.Message):
     """Set by the masters: this incarnation has a session."""
     weight: _builtins.float
     """Set by the masters: the worker's weight."""
+    refuses_webhooks: _builtins.bool
+    """Its app has webhooks or connections, whose requests its gateway would refuse for lack of `cross_user_instances`."""
     restart_unix_ms: _builtins.int
     """Set by the masters: when they last asked this incarnation to replace its handler processes."""
     @_builtins.property
@@ -415,6 +418,7 @@ class AppInstance(_message.Message):
         is_draining: _builtins.bool = ...,
         is_alive: _builtins.bool = ...,
         weight: _builtins.float = ...,
+        refuses_webhooks: _builtins.bool = ...,
         cache_switches: Global___CacheSwitches | None = ...,
         restart_unix_ms: _builtins.int = ...,
         definition_digests: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
@@ -422,7 +426,7 @@ class AppInstance(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cache_switches", b"cache_switches"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "cache_switches", b"cache_switches", "definition_digests", b"definition_digests", "gateway_address", b"gateway_address", "gateway_tls", b"gateway_tls", "id", b"id", "incarnation", b"incarnation", "is_alive", b"is_alive", "is_draining", b"is_draining", "orphaned_names", b"orphaned_names", "restart_unix_ms", b"restart_unix_ms", "slots", b"slots", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "cache_switches", b"cache_switches", "definition_digests", b"definition_digests", "gateway_address", b"gateway_address", "gateway_tls", b"gateway_tls", "id", b"id", "incarnation", b"incarnation", "is_alive", b"is_alive", "is_draining", b"is_draining", "orphaned_names", b"orphaned_names", "refuses_webhooks", b"refuses_webhooks", "restart_unix_ms", b"restart_unix_ms", "slots", b"slots", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

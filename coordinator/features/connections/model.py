@@ -16,6 +16,7 @@ LINK_TTL_S = 900
 """How long a link is stored, and its turn waits. It leaves five more minutes to type the code."""
 ROW_BYTES_MAX = 128 << 10
 POOL = "connections"
+TASK_PREFIX = "connections."
 
 _UNREPORTED_SCOPES = frozenset({"offline_access", "openid"})
 """Services honour these, but many do not list them among the granted ones."""
@@ -30,7 +31,7 @@ def check_name(name: str) -> str:
 
 def task_name(name: str) -> str:
     """Return the name of the task that talks to a connection's service."""
-    return f"connections.{name}"
+    return TASK_PREFIX + name
 
 
 def callback_path(name: str) -> str:

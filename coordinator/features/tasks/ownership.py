@@ -43,10 +43,15 @@ def require_cross_user_caller(name: str, stages: Iterable[TaskDefinition], pool:
         )
 
 
-def require_webhooks(instance_id: str, constraints: WorkerConstraints | None, settings: TaskSettings) -> None:
-    """Raise Forbidden unless an instance may submit webhook tasks, which needs a pool with `cross_user_instances`."""
+def allows_webhooks(constraints: WorkerConstraints, settings: TaskSettings) -> bool:
+    """Return whether a worker may submit webhook tasks. An instance needs a pool with `cross_user_instances`."""
     trusted = (pool.name for pool in settings.pools if pool.cross_user_instances)
-    if not constraints or not any(allows_pool(constraints, name) for name in trusted):
+    return constraints.holds_shards or any(allows_pool(constraints, name) for name in trusted)
+
+
+def require_webhooks(instance_id: str, constraints: WorkerConstraints | None, settings: TaskSettings) -> None:
+    """Raise Forbidden unless an instance may submit webhook tasks."""
+    if not constraints or not allows_webhooks(constraints, settings):
         pool_name = constraints.pools[0] if constraints and constraints.pools else "NAME"
         raise Forbidden(
             f"stateless instance {instance_id} may not submit the tasks of webhooks, which can be for any user; serve "

@@ -32,6 +32,7 @@ from coordinator.common.runtime.sources import TERMINAL_VARIABLE
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.runtime.ticks import next_tick
 from coordinator.features.deployments.history import is_deployed
+from coordinator.features.tasks.ownership import allows_webhooks
 from worker_agent.load.utilization import STATUS_S, AppLoad, ReportedUtilization
 from worker_agent.process.cgroup_limits import read_limits
 from worker_agent.process.confinement.plan import NO_CONFINEMENT, Confinement, app_directory
@@ -127,6 +128,7 @@ class Executor:
             settings,
             cluster,
             constraints=constraints,
+            may_submit_webhooks=constraints is None or allows_webhooks(constraints, config.tasks),
             capacity=self._capacity,
             on_entry=self._adopt,
             release_number=lambda: self.releases.number,

@@ -31,6 +31,7 @@ from coordinator.common.model.errors import ConfigError, InvalidRequest, TaskCan
 from coordinator.common.runtime.files import TEMPORARY_VARIABLES, remove_tree
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.runtime.ticks import Activity
+from coordinator.features.connections.model import TASK_PREFIX as CONNECTION_TASK_PREFIX
 from worker_agent.handler.log_pipe import LogReader, Notice
 from worker_agent.load.handler_loop import HandlerLoop
 from worker_agent.process.child import RunProcess, describe_exit
@@ -132,6 +133,12 @@ class LoadedApp(NamedTuple):
         classes = {task.priority for task in self.definitions.tasks}
         classes.update(pipeline.priority for pipeline in self.definitions.pipelines)
         return catalog_pb2.TASK_PRIORITY_P0 in classes
+
+    @property
+    def takes_callbacks(self) -> bool:
+        """Whether outside services call its gateway for any user: at a webhook, or when a user connects an account."""
+        has_connections = any(task.name.startswith(CONNECTION_TASK_PREFIX) for task in self.definitions.tasks)
+        return has_connections or bool(self.webhook_paths)
 
 
 class RunningAttempt(Occupant, Protocol):

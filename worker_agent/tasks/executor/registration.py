@@ -39,6 +39,7 @@ class Registration:
         cluster: AsyncClusterClient,
         *,
         constraints: WorkerConstraints | None,
+        may_submit_webhooks: bool,
         capacity: Capacity,
         on_entry: Callable[[AppInstance], None],
         release_number: Callable[[], int],
@@ -53,6 +54,7 @@ class Registration:
         self._cluster = cluster
         self._catalog = cluster.task_router.catalog
         self._constraints = constraints
+        self._may_submit_webhooks = may_submit_webhooks
         self._capacity = capacity
         self._on_entry = on_entry
         self._release_number = release_number
@@ -73,6 +75,7 @@ class Registration:
         request.instance.CopyFrom(self.request.instance)
         request.instance.slots.clear()
         request.instance.slots.update({name: self._capacity.slots(name, app.pools[name]) for name in served})
+        request.instance.refuses_webhooks = app.takes_callbacks and not self._may_submit_webhooks
         return request
 
     async def register(self, checks: AppChecks | None = None) -> None:

@@ -53,9 +53,13 @@ def select_backends(catalog: Catalog) -> tuple[Backend, ...]:
 
     If any gateway has TLS, even one that is down, those without are left out. Neither a failure nor a scale-out may
     make a proxy send tokens unencrypted.
+
+    A proxy sends any request to any gateway. So those that would refuse the app's webhooks are left out too, unless
+    there is no other.
     """
     uses_tls = bool(_tls_gateways(catalog))
-    serving = [instance for instance in _serving(catalog) if instance.gateway_tls == uses_tls]
+    usable = [instance for instance in _serving(catalog) if instance.gateway_tls == uses_tls]
+    serving = [instance for instance in usable if not instance.refuses_webhooks] or usable
     # The workers of one machine share a port, so they are one backend with the weight of all.
     ids: dict[str, str] = {}
     weights: defaultdict[str, float] = defaultdict(float)

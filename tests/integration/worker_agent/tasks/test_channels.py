@@ -25,6 +25,7 @@ import pytest
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support import webhooks
+from tests.support.access import clusterctl
 from tests.support.app_cluster import app_cluster, start_all
 from tests.support.cluster import unique_name
 from tests.support.gateway import gateway_address
@@ -195,6 +196,15 @@ async def test_an_untrusted_instance_names_the_setting(cluster: LocalCluster, un
     assert "tasks.pools.other.cross_user_instances = true" in text
     assert "tasks.pools.other.cross_user_instances = true" in cluster.process("w3").log.read_text()
     assert not tasks_of(cluster, sender)
+
+
+@full
+def test_a_proxy_leaves_out_an_untrusted_instance(cluster: LocalCluster, untrusted: str) -> None:
+    """Otherwise a share of the webhooks would fail as soon as the autoscaler had started an instance."""
+    config = clusterctl(cluster, "lb render haproxy")
+    assert gateway_address(cluster, "w1") in config
+    assert gateway_address(cluster, "w2") in config
+    assert untrusted not in config
 
 
 @full

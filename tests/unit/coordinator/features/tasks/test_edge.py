@@ -41,6 +41,12 @@ def test_traffic_never_falls_back_to_plain_http() -> None:
     assert not select(a={}, b={"gateway_tls": True, "is_alive": False})
 
 
+def test_a_gateway_that_refuses_webhooks_is_the_last_resort() -> None:
+    """It would fail its share of them, but it can serve all other requests."""
+    assert [backend.id for backend in select(a={}, b={"refuses_webhooks": True})] == ["a"]
+    assert [backend.id for backend in select(a={"is_alive": False}, b={"refuses_webhooks": True})] == ["b"]
+
+
 def test_weights_stay_within_the_proxies_limits() -> None:
     """Extreme worker weights are scaled to 1 to 256."""
     assert [each.weight for each in select(a={"weight": 0.01}, b={"weight": 500}, c={"weight": 1000})] == [1, 128, 256]
