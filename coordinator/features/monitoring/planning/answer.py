@@ -63,7 +63,7 @@ def _describe(sizing: Sizing) -> str:
         needs = ", ".join(f"{each.pool} {capacity.round_up(each.instances)}" for each in sizing.pools)
         sentences.append(f"Workers by pool: {needs}.")
     if sizing.further_shard_workers:
-        sentences.append(f"Shards must be held by {_count(sizing.further_shard_workers, 'worker')} more than then.")
+        sentences.append(f"You also need {_count(sizing.further_shard_workers, 'more worker')} with shards.")
     if cost.share_of_target < 0.5:
         sentences.append("That load was light, and turns cost less on a busy worker, so fewer may do.")
     elif cost.resource == "event loops" and cost.idle_percent + cost.turns_percent >= SATURATED_PERCENT:

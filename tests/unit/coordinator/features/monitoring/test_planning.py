@@ -90,7 +90,7 @@ def test_the_plan_is_for_the_utilization_that_the_autoscaler_keeps(tmp_path: Pat
 
 def test_busy_shard_workers_are_named(tmp_path: Path) -> None:
     peak = minutes(2, users=295, instances=5, shard_loop_utilization=70)
-    assert "Shards must be held by 3 workers more" in plan(tmp_path, IDLE + peak, shard_workers=3).basis
+    assert "need 3 more workers with shards" in plan(tmp_path, IDLE + peak, shard_workers=3).basis
 
 
 @pytest.mark.parametrize("samples", [[], IDLE, IDLE + minutes(9, users=2), IDLE + PEAK[:1]])
