@@ -59,7 +59,7 @@ class Question:
     shown: _Shown | None
     """None if the wait has no prompt."""
     unanswered: dict[str, list[_Shown]] = field(default_factory=dict)
-    """For each of its signals, the earlier questions whose waits have ended without one."""
+    """For each of its signals, the earlier questions whose waits have timed out since its last answer."""
     refusal: NonDeterministic | None = None
     """The error that must pause the task if the wait gets an answer."""
 
@@ -94,21 +94,29 @@ class Questions:
             self._fatal.fail(question.refusal)
         return question
 
-    def note_end(self, question: Question, answer: Signal | None) -> None:
-        """Record whether a wait has got an answer, with the next write. Set its `refusal` if that may be a late one."""
+    def note_timeout(self, question: Question) -> None:
+        """Record that a wait's question has gone unanswered, with the next write."""
         shown = question.shown
         if shown is None:
             return
         for name, earlier in question.unanswered.items():
-            others = [each for each in earlier if each != shown]
-            unanswered = others if answer else [*others, shown][-UNANSWERED_MAX:]
-            if unanswered != earlier:
-                self._values.remember(_unanswered_name(name), unanswered)
-            is_plain_answer = answer is not None and answer.name == name and not answer.asked_unix_ms
-            if others and is_plain_answer:
-                detail = quote_both(others[-1]["text"], shown["text"])
-                self._values.remember(_late_answer_name(question.path), detail)
-                question.refusal = question.refusal or NonDeterministic(_LATE_ANSWER, detail)
+            if shown not in earlier:
+                self._values.remember(_unanswered_name(name), [*earlier, shown][-UNANSWERED_MAX:])
+
+    def note_answer(self, question: Question, answer: Signal) -> None:
+        """Set a wait's `refusal` if its answer may be a late one. What this records goes with the next write."""
+        shown = question.shown
+        earlier = question.unanswered.get(answer.name)
+        if shown is None or not earlier:
+            return
+        # The sender has now reached this question, or an operator will say so. Later signals are not in doubt.
+        self._values.remember(_unanswered_name(answer.name), [])
+        others = [each for each in earlier if each != shown]
+        names_its_question = bool(answer.asked_unix_ms)
+        if others and not names_its_question:
+            detail = quote_both(others[-1]["text"], shown["text"])
+            self._values.remember(_late_answer_name(question.path), detail)
+            question.refusal = question.refusal or NonDeterministic(_LATE_ANSWER, detail)
 
     def _compare(self, path: str, shown: _Shown, prompt: str) -> NonDeterministic | None:
         if shown["digest"] == digest(prompt):
@@ -122,7 +130,7 @@ class Questions:
         return NonDeterministic(difference, quote_both(shown["text"], prompt))
 
     async def _recall_late_answer(self, path: str) -> NonDeterministic | None:
-        """Return the refusal that `note_end` has set in an earlier attempt, unless an operator has kept the answer."""
+        """Return the refusal that `note_answer` has set earlier, unless an operator has kept the answer."""
         detail = await self._values.recall(_late_answer_name(path))
         if detail is None or self.is_accepted(_LATE_ANSWER, change=_late_answer_name(path)):
             return None

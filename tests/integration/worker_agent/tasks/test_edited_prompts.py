@@ -247,8 +247,8 @@ def test_an_acceptance_covers_only_the_requests_that_were_accepted(
     assert len(model.requests) == 2
 
 
-def test_an_operator_keeps_each_answer_that_may_be_late(one_worker: LocalCluster) -> None:
-    """The first question has timed out, so a plain signal pauses each of the later ones."""
+def test_an_operator_keeps_an_answer_that_may_be_late(one_worker: LocalCluster) -> None:
+    """The first question has timed out, so a plain signal pauses the second. The third is not in doubt."""
     client = one_worker.client()
     task = client.tasks.submit("haggle", user="gus")
 
@@ -257,11 +257,12 @@ def test_an_operator_keeps_each_answer_that_may_be_late(one_worker: LocalCluster
         is_long_wait = info.wait.until_unix_ms > info.submitted_unix_ms + 86_400_000
         return not info.is_paused and is_long_wait
 
-    for price in 20, 30:
-        wait_until(is_asking_again, "it asks again")
-        task.signal("ok", price)
-        wait_until(lambda: task.get().is_paused, "the signal pauses it")
-        errors = "\n".join(each.error for each in task.get().attempts)
-        assert re.search(rf"late answer.*Pay 10\?.*Pay {price}\?", errors)
-        client.tasks.keep_replies([task.id])
+    wait_until(is_asking_again, "it asks again")
+    task.signal("ok", 20)
+    wait_until(lambda: task.get().is_paused, "the signal pauses it")
+    errors = "\n".join(each.error for each in task.get().attempts)
+    assert re.search(r"late answer.*Pay 10\?.*Pay 20\?", errors)
+    client.tasks.keep_replies([task.id])
+    wait_until(is_asking_again, "it asks the third question")
+    task.signal("ok", 30)
     assert task.result(WAIT_S) == [None, 20, 30]

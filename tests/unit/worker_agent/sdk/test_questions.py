@@ -122,3 +122,12 @@ async def test_a_late_button_does_not_answer_the_next_question(answers_again: bo
     if answers_again:
         press_yes(tester, task)
     assert await tester.result(task) == [None, answers_again or None]
+
+
+async def test_one_timeout_casts_no_doubt_beyond_the_next_answer() -> None:
+    tester, task = await start_asking("Charge 10?", "Charge 20?", "Charge 30?")
+    await tester.advance(75)
+    press_yes(tester, task)
+    await tester.advance(15)
+    await tester.signal(task, "ok", "yes")
+    assert await tester.result(task) == [None, True, "yes"]
