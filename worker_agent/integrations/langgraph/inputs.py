@@ -42,6 +42,8 @@ def with_client_history(adapter: Adapter, input: Any) -> Any:
     system = list(takewhile(lambda each: each.type == "system", messages))
     *earlier, last = messages[len(system) :]
     history = [from_chat(each.as_chat()) for each in adapter.client_history() or ()]
+    if history and _outline(earlier[: len(history)]) == _outline(history):
+        return input  # The handler has passed `ctx.history()`, which has the files too.
     return input | {"messages": [*system, *history, *earlier, _with_files(last, adapter.client_files())]}
 
 
@@ -66,6 +68,10 @@ def as_messages(value: Any) -> list[BaseMessage]:
     with suppress(ValueError, NotImplementedError):  # A graph may keep anything under this name.
         return convert_to_messages(value if isinstance(value, list) else [value])
     return []
+
+
+def _outline(messages: Sequence[BaseMessage]) -> list[tuple[str, str]]:
+    return [(each.type, each.text) for each in messages]
 
 
 def _messages_of(input: Any) -> list[BaseMessage]:

@@ -118,7 +118,7 @@ class StreamedRun:
                 # Disable tracing in a replay, because the attempt that began this part has uploaded its trace.
                 current.config = replace(config, tracing_disabled=config.tracing_disabled or not token.is_new)
                 options["run_config"] = current.config
-                with steps.setting(current_call, current):
+                with steps.setting(current_call, current), steps.setting(steps.is_in_agent_run, True):
                     if current.stream is not False or has_reader:
                         self._result = current.result = Runner.run_streamed(agent, start, **options)
                     else:
@@ -161,19 +161,20 @@ class StreamedRun:
         items = to_jsonable_python(agents.ItemHelpers.input_to_new_input_list(self._input))
         if not self._ctx.thread:
             current.stream = bool(stream)
-        is_nested = bool(current_call.get() or adapter.step_name)
+        is_nested = bool(current_call.get() or steps.is_in_agent_run.get() or adapter.step_name)
         if is_nested or not adapter.is_in_conversation:
             return _Opening(self._input, items, session)
 
         may_be_reply = (current.has_reader or stream is not False) and self._agent.output_type in (None, str)
-        # The values are None in a conversation's first turn.
-        provider_has_history = "conversation_id" in self._options or "previous_response_id" in self._options
+        # In a conversation's first turn, `previous_response_id` is None.
+        provider_has_history = bool(self._options.get("conversation_id")) or "previous_response_id" in self._options
         if may_be_reply and isinstance(self._input, str) and not session and not provider_has_history:
             raise InvalidRequest(
-                "an agent runs without a history in a conversation; pass session=StateSession(ctx) to answer with it, "
-                'or the input [{"role": "user", "content": text}] to send only that text'
+                "an agent runs without a history in a conversation; pass session=StateSession(ctx) to answer with it. "
+                'To send only a text, pass stream=False, or the input [{"role": "user", "content": text}]'
             )
-        if not (session or stream or (may_be_reply and provider_has_history)):
+        is_shown = session or stream or (may_be_reply and provider_has_history)
+        if not is_shown:
             return _Opening(self._input, items, session)
 
         if self._ctx.thread:
@@ -218,7 +219,7 @@ class StreamedRun:
         if not is_blank or is_from_tool:
             return
         calls = [each for each in result.new_items if isinstance(each, agents.ToolCallItem)]
-        result.final_output = reply_for_silence(each.tool_name for each in calls if each.tool_name)
+        result.final_output = reply_for_silence(each.tool_name or "a hosted tool" for each in calls)
         if current.emits_text:
             await self._ctx.emit(result.final_output)
 

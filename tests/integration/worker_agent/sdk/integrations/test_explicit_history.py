@@ -95,3 +95,28 @@ async def test_a_private_run_gets_only_its_prompt_even_if_that_is_the_message() 
         await chat.say("hi")
         assert [each.prompt for each in model.requests] == ["hi"] * 4
         assert outline(chat.transcript("a", user="ann")) == ["end succeeded"]
+
+
+async def test_a_graph_that_is_given_a_chat_clients_history_has_it_once() -> None:
+    async def turn(ctx: Context, _: str) -> None:
+        graph: Any = durable(create_agent(chat_model()))
+        await graph.ainvoke({"messages": await ctx.history()})
+
+    async with Chat(lambda: turn) as chat:
+        await chat.complete(user("hello"), assistant("Welcome"), user("when?"), text="when?")
+        assert chat.texts == ["hello", "Welcome", "when?"]
+
+
+async def test_a_sub_agent_of_another_framework_needs_no_history() -> None:
+    async def turn(ctx: Context, message: str) -> None:
+        async def ask_expert() -> str:
+            return str((await run(ctx, openai_agent(), "Advise me.")).final_output)
+
+        agent = pydantic_agent(stream=False)
+        agent.tool_plain(ask_expert, durable=False, sequential=True)
+        await agent.run(message)
+
+    model = StandInModel([ToolCall("ask_expert", {})], default="Fine.")
+    async with Chat(lambda: turn, model) as chat:
+        await chat.say("hi")
+        assert model.requests[1].prompt == "Advise me."
