@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -21,6 +20,7 @@ from coordinator.features.cron.schedule import parser
 from coordinator.features.tasks.functions import TaskFunction, check_arguments, task_name
 from coordinator.features.tasks.model import CLASSES, parse_priority, state_name
 from coordinator.features.tasks.payloads import arguments_to_json
+from coordinator.features.tasks.unset_fields import load_arguments
 
 NAME_BYTES_MAX = 200
 ARGUMENTS_BYTES_MAX = 64 << 10
@@ -207,7 +207,7 @@ class Schedule:
             name=info.name,
             state="finished" if is_finished else "paused" if status.is_paused else "active",
             task=definition.task,
-            arguments=json.loads(definition.arguments or "{}"),
+            arguments=load_arguments(definition.arguments),
             cron=timing.cron or None,
             every_s=timing.every_ms / 1000 or None,
             at=datetime.fromtimestamp(timing.at_unix_ms / 1000, UTC) if timing.at_unix_ms else None,

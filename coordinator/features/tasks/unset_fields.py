@@ -7,12 +7,20 @@ The unset ones are listed beside it, in the form of pydantic's `exclude`: `{"pat
 from __future__ import annotations
 
 import dataclasses
+import json
 from collections.abc import Mapping
 from typing import Any
 
 UNSET_FIELDS = "$unset"
 """The key of that list in a task's arguments."""
 _SCALARS = frozenset({str, int, float, bool, type(None)})
+
+
+def load_arguments(text: str) -> dict[str, Any]:
+    """Return a task's arguments from their JSON text, without the list of unset fields."""
+    arguments: dict[str, Any] = json.loads(text or "{}")
+    arguments.pop(UNSET_FIELDS, None)
+    return arguments
 
 
 def is_model(value: object) -> bool:
