@@ -300,7 +300,8 @@ def _wait_for_share(session: Session, worker: LocalWorker, process: psutil.Proce
         app_errors = client.status().app_errors
         if node in app_errors:
             reason = app_errors[node] or f"see {worker.log}"
-            advice = f"it keeps trying, so fix the cause, or run `clusterctl nodes remove {node} --drain`"
+            removal = f"clusterctl nodes remove {node} --drain --keep-certificate"
+            advice = f"it keeps trying, so fix the cause, or run `{removal}`"
             raise LocalError(f"{node} has joined, but its app cannot start: {reason}; {advice}")
         if view.node.drain_requested:
             client.nodes.undrain(node)  # A join supersedes an unfinished leave.

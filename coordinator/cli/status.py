@@ -126,11 +126,12 @@ def status(session: Session, check: bool, report_path: Path | None) -> int:
     Lists the problems first, including the alerts: critical ones before warnings, and causes before symptoms.
     If there is no leader, shows one master's view with a warning and exits with status 1. It also exits with 1 if the
     app cannot start on some worker, and shows an operator the error. Otherwise the status is 0, even with problems, so
-    a script should use --check.
+    a script should use --check, or read `critical_problems` from the JSON.
 
     --check connects to every daemon, so run it where your applications or workers run. After the problems, it lists
     checks of reachability, the workers' health, clocks, certificates, confinement, disks, queues, and the versions of
-    the daemons and of your apps. A warning does not fail it. It changes nothing, and works without a leader.
+    the daemons and of your apps. It exits with 1 if a check fails, but not for a warning or an alert. It changes
+    nothing, and works without a leader.
 
     \b
     Examples:

@@ -58,7 +58,8 @@ def refuse_unawaited(running: Iterable[asyncio.Task[Any]]) -> None:
         call.close()  # Otherwise Python would also warn that it was never awaited.
     if forgotten:
         label = label_of(forgotten[0])
-        raise InvalidRequest(f"{label}(...) was never awaited, so it did nothing; write `await {label}(...)`")
+        advice = f"write `await {label}(...)`, or call its `close()` to drop it on purpose"
+        raise InvalidRequest(f"{label}(...) was never awaited, so it did nothing; {advice}")
 
 
 class _Method:
