@@ -1,0 +1,182 @@
+"""Three machines with Consul behind HAProxy, set up as the guides say, and the services around them."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import pyrage
+
+from coordinator.client import ClusterClient, connect
+from tests.integration.coordinator.features.deployments.fleet import Deploying, Fleet, Host
+from tests.integration.together.model import WORD_DELAY_S, Model
+from tests.integration.together.network import OUTSIDE, PublicName, expose
+from tests.support.servers.messaging import BOT_SECRET, BOT_TOKEN, BotApi
+from tests.support.servers.notifications import Webhook
+from tests.support.servers.proxies import Proxy
+from tests.support.waiting import WAIT_S, wait_until
+from tools.dev import telephone
+from worker_agent.examples import assistant
+from worker_agent.testing import StandInModel
+
+POOL = "gpt"
+SLOTS = 3
+FIRST_RELEASE = "Ada"
+POLICY = f"""
+[scaling.pools.{POOL}]
+instances_max = 4
+scale_in_cooldown_s = 60
+"""
+SETTINGS = """
+[discovery]
+backend = "consul"
+
+[backup]
+url = "{backups}"
+recipients = ["{recipient}"]
+"""
+
+
+class Site(Fleet):
+    """Everything that runs. Only the first machine has the assistant's files."""
+
+    client: ClusterClient
+    proxy: Proxy
+
+    def __init__(self, root: Path, *, consul: Path) -> None:
+        super().__init__(root)
+        self.public_name = PublicName(root)
+        self.model = Model()
+        self.bot = BotApi()
+        self.exchange = telephone.Exchange()
+        self.slack = Webhook(root / "slack")
+        self.backups = root / "backups"
+        self.backup_key = root / "backup.key"
+        self._consul = consul
+        self._app = self.first.current / "my_assistant"
+
+    @contextmanager
+    def running(self, haproxy: Path) -> Iterator[None]:
+        """Set everything up. The machines' processes end with the namespace."""
+        with ExitStack() as stack:
+            provider = stack.enter_context(StandInModel(default=self.model.reply, word_delay_s=WORD_DELAY_S))
+            for server in (self.bot, self.exchange, self.slack):
+                stack.enter_context(server)
+            slack_url = expose(self.slack.url)
+            for host in self.hosts:
+                self._start_consul(host)
+                host.directory.mkdir()
+                (host.directory / "worker.env").write_text(f"CLUSTER__ALERTS__CHANNELS__SLACK__URL={slack_url}\n")
+
+            self._copy_assistant()
+            self._start_first_machine(self._variables(provider))
+            self.client = stack.enter_context(connect(config=self.first.config))
+            self._add_machines()
+            self.apply(POLICY)
+            self.proxy = Proxy(haproxy, self.first.config, address=f"{OUTSIDE}:443")
+            stack.enter_context(self.proxy.running("--certificate", str(self.public_name.pem)))
+            yield
+
+    def _variables(self, provider: StandInModel) -> dict[str, str]:
+        return {
+            "OPENAI_API_KEY": "sk-example",
+            "OPENAI_BASE_URL": f"{expose(provider.url)}/v1",
+            "PUBLIC_URL": telephone.PUBLIC_URL,
+            "TELEGRAM_TOKEN": BOT_TOKEN,
+            "TELEGRAM_SECRET": BOT_SECRET,
+            "TELEGRAM_API_URL": expose(self.bot.url),
+            "TWILIO_NUMBER": telephone.NUMBER,
+            "TWILIO_ACCOUNT_SID": telephone.ACCOUNT_SID,
+            "TWILIO_AUTH_TOKEN": telephone.AUTH_TOKEN,
+            "TWILIO_API_URL": expose(self.exchange.url),
+        }
+
+    def _copy_assistant(self) -> None:
+        shutil.copytree(Path(assistant.__file__).parent, self._app, ignore=shutil.ignore_patterns("__pycache__"))
+        with (self._app / "__init__.py").open("a") as module:
+            module.write(f"app.pool({POOL!r}, slots={SLOTS})\n")
+        self.name_assistant(FIRST_RELEASE)
+
+    def name_assistant(self, name: str) -> None:
+        """Edit the system prompt. The model repeats the name, so each answer shows its release."""
+        original = Path(assistant.memory.__file__).read_text()
+        edited = original.replace("You are a personal assistant", f"You are {name}, a personal assistant")
+        (self._app / "memory.py").write_text(edited)
+
+    def _start_first_machine(self, variables: dict[str, str]) -> None:
+        first = self.first
+        with patch.dict(os.environ, variables):
+            first.boot("--app", "my_assistant:app")
+        first.wait_serving(2 * WAIT_S)
+        (first.current / ".env").write_text("".join(f"{name}={value}\n" for name, value in variables.items()))
+        Deploying(first, "--env-file", ".env").finish()
+
+        key = pyrage.x25519.Identity.generate()
+        self.backup_key.write_text(str(key))
+        self.backups.mkdir()
+        subprocess.run(["mount", "-t", "tmpfs", "none", self.backups], check=True)  # It must be another disk.
+        assert first.stop() == 0
+        with first.config.open("a") as config:
+            config.write(SETTINGS.format(backups=self.backups, recipient=key.to_public()))
+        first.boot()
+        first.wait_serving(2 * WAIT_S)
+
+    def _add_machines(self) -> None:
+        first, *others = self.hosts
+        token, _ = self.client.join_tokens.create(role="master", uses=len(others))
+        for host in others:
+            host.boot("--join", f"{first.host}:7201", "--token", token.encode())
+        for host in others:
+            host.wait_serving(2 * WAIT_S)
+        self.wait_replicated()
+
+    # Consul
+
+    def _start_consul(self, host: Host) -> None:
+        options = ["-server", "-bootstrap-expect=3", f"-bind={host.host}", f"-node={host.home.name}"]
+        options += [f"-data-dir={host.home / 'consul'}", *(f"-retry-join={each.host}" for each in self.hosts)]
+        with (host.home / "consul.log").open("a") as log:
+            subprocess.Popen([*_enter(host), self._consul, "agent", *options], stdout=log, stderr=log)
+
+    def passing_in_consul(self, service: str) -> set[str]:
+        """Return Consul's ids of a service's daemons that pass all their checks."""
+        url = f"http://127.0.0.1:8500/v1/health/service/{service}?passing"
+        entries: list[dict[str, Any]] = json.loads(subprocess.check_output([*_enter(self.first), "curl", "-sS", url]))
+        return {entry["Service"]["ID"] for entry in entries}
+
+    # Machines
+
+    @property
+    def leader(self) -> Host:
+        """The leader's machine, which is also where instances start."""
+        leader_id = wait_until(lambda: self.client.status().leader_id, "there is a leader")
+        return next(host for host in self.hosts if host.master_id == leader_id)
+
+    def cut_power(self, host: Host) -> None:
+        """End a machine without a word. Its link goes first, or its kernel would close the connections."""
+        _set_link(host, "down")
+        host.signal_all(signal.SIGKILL)
+        host.kill()
+
+    def restore_power(self, host: Host) -> None:
+        """Boot a machine with its disk."""
+        _set_link(host, "up")
+        self._start_consul(host)
+        host.boot()
+        host.wait_serving(2 * WAIT_S)
+
+
+def _enter(host: Host) -> list[str]:
+    return ["nsenter", f"--net=/run/netns/{host.home.name}"]
+
+
+def _set_link(host: Host, state: str) -> None:
+    subprocess.run(["ip", "link", "set", host.home.name.replace("h", "v"), state], check=True)
