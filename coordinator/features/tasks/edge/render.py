@@ -97,7 +97,8 @@ def render_haproxy(edge: Edge) -> str:
     """Render a complete configuration for HAProxy 2.6 or later."""
     public_tls = f' ssl crt "{edge.certificate}"' if edge.certificate else ""
     backend_tls = f' ssl verify required ca-file "{edge.ca_file}" verifyhost {edge.server_name}'
-    servers = (f"server {backend.id} {backend.address} weight {backend.weight}" for backend in edge.backends)
+    # HAProxy 2.6.12 ignores tcp-ut on the line `default-server`.
+    servers = (f"server {each.id} {each.address} weight {each.weight} tcp-ut 10s" for each in edge.backends)
     return f"""\
 # {NOTICE}
 # The distribution's own file, which this one then replaces, is what makes HAProxy give up root.
@@ -132,6 +133,11 @@ backend agent_backend
     retry-on conn-failure empty-response
     option redispatch 1
     option httpchk GET /health
+    # A machine that loses power closes no connection. With these probes and tcp-ut, one whose packets are no longer
+    # acknowledged is given up, so that a phone call connects again.
+    option srvtcpka
+    srvtcpka-idle 3s
+    srvtcpka-intvl 3s
     default-server check inter 1s fall 2 rise 1 init-addr libc,none{backend_tls if edge.backends_use_tls else ""}
 {_indent(servers)}
 """

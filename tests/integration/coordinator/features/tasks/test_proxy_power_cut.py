@@ -1,0 +1,72 @@
+"""HAProxy in front of a machine that loses power, and so never closes its connections."""
+
+import os
+import select
+import socket
+import subprocess
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from coordinator.features.tasks.edge.model import Backend, Edge
+from coordinator.features.tasks.edge.render import render_haproxy
+from tests.support.faults.hosts import run_on_hosts
+from tests.support.servers.programs import require_program
+from tests.support.servers.proxies import HAPROXY
+from tests.support.waiting import WAIT_S, wait_until
+
+pytestmark = [pytest.mark.full, pytest.mark.timeout(10 * WAIT_S)]  # The first run downloads the proxy.
+
+GATEWAY = """
+from aiohttp import web
+
+async def handle(request):
+    call = web.WebSocketResponse()
+    if not call.can_prepare(request):
+        return web.Response()
+    await call.prepare(request)
+    async for _ in call:
+        pass
+
+web.run_app(web.Application(middlewares=[web.middleware(lambda request, handler: handle(request))]), port=7501)
+"""
+HANDSHAKE = (
+    b"GET / HTTP/1.1\r\nHost: proxy\r\nConnection: upgrade\r\nUpgrade: websocket\r\n"
+    b"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
+)
+EMPTY_FRAME = b"\x81\x80\x00\x00\x00\x00"
+
+
+def test_a_call_is_closed_although_the_caller_keeps_talking(tmp_path: Path) -> None:
+    """Only then does Twilio connect to another gateway. Each word would otherwise restart the proxy's idle timeout."""
+    run_on_hosts(cut_power_during_call, tmp_path, require_program(HAPROXY))
+
+
+def cut_power_during_call(directory: Path, haproxy: Path) -> None:
+    config = directory / "haproxy.cfg"
+    config.write_text(render_haproxy(Edge((Backend("w1", "10.9.0.1:7501", weight=1),), listen="127.0.0.1:8080")))
+    subprocess.Popen(["nsenter", "--net=/run/netns/h1", sys.executable, "-c", GATEWAY])
+    subprocess.Popen([haproxy, "-f", config, "-n", "10"], env=os.environ | HAPROXY.environment)
+    with wait_until(try_to_call, "a call is connected") as call, suppress(ConnectionError):
+        subprocess.run(["ip", "link", "set", "v1", "down"], check=True)
+        deadline_s = time.monotonic() + 1.5 * WAIT_S
+        while time.monotonic() < deadline_s:
+            call.sendall(EMPTY_FRAME)
+            is_readable, _, _ = select.select([call], [], [], 0.5)
+            if is_readable and not call.recv(1_000):
+                return
+        pytest.fail("the call is still open")
+
+
+def try_to_call() -> socket.socket | None:
+    call = socket.socket()
+    with suppress(OSError):
+        call.connect(("127.0.0.1", 8080))
+        call.sendall(HANDSHAKE)
+        if call.recv(1_000).startswith(b"HTTP/1.1 101"):
+            return call
+    call.close()
+    return None
