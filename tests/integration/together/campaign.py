@@ -16,7 +16,6 @@ import aiohttp
 from playwright.async_api import Browser, async_playwright
 
 from coordinator.common.model.errors import CoordinatorError
-from tests.integration.coordinator.features.deployments.fleet import Deploying
 from tests.integration.together import checks
 from tests.integration.together.diary import Diary, Term
 from tests.integration.together.monitor import LOSS_RULES, Monitor
@@ -237,7 +236,7 @@ class Campaign:
     async def _deploy(self, release: str, *arguments: str) -> None:
         previous = self._diary.terms[-1]
         self._diary.terms.append(Term(release, time.monotonic()))
-        self._diary.note(await asyncio.to_thread(Deploying(self._site.first, *arguments).finish))
+        self._diary.note(await asyncio.to_thread(self._site.deploy, *arguments))
         previous.ended_s = time.monotonic()
 
     async def _await_turn_on_instance(self) -> None:

@@ -111,13 +111,17 @@ class Site(Fleet):
         edited = original.replace("You are a personal assistant", f"You are {name}, a personal assistant")
         (self._app / "memory.py").write_text(edited)
 
+    def deploy(self, *arguments: str) -> str:
+        """Run `clusterctl deploy`, and return its output. The rehearsal and each worker import the libraries."""
+        return Deploying(self.first, *arguments).finish(timeout_s=4 * WAIT_S)
+
     def _start_first_machine(self, variables: dict[str, str]) -> None:
         first = self.first
         with patch.dict(os.environ, variables):
             first.boot("--app", "my_assistant:app")
         first.wait_serving(2 * WAIT_S)
         (first.current / ".env").write_text("".join(f"{name}={value}\n" for name, value in variables.items()))
-        Deploying(first, "--env-file", ".env").finish()
+        self.deploy("--env-file", ".env")
 
         key = pyrage.x25519.Identity.generate()
         self.backup_key.write_text(str(key))

@@ -94,9 +94,9 @@ class Deploying:
         wait_until(lambda: text in self.said or self.process.poll() is not None, f"{text!r} in {self._log}")
         assert text in self.said, self.said
 
-    def finish(self, status: int = 0) -> str:
+    def finish(self, status: int = 0, *, timeout_s: float = WAIT_S) -> str:
         with suppress(subprocess.TimeoutExpired):
-            self.process.wait(WAIT_S)
+            self.process.wait(timeout_s)
         self.process.kill()
         assert self.process.wait() == status, f"status {self.process.returncode}: {self.said}"
         return self.said
