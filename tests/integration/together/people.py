@@ -112,7 +112,8 @@ class Person(ABC):
         return await asyncio.to_thread(self._site.clusterctl, *command.split())
 
     async def _link_code(self) -> str:
-        task = await asyncio.to_thread(self._site.client.tasks.submit, f"channels.{self.thread}.link", user=self.user)
+        task_name = f"channels.{self.thread}.link"
+        task = await asyncio.to_thread(lambda: self._site.client.tasks.submit(task_name, user=self.user))
         link = await asyncio.to_thread(task.result, WAIT_S)
         return str(link["code"])
 

@@ -113,7 +113,7 @@ async def test_a_sub_agent_of_another_framework_needs_no_history() -> None:
             return str((await run(ctx, openai_agent(), "Advise me.")).final_output)
 
         agent = pydantic_agent(stream=False)
-        agent.tool_plain(ask_expert, durable=False, sequential=True)
+        agent.tool_plain(durable=False, sequential=True)(ask_expert)
         await agent.run(message)
 
     model = StandInModel([ToolCall("ask_expert", {})], default="Fine.")
