@@ -237,7 +237,7 @@ async def test_twilio_is_verified_behind_nginx(cluster: LocalCluster, nginx: str
     """The configured URL counts, whatever the proxy or a caller says about the host."""
     request, forged = sms(sender := number(), "hi"), {"X-Forwarded-Host": "evil.example", "X-Forwarded-Proto": "http"}
     statuses = [(await deliver(nginx, request, **forged))[0] for _ in range(6)]
-    assert set(statuses) == {200, 503}  # w3 may not submit.
+    assert set(statuses) == {200}  # w3 may not submit, so the proxy leaves it out.
     assert len(tasks_of(cluster, sender)) == 1
 
 
