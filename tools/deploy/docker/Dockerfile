@@ -1,6 +1,6 @@
 # One image for masters, workers and clusterctl. From the root of the checkout:
 #   docker build -f tools/deploy/docker/Dockerfile -t fleet-coordinator .
-# APT_PACKAGES adds programs for the sandbox. For ctx.browser, add "browser" to EXTRAS and set APT_PACKAGES=chromium.
+# APT_PACKAGES adds programs for the sandbox. For ctx.browser, add "browser" to EXTRAS and set APT_PACKAGES=chromium-headless-shell.
 ARG BASE=python:3.14-slim-bookworm
 FROM $BASE AS build
 ARG EXTRAS=bedrock,kubernetes,llm,postgres,rabbitmq,redis,residents,s3
