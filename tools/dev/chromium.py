@@ -57,7 +57,9 @@ def _fetch(package: str, scratch: Path) -> Path:
     (scratch / "apt.conf").write_text(APT_CONFIGURATION.format(scratch=scratch) + machine_sources)
     apt = ["apt-get", "-c", str(scratch / "apt.conf"), "-qy"]
     run_command([*apt, "update"], scratch)
-    run_command([*apt, "install", "--download-only", "--no-install-recommends", package], scratch)
+    # Chromium reads its data files from its own directory, so it needs them here even if the machine has them.
+    download = [*apt, "install", "--download-only", "--no-install-recommends", "--reinstall"]
+    run_command([*download, package, "chromium-common"], scratch)
     root = scratch / "package"
     for archive in sorted(scratch.glob("cache/archives/*.deb")):
         run_command(["dpkg", "-x", str(archive), str(root)], scratch)
@@ -66,5 +68,7 @@ def _fetch(package: str, scratch: Path) -> Path:
     (root / "fonts.conf").write_text(_FONTS)
     (root / "chromium").write_text(_LAUNCHER.format(libraries=libraries, package=package))
     (root / "chromium").chmod(0o755)
-    run_command([str(root / "chromium"), "--version"], scratch)
+    # `--version` succeeds without the data files, so only loading a page shows that the copy is worth keeping.
+    headless = ["--headless", "--no-sandbox", f"--user-data-dir={scratch / 'profile'}"]
+    run_command([str(root / "chromium"), *headless, "--dump-dom", "about:blank"], scratch)
     return root
