@@ -160,7 +160,7 @@ def list_backups(session: Session, location: str) -> None:
     session.show({"backups": [to_plain(each) for each in backups]}, lambda: text)
 
 
-@backup.command("recover", short_help="Restore the newest scheduled backup onto this machine.")
+@backup.command("recover")
 @click.argument("location")
 @click.argument("directory", type=click.Path(file_okay=False, path_type=Path))
 @identity_option
@@ -170,11 +170,11 @@ def list_backups(session: Session, location: str) -> None:
 def recover_here(
     session: Session, location: str, directory: Path, identity_path: Path | None, name: str, ca: Path | None
 ) -> None:
-    """Restore the newest scheduled backup in LOCATION onto this machine, into the empty DIRECTORY.
+    """Rebuild one machine from a scheduled backup. For other backups or several machines, use `clusterctl restore`.
 
-    LOCATION is the old cluster's backup.url, or one file from there. The result is a stopped cluster of one master and
-    one worker, with the old one's data, settings, tokens and CA. Writes made after the backup are lost. It runs nothing
-    and sends nothing until `clusterctl resume`. If the command is interrupted, repeat it.
+    LOCATION is the old cluster's backup.url, or one file from there. DIRECTORY must be empty. It receives a stopped
+    cluster of one master and one worker, with the newest backup's data, settings, tokens and CA. Later writes are lost.
+    It runs nothing and sends nothing until `clusterctl resume`. If the command is interrupted, repeat it.
 
     \b
     Examples:
@@ -243,7 +243,8 @@ def restore(
     user_state: bool,
     is_load: bool,
 ) -> None:
-    """Create a new cluster from a backup.
+    """Rebuild several machines or lost masters from any backup. For one machine and a scheduled backup, use
+    `clusterctl backup recover`.
 
     Stop the old masters first. This command verifies FILE and writes the new masters' data directories, which must be
     empty. Restore all masters at once with --all, or one per machine with the same FILE, options and --cluster-id.
