@@ -174,8 +174,8 @@ class LlmSettings:
 
     model: Annotated[str, NO_NUL] = "gpt-6.1-terra"
     """The model of calls that do not name one. Begin it with a provider or an endpoint, as in "anthropic:NAME". A name
-    without a prefix is sent to `base_url`. That uses the Responses API if the server is OpenAI, and Chat Completions
-    otherwise."""
+    without a prefix is sent to `base_url`, with the Responses API at OpenAI and Azure, and Chat Completions
+    elsewhere."""
     fallback: tuple[str, ...] = ()
     """The models to try in turn when a call's own model fails, is rate-limited or has been retired."""
     base_url: Annotated[str, API_URL] = field(default="", repr=False)
@@ -185,11 +185,11 @@ class LlmSettings:
     api_key_file: Annotated[str, NO_NUL] = ""
     """A file to read the key from instead, relative to the configuration file. It is read for every call."""
     effort: Literal["auto", "", "none", "minimal", "low", "medium", "high", "xhigh", "max"] = "auto"
-    """The reasoning effort of `model`; empty uses the provider's default. "auto" is "high" for OpenAI's reasoning
-    models, and empty for others. Phone calls use the lowest effort that the model supports."""
+    """The reasoning effort of `model`; empty uses the provider's default. "auto" is normally "high" for OpenAI's
+    reasoning models, and empty for others. Phone calls use no reasoning, or "low" if the model always reasons."""
     reply_tokens_max: Annotated[int, Range(0, 10_000_000)] = 0
-    """The max_tokens of calls that do not set it. It includes reasoning tokens. 0 means 32,768 for a reasoning model,
-    and 4,096 for others."""
+    """The max_tokens of calls that do not set it. It includes reasoning tokens. 0 means 32,768 for a call with
+    reasoning, and 4,096 for others."""
     history_tokens_max: Annotated[int, Range(1_000, 10_000_000)] = 32_000
     """A thread is summarized in the background when its history exceeds this, or half of the context window."""
     window_tokens: Annotated[int, Range(0, 100_000_000)] = 0

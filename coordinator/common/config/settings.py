@@ -178,10 +178,10 @@ class PlacementSettings:
     replicas: Annotated[int, Range(1, 7)] = 2
     """Initial number of replicas per shard. Change it later with `clusterctl rebalance --replicas`."""
     replicas_follow_workers: bool = False
-    """Let the number of replicas grow with the number of workers, up to `replicas`. Only a new cluster reads this. With
-    up to three workers, every worker has a replica of each shard. With more, all but one have. Once there are three
-    replicas, a write must reach two of them. Both numbers fall again when a worker is drained or removed, but not when
-    it fails."""
+    """Let the number of replicas grow with the number of machines, up to `replicas`. Only a new cluster reads this. Up
+    to three machines each have a replica of every shard. With more, all but one have. Once there are three replicas, a
+    write must reach two of them. Both numbers fall again when a machine is drained or removed, but not when it
+    fails."""
     moves_max: Annotated[int, Range(1, 10_000)] = 16
     """Concurrent shard moves in the cluster. Repairs only wait for other repairs."""
     worker_moves_max: Annotated[int, Range(1, 10_000), Compare("at most", "moves_max")] = 4
@@ -237,8 +237,8 @@ class StateSettings:
     remove healthy replicas on overloaded machines. A write to the primary's own disk may take three quarters of this
     time."""
     slow_replica_s: Annotated[float, Range(0.01, 600)] = 0.1
-    """Writes stop waiting for a worker whose disk syncs or round trips take longer than this, and also five times as
-    long as those of the other workers. Raise it if you keep a replica in a distant region on purpose."""
+    """Move replicas off a worker whose disk syncs or round trips take longer than this, and five times as long as on
+    the other machines. Raise it if you keep a replica in a distant region on purpose."""
     min_in_sync: Annotated[int, Range(1, 7), Compare("at most", "placement.replicas")] = 1
     """In-sync replicas required to accept and acknowledge a write. With 2, every acknowledged write survives the
     permanent loss of a worker. With 1, writes continue when a single copy is left."""

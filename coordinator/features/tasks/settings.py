@@ -83,7 +83,7 @@ class PoolSettings:
     pool."""
     names: tuple[str, ...] = ()
     """The names of the pool's tasks and pipelines. Stateless instances may register only these names in this pool, and
-    may not register them in another. If empty, they may register any unused name."""
+    may not register them in another. If empty, they may register any name that no other pool has."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,8 +110,8 @@ class TaskSettings:
     with the users who have the most. It is also the limit for one task's journal."""
     user_bytes_max: Annotated[int, Range(1 << 10, 1 << 40)] = 134_217_728
     """Space for one user's unfinished tasks and dead letters, including their journals. When it is full, submissions
-    and signals are refused. Tasks without a user are divided into 64 groups, each with this limit. Values stored as
-    blobs do not count."""
+    and signals are refused; children and awaited signals get more room. Tasks without a user are divided into 64
+    groups, each with this limit. Values stored as blobs do not count."""
     recurring_per_s: Annotated[float, Range(0.001, 1_000_000)] = 50.0
     """Rate at which each worker with shards starts the runs of recurring schedules that are due together. Raise it if
     such runs are late while the workers have CPU time to spare."""
