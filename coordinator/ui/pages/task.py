@@ -15,7 +15,7 @@ from coordinator.api.conversion import from_proto
 from coordinator.api.records import TaskInfo
 from coordinator.api.v1.task_pb2 import JournalEntry
 from coordinator.common.model.errors import InvalidRequest, TaskNotFound
-from coordinator.features.tasks.cli.formatting import cached_share_text
+from coordinator.features.tasks.cli.formatting import arguments_text, cached_share_text
 from coordinator.features.tasks.history import LogLine, shorten
 from coordinator.features.tasks.router import TaskRouter
 from coordinator.ui.cache import REFRESH_S, SLOW_REFRESH_S
@@ -143,6 +143,7 @@ async def _task(view: View) -> Context:
     attempts = [attempt for each in records for attempt in each.attempts]
     return {
         "task": records[-1],
+        "arguments": arguments_text(records[-1]),
         "stages": stages,
         "attempts": attempts,
         "cached_share": cached_share_text(attempts),

@@ -22,6 +22,7 @@ from coordinator.features.tasks.summary import (
     describe_balancers,
     describe_incomplete,
 )
+from coordinator.features.tasks.unset_fields import UNSET_FIELDS
 
 NO_APPLICATION = "no application is registered; start a worker with --app MODULE:APP"
 PAYLOAD_CHARS_MAX = 500
@@ -34,10 +35,22 @@ def value_text(value: object) -> str:
     return multiline(value) if isinstance(value, str) else json_text(value)
 
 
+def arguments_text(task: records.TaskInfo) -> str:
+    """Return a task's arguments as they are stored, but without the list of their models' unset fields."""
+    try:
+        arguments = json.loads(task.arguments)
+    except (ValueError, RecursionError):  # Large arguments are a reference to a blob.
+        return task.arguments
+    if not isinstance(arguments, dict) or UNSET_FIELDS not in arguments:
+        return task.arguments
+    del arguments[UNSET_FIELDS]
+    return json.dumps(arguments, ensure_ascii=False, separators=(",", ":"))
+
+
 def task_to_plain(task: records.TaskInfo) -> dict[str, Plain]:
     """Convert a task for `-o json` and `-o yaml`, with its payloads decoded."""
     return to_plain(task) | {
-        "arguments": decode_value(task.arguments or "{}"),
+        "arguments": decode_value(arguments_text(task) or "{}"),
         "result": decode_value(task.result or "null"),
     }
 
@@ -79,7 +92,7 @@ def task_text(task: records.TaskInfo, overview: Overview) -> str:
         ("finished", local_time(task.finished_unix_ms) if task.finished_unix_ms else ""),
         ("failures", f"{task.failures} of {task.attempts_max} attempts" if task.failures else ""),
         ("model usage", _usage_text(task.attempts)),
-        ("arguments", _shorten(task.arguments)),
+        ("arguments", _shorten(arguments_text(task))),
         ("result", _shorten(task.result)),
     ]
     summary = facts([pair for pair in pairs if pair[1]])
