@@ -9,7 +9,7 @@ from coordinator.common.model.errors import InvalidArguments, RefusalReason, Ref
 from coordinator.dev.app import example_arguments
 from coordinator.features.tasks.model import find_definition, submittable_names
 from coordinator.features.tasks.summary import QueueSummary
-from coordinator.features.tasks.waits import parse_value
+from coordinator.features.tasks.waits import new_answer, parse_value
 from coordinator.ui.cache import SLOW_REFRESH_S
 from coordinator.ui.period import read_period
 from coordinator.ui.routing import Action, Context, Done, PageRoute, View, gather
@@ -83,9 +83,16 @@ async def _cancel(view: View) -> Done:
 
 
 async def _signal(view: View) -> Done:
-    handle, name = view.cluster.tasks.handle(view.text("id")), view.text("name")
-    # The key names the wait that the page showed, so that a second click cannot answer the next one.
-    await handle.signal(name, parse_value(view.text("value")), idempotency_key=view.text("key"))
+    handle = view.cluster.tasks.handle(view.text("id"))
+    name = view.text("name")
+    value = parse_value(view.text("value"))
+    question_id = view.text("question")
+    if question_id:
+        # The owner refuses it if that question has closed, so an outdated page cannot answer the next one.
+        await view.cluster.task_router.signal(handle.id, new_answer(name, value, question_id))
+    else:
+        # The key names the wait that the page showed, so that a second click cannot answer the next one.
+        await handle.signal(name, value, idempotency_key=view.text("key"))
     return Done(f"Sent signal {name}.")
 
 

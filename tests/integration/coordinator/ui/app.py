@@ -46,6 +46,11 @@ async def approve(ctx: Context) -> object:
 
 
 @app.task
+async def buy(ctx: Context) -> list[object]:
+    return [await ctx.wait_for("ok", senders="user", prompt=f"Charge {amount}?") for amount in (10, 900)]
+
+
+@app.task
 async def delegate(ctx: Context, text: str) -> None:
     await ctx.call("shout", {"text": text})
     await ctx.state.put("note", text)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import re
 import secrets
 import socket
 from collections.abc import Iterator
@@ -199,6 +200,24 @@ def test_a_waiting_task_has_a_button_for_its_signal(url: str, secret: str, clien
     assert visitor.post("/actions/signal", id=handle.id, name="approval", value='"yes"').ok
     assert handle.result(WAIT_S) == "yes"
     assert "ctx.wait_for approval" in visitor.get(f"/tasks/{handle.id}").text
+
+
+def test_an_outdated_page_cannot_answer_the_next_question(url: str, secret: str, client: ClusterClient) -> None:
+    visitor = Visitor(url).sign_in(secret)
+    handle = client.tasks.submit("buy", user="ann")
+
+    def question_with(prompt: str) -> str:
+        page = visitor.get(f"/tasks/{handle.id}").text
+        found = re.search(r'name="question" value="([^"]+)"', page)
+        return found[1] if found and f">{prompt}</p>" in page else ""
+
+    first = wait_until(partial(question_with, "Charge 10?"), "the page has the first question")
+    handle.signal("ok", False)
+    second = wait_until(partial(question_with, "Charge 900?"), "the page has the second question")
+    late = visitor.post("/actions/signal", id=handle.id, name="ok", value="true", question=first)
+    assert "no longer asks" in late.text
+    assert visitor.post("/actions/signal", id=handle.id, name="ok", value="false", question=second).ok
+    assert handle.result(WAIT_S) == [False, False]
 
 
 def test_the_pages_of_a_task_its_user_and_its_worker(url: str, secret: str, client: ClusterClient) -> None:

@@ -2,9 +2,18 @@
 
 from __future__ import annotations
 
+import re
 from unittest.mock import AsyncMock
 
-from coordinator.api.v1.task_pb2 import ReadJournalResponse, TaskInfo
+from coordinator.api.v1.task_pb2 import ReadJournalResponse, TaskInfo, TaskQuestion, WaitInfo
+from coordinator.common.model import SystemClock
+from coordinator.common.model.scope import Scope
+from coordinator.features.auth.tokens.model import Token
+from coordinator.features.tasks.client import AsyncTaskHandle
+from coordinator.ui.cache import ReadCache
+from coordinator.ui.routing import View
+from coordinator.ui.security import User
+from coordinator.ui.server import ACTIONS
 from tests.unit.coordinator.ui.test_pages import render_path
 
 
@@ -20,3 +29,27 @@ async def test_the_arguments_lack_the_list_of_unset_fields() -> None:
     page = await render_path("/tasks/{id}", cluster_with(task))
     assert "Tromsø" in page
     assert "$unset" not in page
+
+
+async def submit_form(page: str, cluster: AsyncMock, signal: str) -> None:
+    """Send a signal's form with the fields that the page has given it."""
+    [form] = [each for each in page.split("<form") if f">Send {signal}</button>" in each]
+    fields = dict(re.findall(r'<input [^>]*name="(\w+)" value="([^"]*)"', form))
+    user = User(Token("ann", "operator", b"", 0, 0, Scope(), b""), "")
+    [action] = [each for each in ACTIONS if each.name == "signal"]
+    await action.run(View(cluster, ReadCache(SystemClock()), user, fields, now_ms=0))
+
+
+async def test_a_form_names_the_question_that_its_signal_answers() -> None:
+    """The owner then refuses it once that question has closed. A wait that asks the user nothing has no question."""
+    question = TaskQuestion(id="yes.7", signals=["yes", "no"], prompt="Charge <10>?")
+    task = TaskInfo(id="x", wait=WaitInfo(signals=["yes", "no", "paid"]), questions=[question])
+    cluster = cluster_with(task)
+    cluster.tasks.handle = lambda task_id: AsyncTaskHandle(cluster.task_router, task_id)
+    page = await render_path("/tasks/{id}", cluster)
+
+    for signal in "no", "paid":
+        await submit_form(page, cluster, signal)
+    sent = [call.args[1] for call in cluster.task_router.signal.await_args_list]
+    assert [(each.name, each.value, each.answers) for each in sent] == [("no", "true", "yes.7"), ("paid", "true", "")]
+    assert page.count("Charge &lt;10&gt;?") == 1
