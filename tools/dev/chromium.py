@@ -34,7 +34,7 @@ _FONTS = """\
 def install(*, headless: bool = True) -> Path:
     """Return the executable from PATH or the cache, downloading it if needed. Raises PackageError."""
     package = "chromium-headless-shell" if headless else "chromium"
-    if on_path := shutil.which(package) or shutil.which("chromium") or shutil.which("google-chrome"):
+    if on_path := shutil.which(package):
         return Path(on_path)
     target = cache_directory() / package
     try:

@@ -60,13 +60,14 @@ class BrowserSettings:
     """The Chromium pool of ctx.browser, one per handler process. Needs the browser extra."""
 
     executable: Annotated[str, NO_NUL] = ""
-    """Path of Chromium or Chrome; empty searches PATH, then Playwright's downloads."""
+    """Path of the browser. If empty, Chromium's headless shell is taken from PATH or from Playwright's downloads.
+    A full Chrome connects to a link's host before the user has allowed it, so use one only for trusted sites."""
     browsers: Annotated[int, Range(1, 64)] = 1
     """Browsers to keep running."""
     tabs_max: Annotated[int, Range(1, 1000)] = 8
     """Pages open at once in each browser. Further callers wait."""
     headless: bool = True
-    """Run without windows. False needs a display."""
+    """Run without windows. False is for debugging, and needs a display and a full Chrome or Chromium."""
     sandbox: bool = True
     """Sandbox Chromium. It is always off for root, and fails in some containers. Keep it for untrusted sites."""
     blocked_types: tuple[ResourceType, ...] = ("image", "media", "font")

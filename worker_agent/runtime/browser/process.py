@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from playwright.async_api import Browser, Playwright
 
 PROGRAMS = ("chromium", "chromium-browser", "google-chrome", "chrome")
-HEADLESS_PROGRAMS = ("chromium-headless-shell", "chrome-headless-shell", *PROGRAMS)
-"""The full browser builds a window for each context even when headless, which triples the cost of a new user."""
+HEADLESS_PROGRAMS = ("chromium-headless-shell", "chrome-headless-shell")
+"""A full browser is no fallback. It connects to a link's host before the user has allowed it, and calls Google."""
 LAUNCH_TIMEOUT_S = 60.0
 CLOSE_TIMEOUT_S = 2.0
 """Time for each stage of closing: the browser's own exit, the kill, and the driver's exit."""
@@ -83,7 +83,8 @@ class BrowserProcess:
         except Error as error:
             _log.warning("%s", error)
             advice = (
-                "install Chromium with `playwright install chromium`, "
+                "install Chromium's headless shell with `playwright install chromium` "
+                "or `apt install chromium-headless-shell`, "
                 "and check browser.executable, browser.sandbox and browser.headless"
             )
             raise ConfigError([f"cannot launch a browser ({error.message.splitlines()[0]}); {advice}"]) from None

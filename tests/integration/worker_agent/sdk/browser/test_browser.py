@@ -92,6 +92,23 @@ async def use(pool: BrowserPool, user: str = "ann") -> None:
         assert await page.evaluate("1 + 1") == 2
 
 
+async def test_a_full_browser_does_not_replace_a_missing_headless_shell(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It would connect to hosts that the user has not allowed."""
+    program = tmp_path / "chromium"
+    program.write_text('#!/bin/sh\n: > "$0.started"\n')
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setenv("PLAYWRIGHT_BROWSERS_PATH", str(tmp_path))
+
+    with pytest.raises(ConfigError, match="apt install chromium-headless-shell"):
+        async with running_pool(BrowserSettings()):
+            pass
+
+    assert not program.with_suffix(".started").exists()
+
+
 async def test_isolation_caching_and_blocking(settings: BrowserSettings, site: Site) -> None:
     """Cookies, storage and cached resources stay with one user, and blocked requests never reach the server."""
     app = App()
