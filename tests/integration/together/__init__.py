@@ -5,9 +5,8 @@ HTTPS, autoscaling, backups and alerts. Only the model, Telegram, Twilio and Sla
 in Chromium, on Telegram and on the phone. campaign.py has the course of events, monitor.py what must hold
 meanwhile, and checks.py what must hold afterwards.
 
-Two settings are not the defaults:
-
-- The app gives its pool three slots on each worker. All hosts share a few cores, so a load that filled their event
-  loops would starve the masters too. `tools/bench scaling` covers a pool that grows for lack of CPU time.
-- The pool may shrink after one minute instead of five, which halves the length of a run.
+The load takes the course of the chat scenario in `tools/bench scaling`: it rises, stays through a deployment, and
+falls. Scaling has its default settings, but the app gives its pool three slots on each worker. All hosts share a few
+cores, and the autoscaler adds no instance to a machine whose cores are busy, so here the pool must run out of slots
+before it runs out of CPU time. The benchmark covers the other case.
 """

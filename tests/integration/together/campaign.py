@@ -16,6 +16,7 @@ import aiohttp
 from playwright.async_api import Browser, async_playwright
 
 from coordinator.common.model.errors import CoordinatorError
+from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 from tests.integration.together import checks
 from tests.integration.together.diary import Diary, Term
 from tests.integration.together.monitor import LOSS_RULES, Monitor
@@ -31,6 +32,7 @@ SECOND_RELEASE = "Bea"
 CROWD = 8
 """With the regulars, these ask for more than the slots of three machines."""
 QUIET_PAUSE_S = 10.0
+SHRINK_S = PoolScalingSettings(POOL).scale_in_cooldown_s + 3 * WAIT_S
 
 
 def run(directory: Path, consul: Path, haproxy: Path, chromium: Path) -> None:
@@ -91,7 +93,8 @@ class Campaign:
         self._diary.terms.append(Term(FIRST_RELEASE, time.monotonic()))
         self._diary.begin("sign_up")
         await asyncio.gather(*(each.sign_up() for each in self._people))
-        for phase in (self.quiet, self.rise, self.deploy, self.back_up, self.lose_machine, self.fall, self.settle):
+        at_peak = (self.deploy, self.back_up, self.lose_machine)
+        for phase in (self.quiet, self.rise, *at_peak, self.fall, self.settle, self.recover):
             self._diary.begin(phase.__name__)
             try:
                 await phase()
@@ -160,7 +163,7 @@ class Campaign:
         """The crowd leaves, and the pool shrinks to the three machines while the others talk on."""
         self._pause_s = QUIET_PAUSE_S
         await self._stop_talking(self._crowd)
-        await self._until("no instance is left", lambda: not self._site.client.instances.list().instances, 4 * WAIT_S)
+        await self._until("no instance is left", lambda: not self._site.client.instances.list().instances, SHRINK_S)
         await self._await_answers()
         await self._check_consul()
         await self._check_status()
@@ -184,6 +187,12 @@ class Campaign:
             if not conversations[0].has_given_up:
                 checks.check_notes(site, diary, conversations)
         diary.note(f"Slack has received {[each['title'] for each in site.slack.received]}")
+
+    async def recover(self) -> None:
+        """The backup from the peak becomes a cluster on another machine."""
+        site = self._site
+        command = ["backup", "recover", site.backups, site.root / "recovered", "--identity", site.backup_key]
+        self._diary.note(await asyncio.to_thread(site.clusterctl, *command))
 
     # The people
 

@@ -33,7 +33,6 @@ FIRST_RELEASE = "Ada"
 POLICY = f"""
 [scaling.pools.{POOL}]
 instances_max = 4
-scale_in_cooldown_s = 60
 """
 SETTINGS = """
 [discovery]

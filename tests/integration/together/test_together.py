@@ -10,7 +10,7 @@ from tests.support.servers.programs import require_program
 from tests.support.servers.proxies import HAPROXY
 from tests.support.waiting import WAIT_S
 
-pytestmark = [pytest.mark.campaign, pytest.mark.timeout(30 * WAIT_S)]
+pytestmark = [pytest.mark.campaign, pytest.mark.timeout(40 * WAIT_S)]
 
 
 def test_people_notice_no_change_of_load_release_or_machine(
