@@ -173,7 +173,7 @@ def show_node(session: Session, node: str, check: bool) -> int:
     """
     view = get_node(session.client(ClusterClient), node)
     session.show(view, lambda: node_text(view))
-    is_healthy = health_report(view)["status"] == "healthy"
+    is_healthy = health_report(view).status == "healthy"
     return 1 if check and not is_healthy else 0
 
 

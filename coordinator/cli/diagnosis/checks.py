@@ -110,7 +110,7 @@ def _health(survey: Survey) -> Results:
     ids_by_verdict = defaultdict(list)
     for view in survey.nodes:
         if view.node.state != "left":
-            ids_by_verdict[health_report(view)["status"]].append(view.node.id)
+            ids_by_verdict[health_report(view).status].append(view.node.id)
     if not ids_by_verdict:
         yield "failed", "no worker has joined"
     for verdict, ids in sorted(ids_by_verdict.items()):

@@ -89,8 +89,9 @@ def named_zone(moment: datetime) -> ZoneInfo | None:
 
 def _describe_hidden_value(model: Any) -> str:
     advice = "so JSON would lose its value; use an ordinary field, or `model_dump()` to leave it out on purpose"
-    for name in excluded_values(model):
-        return f"{type(model).__name__}.{name} is excluded, {advice}"
+    excluded = excluded_values(model)
+    if excluded:
+        return f"{type(model).__name__}.{excluded[0]} is excluded, {advice}"
     private = private_data(model)
     if not private:
         return ""

@@ -37,7 +37,7 @@ async def _workers(view: View) -> Context:
     health = {each.node.id: health_report(each) for each in nodes}
     owners = [each for each in nodes if not each.node.is_stateless]
     # Workers that need attention go on the first page.
-    nodes.sort(key=lambda each: health[each.node.id]["status"] == "healthy" and each.node.state == "active")
+    nodes.sort(key=lambda each: health[each.node.id].status == "healthy" and each.node.state == "active")
     return context | {
         "workers": nodes,
         "owners": owners,
