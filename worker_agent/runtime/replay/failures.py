@@ -10,10 +10,11 @@ from __future__ import annotations
 
 import contextlib
 import json
+import traceback
 from collections.abc import Mapping
 from functools import partial
 from types import MemberDescriptorType
-from typing import Any
+from typing import Any, NoReturn
 
 from pydantic_core import PydanticCustomError, ValidationError
 
@@ -62,6 +63,25 @@ def copy_failure(error: Exception) -> Exception:
     assert copy is not None
     _link(copy, error)
     return copy
+
+
+def raise_copy(error: Exception) -> NoReturn:
+    """Raise `copy_failure(error)`, with the original's traceback.
+
+    The copy has no cause, because a replay has none. For logs, its context is the original. If that would print as the
+    same exception twice, its context is what led to the original.
+    """
+    copy = copy_failure(error)
+    if copy is error:
+        raise error
+    reads_the_same = traceback.format_exception_only(copy) == traceback.format_exception_only(error)
+    context: BaseException | None = error
+    if reads_the_same and not isinstance(error, BaseExceptionGroup):  # Only the original's members have tracebacks.
+        context = error.__cause__ if error.__suppress_context__ else error.__context__
+    try:
+        raise copy.with_traceback(error.__traceback__)
+    finally:
+        copy.__context__ = context  # `raise` has replaced it.
 
 
 def _link(copy: BaseException, original: BaseException) -> None:

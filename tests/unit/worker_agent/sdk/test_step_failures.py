@@ -111,3 +111,24 @@ def test_an_outage_is_recognized_behind_a_copy_and_its_members() -> None:
     copy = copy_failure(ExceptionGroup("tools", [error]))
     assert isinstance(copy, ExceptionGroup)
     assert find_outage(copy) is find_outage(copy.exceptions[0]) is error.__cause__
+
+
+@pytest.mark.parametrize("has_cause", [False, True])
+async def test_a_traceback_shows_the_exception_once_and_with_its_cause(has_cause: bool) -> None:
+    tracebacks = []
+    error = ValueError("no such order")
+
+    async def fetch() -> None:
+        raise error from (KeyError(17) if has_cause else None)
+
+    async def handler(ctx: Context) -> None:
+        with pytest.raises(ValueError, match="order") as caught:
+            await ctx.step(Step("fetch", inputs=[]), fetch)
+        tracebacks.append("".join(traceback.format_exception(caught.value)))
+
+    await run(serve(handler))
+    first = tracebacks[0]
+    assert first.count("ValueError: no such order") == 1
+    assert "in handler" in first
+    assert "in fetch" in first
+    assert ("KeyError: 17" in first) == has_cause
