@@ -454,9 +454,9 @@ class Thread:
 
         Examples:
             ```python
-            if "password" in message:
+            if ctx.thread and "password" in message:
                 await ctx.thread.refuse_message()
-                return "Please do not send passwords."
+                await ctx.emit("Please do not send passwords.")
             ```
         """
         if not self._is_own:
