@@ -53,3 +53,14 @@ async def test_a_form_names_the_question_that_its_signal_answers() -> None:
     sent = [call.args[1] for call in cluster.task_router.signal.await_args_list]
     assert [(each.name, each.value, each.answers) for each in sent] == [("no", "true", "yes.7"), ("paid", "true", "")]
     assert page.count("Charge &lt;10&gt;?") == 1
+
+
+async def test_each_question_stands_above_its_own_buttons() -> None:
+    questions = [
+        TaskQuestion(id="pay.1", signals=["pay"], prompt="Pay the bill?"),
+        TaskQuestion(id="mail.2", signals=["mail"], prompt="Mail the receipt?"),
+    ]
+    task = TaskInfo(id="x", wait=WaitInfo(signals=["mail", "pay"]), questions=questions)
+    page = await render_path("/tasks/{id}", cluster_with(task))
+    shown = re.findall(r"Pay the bill|Mail the receipt|Send (?:mail|pay)", page)
+    assert shown == ["Mail the receipt", "Send mail", "Pay the bill", "Send pay"]
