@@ -44,7 +44,7 @@ def install(*, headless: bool = True) -> Path:
                 with tempfile.TemporaryDirectory(prefix=".chromium-", dir=target.parent) as scratch:
                     os.rename(_fetch(package, Path(scratch)), target)
     except OSError as error:
-        raise PackageError(f"cannot install into {target}: {error}; add chromium to PATH") from None
+        raise PackageError(f"cannot install into {target}: {error}; add {package} to PATH") from None
     return target / "chromium"
 
 

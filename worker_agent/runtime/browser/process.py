@@ -83,8 +83,7 @@ class BrowserProcess:
         except Error as error:
             _log.warning("%s", error)
             advice = (
-                "install Chromium's headless shell with `playwright install chromium` "
-                "or `apt install chromium-headless-shell`, "
+                f"install it with `playwright install chromium` or `apt install {programs[0]}`, "
                 "and check browser.executable, browser.sandbox and browser.headless"
             )
             raise ConfigError([f"cannot launch a browser ({error.message.splitlines()[0]}); {advice}"]) from None
