@@ -66,22 +66,23 @@ def copy_failure(error: Exception) -> Exception:
 
 
 def raise_copy(error: Exception) -> NoReturn:
-    """Raise `copy_failure(error)`, with the original's traceback.
-
-    The copy has no cause, because a replay has none. For logs, its context is the original. If that would print as the
-    same exception twice, its context is what led to the original.
-    """
+    """Raise `copy_failure(error)`, with the original's traceback. The copy has no cause, because a replay has none."""
     copy = copy_failure(error)
     if copy is error:
         raise error
-    reads_the_same = traceback.format_exception_only(copy) == traceback.format_exception_only(error)
-    context: BaseException | None = error
-    if reads_the_same and not isinstance(error, BaseExceptionGroup):  # Only the original's members have tracebacks.
-        context = error.__cause__ if error.__suppress_context__ else error.__context__
     try:
         raise copy.with_traceback(error.__traceback__)
     finally:
-        copy.__context__ = context  # `raise` has replaced it.
+        copy.__context__ = _context_for_logs(copy, error)  # Only now, because `raise` sets it too.
+
+
+def _context_for_logs(copy: Exception, original: Exception) -> BaseException | None:
+    """Return the original if it shows more than its copy, and otherwise what has led to it."""
+    has_members = isinstance(original, BaseExceptionGroup)  # Their copies have no tracebacks.
+    reads_differently = traceback.format_exception_only(copy) != traceback.format_exception_only(original)
+    if has_members or reads_differently:
+        return original
+    return original.__cause__ if original.__suppress_context__ else original.__context__
 
 
 def _link(copy: BaseException, original: BaseException) -> None:
