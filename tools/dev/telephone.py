@@ -246,6 +246,11 @@ class Caller:
             raise heard
         return heard
 
+    @property
+    def unheard_count(self) -> int:
+        """How many utterances `hear` has not returned yet."""
+        return self._heard.qsize()
+
     async def hang_up(self) -> None:
         """End the call."""
         if self._session:

@@ -6,7 +6,7 @@ in Chromium, on Telegram and on the phone. campaign.py has the course of events,
 meanwhile, and checks.py what must hold afterwards.
 
 The load takes the course of the chat scenario in `tools/bench scaling`: it rises, stays through a deployment, and
-falls. Scaling has its default settings, but the app gives its pool three slots on each worker. All hosts share a few
-cores, and the autoscaler adds no instance to a machine whose cores are busy, so here the pool must run out of slots
-before it runs out of CPU time. The benchmark covers the other case.
+falls. The pool may have four instances, and otherwise scales by the defaults. The app gives it three slots on each
+worker: all hosts share a few cores, and the autoscaler adds no instance to a machine whose cores are busy, so here the
+pool must run out of slots before it runs out of CPU time. The benchmark covers the other case.
 """

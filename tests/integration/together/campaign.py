@@ -17,6 +17,7 @@ from playwright.async_api import Browser, async_playwright
 
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
+from tests.integration.coordinator.features.deployments.fleet import Host
 from tests.integration.together import checks
 from tests.integration.together.diary import Diary, Term
 from tests.integration.together.monitor import LOSS_RULES, Monitor
@@ -64,6 +65,8 @@ async def _run_with_people(site: Site, diary: Diary, monitor: Monitor, *, chromi
 class Campaign:
     """The operator, and who talks when."""
 
+    _lost_host: Host
+
     def __init__(self, site: Site, diary: Diary, monitor: Monitor, *, browser: Browser, network: Network) -> None:
         self._site = site
         self._diary = diary
@@ -93,7 +96,7 @@ class Campaign:
         self._diary.terms.append(Term(FIRST_RELEASE, time.monotonic()))
         self._diary.begin("sign_up")
         await asyncio.gather(*(each.sign_up() for each in self._people))
-        at_peak = (self.deploy, self.back_up, self.lose_machine)
+        at_peak = (self.deploy, self.back_up, self.lose_machine, self.roll_back, self.restore_machine)
         for phase in (self.quiet, self.rise, *at_peak, self.fall, self.settle, self.recover):
             self._diary.begin(phase.__name__)
             try:
@@ -139,20 +142,26 @@ class Campaign:
         await asyncio.to_thread(site.clusterctl, "backup", "verify", newest, "--identity", site.backup_key)
 
     async def lose_machine(self) -> None:
-        """The leader's machine loses power, with its instances. It misses a rollback, and then returns."""
+        """The leader's machine loses power, with its instances."""
         site = self._site
-        host = await asyncio.to_thread(lambda: site.leader)
+        self._lost_host = await asyncio.to_thread(lambda: site.leader)
         self._diary.is_machine_lost = True
-        self._diary.note(f"cutting the power of {host.host}")
-        await asyncio.to_thread(site.cut_power, host)
+        self._diary.is_failing_over = True
+        self._diary.note(f"cutting the power of {self._lost_host.host}")
+        await asyncio.to_thread(site.cut_power, self._lost_host)
         await self._await_answers()
+        self._diary.is_failing_over = False
 
-        self._diary.begin("roll_back")
+    async def roll_back(self) -> None:
+        """The first release takes over again, without that machine, and continues the other turn that has waited."""
         await self._deploy(FIRST_RELEASE, "--rollback")
         await asyncio.gather(self._approve(self._hesitant[1]), self._await_turn_on_instance(), self._await_answers())
-        await self._until("Slack is told", lambda: "masters_unavailable" in str(site.slack.received))
+        await self._until("Slack is told", lambda: "masters_unavailable" in str(self._site.slack.received))
 
-        self._diary.begin("return")
+    async def restore_machine(self) -> None:
+        """The machine returns with the second release on its disk, and answers with the first."""
+        site = self._site
+        host = self._lost_host
         await asyncio.to_thread(site.restore_power, host)
         await self._await_turn("the machine that has returned", lambda instance_id: instance_id == host.worker_id)
         await asyncio.to_thread(site.wait_replicated)
@@ -176,7 +185,9 @@ class Campaign:
         by_user = defaultdict(list)
         for person in self._people:
             by_user[person.user].append(person)
-        await asyncio.gather(*(each[0].exchange("Goodbye.") for each in by_user.values() if not each[0].has_given_up))
+        # Each user writes once more, so that one prompt has the facts of all their conversations.
+        last_to_write = [each[0] for each in by_user.values() if not each[0].has_given_up]
+        await asyncio.gather(*(each.exchange("Goodbye.") for each in last_to_write))
         await asyncio.gather(*(each.leave() for each in self._people))
         await self._until("all calls are settled", lambda: not site.client.quotas.usage().open_reservations)
 
@@ -184,12 +195,12 @@ class Campaign:
             checks.check_thread(site, diary, person)
         for conversations in by_user.values():
             checks.check_bill(site, diary, conversations)
-            if not conversations[0].has_given_up:
-                checks.check_notes(site, diary, conversations)
-        diary.note(f"Slack has received {[each['title'] for each in site.slack.received]}")
+        for person in last_to_write:
+            checks.check_notes(site, diary, by_user[person.user], last=person)
+        checks.check_notifications(site, diary)
 
     async def recover(self) -> None:
-        """The backup from the peak becomes a cluster on another machine."""
+        """The backup from the peak can be loaded into an empty cluster."""
         site = self._site
         command = ["backup", "recover", site.backups, site.root / "recovered", "--identity", site.backup_key]
         self._diary.note(await asyncio.to_thread(site.clusterctl, *command))

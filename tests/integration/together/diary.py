@@ -24,6 +24,8 @@ class Diary:
         self.findings: list[str] = []
         self.terms: list[Term] = []
         self.is_machine_lost = False
+        self.is_failing_over = False
+        """From the loss of the machine until everybody has had another answer."""
 
     def begin(self, phase: str) -> None:
         """Name what happens from now on."""
@@ -47,8 +49,8 @@ class Diary:
             self.find(f"{what}: expected {expected!r}, but found {found!r}")
 
     def report_disruption(self, text: str) -> None:
-        """Record what only the loss of a machine excuses, such as a request that had to be repeated."""
-        if self.is_machine_lost:
+        """Record what only a failover excuses, such as a request that had to be repeated."""
+        if self.is_failing_over:
             self.note(text)
         else:
             self.find(text)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import threading
 import time
 from collections.abc import Iterator
@@ -74,8 +73,7 @@ class Monitor:
 
     def _check_proxy(self) -> None:
         config = self._site.proxy.file.read_text()
-        has_gateways = re.search(r"(?m)^ +server ", config)
-        if has_gateways and "ssl verify required" not in config:
+        if "ssl verify required" not in config:
             self._diary.find(f"the proxy reaches the gateways without TLS: {config}")
 
     def _check_alerts(self) -> None:

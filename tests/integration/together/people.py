@@ -276,9 +276,10 @@ class OnPhone(Person):
 
     async def _repeat_if_lost(self) -> None:
         """A person would notice the silence. Reading the thread needs no timer."""
-        stored = await asyncio.to_thread(self._site.client.threads.read, self.thread, user=self.user)
-        if not any(event.text == self.messages[-1] for event in stored.events):
+        events = await asyncio.to_thread(self._site.read_thread, self.thread, user=self.user)
+        if not any(event.text == self.messages[-1] for event in events):
             await self._send(self.messages[-1])
 
     async def leave(self) -> None:
+        self._diary.expect(f"further utterances to {self.mark}", found=self._caller.unheard_count, expected=0)
         await self._caller.hang_up()

@@ -15,6 +15,7 @@ from unittest.mock import patch
 
 import pyrage
 
+from coordinator.api.records import ThreadEvent
 from coordinator.client import ClusterClient, connect
 from tests.integration.coordinator.features.deployments.fleet import Deploying, Fleet, Host
 from tests.integration.together.model import WORD_DELAY_S, Model
@@ -113,6 +114,16 @@ class Site(Fleet):
     def deploy(self, *arguments: str) -> str:
         """Run `clusterctl deploy`, and return its output. The rehearsal and each worker import the libraries."""
         return Deploying(self.first, *arguments).finish(timeout_s=4 * WAIT_S)
+
+    def read_thread(self, thread: str, *, user: str) -> list[ThreadEvent]:
+        """Return all its events."""
+        events: list[ThreadEvent] = []
+        while True:
+            after = events[-1].position if events else 0
+            page = self.client.threads.read(thread, user=user, after=after).events
+            if not page:
+                return events
+            events += page
 
     def _start_first_machine(self, variables: dict[str, str]) -> None:
         first = self.first
