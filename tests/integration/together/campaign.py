@@ -202,7 +202,8 @@ class Campaign:
     async def recover(self) -> None:
         """The backup from the peak can be loaded into an empty cluster."""
         site = self._site
-        command = ["backup", "recover", site.backups, site.root / "recovered", "--identity", site.backup_key]
+        target = site.root / "recovered"
+        command: list[str | Path] = ["backup", "recover", site.backups, target, "--identity", site.backup_key]
         self._diary.note(await asyncio.to_thread(site.clusterctl, *command))
 
     # The people
