@@ -394,6 +394,8 @@ class TaskTraits(Record, proto="catalog.TaskTraits"):
     ignores_thread_header: bool = False
     """A request for it at /v1/chat/completions is never a turn. Chat clients send X-Thread-Id with side requests
     too."""
+    is_guarded: bool = False
+    """Its handler checks each message before it replies. See TurnRow.is_unchecked."""
     is_listener: bool = False
     """It waits for outside events, as a long poll does. Its duration is left out of the metrics, and a deployment
     or a stopping worker moves it at once, without waiting for its step."""
@@ -2830,6 +2832,8 @@ class OpenTurn(Record, proto="thread.OpenTurn"):
     is_working: bool = False
     """It runs, is about to, or waits for a child task. False while it waits for anything else, or is being
     cancelled."""
+    is_unchecked: bool = False
+    """Its task is guarded and has not replied yet, so other tasks do not read this turn."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -2968,6 +2972,8 @@ class ThreadEvent(Record, proto="thread.ThreadEvent"):
     as it was stored, and must apply the `covers` of later rewinds and resets itself."""
     is_refused: bool = False
     """Its turn has a "refusal". A read sets this, so a follower does not get it."""
+    is_unchecked: bool = False
+    """On "refusal": the handler has not asked for it. The turn of a guarded task has ended before it replied."""
     covers: ThreadSpan = field(default_factory=ThreadSpan._absent)
     """The events that a rewind, a reset or a summary applies to."""
     previous_summary: int = 0

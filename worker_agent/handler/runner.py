@@ -184,6 +184,7 @@ class Runner:
             meter=meter,
             definition=handler.definition,
             parameter_name=handler.context_parameter,
+            warn=self._warn,
         )
         self._contexts[asyncio.current_task()] = context
         tracing = ExitStack() if "opentelemetry.trace" in sys.modules else None

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -36,6 +36,13 @@ class Snapshot(NamedTuple):
     """The positions of the turns that have not ended."""
     version: int = 1
     """The VIEW_VERSION of the code that made the read."""
+    unchecked_turns: Sequence[str] = ()
+    """The ids of the turns whose messages have not passed their guard yet."""
+
+    @property
+    def left_out(self) -> list[str]:
+        """The ids of the turns that a history does not have, unless they are the reader's."""
+        return [*self.waiting_turns, *self.unchecked_turns]
 
 
 @dataclass
@@ -195,7 +202,7 @@ async def read_history(
         version=snapshot.version,
     )
     while True:
-        history.turns = turns_of(reading.events, own_turns, snapshot.waiting_turns, version=snapshot.version)
+        history.turns = turns_of(reading.events, own_turns, snapshot.left_out, version=snapshot.version)
         latest = latest_turn(history.turns)
         if snapshot.version >= 2 and latest < len(history.turns):
             history.latest_position = history.turns[latest].position
@@ -233,4 +240,5 @@ def _snapshot(page: ThreadPage) -> Snapshot:
         waiting_turns=[each.id for each in thread.turns if not each.has_started or each.taker],
         open_positions=[each.position for each in thread.turns],
         version=VIEW_VERSION,
+        unchecked_turns=[each.id for each in thread.turns if each.is_unchecked],
     )

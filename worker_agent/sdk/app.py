@@ -57,6 +57,9 @@ class TaskOptions(TypedDict, total=False):
     notices: Mapping[NoticeKind, str]
     """Your own texts for a user whose turn waits for a "provider", is "paused", or ends "over_budget". In the last,
     "{renews}" stands for the time at which the budget renews."""
+    guarded: bool
+    """Its handler checks each message of a thread before it emits anything. Other turns do not read a message until its
+    turn has replied, called a tool, asked the user or succeeded. If the turn is stopped or fails first, none does."""
     summarize: bool | Summarizer
     """Whether its long threads are summarized in the background, with `llm.model`. Default: only with
     `serial="thread"`. An async function `(ctx, summary, messages)` replaces the model call: it gets the summary so far
@@ -492,6 +495,8 @@ class App:
             attempts_max=options.get("attempts_max", 0),
             timeout_s=options.get("timeout_s", 0),
         )
+        if options.get("guarded"):
+            definition.traits.is_guarded = True
         if "notices" in options:
             definition.notices.CopyFrom(parse_notices(options["notices"]))
         if definition.on_busy and not definition.serial:

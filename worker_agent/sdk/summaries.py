@@ -60,7 +60,7 @@ async def summarize_thread(
         await reading.read_more()
 
     version = reading.snapshot.version
-    turns = turns_of(reading.events, own_turns=(), left_out=reading.snapshot.waiting_turns, version=version)
+    turns = turns_of(reading.events, own_turns=(), left_out=reading.snapshot.left_out, version=version)
     summary = reading.summary.text
     if text_tokens(summary) + sum(each.tokens for each in turns) <= tokens_max:
         return

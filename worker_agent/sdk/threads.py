@@ -6,7 +6,7 @@ import base64
 import builtins
 import json
 import math
-from collections.abc import Awaitable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from coordinator.api import records
@@ -198,7 +198,17 @@ class OpenToolCalls:
 class Threads:
     """The threads of the task's user."""
 
-    def __init__(self, invocation: Invocation, runtime: Runtime, replay: Replay, inbox: Inbox, meter: Meter) -> None:
+    def __init__(
+        self,
+        invocation: Invocation,
+        *,
+        runtime: Runtime,
+        replay: Replay,
+        inbox: Inbox,
+        meter: Meter,
+        is_guarded: bool,
+        warn: Callable[[str], None],
+    ) -> None:
         if not invocation.user:
             raise InvalidRequest("threads belong to a user; submit the task with one")
         self._invocation = invocation
@@ -206,6 +216,8 @@ class Threads:
         self._replay = replay
         self._inbox = inbox
         self._meter = meter
+        self._is_guarded = is_guarded
+        self._warn = warn
 
     def get(self, thread: str) -> Thread:
         """Return a thread, which need not exist yet.
@@ -325,14 +337,18 @@ class Thread:
         Args:
             before: Only events before this position. Pass that of a page's first event to go back.
             limit: The most events to return.
-            include_superseded: Also return what the user has edited away, what precedes a reset, and refused turns.
+            include_superseded: Also return what the user has edited away, what precedes a reset, and the turns
+                that a guard has refused or has not passed yet.
         """
         before = check_count("before", before)
         limit = check_count("limit", limit, 1)
         reading = ThreadReading(self._replay, self.id, "all" if include_superseded else "visible")
         await reading.begin(["events", before, limit], before=before, limit=limit)
+        unchecked = set(reading.snapshot.unchecked_turns).difference(self._own_turns())
         while True:
-            events = [each for each in reading.events if include_superseded or not each.is_refused]
+            events = reading.events
+            if not include_superseded:
+                events = [each for each in events if not each.is_refused and each.turn not in unchecked]
             if len(events) >= limit or not reading.has_more:
                 return [from_proto(records.ThreadEvent, each) for each in events[-limit:]]
             await reading.read_more(limit)
@@ -449,6 +465,8 @@ class Thread:
         That covers the user's message, any that the turn has taken, and the reply. The user still sees them all. The
         handler goes on, so return or raise what the user should read.
 
+        Declare the task with `guarded=True`, so that other turns do not read a message before its guard has run.
+
         Raises:
             InvalidRequest: The task is not a turn of this thread.
 
@@ -464,6 +482,11 @@ class Thread:
         self._inbox.note_effect()
         entry = thread_entry(self.id, type="refusal")
         await write_entries(self._replay, "ctx.thread.refuse_message", self.id, [entry])
+        if not self._threads._is_guarded:
+            self._threads._warn(
+                f"task {self._invocation.name!r} has refused a message, but a user who stops a turn in time gets past "
+                "its guard; declare it with @app.task(guarded=True)"
+            )
 
     async def reset(self) -> None:
         """Start the conversation anew at once: supersede its events, and cancel its turns. Nothing is deleted.

@@ -101,6 +101,7 @@ class TaskTraits(_message.Message):
     DELIVERS_THREAD_FIELD_NUMBER: _builtins.int
     SUMMARIZES_THREADS_FIELD_NUMBER: _builtins.int
     IGNORES_THREAD_HEADER_FIELD_NUMBER: _builtins.int
+    IS_GUARDED_FIELD_NUMBER: _builtins.int
     IS_LISTENER_FIELD_NUMBER: _builtins.int
     has_own_line: _builtins.bool
     """If it is serial, it waits only for its user's tasks of the same name."""
@@ -119,6 +120,8 @@ class TaskTraits(_message.Message):
     """
     ignores_thread_header: _builtins.bool
     """A request for it at /v1/chat/completions is never a turn. Chat clients send X-Thread-Id with side requests too."""
+    is_guarded: _builtins.bool
+    """Its handler checks each message before it replies. See TurnRow.is_unchecked."""
     is_listener: _builtins.bool
     """It waits for outside events, as a long poll does. Its duration is left out of the metrics, and a deployment or a
     stopping worker moves it at once, without waiting for its step.
@@ -132,11 +135,12 @@ class TaskTraits(_message.Message):
         delivers_thread: _builtins.str = ...,
         summarizes_threads: _builtins.bool = ...,
         ignores_thread_header: _builtins.bool = ...,
+        is_guarded: _builtins.bool = ...,
         is_listener: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delivers_thread", b"delivers_thread", "has_own_line", b"has_own_line", "ignores_thread_header", b"ignores_thread_header", "is_listener", b"is_listener", "is_refused_while_suspended", b"is_refused_while_suspended", "outlasts_outages", b"outlasts_outages", "summarizes_threads", b"summarizes_threads"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delivers_thread", b"delivers_thread", "has_own_line", b"has_own_line", "ignores_thread_header", b"ignores_thread_header", "is_guarded", b"is_guarded", "is_listener", b"is_listener", "is_refused_while_suspended", b"is_refused_while_suspended", "outlasts_outages", b"outlasts_outages", "summarizes_threads", b"summarizes_threads"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -66,6 +66,7 @@ _TOOLS_RAN = (
     "has not been undone: {names}.]"
 )
 REFUSED = "[A message of the user was refused here. It is left out, together with the reply.]"
+UNCHECKED = "[A message of the user is left out here, because its turn ended before it had passed a check.]"
 _TOOLS_RAN_IN_REFUSED = "\n[These tools had been called for it, and what they did has not been undone: {names}.]"
 _WITHDRAWN = (
     "[The user was asked: {question}\nThey sent a new message instead of answering, so that was not approved and did "
@@ -106,7 +107,7 @@ class Turn:
     """If a caller has interrupted it, all that they heard. Its `events` then have no other text of the assistant."""
     has_failed: bool = False
     is_refused: bool = False
-    """Whether its handler has refused its message. It then has only its positions and its `note`."""
+    """Whether its message was refused, or never passed its guard. It then has only its positions and its `note`."""
     state: str = ""
     """How the task of its first message has ended, if the history has that event."""
     unknown_calls: set[str] = field(default_factory=set)
@@ -137,7 +138,7 @@ def turns_of(
     Args:
         events: Of the view "history". A turn that has begun before the first of them is left out.
         own_turns: The ids of the reader's task, and of those whose messages it has taken.
-        left_out: The ids of the turns that have not started.
+        left_out: The ids of the turns that have not started, or have not passed their guard.
         version: See VIEW_VERSION.
     """
     starts = {each.turn: each.position for each in events if each.type == "user"}
@@ -333,7 +334,7 @@ def _turn(events: list[ThreadEvent], version: int) -> Turn:
 
 def _refused_turn(events: list[ThreadEvent]) -> Turn:
     """Return a turn without any of its texts, because the reply and the tool calls may quote the message."""
-    note = REFUSED
+    note = UNCHECKED if any(each.is_unchecked for each in events) else REFUSED
     tool_names = tools_that_ran(events)
     if tool_names:
         note += _TOOLS_RAN_IN_REFUSED.format(names=", ".join(map(valid_tool_name, tool_names)))

@@ -65,6 +65,7 @@ from worker_agent.tasks.owner.threads.answers import Answers
 from worker_agent.tasks.owner.threads.changes import ThreadChanges
 from worker_agent.tasks.owner.threads.deletion import ThreadDeletion
 from worker_agent.tasks.owner.threads.reader import ThreadReader
+from worker_agent.tasks.owner.threads.refusals import Refusals
 from worker_agent.tasks.owner.threads.rewinds import Rewinds
 from worker_agent.tasks.owner.threads.summaries import Summaries
 from worker_agent.tasks.owner.threads.transcript import Transcripts
@@ -114,7 +115,8 @@ class Owner:
         self.threads = ThreadReader(self.table)
         self.transcripts = Transcripts(context, sequences=self.sequences, outbox=self.outbox, followers=self.followers)
         self.summaries = Summaries(context, table=self.table, outbox=self.outbox, transcripts=self.transcripts)
-        self.turns = Turns(self.transcripts, self.summaries)
+        self.refusals = Refusals(table=self.table, transcripts=self.transcripts)
+        self.turns = Turns(self.transcripts, summaries=self.summaries, refusals=self.refusals)
         self.reasons = Reasons(context, homes=self.homes, table=self.table, residents=self.residents)
         self.notices = ChannelNotices(
             context, table=self.table, timers=self.timers, transcripts=self.transcripts, reasons=self.reasons
@@ -246,6 +248,7 @@ class Owner:
             transcripts=self.transcripts,
             summaries=self.summaries,
             rewinds=self.rewinds,
+            refusals=self.refusals,
             answers=self.answers,
             withdrawals=self.withdrawals,
             deletion=self.thread_deletion,

@@ -22,6 +22,7 @@ from worker_agent.tasks.owner.store.live import OwnerAttempt
 from worker_agent.tasks.owner.threads import rows, summaries
 from worker_agent.tasks.owner.threads.answers import Answers
 from worker_agent.tasks.owner.threads.deletion import ThreadDeletion
+from worker_agent.tasks.owner.threads.refusals import Refusals
 from worker_agent.tasks.owner.threads.rewinds import Rewinds
 from worker_agent.tasks.owner.threads.summaries import Summaries
 from worker_agent.tasks.owner.threads.transcript import Transcripts
@@ -96,6 +97,7 @@ class ThreadChanges:
         transcripts: Transcripts,
         summaries: Summaries,
         rewinds: Rewinds,
+        refusals: Refusals,
         answers: Answers,
         withdrawals: Withdrawals,
         deletion: ThreadDeletion,
@@ -104,6 +106,7 @@ class ThreadChanges:
         self._transcripts = transcripts
         self._summaries = summaries
         self._rewinds = rewinds
+        self._refusals = refusals
         self._answers = answers
         self._withdrawals = withdrawals
         self._deletion = deletion
@@ -147,7 +150,7 @@ class ThreadChanges:
         elif event.type == "reset":
             self._rewinds.reset_for(home, head, attempt.task)
         elif event.type == "refusal":
-            self._rewinds.refuse_for(home, head, attempt.task)
+            self._refusals.refuse_for(home, head, attempt.task)
         elif event.type == "stop":
             self._rewinds.stop_for(home, head, attempt.task)
         else:
@@ -198,6 +201,7 @@ class ThreadChanges:
             self._transcripts.append(edit, event, turn)
         elif event.type == "approval":
             position = self._transcripts.append(edit, event, turn)
+            turn.is_unchecked = False
             turn.untaken_answers.pop(event.signal, None)  # The handler has abandoned that wait.
             if len(turn.approvals) < WAITS_MAX and not turn.superseded_by:
                 turn.approvals[event.signal[:_SIGNAL_CHARS_MAX]] = position

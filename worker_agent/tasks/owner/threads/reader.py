@@ -89,6 +89,7 @@ class ThreadReader:
                 needs_answer=bool(turn.approvals),
                 superseded_by=turn.superseded_by,
                 is_working=not turn.approvals and self._is_working(task),
+                is_unchecked=turn.is_unchecked,
             )
         return thread
 

@@ -1,4 +1,4 @@
-"""Rewind, reset and stop threads, and refuse turns. Pure. features/threads/spans.py works out what is superseded.
+"""Rewind, reset and stop threads. Pure. features/threads/spans.py works out what is superseded.
 
 Turns can overlap, so the events after a message are not all of its turn or of later ones. A rewind looks at them, and
 keeps those of earlier turns. The turns that it cancels are marked, so that whatever they still write is superseded too.
@@ -19,7 +19,7 @@ from coordinator.features.threads.spans import Coverage, index_entry
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.table import TaskTable
 from worker_agent.tasks.owner.threads import rows, summaries
-from worker_agent.tasks.owner.threads.transcript import ThreadEdit, Transcripts
+from worker_agent.tasks.owner.threads.transcript import Transcripts
 
 EXAMINED_EVENTS_MAX = 1_000
 EXAMINED_BYTES_MAX = 16 << 20
@@ -93,23 +93,6 @@ class Rewinds:
             turns = [each for each in turns if each.position < own.position]
         self._store(home, head, event, turns)
 
-    def refuse_for(self, home: Home, head: ThreadRow, task: Task) -> None:
-        """Store a refusal for a handler's own turn, and for each turn whose message it has taken."""
-        refused = rows.read_refusals(home, head.thread)
-        edit = self._transcripts.begin(home, head)
-        for turn in head.turns:
-            row = self._table.row(home, turn.id)
-            is_taken = row is not None and row.task.taker_id == task.id
-            if turn.position in refused or not (turn.id == task.id or is_taken):
-                continue
-            position = self._transcripts.append(edit, ThreadEvent(type="refusal"), turn)
-            _add_to_index(edit, RewindsRow(refusals={turn.position: position}))
-            head.thread.last_refusal = position
-            if head.title_position == turn.position:  # A list of threads or a search could give it to a model.
-                head.thread.title = ""
-                head.title_position = 0
-        self._transcripts.save(edit)
-
     def stop_for(self, home: Home, head: ThreadRow, task: Task) -> None:
         """Cancel a thread's turns for a handler. If that runs one of them, cancel only the earlier ones."""
         self._cancel_turns(home, list(takewhile(lambda turn: turn.id != task.id, head.turns)))
@@ -129,7 +112,7 @@ class Rewinds:
         edit = self._transcripts.begin(home, head)
         event.covers.end = thread.length + 1
         position = self._transcripts.append(edit, event)
-        _add_to_index(edit, RewindsRow(events=[index_entry(event)]))
+        edit.add_to_index(RewindsRow(events=[index_entry(event)]))
         thread.last_rewind = position
         if event.type == "reset":
             thread.last_reset = position
@@ -190,16 +173,3 @@ def _visible_from(home: Home, head: ThreadRow, position: int) -> list[ThreadEven
 
 def _is_index_full(home: Home, thread: str) -> bool:
     return len(home.get(model.REWINDS + thread) or b"") >= INDEX_BYTES_MAX
-
-
-def _add_to_index(edit: ThreadEdit, entry: RewindsRow) -> None:
-    key = model.REWINDS + edit.head.thread.id
-    old = edit.home.get(key) or b""
-    # Serialized messages merge by concatenation, so the earlier entries need no parsing.
-    new = old + entry.SerializeToString()
-    edit.home.put(key, new)
-    if old:
-        edit.totals.bytes += len(new) - len(old)
-    else:
-        edit.totals.rows += 1
-        edit.totals.bytes += model.row_bytes(key, new)

@@ -61,7 +61,7 @@ def search_threads(reader: Reader, *, user: str, search: ThreadSearch, scope: Sc
         is_continued = start is not None and (bool(search.thread) or head.updated_sequence == start.sequence)
         before = start.position if start and is_continued else _NEWEST
         if not scan.is_full and not head.is_deleting and model.covers(scope, head.thread):
-            before = scan.examine(head.thread, before)
+            before = scan.examine(head, before)
         if scan.is_full and before > 1:
             scan.page.next = _Cursor(head.updated_sequence, before).encode()
             break
@@ -102,9 +102,11 @@ class _Scan:
     def _head_of(self, thread: str) -> list[ThreadRow]:
         return [ThreadRow.FromString(item.value) for item in self._reader.get(self._user, [model.HEAD + thread])]
 
-    def examine(self, thread: Thread, before: int) -> int:
+    def examine(self, head: ThreadRow, before: int) -> int:
         """Add a thread's matches before a position, until the page is full. Return the last position examined."""
+        thread = head.thread
         index = self._index_of(thread)
+        hidden_turns = {*index.refusals, *(each.position for each in head.turns if each.is_unchecked)}
         rewinds = index.events
         # What precedes a reset is still the user's conversation. What was edited away is not.
         edits = Coverage([each for each in rewinds if each.type == "rewind"])
@@ -120,7 +122,7 @@ class _Scan:
                 if event.type in ("user", "assistant", "notice") and self._query.matches(event.text):
                     is_late_event_of_edit = event.superseded_by and event.superseded_by not in resets
                     is_edited_away = is_late_event_of_edit or edits.superseded_by(event.position)
-                    if not is_edited_away and event.turn_position not in index.refusals:
+                    if not is_edited_away and event.turn_position not in hidden_turns:
                         self._add(thread, event)
                 if self.is_full:
                     return event.position

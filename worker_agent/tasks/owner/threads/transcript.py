@@ -8,7 +8,7 @@ import msgspec
 
 from coordinator.api.v1.dispatch_pb2 import Letter
 from coordinator.api.v1.task_pb2 import Task, TaskSubmission
-from coordinator.api.v1.thread_pb2 import Thread, ThreadEvent, ThreadHeard, ThreadRow, TurnRow, TurnUsage
+from coordinator.api.v1.thread_pb2 import RewindsRow, Thread, ThreadEvent, ThreadHeard, ThreadRow, TurnRow, TurnUsage
 from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge, QueueFull
 from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.features.threads import model
@@ -30,6 +30,19 @@ class ThreadEdit:
         self.head = head
         self.now_ms = now_ms
         self.totals = rows.read_totals(home)
+
+    def add_to_index(self, entry: RewindsRow) -> None:
+        """Add to the thread's index of rewinds and refusals."""
+        key = model.REWINDS + self.head.thread.id
+        old = self.home.get(key) or b""
+        # Serialized messages merge by concatenation, so the earlier entries need no parsing.
+        new = old + entry.SerializeToString()
+        self.home.put(key, new)
+        if old:
+            self.totals.bytes += len(new) - len(old)
+        else:
+            self.totals.rows += 1
+            self.totals.bytes += model.row_bytes(key, new)
 
 
 class Transcripts:
@@ -150,6 +163,7 @@ class Transcripts:
         if not (message.text or message.reasoning or message.tool_calls):
             return False
         message.id = draft.id
+        turn.is_unchecked = False
         turn.stored_outputs = draft.end
         turn.last_message = self.append(edit, message, turn, is_sent=is_sent)
         turn.stored_chars += len(without_spaces(message.text))

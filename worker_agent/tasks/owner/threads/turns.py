@@ -13,7 +13,7 @@ from google.protobuf.message import DecodeError
 
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.state_pb2 import Mutation
-from coordinator.api.v1.task_pb2 import TASK_STATE_CANCELLED, JournalEntry, Task, TaskSubmission
+from coordinator.api.v1.task_pb2 import TASK_STATE_CANCELLED, TASK_STATE_SUCCEEDED, JournalEntry, Task, TaskSubmission
 from coordinator.api.v1.thread_pb2 import ThreadEvent, ThreadRow, TurnRow
 from coordinator.common.model.errors import Overloaded, QueueFull
 from coordinator.features.blobs.reference import parse_reference
@@ -28,6 +28,7 @@ from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.live import LiveTask, OwnerAttempt
 from worker_agent.tasks.owner.store.rows import STEPS
 from worker_agent.tasks.owner.threads import rows
+from worker_agent.tasks.owner.threads.refusals import Refusals
 from worker_agent.tasks.owner.threads.summaries import Summaries
 from worker_agent.tasks.owner.threads.transcript import Transcripts
 
@@ -40,12 +41,14 @@ _STEP_NAME_CHARS_MAX = 100
 class Turns:
     """Opens and closes the turns of one shard's threads."""
 
-    def __init__(self, transcripts: Transcripts, summaries: Summaries) -> None:
+    def __init__(self, transcripts: Transcripts, *, summaries: Summaries, refusals: Refusals) -> None:
         self._transcripts = transcripts
         self._summaries = summaries
+        self._refusals = refusals
 
-    def begin(self, home: Home, task: Task, message: ThreadEvent) -> None:
+    def begin(self, home: Home, row: TaskRow, message: ThreadEvent) -> None:
         """Store the message of a task that has passed `check_post`, and has its sequence number."""
+        task = row.task
         edit = self._transcripts.begin_or_create(home, task.thread)
         head = edit.head
         head.sequence = head.sequence or task.sequence
@@ -57,7 +60,7 @@ class Turns:
         task.thread_position = position
         head.thread.last_turn = position
         head.thread.last_posted = position
-        turn = head.turns.add(id=task.id, position=position, last_message=position)
+        turn = head.turns.add(id=task.id, position=position, last_message=position, is_unchecked=row.traits.is_guarded)
         self._transcripts.append(edit, event, turn)
         self._transcripts.save(edit)
 
@@ -92,6 +95,9 @@ class Turns:
         # Whoever has stopped a turn does not want half of its reply afterwards.
         is_stopped = task.state == TASK_STATE_CANCELLED
         self._transcripts.append_message(edit, message, turn=turn, draft=draft, is_sent=not is_stopped)
+        # A message that another turn has taken gets no reply of its own, so only that turn's success passes it.
+        if turn.is_unchecked and task.state != TASK_STATE_SUCCEEDED:
+            self._refusals.refuse(edit, turn, is_unchecked=True)
 
         error_code, error_text = WITHDRAWN_ERROR if turn.is_withdrawn else user_error(task)
         end = ThreadEvent(

@@ -149,7 +149,7 @@ def outline(request: ModelRequest) -> list[str]:
 async def play(framework: str, actions: Sequence[str]) -> list[list[str]]:
     """Return the agent's last request after each action."""
     requests = []
-    async with Chat(partial(make_turn, framework), tokens_max=10_000, replay=False) as chat:
+    async with Chat(partial(make_turn, framework), tokens_max=10_000, guarded=True, replay=False) as chat:
         for number, action in enumerate(["message", *actions, "message"]):
             await act(chat, action, number)
             requests.append(outline(chat.request))
