@@ -29,7 +29,7 @@ from worker_agent.data.storage.store import ShardStore, create_store
 from worker_agent.protocol.requests import Invocation, ReadKeys, ReadLog
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.sdk.state import State
-from worker_agent.tasks.executor.user_state import Reads, add_logs, read_keys, read_log
+from worker_agent.tasks.executor.owners.user_state import Reads, add_logs, read_keys, read_log
 from worker_agent.testing import AppTester
 
 KEYS = st.sampled_from(["a", "ab"])

@@ -13,7 +13,7 @@ from coordinator.features.tasks.payloads import to_json
 from coordinator.features.threads.model import channel_task
 from worker_agent.errors import Outage
 from worker_agent.protocol.requests import Submission
-from worker_agent.runtime.replay.identity import digest
+from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.runtime.values.blobs import TaskBlobs
 from worker_agent.sdk.app import App
 from worker_agent.sdk.context import Context

@@ -11,7 +11,7 @@ from typing import Any, Literal, assert_never
 
 from coordinator.common.model.keys import key_hash
 from coordinator.features.threads.model import channel_directory_users, channel_task
-from worker_agent.runtime.replay.identity import digest
+from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.sdk.context import Context
 
 DIRECTORY_USERS = channel_directory_users()

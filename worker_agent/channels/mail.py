@@ -26,7 +26,7 @@ from worker_agent.channels.mailbox import LoginRefused, Mail, Mailbox, MailFile
 from worker_agent.channels.model import Incoming, Media, Outgoing
 from worker_agent.errors import Outage, PermanentError
 from worker_agent.runtime.invoke import invoke
-from worker_agent.runtime.replay.identity import digest
+from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.sdk.app import App
 from worker_agent.sdk.context import Context, current_context
 

@@ -39,7 +39,7 @@ from worker_agent.runtime.metering.call import CallRefused
 from worker_agent.runtime.metering.meter import Meter
 from worker_agent.runtime.replay.branches import attempt_tasks, create_task
 from worker_agent.runtime.replay.calls import Replay
-from worker_agent.runtime.replay.failures import explain_replayed, original_of
+from worker_agent.runtime.replay.entries.failures import explain_replayed, original_of
 from worker_agent.runtime.replay.inbox import Inbox
 from worker_agent.runtime.replay.matching import Inspector
 from worker_agent.runtime.replay.timeouts import track_timeouts

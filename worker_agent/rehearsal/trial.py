@@ -27,12 +27,12 @@ from worker_agent.protocol.requests import R, Request
 from worker_agent.rehearsal.command import ReadFailed
 from worker_agent.rehearsal.stored import GRAPH_RUN_PREFIX, StoredTask
 from worker_agent.runtime.locations import locate_raise
+from worker_agent.runtime.replay.entries.records import CallRecord
 from worker_agent.runtime.replay.fatal import Fatal
 from worker_agent.runtime.replay.journal import Journal
 from worker_agent.runtime.replay.order import Order
-from worker_agent.runtime.replay.records import CallRecord
 from worker_agent.tasks.executor.attempt.messages import PATIENCE_S
-from worker_agent.tasks.executor.user_state import Reads, read_keys, read_log
+from worker_agent.tasks.executor.owners.user_state import Reads, read_keys, read_log
 
 BLOCKED_S = 0.01
 """After this long, a blocked replay asks to `Linger`, and the next trial starts. That decides nothing."""

@@ -15,7 +15,7 @@ from coordinator.common.model.errors import InvalidRequest
 from worker_agent.errors import NeedsResident
 from worker_agent.protocol.requests import Checkpoint
 from worker_agent.residents.program import Declaration, Program, ResidentSetup, Running
-from worker_agent.runtime.replay.identity import identify
+from worker_agent.runtime.replay.entries.identity import identify
 from worker_agent.runtime.unawaited import must_be_awaited
 from worker_agent.runtime.values.payloads import ResultType
 from worker_agent.sdk.context import Context

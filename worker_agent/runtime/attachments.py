@@ -28,7 +28,7 @@ from worker_agent.runtime.history import ThreadHistory
 from worker_agent.runtime.llm.documents import PDF_TYPE, WORD_TYPE, DocumentTexts
 from worker_agent.runtime.llm.messages import shortened
 from worker_agent.runtime.replay.calls import Replay
-from worker_agent.runtime.replay.identity import digest
+from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.runtime.resources import Resources
 from worker_agent.runtime.values.blobs import TaskBlobs
 

@@ -25,7 +25,7 @@ from worker_agent.protocol.requests import Changes, Runtime
 from worker_agent.runtime.invoke import to_end
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.conflicts import describe_key
-from worker_agent.runtime.replay.records import CallRecord
+from worker_agent.runtime.replay.entries.records import CallRecord
 from worker_agent.runtime.replay.scopes import CallScope
 from worker_agent.runtime.replay.state.attempt import TransactionAttempt
 from worker_agent.runtime.replay.state.stored import StoredTransaction, decode_transaction, entry_name

@@ -20,7 +20,7 @@ from worker_agent.errors import NotConnected, Outage, PermanentError
 from worker_agent.protocol.requests import Now, Result, Submission, Submit
 from worker_agent.runtime.blocking import BlockingView, blocking
 from worker_agent.runtime.connections.store import ConnectionStore
-from worker_agent.runtime.replay.identity import CallIdentity, digest
+from worker_agent.runtime.replay.entries.identity import CallIdentity, digest
 from worker_agent.runtime.unawaited import must_be_awaited
 from worker_agent.runtime.values.payloads import ResultType
 from worker_agent.sdk.threads import UserApprovals
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from worker_agent.protocol.requests import Invocation, Runtime
     from worker_agent.runtime.replay.calls import Replay
     from worker_agent.runtime.replay.inbox import Inbox
-    from worker_agent.runtime.replay.recorded_waits import WaitEnd
+    from worker_agent.runtime.replay.operations.recorded_waits import WaitEnd
 
 Action = Literal["link", "exchange", "confirm", "refresh", "disconnect", "clean"]
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from coordinator.features.tasks.waits import WAIT_S_MAX
-from worker_agent.runtime.replay.identity import digest
+from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.runtime.unawaited import must_be_awaited
 from worker_agent.sdk.context import Context
 from worker_agent.sdk.threads import ToolCall, UserApprovals

@@ -48,7 +48,7 @@ from worker_agent.runtime.metering.call import ModelResponse
 from worker_agent.runtime.metering.meter import Meter
 from worker_agent.runtime.metrics import record
 from worker_agent.runtime.replay.calls import Replay
-from worker_agent.runtime.replay.identity import CallIdentity, digest
+from worker_agent.runtime.replay.entries.identity import CallIdentity, digest
 from worker_agent.runtime.unawaited import must_be_awaited
 from worker_agent.runtime.values.payloads import ResultType
 from worker_agent.sdk.cache import TTL_S_MAX, Cache

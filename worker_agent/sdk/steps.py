@@ -21,8 +21,8 @@ from worker_agent.runtime.invoke import current_caller
 from worker_agent.runtime.llm.errors import ModelRefusal
 from worker_agent.runtime.llm.outages import classify
 from worker_agent.runtime.replay.calls import Replay
-from worker_agent.runtime.replay.failures import is_replayed, restore_failure, store_failure
-from worker_agent.runtime.replay.identity import NOT_DECLARED
+from worker_agent.runtime.replay.entries.failures import is_replayed, restore_failure, store_failure
+from worker_agent.runtime.replay.entries.identity import NOT_DECLARED
 from worker_agent.runtime.replay.pending import Pending
 
 BACKOFF_S, BACKOFF_S_MAX = 1.0, 60.0

@@ -26,9 +26,9 @@ from worker_agent.runtime.history import ThreadHistory, ThreadReading, read_hist
 from worker_agent.runtime.metering.prompts import cut
 from worker_agent.runtime.metering.thread_ranges import ThreadParts
 from worker_agent.runtime.replay.calls import Replay
-from worker_agent.runtime.replay.identity import CallIdentity, digest
+from worker_agent.runtime.replay.entries.identity import CallIdentity, digest
 from worker_agent.runtime.replay.inbox import Inbox
-from worker_agent.runtime.replay.recorded_waits import WaitEnd
+from worker_agent.runtime.replay.operations.recorded_waits import WaitEnd
 from worker_agent.runtime.unawaited import must_be_awaited
 from worker_agent.runtime.values.blobs import TaskBlobs
 from worker_agent.runtime.values.payloads import ResultType

@@ -45,7 +45,7 @@ from worker_agent.rehearsal.blobs import MemoryBlobs
 from worker_agent.sdk.app import App
 from worker_agent.tasks.dispatcher.machine import Dispatcher
 from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt
-from worker_agent.tasks.executor.holder import Held, Holder, Listener
+from worker_agent.tasks.executor.owners.holder import Held, Holder, Listener
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.driver import Driver
 from worker_agent.tasks.owner.jobs import Jobs

@@ -58,7 +58,7 @@ from worker_agent.sdk.app import App
 from worker_agent.sdk.connections import Declaration
 from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt
 from worker_agent.tasks.executor.attempt.state import Services
-from worker_agent.tasks.executor.holder import Held
+from worker_agent.tasks.executor.owners.holder import Held
 from worker_agent.tasks.executor.residents import Residents
 from worker_agent.tasks.executor.waiting import FREE_ENTRIES
 from worker_agent.tasks.owner.store.home import Home

@@ -6,10 +6,11 @@ The protocols between instances and the owners of tasks, and among owners.
 Each instance keeps one stream to each shard worker. It carries two protocols:
 
 - Slots. The instance reports its free slots, and a dispatcher offers it tasks. When the pool is full, dispatchers
-  announce their demand, and the instance allots each freed slot to one of them. See worker_agent/tasks/executor/slots.py.
+  announce their demand, and the instance allots each freed slot to one of them. See
+  worker_agent/tasks/executor/owners/slots.py.
 - Attempts. The instance numbers an attempt's writes, and keeps them until they are acked. After a broken stream or a
   change of owner, the owner reclaims the attempt, and the instance resends what is not stored. See
-  worker_agent/tasks/executor/holder.py.
+  worker_agent/tasks/executor/owners/holder.py.
 """
 
 from collections import abc as _abc

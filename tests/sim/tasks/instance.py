@@ -31,8 +31,8 @@ from worker_agent.protocol.requests import (
     Wait,
 )
 from worker_agent.tasks.dispatcher.instances import AttachedInstance as Peer
-from worker_agent.tasks.executor.holder import CHECK_S, Held, Holder, Listener
-from worker_agent.tasks.executor.link import OwnerLink
+from worker_agent.tasks.executor.owners.holder import CHECK_S, Held, Holder, Listener
+from worker_agent.tasks.executor.owners.link import OwnerLink
 from worker_agent.tasks.executor.waiting import Waiter
 
 if TYPE_CHECKING:

@@ -28,7 +28,7 @@ from tests.support.fakes.state import Rows
 from worker_agent.data.state.writes import encode_record
 from worker_agent.tasks.dispatcher.machine import Dispatcher
 from worker_agent.tasks.dispatcher.reports import pool_samples, pool_stats
-from worker_agent.tasks.executor.holder import Held, Holder, Stream
+from worker_agent.tasks.executor.owners.holder import Held, Holder, Stream
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.driver import Driver
 from worker_agent.tasks.owner.jobs import Jobs

@@ -11,7 +11,7 @@ from coordinator.features.quotas.policy import QuotaRules, Rule, Subject
 from worker_agent import App
 from worker_agent.channels.directory import directory_user
 from worker_agent.data.state.writes import check_write
-from worker_agent.runtime.replay.identity import digest
+from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.testing import AppTester
 
 app = App()

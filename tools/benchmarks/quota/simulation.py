@@ -28,7 +28,7 @@ from worker_agent.quotas.ledger import Ledger
 from worker_agent.tasks.dispatcher.entries import Phase, QueueEntry
 from worker_agent.tasks.dispatcher.instances import Claim
 from worker_agent.tasks.dispatcher.machine import Dispatcher
-from worker_agent.tasks.executor.slots import Slots
+from worker_agent.tasks.executor.owners.slots import Slots
 
 USERS = 50
 LOAD = 1.1

@@ -2,8 +2,8 @@
 
 A run is known by its agent and its prompt, and otherwise only by its order (steps.py). Its instructions may be edited,
 and its recorded calls then stand. So among *twins*, which are runs with the same agent and prompt, a swap or an
-insertion can look like an edit. As in rule 4 of runtime/replay/model_calls.py, the task is paused if a run now starts
-as one of its twins did, or if two twins with the same history have both changed their instructions.
+insertion can look like an edit. As in rule 4 of runtime/replay/operations/model_calls.py, the task is paused if a
+run now starts as one of its twins did, or if two twins with the same history have both changed their instructions.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from weakref import WeakKeyDictionary
 
 from coordinator.features.tasks.differences import Difference
 from worker_agent.errors import NonDeterministic
-from worker_agent.runtime.replay.identity import digest
-from worker_agent.runtime.replay.model_calls import ADVICE_FOR_DOUBT
+from worker_agent.runtime.replay.entries.identity import digest
+from worker_agent.runtime.replay.operations.model_calls import ADVICE_FOR_DOUBT
 from worker_agent.sdk.context import Context
 from worker_agent.sdk.internals import Internals
 

@@ -30,7 +30,7 @@ from worker_agent.integrations.common.steps import setting
 from worker_agent.integrations.langgraph.identity import plain_input
 from worker_agent.integrations.langgraph.run import GraphRun
 from worker_agent.integrations.langgraph.thread import VALUE, Row
-from worker_agent.runtime.replay.questions import ADVICE, quote_both
+from worker_agent.runtime.replay.operations.questions import ADVICE, quote_both
 from worker_agent.runtime.replay.work import before_effect
 from worker_agent.sdk.adapter import block_on
 from worker_agent.sdk.internals import Internals

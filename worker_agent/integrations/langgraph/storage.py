@@ -26,7 +26,7 @@ from worker_agent.errors import PermanentError
 from worker_agent.integrations.common.steps import setting
 from worker_agent.integrations.langgraph.pieces import Pieces
 from worker_agent.integrations.langgraph.thread import Row, RunInfo, ThreadIndex, pack, unpack
-from worker_agent.runtime.replay.identity import digest
+from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.runtime.replay.timeouts import open_timeouts
 from worker_agent.sdk.adapter import Adapter, LiveState
 from worker_agent.sdk.context import Context, current_context

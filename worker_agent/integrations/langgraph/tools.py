@@ -31,7 +31,7 @@ from worker_agent.integrations.langgraph.questions import Asker
 from worker_agent.integrations.langgraph.run import GraphRun, current_run
 from worker_agent.integrations.langgraph.thread import VALUE, Row
 from worker_agent.integrations.langgraph.transcript import CALL_KEY
-from worker_agent.runtime.replay.identity import digest
+from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.sdk.adapter import block_on
 
 _UNRECORDED = object()

@@ -22,7 +22,7 @@ from worker_agent.integrations.common.transcript import ToolCallTracker
 from worker_agent.integrations.openai_agents.runner_call import RunnerCall, current_call
 from worker_agent.integrations.openai_agents.session import StateSession, results_of, with_files
 from worker_agent.runtime.llm.silence import reply_for_silence
-from worker_agent.runtime.replay.identity import digest
+from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.sdk.adapter import Adapter
 from worker_agent.sdk.context import Context
 

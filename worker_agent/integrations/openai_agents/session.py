@@ -14,7 +14,7 @@ from worker_agent.integrations.common.carried import CarriedObject
 from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, Format, Json, MessageLog, TurnLog
 from worker_agent.integrations.openai_agents.runner_call import RunnerCall
 from worker_agent.runtime.llm.dialect import Dialect, Role
-from worker_agent.runtime.replay.identity import digest
+from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.sdk.context import Context
 
 

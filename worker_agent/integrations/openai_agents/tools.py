@@ -28,7 +28,7 @@ from worker_agent.integrations.common.shell import make_shell
 from worker_agent.integrations.common.transcript import FAILED
 from worker_agent.integrations.openai_agents.runner_call import RunnerCall, current_call
 from worker_agent.runtime.llm.outages import find_outage
-from worker_agent.runtime.replay.identity import digest
+from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.runtime.values.payloads import ANY_TYPE, ResultType
 from worker_agent.sdk.adapter import Adapter, ToolCall
 from worker_agent.sdk.context import current_context, held_calls

@@ -12,7 +12,7 @@ from pydantic_core import to_jsonable_python
 from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, Json
 from worker_agent.integrations.common.transcript import FAILED
 from worker_agent.runtime.llm.dialect import Dialect, Role
-from worker_agent.runtime.replay.identity import digest
+from worker_agent.runtime.replay.entries.identity import digest
 
 _VOLATILE_FIELDS = frozenset({"timestamp", "run_id", "conversation_id", "instructions", "instruction_parts"})
 

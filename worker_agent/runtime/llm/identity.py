@@ -1,6 +1,6 @@
 """Identify a call of `ctx.llm`, so that a replay can tell which parts of its request have changed. Pure.
 
-replay/model_calls.py decides what follows from a change.
+replay/operations/model_calls.py decides what follows from a change.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from functools import partial
 from typing import Any, NoReturn
 
 from coordinator.features.tasks.model_calls import REPLY_STEP
-from worker_agent.runtime.replay.identity import CallIdentity, ModelRequest, digest, fingerprint
-from worker_agent.runtime.replay.model_calls import FORMAT_INPUT
+from worker_agent.runtime.replay.entries.identity import CallIdentity, ModelRequest, digest, fingerprint
+from worker_agent.runtime.replay.operations.model_calls import FORMAT_INPUT
 from worker_agent.runtime.replay.state.actions import STREAM_INPUT
 
 _SYSTEM_ROLES = ("system", "developer")

@@ -26,7 +26,7 @@ from worker_agent.runtime.llm.errors import (
 )
 from worker_agent.runtime.llm.metered_http import requests_adapter
 from worker_agent.runtime.llm.recognition import billed_api, environment_secrets, keys_of, meterable
-from worker_agent.runtime.replay.failures import is_replayed, original_of, restarts_step
+from worker_agent.runtime.replay.entries.failures import is_replayed, original_of, restarts_step
 
 _TRANSPORT_CLASSES = {"APIConnectionError", "TransportError", "ConnectionError", "Timeout", "ChunkedEncodingError"}
 

@@ -10,7 +10,7 @@ import json
 
 from worker_agent.runtime.metering.call import ModelResponse
 from worker_agent.runtime.replay.calls import Replay
-from worker_agent.runtime.replay.identity import digest
+from worker_agent.runtime.replay.entries.identity import digest
 
 TAIL_CHARS = 40
 _PREFIX = "cutoff "

@@ -20,13 +20,13 @@ from worker_agent.errors import NonDeterministic
 from worker_agent.protocol.requests import Changes, Runtime
 from worker_agent.runtime.invoke import current_caller, to_end
 from worker_agent.runtime.replay.conflicts import Conflicts, describe_key, stale_read
+from worker_agent.runtime.replay.entries.files import StepFiles
+from worker_agent.runtime.replay.entries.identity import digest
+from worker_agent.runtime.replay.entries.outlines import OutlineChecker, outline
+from worker_agent.runtime.replay.entries.records import EARLY_COMMIT, CallRecord, compact_json
 from worker_agent.runtime.replay.fatal import Fatal
-from worker_agent.runtime.replay.files import StepFiles
-from worker_agent.runtime.replay.identity import digest
 from worker_agent.runtime.replay.journal import Journal
 from worker_agent.runtime.replay.order import Order, settle
-from worker_agent.runtime.replay.outlines import OutlineChecker, outline
-from worker_agent.runtime.replay.records import EARLY_COMMIT, CallRecord, compact_json
 from worker_agent.runtime.replay.scopes import Scopes, acts_for_handler, branch_name
 from worker_agent.runtime.replay.state.branch_writes import BranchWrites
 from worker_agent.runtime.replay.state.seen import SeenValues

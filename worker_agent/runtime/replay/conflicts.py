@@ -15,8 +15,8 @@ from typing import NoReturn, Protocol
 from coordinator.features.blobs.reference import NAME_PREFIX, WORKSPACE_KEY
 from worker_agent.errors import Released, StaleRead
 from worker_agent.protocol.requests import Changes, ReadState, Runtime
+from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.runtime.replay.fatal import Fatal, RequiredRequests
-from worker_agent.runtime.replay.identity import digest
 from worker_agent.runtime.replay.journal import Journal
 from worker_agent.runtime.replay.order import Order
 from worker_agent.runtime.replay.state.actions import describe_action

@@ -15,7 +15,7 @@ from worker_agent.errors import NonDeterministic, Suspended
 from worker_agent.protocol.requests import R, Request, Runtime
 from worker_agent.runtime.locations import locate_call
 from worker_agent.runtime.replay.branches import Branches
-from worker_agent.runtime.replay.records import CallRecord
+from worker_agent.runtime.replay.entries.records import CallRecord
 from worker_agent.runtime.values.blobs import TaskBlobs
 
 

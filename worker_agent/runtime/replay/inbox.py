@@ -27,9 +27,9 @@ from coordinator.features.tasks.model import TAKEN_MAX
 from worker_agent.protocol.requests import Invocation, Runtime, StopForMessage, TakePending
 from worker_agent.runtime.invoke import ignore_outcome, invoke
 from worker_agent.runtime.replay.calls import Replay
-from worker_agent.runtime.replay.identity import CallIdentity, digest
+from worker_agent.runtime.replay.entries.identity import CallIdentity, digest
+from worker_agent.runtime.replay.entries.records import CallRecord
 from worker_agent.runtime.replay.order import settle
-from worker_agent.runtime.replay.records import CallRecord
 from worker_agent.runtime.replay.state.actions import TAKE_STEP
 from worker_agent.runtime.replay.work import current_work
 from worker_agent.runtime.values.blobs import TaskBlobs

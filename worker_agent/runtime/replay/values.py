@@ -10,10 +10,10 @@ import json
 from typing import Any
 
 from worker_agent.runtime.invoke import ignore_outcome
+from worker_agent.runtime.replay.entries.records import CallRecord, Role
 from worker_agent.runtime.replay.fatal import RequiredRequests
 from worker_agent.runtime.replay.journal import Journal
 from worker_agent.runtime.replay.order import Order
-from worker_agent.runtime.replay.records import CallRecord, Role
 from worker_agent.runtime.replay.scopes import Scopes
 from worker_agent.runtime.replay.work import current_work
 from worker_agent.runtime.replay.writer import JournalWriter

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
 
-from worker_agent.runtime.replay.records import Role
+from worker_agent.runtime.replay.entries.records import Role
 
 
 @dataclass(eq=False, slots=True, kw_only=True)
@@ -37,7 +37,7 @@ class Work:
     until_s: float = 0
     """The end of its own timeout, on the loop's clock."""
     waits_for_provider: bool = True
-    """See `Step`. This and the next two fields belong to resending.py."""
+    """See `Step`. This and the next two fields belong to operations/resending.py."""
     outage_since_ms: int = 0
     """Since when the model calls directly inside it have failed, or 0."""
     excused_until_s: float = 0

@@ -19,9 +19,9 @@ from coordinator.common.runtime.shielding import shield
 from coordinator.features.blobs.transfer import store_value
 from worker_agent.protocol.requests import Append, Changes, Commit, JournalEntry, Request, Runtime, Transact
 from worker_agent.runtime.pacing import Pace, create_pace
+from worker_agent.runtime.replay.entries.records import CallRecord
 from worker_agent.runtime.replay.journal import Journal
 from worker_agent.runtime.replay.output import Output
-from worker_agent.runtime.replay.records import CallRecord
 from worker_agent.runtime.values.blobs import TaskBlobs
 
 LEASE_CHECK_S = 0.005

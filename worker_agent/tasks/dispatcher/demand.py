@@ -1,7 +1,8 @@
 """Tell instances which tasks wait for their slots, and how many slots they must keep for P0. Pure.
 
 Invariant: an instance hears only of tasks that it may run, and that would take a slot if it allotted one.
-../executor/slots.py decides who gets the next slot. A lower priority number is more urgent, and 0 stands for no demand.
+../executor/owners/slots.py decides who gets the next slot. A lower priority number is more urgent, and 0
+stands for no demand.
 """
 
 from __future__ import annotations

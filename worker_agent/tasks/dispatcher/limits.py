@@ -116,7 +116,7 @@ class SlotLimits:
         in_outage = self.slots_in_outage() + self._others.use(usage.slots_in_outage(self._pool))
         return in_outage >= self._routing.usable_slots() // 2
 
-    # The slots that instances keep for users who have nothing running; see ../executor/slots.py
+    # The slots that instances keep for users who have nothing running; see ../executor/owners/slots.py
 
     def is_additional(self, entry: QueueEntry) -> bool:
         """Return whether a ready task may not use a kept slot, because its user holds another slot of the pool."""

@@ -1,7 +1,7 @@
 """The executor registers a worker's app and runs the attempts that owners assign to it.
 
-    owners <--stream.py--> holder.py <--link.py--> attempt/ <--process.py, channel.py--> handler/main.py --> the app
-                            slots.py                           supervisor.py              (child process)
+    the owners <--> owners/ <--> attempt/ <--> processes/ <--> handler/main.py --> the app
+                                                               (child process)
 
 Invariant: the worker never imports or runs application code, so a handler cannot delay replication or heartbeats.
 """
@@ -44,22 +44,22 @@ from worker_agent.sandbox.service import Sandboxes
 from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt
 from worker_agent.tasks.executor.attempt.state import Services
 from worker_agent.tasks.executor.cache_versions import CacheVersions
-from worker_agent.tasks.executor.candidate import URGENT, WEBHOOKS
 from worker_agent.tasks.executor.capacity import MEMORY_INTERVAL_S, Capacity
 from worker_agent.tasks.executor.environment import AppEnvironment
 from worker_agent.tasks.executor.failures import FailureLog
-from worker_agent.tasks.executor.growth import Growth
 from worker_agent.tasks.executor.health import AppChecks
-from worker_agent.tasks.executor.holder import Held, Holder, Listener
 from worker_agent.tasks.executor.overload import InstanceThrottle
-from worker_agent.tasks.executor.process import CANCEL_GRACE_S, HandlerProcess, LoadedApp, ProcessLimits
+from worker_agent.tasks.executor.owners.holder import Held, Holder, Listener
+from worker_agent.tasks.executor.owners.stream import Streams
+from worker_agent.tasks.executor.processes.candidate import URGENT, WEBHOOKS
+from worker_agent.tasks.executor.processes.growth import Growth
+from worker_agent.tasks.executor.processes.process import CANCEL_GRACE_S, HandlerProcess, LoadedApp, ProcessLimits
+from worker_agent.tasks.executor.processes.supervisor import Supervisor
 from worker_agent.tasks.executor.registration import Registration
 from worker_agent.tasks.executor.reloading.follower import ReleaseFollower
 from worker_agent.tasks.executor.reloading.reload import AppReloader
 from worker_agent.tasks.executor.reloading.source import AppSource, LoadConfig
 from worker_agent.tasks.executor.residents import Residents
-from worker_agent.tasks.executor.stream import Streams
-from worker_agent.tasks.executor.supervisor import Supervisor
 from worker_agent.tasks.executor.terminal import Terminal
 from worker_agent.telemetry.recorded import RecordedMetrics
 

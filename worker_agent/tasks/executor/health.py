@@ -11,8 +11,8 @@ from contextlib import suppress
 from coordinator.common.model.errors import CoordinatorError
 from worker_agent.protocol.channel import ChannelClosed
 from worker_agent.protocol.commands import CheckDependencies, Ping
-from worker_agent.tasks.executor.process import HandlerProcess
-from worker_agent.tasks.executor.supervisor import Supervisor
+from worker_agent.tasks.executor.processes.process import HandlerProcess
+from worker_agent.tasks.executor.processes.supervisor import Supervisor
 
 TRIES = 2
 """A second crash in a row is probably caused by the app's checks themselves."""

@@ -21,8 +21,8 @@ from worker_agent.load.lag import (
     sample_own_lag_s,
 )
 from worker_agent.tasks.executor.capacity import Capacity
-from worker_agent.tasks.executor.holder import Holder
-from worker_agent.tasks.executor.supervisor import Supervisor
+from worker_agent.tasks.executor.owners.holder import Holder
+from worker_agent.tasks.executor.processes.supervisor import Supervisor
 
 CALL_S = 300.0
 """For how long after a P0 attempt WORKER_LAG_WITH_P0_S applies. It costs throughput, so other apps are spared."""

@@ -1,6 +1,6 @@
 """Share something that is scarcer than slots, such as threads, among the attempts of an instance.
 
-The rules are those of slots (slots.py). The most urgent class goes first, and then the user who has the fewest permits.
+The rules are those of owners/slots.py. The most urgent class goes first, and then the user with the fewest permits.
 A fifth is kept for users who have none, and half for attempts that are not waiting out a provider's outage.
 
 Invariant: an attempt that waits, as for a child, does not count. Otherwise parents could keep their children from
@@ -15,7 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0
-from worker_agent.tasks.executor.slots import SLOTS_PER_KEPT_SLOT
+from worker_agent.tasks.executor.owners.slots import SLOTS_PER_KEPT_SLOT
 
 
 @dataclass(eq=False, frozen=True, kw_only=True)

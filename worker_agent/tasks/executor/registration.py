@@ -19,7 +19,7 @@ from coordinator.common.runtime.backoff import Backoff
 from coordinator.features.tasks.ownership import changed_pools, own_part, restoration
 from worker_agent.tasks.executor.capacity import Capacity
 from worker_agent.tasks.executor.health import AppChecks
-from worker_agent.tasks.executor.process import LoadedApp
+from worker_agent.tasks.executor.processes.process import LoadedApp
 
 RESTORE_RETRY_S = 5.0
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from coordinator.common.model import Clock
 from worker_agent.protocol.requests import Checkpoint
 from worker_agent.quotas.instance import InstanceFull
-from worker_agent.tasks.executor.process import AttemptProcess
+from worker_agent.tasks.executor.processes.process import AttemptProcess
 from worker_agent.tasks.executor.turn_calls import TurnCalls
 
 WARM_S_MIN = 2.0

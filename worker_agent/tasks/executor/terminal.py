@@ -13,8 +13,8 @@ from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 
 UNSENT_BYTES_MAX = 4 << 20
 """Beyond this, output is dropped, so that a paused terminal cannot fill the worker's memory."""
-_PROCESS_LOGGER = "worker_agent.tasks.executor.process"
-_LOGGERS = (_PROCESS_LOGGER, "worker_agent.tasks.executor.supervisor", "worker_agent.tasks.gateway.webhooks")
+_PROCESS_LOGGER = "worker_agent.tasks.executor.processes.process"
+_LOGGERS = (_PROCESS_LOGGER, "worker_agent.tasks.executor.processes.supervisor", "worker_agent.tasks.gateway.webhooks")
 
 
 class Terminal(logging.Handler):

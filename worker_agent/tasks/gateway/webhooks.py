@@ -39,7 +39,7 @@ from worker_agent.protocol.channel import ChannelClosed
 from worker_agent.protocol.commands import AdmitCall, AnswerWebhook, RawRequest, RouteWebhook, VerifyWebhook
 from worker_agent.protocol.requests import R, Request
 from worker_agent.protocol.webhooks import BODY_BYTES_MAX, NO_CONTENT, AdmittedCall, Reply, Routed
-from worker_agent.tasks.executor.process import HandlerProcess
+from worker_agent.tasks.executor.processes.process import HandlerProcess
 from worker_agent.tasks.gateway.calls.sockets import CallSockets
 from worker_agent.tasks.gateway.routes import TaskRoutes
 

@@ -216,7 +216,7 @@ def _is_final(result: AttemptResult) -> bool:
 
 
 def _update_isolation(row: TaskRow, result: AttemptResult) -> None:
-    """Record with which other tasks the next attempts may share a process. See executor/isolation.py."""
+    """Record with which other tasks the next attempts may share a process. See executor/processes/isolation.py."""
     if result.crash_group.size > 1:
         row.crash_group.CopyFrom(result.crash_group)
     elif result.isolate or result.outcome == task_pb2.ATTEMPT_OUTCOME_CRASHED:

@@ -40,11 +40,11 @@ from worker_agent.protocol.settings import SdkSettings
 from worker_agent.rehearsal.effects import EffectGuard
 from worker_agent.rehearsal.stored import GRAPH_RUN_PREFIX, Reader, StoredTask
 from worker_agent.runtime.locations import app_frames
+from worker_agent.runtime.replay.entries.records import CallRecord
 from worker_agent.runtime.replay.fatal import Fatal
 from worker_agent.runtime.replay.inputs import INPUT_BYTES_MAX, RECORDED, decode_inputs, question
 from worker_agent.runtime.replay.journal import Journal
 from worker_agent.runtime.replay.order import Order
-from worker_agent.runtime.replay.records import CallRecord
 from worker_agent.runtime.values.blobs import TaskBlobs
 from worker_agent.sdk.app import App
 

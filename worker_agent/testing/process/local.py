@@ -19,7 +19,7 @@ from worker_agent.protocol.commands import AnnounceMessage, HandlerResult, RunRe
 from worker_agent.protocol.requests import Changes, Invocation
 from worker_agent.sdk.app import App
 from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt
-from worker_agent.tasks.executor.process import RunningAttempt
+from worker_agent.tasks.executor.processes.process import RunningAttempt
 from worker_agent.testing.cluster import FOREVER_S
 from worker_agent.testing.process.replay_check import check_replay
 from worker_agent.testing.process.transport import Transport

@@ -38,7 +38,7 @@ from worker_agent.runtime.llm.documents import WORD_TYPE
 from worker_agent.runtime.llm.outages import find_outage
 from worker_agent.runtime.llm.silence import NO_REPLY, ONLY_TOOLS
 from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt
-from worker_agent.tasks.executor.holder import Held
+from worker_agent.tasks.executor.owners.holder import Held
 from worker_agent.testing import AppTester, Hold, HttpError, ModelReply, ModelRequest, StandInModel, ToolCall
 
 pytestmark = pytest.mark.filterwarnings("error:this task will fail with StaleRead")

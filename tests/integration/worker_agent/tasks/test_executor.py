@@ -25,7 +25,7 @@ from tests.support.handles import first_output, outcomes
 from tests.support.owners import owner_of
 from tests.support.waiting import WAIT_S, wait_until
 from worker_agent.process.finder import is_alive
-from worker_agent.tasks.executor.monitor import BLOCKED_S_MAX
+from worker_agent.tasks.executor.processes.monitor import BLOCKED_S_MAX
 
 pytestmark = pytest.mark.behaviour
 

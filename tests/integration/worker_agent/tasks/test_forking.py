@@ -26,8 +26,8 @@ from worker_agent.process.confinement.plan import Confinement, plan_confinement
 from worker_agent.process.finder import find_runs, is_alive
 from worker_agent.protocol.settings import SdkSettings
 from worker_agent.tasks.executor.environment import AppEnvironment
-from worker_agent.tasks.executor.process import HandlerProcess
-from worker_agent.tasks.executor.supervisor import Supervisor
+from worker_agent.tasks.executor.processes.process import HandlerProcess
+from worker_agent.tasks.executor.processes.supervisor import Supervisor
 
 pytestmark = pytest.mark.skipif(not has_pidfds(), reason="only Linux forks handler processes")
 

@@ -24,7 +24,7 @@ from tests.support.drivers.turn import journal
 from worker_agent import App, BlockingContext, Context, Step, Throttled
 from worker_agent.errors import NonDeterministic
 from worker_agent.protocol.requests import Append, StartStep
-from worker_agent.runtime.replay.failures import restore_failure, store_failure
+from worker_agent.runtime.replay.entries.failures import restore_failure, store_failure
 from worker_agent.testing import AppTester
 from worker_agent.testing.process.transport import Transport
 

@@ -24,7 +24,7 @@ from yarl import URL
 from tests.unit.worker_agent.sdk.test_replay import run, serve
 from worker_agent import Context, Outage, Step
 from worker_agent.runtime.llm.outages import find_outage
-from worker_agent.runtime.replay.failures import copy_failure, store_failure
+from worker_agent.runtime.replay.entries.failures import copy_failure, store_failure
 
 ADDRESS = "https://shop.test/s3cret/orders?key=s3cret"
 SENT = {"X-Shop-Token": "s3cret"}

@@ -17,7 +17,7 @@ from tests.support.drivers.turn import journal
 from tests.unit.worker_agent.sdk.test_replay import Crash, crash_once, retried, run, serve
 from worker_agent import BlockingContext, Context, OutcomeUnknown, PermanentError, Step, StepTimeout
 from worker_agent.errors import NonDeterministic
-from worker_agent.runtime.replay.identity import identify
+from worker_agent.runtime.replay.entries.identity import identify
 
 
 @pytest.mark.parametrize("late_wins", [False, True])

@@ -8,8 +8,8 @@ The caller gets the provider's response unchanged, with five exceptions:
   call that is cut off becomes the status 400, which no client retries, or in a stream raises ModelRefusal.
 - So is an error after the status 200, if an app's client would report it without the request. Frameworks keep only the
   text of `response.failed`, for example, and outages.py could not tell their exception from the app's own.
-- During an outage, a call that is only a part of a step is sent again (replay/resending.py). That happens only while
-  the caller has seen nothing of the response. Each try has its own reservation.
+- During an outage, a call that is only a part of a step is sent again (replay/operations/resending.py). That happens
+  only while the caller has seen nothing of the response. Each try has its own reservation.
 
 charge.py holds the reservation, receiver.py reads the reply, and relay.py passes a stream on.
 """
@@ -41,7 +41,7 @@ from worker_agent.runtime.llm.providers import KeyOwner, record_rate_limit
 from worker_agent.runtime.metering.call import ModelRequest
 from worker_agent.runtime.metering.meter import Meter
 from worker_agent.runtime.pacing import Pace
-from worker_agent.runtime.replay.resending import DELAY_S_MAX, WAIT_S_MAX
+from worker_agent.runtime.replay.operations.resending import DELAY_S_MAX, WAIT_S_MAX
 
 SIGNED_WAIT_S_MAX = 240.0
 """AWS refuses a signature that is five minutes old. The client's own retry signs the request anew."""

@@ -6,8 +6,8 @@ A step, a transaction, an agent's run, a shown reply, a child, a signal, a wait 
 
 from __future__ import annotations
 
-from worker_agent.runtime.replay.identity import CallIdentity, digest, fingerprint
-from worker_agent.runtime.replay.records import CallRecord
+from worker_agent.runtime.replay.entries.identity import CallIdentity, digest, fingerprint
+from worker_agent.runtime.replay.entries.records import CallRecord
 
 TAKE_STEP = "ctx.take_pending"
 STREAM_INPUT = "stream"

@@ -17,8 +17,8 @@ import msgspec
 
 from coordinator.features.blobs.reference import WORKSPACE_KEY
 from worker_agent.protocol.requests import Changes
-from worker_agent.runtime.replay.identity import digest
-from worker_agent.runtime.replay.records import CallRecord
+from worker_agent.runtime.replay.entries.identity import digest
+from worker_agent.runtime.replay.entries.records import CallRecord
 
 
 class OwnRead(msgspec.Struct):

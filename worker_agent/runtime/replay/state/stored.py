@@ -6,8 +6,8 @@ import json
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from worker_agent.runtime.replay.identity import digest
-from worker_agent.runtime.replay.records import PART, CallRecord
+from worker_agent.runtime.replay.entries.identity import digest
+from worker_agent.runtime.replay.entries.records import PART, CallRecord
 from worker_agent.runtime.replay.state.seen import InnerRead
 
 _PREFIX = "transaction "

@@ -38,13 +38,13 @@ from worker_agent.tasks.executor.attempt.reporter import Reporter
 from worker_agent.tasks.executor.attempt.resident import ResidentAttempt
 from worker_agent.tasks.executor.attempt.server import RequestServer
 from worker_agent.tasks.executor.attempt.state import AttemptState, Services
+from worker_agent.tasks.executor.attempt.usage import AttemptUsage
 from worker_agent.tasks.executor.attempt.waits import AttemptWaits
-from worker_agent.tasks.executor.blocking import result_of_block
-from worker_agent.tasks.executor.holder import Held
-from worker_agent.tasks.executor.isolation import next_crash_group
-from worker_agent.tasks.executor.link import DEADLINE_SLACK_MS, OwnerLink
-from worker_agent.tasks.executor.process import AttemptProcess
-from worker_agent.tasks.executor.usage import AttemptUsage
+from worker_agent.tasks.executor.owners.holder import Held
+from worker_agent.tasks.executor.owners.link import DEADLINE_SLACK_MS, OwnerLink
+from worker_agent.tasks.executor.processes.blocking import result_of_block
+from worker_agent.tasks.executor.processes.isolation import next_crash_group
+from worker_agent.tasks.executor.processes.process import AttemptProcess
 from worker_agent.tasks.executor.waiting import TimeLimit
 
 Outcome: TypeAlias = task_pb2.AttemptOutcome.ValueType

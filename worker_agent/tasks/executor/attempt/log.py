@@ -6,9 +6,9 @@ Invariant: these entries never fail a task. What does not fit is dropped.
 from __future__ import annotations
 
 from coordinator.api.v1.task_pb2 import JournalEntry
+from worker_agent.tasks.executor.attempt.log_limit import LineLimiter
 from worker_agent.tasks.executor.attempt.state import AttemptState, Services
-from worker_agent.tasks.executor.link import OwnerLink
-from worker_agent.tasks.executor.log_limit import LineLimiter
+from worker_agent.tasks.executor.owners.link import OwnerLink
 
 RESIDENT_LOG_BYTES_MAX = 16 << 20
 """Once a resident's task has logged this much, only its last lines are added, up to as much again. A larger journal

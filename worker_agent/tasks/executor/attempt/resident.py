@@ -15,11 +15,11 @@ from worker_agent.tasks.executor.attempt.log import RESIDENT_LOG_BYTES_MAX, Atte
 from worker_agent.tasks.executor.attempt.messages import with_model_usage
 from worker_agent.tasks.executor.attempt.reporter import Reporter
 from worker_agent.tasks.executor.attempt.state import AttemptState, Services
+from worker_agent.tasks.executor.attempt.usage import AttemptUsage
 from worker_agent.tasks.executor.attempt.waits import AttemptWaits
-from worker_agent.tasks.executor.link import OwnerLink
+from worker_agent.tasks.executor.owners.link import OwnerLink
 from worker_agent.tasks.executor.residents import MemoryReservation
 from worker_agent.tasks.executor.turn_calls import TurnCalls
-from worker_agent.tasks.executor.usage import AttemptUsage
 
 WARM_UP_S = 20.0
 """A resident's start counts until this long after it is ready, because its first turn loads the rest of its code."""

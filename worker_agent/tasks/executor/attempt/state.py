@@ -16,12 +16,12 @@ from worker_agent.protocol.requests import Wait
 from worker_agent.quotas.attempt import Ledger
 from worker_agent.runtime.workspace.serving import AttemptSandbox
 from worker_agent.sandbox.service import Sandboxes
-from worker_agent.tasks.executor.blobs import BlobRouter
+from worker_agent.tasks.executor.attempt.blobs import BlobRouter
 from worker_agent.tasks.executor.cache_versions import Versions
 from worker_agent.tasks.executor.capacity import Capacity
 from worker_agent.tasks.executor.failures import FailureLog
-from worker_agent.tasks.executor.holder import Held, Holder
-from worker_agent.tasks.executor.process import AttemptProcess
+from worker_agent.tasks.executor.owners.holder import Held, Holder
+from worker_agent.tasks.executor.processes.process import AttemptProcess
 from worker_agent.tasks.executor.residents import MemoryReservation, Residents
 from worker_agent.tasks.executor.terminal import Terminal
 from worker_agent.tasks.executor.waiting import in_memory_s

@@ -13,7 +13,7 @@ from worker_agent.tasks.executor.attempt.messages import PATIENCE_S
 from worker_agent.tasks.executor.attempt.provider import ProviderWaits
 from worker_agent.tasks.executor.attempt.reporter import Reporter
 from worker_agent.tasks.executor.attempt.state import AttemptState, Services
-from worker_agent.tasks.executor.link import OwnerLink
+from worker_agent.tasks.executor.owners.link import OwnerLink
 from worker_agent.tasks.executor.waiting import FULL, TimeLimit, Waiter
 
 DOUBLINGS_MAX = 30

@@ -21,13 +21,13 @@ from coordinator.api.v1 import app_pb2
 from coordinator.api.v1.catalog_pb2 import RegisterAppRequest
 from coordinator.api.v1.release_pb2 import Deployment
 from coordinator.common.model.errors import ConfigError, CoordinatorError
-from worker_agent.tasks.executor.candidate import Candidate
 from worker_agent.tasks.executor.environment import AppEnvironment
 from worker_agent.tasks.executor.health import AppChecks
-from worker_agent.tasks.executor.process import LoadedApp
+from worker_agent.tasks.executor.processes.candidate import Candidate
+from worker_agent.tasks.executor.processes.process import LoadedApp
+from worker_agent.tasks.executor.processes.supervisor import Supervisor
 from worker_agent.tasks.executor.registration import Registration
 from worker_agent.tasks.executor.reloading.source import AppSource
-from worker_agent.tasks.executor.supervisor import Supervisor
 
 _log = logging.getLogger(__name__)
 

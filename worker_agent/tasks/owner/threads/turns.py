@@ -196,7 +196,7 @@ def _finished_steps(home: Home, row: TaskRow, *, after: int) -> list[str]:
         # An instance can send anything.
         with suppress(DecodeError, msgspec.DecodeError, ValueError, TypeError, RecursionError):
             entry = JournalEntry.FromString(stored)
-            _path, role, *details = msgspec.json.decode(entry.key)  # See runtime/replay/records.py.
+            _path, role, *details = msgspec.json.decode(entry.key)  # See runtime/replay/entries/records.py.
             # Only `ctx.step` records its inputs. An adapter's steps store their results, or carry out no call.
             has_inputs = any(isinstance(each, dict) for each in details)
             if entry.kind == "step" and role == "effect" and has_inputs:

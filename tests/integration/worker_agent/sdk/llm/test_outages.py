@@ -23,7 +23,7 @@ from worker_agent import PermanentError, current_context
 from worker_agent.errors import Outage
 from worker_agent.runtime.llm.errors import ModelError, ModelOutage, ModelRefusal, describe_fault
 from worker_agent.runtime.llm.outages import classify, find_outage
-from worker_agent.runtime.replay.failures import restore_failure, store_failure
+from worker_agent.runtime.replay.entries.failures import restore_failure, store_failure
 
 CHAT: dict[str, Any] = {"model": MODEL, "messages": [HI]}
 

@@ -17,7 +17,7 @@ from tests.support.fakes.state import FakeHost, FakeShard, LocalState, Rows
 from worker_agent.data.state import limits, logs
 from worker_agent.data.state.upkeep import Upkeep
 from worker_agent.protocol.requests import ReadLog
-from worker_agent.tasks.executor.user_state import Reads, read_log
+from worker_agent.tasks.executor.owners.user_state import Reads, read_log
 
 SETTINGS = StateSettings(user_keys_max=2, user_bytes_max=100_000)
 

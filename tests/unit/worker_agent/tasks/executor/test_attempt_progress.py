@@ -11,7 +11,7 @@ from coordinator.features.tasks.settings import TaskSettings
 from worker_agent.protocol.requests import ForgetReads
 from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt
 from worker_agent.tasks.executor.attempt.reporter import PROGRESS_REPORT_S
-from worker_agent.tasks.executor.holder import Held
+from worker_agent.tasks.executor.owners.holder import Held
 
 
 @pytest.mark.parametrize("logs", [False, True])

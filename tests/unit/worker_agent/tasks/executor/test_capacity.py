@@ -8,8 +8,8 @@ from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0, TASK_PRIORITY_P3, T
 from coordinator.common.config.settings import WorkerSettings
 from worker_agent.protocol.commands import PoolNeeds
 from worker_agent.tasks.executor.capacity import Capacity
-from worker_agent.tasks.executor.growth import BUSY_S, CALM_S, Growth, ProcessLoad
 from worker_agent.tasks.executor.permits import Claimant, Permits
+from worker_agent.tasks.executor.processes.growth import BUSY_S, CALM_S, Growth, ProcessLoad
 
 GIB = 1 << 30
 NEEDS = PoolNeeds(slots=10, processes=0, is_sized=False, batch_slots=0, plain_tasks=["resize"])

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from coordinator.api.v1.dispatch_pb2 import TaskAssignment
-from worker_agent.tasks.executor.isolation import IsolatedProcesses, next_crash_group
+from worker_agent.tasks.executor.processes.isolation import IsolatedProcesses, next_crash_group
 
 
 def test_a_crash_divides_its_tasks_evenly() -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from worker_agent.tasks.executor import log_limit
+from worker_agent.tasks.executor.attempt import log_limit
 
 
 @pytest.mark.parametrize("count", [3, 5000])

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from worker_agent.tasks.executor.outdated import LEAVING_RESIDENTS_MAX, VERSIONS_MAX, OutdatedProcesses
+from worker_agent.tasks.executor.processes.outdated import LEAVING_RESIDENTS_MAX, VERSIONS_MAX, OutdatedProcesses
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 

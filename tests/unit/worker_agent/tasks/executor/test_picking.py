@@ -10,8 +10,8 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from coordinator.common.model.errors import ConfigError
-from worker_agent.tasks.executor.candidate import URGENT
-from worker_agent.tasks.executor.supervisor import Supervisor
+from worker_agent.tasks.executor.processes.candidate import URGENT
+from worker_agent.tasks.executor.processes.supervisor import Supervisor
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 

@@ -13,7 +13,7 @@ from worker_agent.protocol.requests import AwaitProvider, EndProviderWait
 from worker_agent.quotas.attempt import AttemptQuotas
 from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt
 from worker_agent.tasks.executor.capacity import Capacity
-from worker_agent.tasks.executor.holder import Held
+from worker_agent.tasks.executor.owners.holder import Held
 from worker_agent.tasks.executor.permits import Permits
 
 WAIT = AwaitProvider(call=1, error="503", delay_s=0, failed_s=0)

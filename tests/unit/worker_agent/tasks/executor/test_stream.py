@@ -16,8 +16,8 @@ from coordinator.api.v1.dispatch_pb2 import (
     PoolOffer,
     TaskAssignment,
 )
-from worker_agent.tasks.executor.holder import Holder
-from worker_agent.tasks.executor.stream import Streams
+from worker_agent.tasks.executor.owners.holder import Holder
+from worker_agent.tasks.executor.owners.stream import Streams
 
 LEASE_S = 10
 

@@ -9,8 +9,8 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from coordinator.common.model.errors import ConfigError
-from worker_agent.tasks.executor import supervisor
-from worker_agent.tasks.executor.process import ProcessLimits
+from worker_agent.tasks.executor.processes import supervisor
+from worker_agent.tasks.executor.processes.process import ProcessLimits
 
 
 def make_supervisor() -> supervisor.Supervisor:

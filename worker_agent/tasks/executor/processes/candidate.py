@@ -10,7 +10,7 @@ from coordinator import __version__
 from coordinator.common.model.errors import ConfigError
 from worker_agent.protocol.commands import CodeSnapshot
 from worker_agent.tasks.executor.environment import AppEnvironment
-from worker_agent.tasks.executor.process import HandlerProcess, LoadedApp
+from worker_agent.tasks.executor.processes.process import HandlerProcess, LoadedApp
 
 SHARED = ""
 """The process group of the pools that have no processes of their own."""

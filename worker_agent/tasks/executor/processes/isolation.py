@@ -21,7 +21,7 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.api.v1.journal_pb2 import CrashGroup
 from coordinator.common.runtime.ticks import next_tick
-from worker_agent.tasks.executor.process import HandlerProcess
+from worker_agent.tasks.executor.processes.process import HandlerProcess
 
 GROUPS_PER_CRASH = 4
 USER_PROCESSES_MAX = 3

@@ -1,4 +1,4 @@
-"""Replay or record `ctx.sleep`, `ctx.wait_for` and `ctx.select`. waits.py does the waiting.
+"""Replay or record `ctx.sleep`, `ctx.wait_for` and `ctx.select`. ../waits.py does the waiting.
 
 A wait is two calls in the journal. Its start (kind "wait") records when it times out, so that no replay extends it. Its
 end (kind "wake") records what woke it. The wait's commit point lies between the two.
@@ -16,13 +16,13 @@ from typing import NamedTuple, Protocol
 
 from worker_agent.protocol.requests import ForgetReads, JournalEntry, Now, Signal
 from worker_agent.runtime.replay.commits import Commits
+from worker_agent.runtime.replay.entries.identity import digest
+from worker_agent.runtime.replay.entries.records import CallRecord, WakeCause
 from worker_agent.runtime.replay.fatal import Fatal, RequiredRequests
-from worker_agent.runtime.replay.identity import digest
 from worker_agent.runtime.replay.matching import Matcher
+from worker_agent.runtime.replay.operations.questions import Question, Questions
 from worker_agent.runtime.replay.order import Order
 from worker_agent.runtime.replay.pending import Pending
-from worker_agent.runtime.replay.questions import Question, Questions
-from worker_agent.runtime.replay.records import CallRecord, WakeCause
 from worker_agent.runtime.replay.scopes import Scopes
 from worker_agent.runtime.replay.waits import Waits
 from worker_agent.runtime.replay.work import current_work

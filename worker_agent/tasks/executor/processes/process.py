@@ -71,12 +71,12 @@ from worker_agent.protocol.requests import (
     Transact,
 )
 from worker_agent.quotas.process_limits import limit_process
-from worker_agent.tasks.executor.blocking import Occupant, describe_block, has_bystanders
 from worker_agent.tasks.executor.environment import AppEnvironment
 from worker_agent.tasks.executor.forking.launch import new_run_id
 from worker_agent.tasks.executor.forking.starter import ProcessStarter
-from worker_agent.tasks.executor.growth import ProcessLoad
-from worker_agent.tasks.executor.monitor import (
+from worker_agent.tasks.executor.processes.blocking import Occupant, describe_block, has_bystanders
+from worker_agent.tasks.executor.processes.growth import ProcessLoad
+from worker_agent.tasks.executor.processes.monitor import (
     BLOCKED_S_MAX,
     BLOCKED_S_MIN,
     MONITOR_INTERVAL_S,

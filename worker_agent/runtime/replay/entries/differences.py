@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from coordinator.features.tasks.differences import INPUTS_MAX, Difference
-from worker_agent.runtime.replay.identity import CallIdentity, differing_inputs
-from worker_agent.runtime.replay.records import CallRecord
+from worker_agent.runtime.replay.entries.identity import CallIdentity, differing_inputs
+from worker_agent.runtime.replay.entries.records import CallRecord
 
 ADVICE = "roll back, or use ctx.patched; take times and random values from ctx.now(), ctx.uuid() or a step"
 _ENTRY_DESCRIPTIONS = {"read": "a read of", "wait": "the wait", "wake": "the end of"}

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 from coordinator.features.tasks.json_budget import OverBudget, limited
 from coordinator.features.tasks.payloads import to_plain
-from worker_agent.runtime.replay.records import Role
+from worker_agent.runtime.replay.entries.records import Role
 from worker_agent.runtime.values.default_fields import find_default_fields, has_fields
 
 _ENCODER = json.JSONEncoder(sort_keys=True)

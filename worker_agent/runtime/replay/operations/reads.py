@@ -14,10 +14,10 @@ from worker_agent.protocol.requests import ReadState, Runtime
 from worker_agent.runtime.invoke import current_caller
 from worker_agent.runtime.replay.commits import Commits
 from worker_agent.runtime.replay.conflicts import overwritten_by_branch
-from worker_agent.runtime.replay.identity import digest
+from worker_agent.runtime.replay.entries.identity import digest
+from worker_agent.runtime.replay.entries.records import CallRecord
 from worker_agent.runtime.replay.journal import Journal
 from worker_agent.runtime.replay.matching import Matcher
-from worker_agent.runtime.replay.records import CallRecord
 from worker_agent.runtime.replay.scopes import CallScope, Scopes
 from worker_agent.runtime.replay.values import RecordedValues
 from worker_agent.runtime.replay.waits import Waits

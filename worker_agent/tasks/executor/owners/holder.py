@@ -41,7 +41,7 @@ from coordinator.api.v1.dispatch_pb2 import (
 from coordinator.common.model import Clock
 from coordinator.common.model.clock import LEASE_MARGIN
 from coordinator.features.tasks.model import BATCH_BYTES, BATCH_TASKS_MAX
-from worker_agent.tasks.executor.slots import Slots
+from worker_agent.tasks.executor.owners.slots import Slots
 
 CHECK_S = 0.25
 """The period of `check`. A change of load that another dispatcher's tasks caused is reported within this time."""
@@ -425,7 +425,7 @@ class Holder:
     def exclusive_s(self, held: Held) -> tuple[float, float]:
         """Return the times between which no other holder of a resident's lease uses the network.
 
-        ../../residents/README.md explains why.
+        ../../../residents/README.md explains why.
         """
         delay_s = 0 if held.assignment.is_released else LEASE_MARGIN * self._suspect_s
         return held.received_s + delay_s, held.confirmed_s + self._suspect_s

@@ -19,7 +19,7 @@ from coordinator.common.rpc.state.calls import StateCalls
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.ticks import DelayedEvent, next_tick
-from worker_agent.tasks.executor.holder import CHECK_S, Holder, Stream
+from worker_agent.tasks.executor.owners.holder import CHECK_S, Holder, Stream
 
 MAP_CHECK_S = 1.0
 """How often the shard map is polled. A new shard worker copies a shard before it owns it, so no task is delayed."""

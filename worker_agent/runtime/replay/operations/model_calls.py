@@ -33,10 +33,10 @@ from typing import NamedTuple
 from coordinator.features.tasks.differences import Difference, difference_id
 from worker_agent.errors import NonDeterministic
 from worker_agent.protocol.requests import Invocation
-from worker_agent.runtime.replay.differences import ADVICE
-from worker_agent.runtime.replay.identity import CallIdentity, ModelRequest, differing_inputs
+from worker_agent.runtime.replay.entries.differences import ADVICE
+from worker_agent.runtime.replay.entries.identity import CallIdentity, ModelRequest, differing_inputs
+from worker_agent.runtime.replay.entries.records import AcceptedRequest, CallRecord, RecordedRequest, parent_path
 from worker_agent.runtime.replay.journal import Journal
-from worker_agent.runtime.replay.records import AcceptedRequest, CallRecord, RecordedRequest, parent_path
 from worker_agent.runtime.replay.scopes import CallScope
 from worker_agent.runtime.replay.state.actions import STREAM_INPUT
 

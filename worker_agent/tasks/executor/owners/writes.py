@@ -17,7 +17,7 @@ from coordinator.features.blobs.reference import parse_reference
 from coordinator.features.threads.model import attachment_key
 from worker_agent.data.state.read_sets import hash_key_list
 from worker_agent.protocol.requests import Append, Changes, JournalEntry, Submission, Transact
-from worker_agent.tasks.executor.user_state import Reads, add_logs
+from worker_agent.tasks.executor.owners.user_state import Reads, add_logs
 
 
 def write_of_entries(entries: Iterable[JournalEntry], attempt: int) -> AttemptWrite:

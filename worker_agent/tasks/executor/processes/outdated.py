@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from coordinator.common.runtime.background import BackgroundTasks
-from worker_agent.tasks.executor.process import HandlerProcess, RunningAttempt
+from worker_agent.tasks.executor.processes.process import HandlerProcess, RunningAttempt
 
 VERSIONS_MAX = 4
 """Each one takes the memory of the whole app, however few attempts it has left."""

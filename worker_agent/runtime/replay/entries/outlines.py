@@ -16,7 +16,7 @@ from typing import TypeVar
 from coordinator.features.tasks.differences import Difference
 from worker_agent.errors import NonDeterministic
 from worker_agent.protocol.requests import Changes
-from worker_agent.runtime.replay.identity import digest
+from worker_agent.runtime.replay.entries.identity import digest
 
 T = TypeVar("T")
 Outline = dict[str, int]

@@ -23,13 +23,13 @@ from worker_agent.load.utilization import HandlerGroup
 from worker_agent.process.confinement.plan import Confinement
 from worker_agent.process.watchdog import Watchdog
 from worker_agent.protocol.commands import CodeSnapshot, ForgetUser
-from worker_agent.tasks.executor.candidate import SHARED, URGENT, WEBHOOKS, Candidate, group_sizes
 from worker_agent.tasks.executor.environment import AppEnvironment
 from worker_agent.tasks.executor.forking.starter import ProcessStarter
-from worker_agent.tasks.executor.growth import BUSY_SHARE
-from worker_agent.tasks.executor.isolation import IsolatedProcesses
-from worker_agent.tasks.executor.outdated import OutdatedProcesses
-from worker_agent.tasks.executor.process import HandlerProcess, LoadedApp, ProcessLimits
+from worker_agent.tasks.executor.processes.candidate import SHARED, URGENT, WEBHOOKS, Candidate, group_sizes
+from worker_agent.tasks.executor.processes.growth import BUSY_SHARE
+from worker_agent.tasks.executor.processes.isolation import IsolatedProcesses
+from worker_agent.tasks.executor.processes.outdated import OutdatedProcesses
+from worker_agent.tasks.executor.processes.process import HandlerProcess, LoadedApp, ProcessLimits
 from worker_agent.telemetry.recorded import RecordedMetrics
 
 NOT_LOADED = "the app is not loaded"

@@ -16,8 +16,8 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import cached_property
 from typing import NoReturn, Protocol
 
-from worker_agent.runtime.replay.identity import PATH_STAND_IN
-from worker_agent.runtime.replay.records import FileChanges
+from worker_agent.runtime.replay.entries.identity import PATH_STAND_IN
+from worker_agent.runtime.replay.entries.records import FileChanges
 
 
 class Recorder(Protocol):

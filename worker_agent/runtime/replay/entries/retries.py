@@ -10,7 +10,7 @@ import math
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
-from worker_agent.runtime.replay.records import (
+from worker_agent.runtime.replay.entries.records import (
     HANDLER_PATH,
     AcceptedRequest,
     CallRecord,

@@ -21,22 +21,22 @@ from coordinator.features.tasks.differences import Difference
 from worker_agent.errors import NonDeterministic, Throttled
 from worker_agent.protocol.requests import Checkpoint, JournalEntry, Runtime, StartStep
 from worker_agent.runtime.invoke import current_caller
-from worker_agent.runtime.replay.added_inputs import AddedInputs
 from worker_agent.runtime.replay.commits import Commits
 from worker_agent.runtime.replay.emitter import Emitter
-from worker_agent.runtime.replay.failures import mark_restart, raise_copy
+from worker_agent.runtime.replay.entries.failures import mark_restart, raise_copy
+from worker_agent.runtime.replay.entries.files import StepFiles
+from worker_agent.runtime.replay.entries.identity import CallIdentity, without_paths
+from worker_agent.runtime.replay.entries.records import CallRecord, Logs, Role
 from worker_agent.runtime.replay.fatal import Fatal, RequiredRequests
-from worker_agent.runtime.replay.files import StepFiles
-from worker_agent.runtime.replay.identity import CallIdentity, without_paths
 from worker_agent.runtime.replay.journal import Journal
 from worker_agent.runtime.replay.matching import Inspector, Matcher, now_ms
-from worker_agent.runtime.replay.model_calls import ModelCalls, Outcome
+from worker_agent.runtime.replay.operations.added_inputs import AddedInputs
+from worker_agent.runtime.replay.operations.model_calls import ModelCalls, Outcome
+from worker_agent.runtime.replay.operations.reads import Reads
+from worker_agent.runtime.replay.operations.resending import WAIT_S_MAX, ProviderWait, call_patiently
 from worker_agent.runtime.replay.order import Order
 from worker_agent.runtime.replay.output import Output
 from worker_agent.runtime.replay.pending import Pending
-from worker_agent.runtime.replay.reads import Reads
-from worker_agent.runtime.replay.records import CallRecord, Logs, Role
-from worker_agent.runtime.replay.resending import WAIT_S_MAX, ProviderWait, call_patiently
 from worker_agent.runtime.replay.scopes import CallScope, Scopes, digest_in_branch
 from worker_agent.runtime.replay.state.actions import is_action
 from worker_agent.runtime.replay.waits import Waits

@@ -12,10 +12,10 @@ from collections.abc import Callable, Sequence
 
 from worker_agent.protocol.requests import JournalEntry
 from worker_agent.runtime.replay.emitter import Emitter
+from worker_agent.runtime.replay.entries.records import NOTES, CallRecord, Logs
 from worker_agent.runtime.replay.fatal import RequiredRequests
 from worker_agent.runtime.replay.journal import Journal
 from worker_agent.runtime.replay.matching import Matcher, now_ms
-from worker_agent.runtime.replay.records import NOTES, CallRecord, Logs
 from worker_agent.runtime.replay.scopes import Scopes
 from worker_agent.runtime.replay.writer import JournalWriter
 

@@ -7,7 +7,7 @@ A wait's prompt is compared once the answer is there, because a wait that times 
 built-in questions are not compared here. Their signals' names come from steps that are identified by the questions'
 data, so their wording may change.
 
-A button's answer names its question, and ends no other wait (pending.py). A plain signal has only a name. So once a
+A button's answer names its question, and ends no other wait (../pending.py). A plain signal has only a name. So once a
 question has gone unanswered, a plain signal of that name may be its late answer, and pauses a wait that asks another.
 """
 
@@ -20,8 +20,8 @@ from typing import TypedDict
 from coordinator.features.tasks.differences import Difference, difference_id
 from worker_agent.errors import NonDeterministic
 from worker_agent.protocol.requests import Invocation, Signal
+from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.runtime.replay.fatal import Fatal
-from worker_agent.runtime.replay.identity import digest
 from worker_agent.runtime.replay.journal import Journal
 from worker_agent.runtime.replay.values import RecordedValues
 

@@ -57,16 +57,16 @@ from worker_agent.protocol.requests import (
     WriteBrowserProfile,
     WriteConnection,
 )
-from worker_agent.tasks.executor.holder import Held, Holder
-from worker_agent.tasks.executor.user_state import Reads, read_keys, read_log, read_schedule_rates
-from worker_agent.tasks.executor.waiting import Deadline
-from worker_agent.tasks.executor.writes import (
+from worker_agent.tasks.executor.owners.holder import Held, Holder
+from worker_agent.tasks.executor.owners.user_state import Reads, read_keys, read_log, read_schedule_rates
+from worker_agent.tasks.executor.owners.writes import (
     add_changes,
     child_request,
     write_of_append,
     write_of_entries,
     write_of_transaction,
 )
+from worker_agent.tasks.executor.waiting import Deadline
 
 LINE_DELAY_S = 0.05
 """How long a log line is buffered in the hope of sharing a write, such as the result of a short task."""

@@ -1,0 +1,1 @@
+"""An instance's side of its protocols with the owners of tasks. See ../README.md."""
