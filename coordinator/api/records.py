@@ -2833,7 +2833,7 @@ class OpenTurn(Record, proto="thread.OpenTurn"):
     """It runs, is about to, or waits for a child task. False while it waits for anything else, or is being
     cancelled."""
     is_unchecked: bool = False
-    """Its task is guarded and has not replied yet, so other tasks do not read this turn."""
+    """Its task is guarded and has not accepted its message yet, so other tasks do not read this turn."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -2972,8 +2972,8 @@ class ThreadEvent(Record, proto="thread.ThreadEvent"):
     as it was stored, and must apply the `covers` of later rewinds and resets itself."""
     is_refused: bool = False
     """Its turn has a "refusal". A read sets this, so a follower does not get it."""
-    is_unchecked: bool = False
-    """On "refusal": the handler has not asked for it. The turn of a guarded task has ended before it replied."""
+    is_automatic: bool = False
+    """On "refusal": the handler has not asked for it. The turn has failed or was stopped while it was unchecked."""
     covers: ThreadSpan = field(default_factory=ThreadSpan._absent)
     """The events that a rewind, a reset or a summary applies to."""
     previous_summary: int = 0

@@ -44,6 +44,10 @@ class Snapshot(NamedTuple):
         """The ids of the turns that a history does not have, unless they are the reader's."""
         return [*self.waiting_turns, *self.unchecked_turns]
 
+    def to_json(self) -> str:
+        """Return what the journal records. Without unchecked turns, an earlier version can replay that too."""
+        return json.dumps(self if self.unchecked_turns else self[:-1])
+
 
 @dataclass
 class ThreadHistory:
@@ -65,6 +69,8 @@ class ThreadHistory:
     version: int = VIEW_VERSION
     latest_position: int = 0
     """Of the turn before the reader's. The new message is probably about that one, so it may take more room."""
+    is_guarded: bool = False
+    """Whether the reader's task is. A turn that is missing here may then have a message that no model may read."""
 
     @property
     def taken_back(self) -> list[Turn]:
@@ -129,7 +135,7 @@ class ThreadReading:
             is_replayed = False
             page = await self._request(ReadThread(self._thread, before, min(limit, PAGE_EVENTS_MAX), self._view))
             self._add(page)
-            return json.dumps(_snapshot(page))
+            return _snapshot(page).to_json()
 
         recorded = await self._replay.read(f"thread {self._thread}", fetch, question)
         self.snapshot = Snapshot(*json.loads(recorded or ""))

@@ -58,8 +58,8 @@ class TaskOptions(TypedDict, total=False):
     """Your own texts for a user whose turn waits for a "provider", is "paused", or ends "over_budget". In the last,
     "{renews}" stands for the time at which the budget renews."""
     guarded: bool
-    """Its handler checks each message of a thread before it emits anything. Other turns do not read a message until its
-    turn has replied, called a tool, asked the user or succeeded. If the turn is stopped or fails first, none does."""
+    """Its handler checks each message before it emits anything, and calls `ctx.thread.accept_message` or
+    `refuse_message`. Until then, other turns do not read the message."""
     summarize: bool | Summarizer
     """Whether its long threads are summarized in the background, with `llm.model`. Default: only with
     `serial="thread"`. An async function `(ctx, summary, messages)` replaces the model call: it gets the summary so far

@@ -459,6 +459,20 @@ class Thread:
         entry = thread_entry(self.id, type="title", text=title)
         await write_entries(self._replay, "ctx.thread.set_title", [self.id, title], [entry])
 
+    async def accept_message(self) -> None:
+        """Let other turns read this turn's message, and those that it has taken so far. Call it once they have passed.
+
+        It is for a task with `guarded=True`. If such a turn is stopped or fails before it has accepted its message or
+        stored a reply, no model ever reads that message.
+
+        Raises:
+            InvalidRequest: The task is not a turn of this thread.
+        """
+        if not self._is_own:
+            raise InvalidRequest(f"this task is not a turn of thread {self.id!r}; only a turn can accept its message")
+        entry = thread_entry(self.id, type="acceptance")
+        await write_entries(self._replay, "ctx.thread.accept_message", self._own_turns(), [entry])
+
     async def refuse_message(self) -> None:
         """Keep this turn from every later history, summary, search and `events`. Call it when a guard rejects it.
 
@@ -552,6 +566,7 @@ class Thread:
             own_turns=self._own_turns(),
             own_position=self._invocation.thread_position if self._is_own else 0,
         )
+        history.is_guarded = self._threads._is_guarded
         if history.is_cut or history.tokens > history.limits.summary_tokens:
             self._ask_for_summary(history.limits.summary_tokens)
         parts = ThreadParts(self.id, history.turns, summary=history.summary, summary_position=history.last_summary)
@@ -612,6 +627,7 @@ class BlockingThread(BlockingView[Thread]):
     say = blocking(Thread.say)
     search = blocking(Thread.search)
     set_title = blocking(Thread.set_title)
+    accept_message = blocking(Thread.accept_message)
     refuse_message = blocking(Thread.refuse_message)
     reset = blocking(Thread.reset)
     stop = blocking(Thread.stop)

@@ -48,7 +48,7 @@ class ThreadEvent(_message.Message):
     TURN_POSITION_FIELD_NUMBER: _builtins.int
     SUPERSEDED_BY_FIELD_NUMBER: _builtins.int
     IS_REFUSED_FIELD_NUMBER: _builtins.int
-    IS_UNCHECKED_FIELD_NUMBER: _builtins.int
+    IS_AUTOMATIC_FIELD_NUMBER: _builtins.int
     COVERS_FIELD_NUMBER: _builtins.int
     PREVIOUS_SUMMARY_FIELD_NUMBER: _builtins.int
     TOOL_NAMES_FIELD_NUMBER: _builtins.int
@@ -121,8 +121,8 @@ class ThreadEvent(_message.Message):
     """
     is_refused: _builtins.bool
     """Its turn has a "refusal". A read sets this, so a follower does not get it."""
-    is_unchecked: _builtins.bool
-    """On "refusal": the handler has not asked for it. The turn of a guarded task has ended before it replied."""
+    is_automatic: _builtins.bool
+    """On "refusal": the handler has not asked for it. The turn has failed or was stopped while it was unchecked."""
     previous_summary: _builtins.int
     """On "summary": the position of the summary that it continues, or 0."""
     is_withdrawn: _builtins.bool
@@ -192,7 +192,7 @@ class ThreadEvent(_message.Message):
         turn_position: _builtins.int = ...,
         superseded_by: _builtins.int = ...,
         is_refused: _builtins.bool = ...,
-        is_unchecked: _builtins.bool = ...,
+        is_automatic: _builtins.bool = ...,
         covers: Global___ThreadSpan | None = ...,
         previous_summary: _builtins.int = ...,
         tool_names: _abc.Iterable[_builtins.str] | None = ...,
@@ -208,7 +208,7 @@ class ThreadEvent(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["covers", b"covers", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "attachments", b"attachments", "covers", b"covers", "elapsed_ms", b"elapsed_ms", "error_code", b"error_code", "finish_reason", b"finish_reason", "held_call_ids", b"held_call_ids", "id", b"id", "is_error", b"is_error", "is_front_end_call", b"is_front_end_call", "is_notice", b"is_notice", "is_refused", b"is_refused", "is_reset", b"is_reset", "is_unchecked", b"is_unchecked", "is_withdrawn", b"is_withdrawn", "outlasts_messages", b"outlasts_messages", "position", b"position", "previous_summary", b"previous_summary", "reasoning", b"reasoning", "sender", b"sender", "signal", b"signal", "state", b"state", "step_names", b"step_names", "superseded_by", b"superseded_by", "taker", b"taker", "takes_code", b"takes_code", "text", b"text", "tool_call_id", b"tool_call_id", "tool_calls", b"tool_calls", "tool_names", b"tool_names", "turn", b"turn", "turn_position", b"turn_position", "type", b"type", "unix_ms", b"unix_ms", "usage", b"usage", "value", b"value", "waiting_reason", b"waiting_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "attachments", b"attachments", "covers", b"covers", "elapsed_ms", b"elapsed_ms", "error_code", b"error_code", "finish_reason", b"finish_reason", "held_call_ids", b"held_call_ids", "id", b"id", "is_automatic", b"is_automatic", "is_error", b"is_error", "is_front_end_call", b"is_front_end_call", "is_notice", b"is_notice", "is_refused", b"is_refused", "is_reset", b"is_reset", "is_withdrawn", b"is_withdrawn", "outlasts_messages", b"outlasts_messages", "position", b"position", "previous_summary", b"previous_summary", "reasoning", b"reasoning", "sender", b"sender", "signal", b"signal", "state", b"state", "step_names", b"step_names", "superseded_by", b"superseded_by", "taker", b"taker", "takes_code", b"takes_code", "text", b"text", "tool_call_id", b"tool_call_id", "tool_calls", b"tool_calls", "tool_names", b"tool_names", "turn", b"turn", "turn_position", b"turn_position", "type", b"type", "unix_ms", b"unix_ms", "usage", b"usage", "value", b"value", "waiting_reason", b"waiting_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -509,7 +509,7 @@ class OpenTurn(_message.Message):
     is_working: _builtins.bool
     """It runs, is about to, or waits for a child task. False while it waits for anything else, or is being cancelled."""
     is_unchecked: _builtins.bool
-    """Its task is guarded and has not replied yet, so other tasks do not read this turn."""
+    """Its task is guarded and has not accepted its message yet, so other tasks do not read this turn."""
     def __init__(
         self,
         *,
@@ -966,7 +966,7 @@ class TurnRow(_message.Message):
     is_withdrawn: _builtins.bool
     """A later message has withdrawn its approval, and cancelled it."""
     is_unchecked: _builtins.bool
-    """Its task is guarded, and has stored no reply, tool call or approval. If it fails or is stopped so, it is refused."""
+    """See OpenTurn. A stored reply, tool call or approval counts as accepting the message."""
     reported_steps: _builtins.int
     """The length of its task's step log when `open_calls` last changed."""
     summary_arguments: _builtins.str

@@ -334,7 +334,7 @@ def _turn(events: list[ThreadEvent], version: int) -> Turn:
 
 def _refused_turn(events: list[ThreadEvent]) -> Turn:
     """Return a turn without any of its texts, because the reply and the tool calls may quote the message."""
-    note = UNCHECKED if any(each.is_unchecked for each in events) else REFUSED
+    note = UNCHECKED if any(each.is_automatic for each in events) else REFUSED
     tool_names = tools_that_ran(events)
     if tool_names:
         note += _TOOLS_RAN_IN_REFUSED.format(names=", ".join(map(valid_tool_name, tool_names)))

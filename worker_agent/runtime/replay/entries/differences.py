@@ -1,6 +1,6 @@
 """Explain why a replay is stuck: what the journal has next, and what the handler does instead. Pure.
 
-It only words the reason for a pause. order.py has decided by then that there is one.
+It only words the reason for a pause. ../order.py has decided by then that there is one.
 """
 
 from __future__ import annotations

@@ -34,7 +34,7 @@ OBJECT_INPUT = "its object"
 DECLARED_INPUT = "its declared inputs"
 """Likewise, the object of a method, and `Step.inputs`."""
 OPTIONAL_INPUTS = "?"
-"""The key in `CallIdentity.inputs` that lists the inputs which an older entry may lack. See added_inputs.py."""
+"""The key in `CallIdentity.inputs` that lists the inputs which an older entry may lack (operations/added_inputs.py)."""
 _OBJECT_ITEMS_MAX = 100_000
 """A larger object, such as a search index, is not an input of its methods. Every step would have to convert it."""
 _FUNCTION = "()"
@@ -53,7 +53,7 @@ current_paths: ContextVar[Sequence[str]] = ContextVar("workspace_paths", default
 
 
 class ModelRequest(NamedTuple):
-    """The digests of a request of `ctx.llm`, which let it match an entry after an edit. See model_calls.py."""
+    """The digests of a request of `ctx.llm`, which let it match an edited one (operations/model_calls.py)."""
 
     conversation: str
     """Its messages other than system messages, its `response_format`, and `is_shown`."""

@@ -96,7 +96,7 @@ class Reads:
             seen.add_own_read(key, text, number=self.last_number, is_fetched=is_fetched)
         return text
 
-    # The branches of one handler; see state/branch_writes.py
+    # The branches of one handler; see ../state/branch_writes.py
 
     def note_get(self, key: str) -> None:
         """Take note that the current branch reads a value, whether it is committed or not."""

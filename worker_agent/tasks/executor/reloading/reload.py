@@ -1,6 +1,6 @@
 """Replace the app with another version: a release, or for `clusterctl dev` what is on the disk.
 
-    import -> startup hooks -> health checks -> catalog -> switch      outdated.py then drains the old processes
+    import -> startup hooks -> health checks -> catalog -> switch      processes/outdated.py drains the old processes
 
 Invariants:
 

@@ -7,5 +7,5 @@
 4. If a task declares that it delivers a thread, the write that stores an event for the user also accepts that task.
 5. Nothing is deleted from a thread. Rewinds and summaries are events that say which earlier ones they cover.
 6. Of an answer to an approval and a later message, the first to reach the owner wins.
-7. A message of a guarded task reaches no other task before its turn has replied or succeeded (refusals.py).
+7. A message of a guarded task reaches no other task before its handler has accepted it (refusals.py).
 """

@@ -56,6 +56,7 @@ _THREAD_FIELDS = {
     "assistant": (*_TURN_FIELDS["assistant"], "is_notice"),
     "summary": ("text", "covers", "previous_summary", "position"),
     "reset": (),
+    "acceptance": (),
     "refusal": (),
     "stop": (),
     "title": ("text",),
@@ -149,6 +150,8 @@ class ThreadChanges:
             self._summaries.add(home, head, event, task=attempt.task)
         elif event.type == "reset":
             self._rewinds.reset_for(home, head, attempt.task)
+        elif event.type == "acceptance":
+            self._refusals.accept_for(home, head, attempt.task)
         elif event.type == "refusal":
             self._refusals.refuse_for(home, head, attempt.task)
         elif event.type == "stop":

@@ -95,9 +95,8 @@ class Turns:
         # Whoever has stopped a turn does not want half of its reply afterwards.
         is_stopped = task.state == TASK_STATE_CANCELLED
         self._transcripts.append_message(edit, message, turn=turn, draft=draft, is_sent=not is_stopped)
-        # A message that another turn has taken gets no reply of its own, so only that turn's success passes it.
         if turn.is_unchecked and task.state != TASK_STATE_SUCCEEDED:
-            self._refusals.refuse(edit, turn, is_unchecked=True)
+            self._refusals.refuse(edit, turn, is_automatic=True)
 
         error_code, error_text = WITHDRAWN_ERROR if turn.is_withdrawn else user_error(task)
         end = ThreadEvent(
