@@ -421,8 +421,8 @@ async def test_a_session_does_not_share_a_message_whose_guardrail_is_running() -
     async def check(_run: Any, _agent: Any, input: Any) -> agents.GuardrailFunctionOutput:
         is_attack = ATTACK in str(input[-1])
         if is_attack:
-            await current_context().commit()
-            await current_context().sleep(60)
+            is_checking.set()
+            await released.wait()
         return agents.GuardrailFunctionOutput(None, tripwire_triggered=is_attack)
 
     async def turn(ctx: Context, message: str) -> None:
@@ -430,11 +430,17 @@ async def test_a_session_does_not_share_a_message_whose_guardrail_is_running() -
         agent = agents.Agent[None](name="a", model="gpt-4o", input_guardrails=[guardrail])
         await run(ctx, agent, message, session=StateSession(ctx), stream=True)
 
+    is_checking = asyncio.Event()
+    released = asyncio.Event()
     app = App()
     app.task(turn, guarded=True)
     model = StandInModel(default=answer)
-    async with AppTester(app, model=model) as tester:
-        for text in ATTACK, "meanwhile":
-            await tester.post("turn", text, user="ann", thread="a")
+    async with AppTester(app, model=model, replay=False) as tester:
+        posts = [asyncio.create_task(tester.post("turn", ATTACK, user="ann", thread="a"))]
+        await is_checking.wait()
+        posts.append(asyncio.create_task(tester.post("turn", "meanwhile", user="ann", thread="a")))
+        await eventually("the second turn calls the model", lambda: model.requests)
+        released.set()
+        await asyncio.gather(*posts)
         (request,) = model.requests
         assert ATTACK not in json.dumps(request.body)
