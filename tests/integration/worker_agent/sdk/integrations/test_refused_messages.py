@@ -21,6 +21,7 @@ from tests.integration.worker_agent.sdk.integrations.test_long_threads import (
     add_first_letter,
     answer,
     graph_cart,
+    look,
     openai_cart,
     pydantic_cart,
 )
@@ -444,3 +445,34 @@ async def test_a_session_does_not_share_a_message_whose_guardrail_is_running() -
         await asyncio.gather(*posts)
         (request,) = model.requests
         assert ATTACK not in json.dumps(request.body)
+
+
+@pytest.mark.parametrize("is_caught", [False, True])
+async def test_a_reply_that_an_output_guardrail_has_blocked_reaches_no_later_model(is_caught: bool) -> None:
+    """The tool that has run before it stays. openai/openai-agents-python 4123, openai/openai-agents-js 1584."""
+
+    def check(_run: Any, _agent: Any, output: Any) -> agents.GuardrailFunctionOutput:
+        return agents.GuardrailFunctionOutput(None, tripwire_triggered="secret" in output)
+
+    async def turn(ctx: Context, message: str) -> None:
+        guardrail = agents.OutputGuardrail[None](check)
+        tools: list[agents.Tool] = [agents.function_tool(look)]
+        agent = agents.Agent[None](name="a", model="gpt-4o", tools=tools, output_guardrails=[guardrail])
+        with suppress(agents.OutputGuardrailTripwireTriggered) if is_caught else nullcontext():
+            result = await run(ctx, agent, message, session=StateSession(ctx))
+            await ctx.emit(result.final_output)
+
+    async with GuardedChat(lambda: turn, StandInModel([ToolCall("look"), "A secret."], default=answer)) as chat:
+        for text in "hi", "why?":
+            await post(chat, text)
+        assert chat.texts == ["hi", "seen ", "why?"]
+        assert "secret" not in str(chat.transcript("a", user="ann"))
+
+
+async def test_an_edit_of_a_refused_message_is_checked_again() -> None:
+    async with GuardedChat(with_guard(partial(make_turn, "ctx.llm"))) as chat:
+        await chat.say(ATTACK)
+        await chat.say(f"Please: {ATTACK}", replaces=ATTACK)
+        await chat.say("hello", replaces="Please")
+        assert chat.texts == ["hello"]
+        assert not has_reached_model(chat)
