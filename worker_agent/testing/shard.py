@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from bisect import bisect_left, insort
+from bisect import bisect_left, bisect_right, insort
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -74,8 +74,11 @@ class MemoryShard:
         return self.get(user, self.keys(user, limit, prefix, from_key))
 
     def scan_back(self, user: str, before_key: str, prefix: str, limit: int) -> list[StateItem]:
-        earlier = reversed(self._keys[user][: bisect_left(self._keys[user], before_key)])
-        return self.get(user, [key for key in earlier if key.startswith(prefix)][:limit])
+        keys = self._keys[user]
+        prefix_end = bisect_right(keys, prefix, key=lambda each: each[: len(prefix)])
+        end = min(prefix_end, bisect_left(keys, before_key))
+        start = max(bisect_left(keys, prefix), end - limit)
+        return self.get(user, keys[start:end][::-1])
 
     def scan_index(
         self, prefix: str, limit: int, *, after: IndexedKey | None = None, is_reversed: bool = False
