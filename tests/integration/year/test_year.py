@@ -16,11 +16,12 @@ from tests.support.waiting import WAIT_S
 
 pytestmark = [pytest.mark.campaign, pytest.mark.timeout(30 * WAIT_S)]
 
-PREVIOUS = "2f6f0d0a"
+PREVIOUS = "aeeb9792"
 """The release on which the year begins. The `BASELINE` of test_upgrade.py has no channels, and so no such assistant.
 
 This commit is recent, so the upgrade tests a rolling restart under load more than a change of formats. Replace it with
-the tag of the last release once there is one.
+the tag of the last release once there is one. The upgrade also replaces the assistant, so both releases of that must
+run the same steps, or a turn that moves between them is rightly paused.
 """
 
 
