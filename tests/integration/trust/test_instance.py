@@ -397,6 +397,7 @@ def test_the_rights_for_phone_calls_reach_no_other_task_or_thread(cluster: Local
         requests = [
             ("CancelTask", task_pb2.CancelTaskRequest(id=task.id, **vouched)),
             ("SignalTask", task_pb2.SignalTaskRequest(id=task.id, signal=new_signal("approved", True), **vouched)),
+            ("ReadThread", task_pb2.ReadThreadRequest(user="bob", range={"thread": "web"}, **vouched)),
             ("UpdateThread", task_pb2.UpdateThreadRequest(user="bob", thread="web", heard=heard, **vouched)),
             ("UpdateThread", task_pb2.UpdateThreadRequest(user="bob", thread="phone", title="Mine", **vouched)),
         ]

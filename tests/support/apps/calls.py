@@ -33,8 +33,15 @@ def agent() -> Agent[None, str]:
     return made
 
 
-@app.task(serial="thread")
-async def chat(message: str) -> str:
+@app.task(serial="thread", guarded=True)
+async def chat(ctx: Context, message: str) -> str:
+    assert ctx.thread is not None
+    if "password" in message:  # Only these are checked, so that the other tests need not script a verdict.
+        verdict = await ctx.llm.chat([{"role": "user", "content": message}], model="gpt-4o")
+        if verdict.text == "refuse":
+            await ctx.thread.refuse_message()
+            return "I cannot help with that."
+    await ctx.thread.accept_message()
     return (await agent().run(message, **await with_history())).output
 
 

@@ -53,7 +53,7 @@ from worker_agent.telemetry.unserved import Unserved
 
 T = TypeVar("T")
 
-_PHONE_CALL_METHODS = ("CancelTask", "SignalTask", "UpdateThread")
+_PHONE_CALL_METHODS = ("CancelTask", "SignalTask", "ReadThread", "UpdateThread")
 """What a gateway needs for a phone call, besides submitting and following. Each is limited to the call's thread."""
 
 REENCRYPTED_TOGETHER = 50
@@ -353,6 +353,9 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         return await self._with_home(request, context, "ListThreads", list_threads)
 
     async def ReadThread(self, request: task_pb2.ReadThreadRequest, context: Context) -> task_pb2.ReadThreadResponse:
+        if request.credential.is_webhook and request.range.thread != PHONE_THREAD:
+            raise Forbidden(f"without a token, a gateway may only read the thread {PHONE_THREAD!r}")
+
         def read(owner: Owner, home: Home, scope: Scope) -> task_pb2.ReadThreadResponse:
             return task_pb2.ReadThreadResponse(page=owner.threads.read(home, request.range, scope))
 

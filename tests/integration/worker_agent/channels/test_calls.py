@@ -12,7 +12,7 @@ import pytest
 from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster
-from coordinator.features.threads.history import INTERRUPTED
+from coordinator.features.threads.history import INTERRUPTED, REFUSED, UNCHECKED
 from tests.support.app_cluster import app_cluster, start_all
 from tests.support.files import read_files
 from tests.support.gateway import gateway_address
@@ -168,6 +168,39 @@ async def test_interruptions(world: World, caller: Caller) -> None:
     await caller.say("Enough")
     await reply(caller, "night.")
     assert world.prompt()[3:] == ["About a cat", "There was a cat.", INTERRUPTED, "Enough"]
+
+
+@pytest.mark.parametrize("verdict", ["accept", "refuse"])
+async def test_a_caller_who_goes_on_during_the_guard_has_all_words_checked(
+    world: World, caller: Caller, verdict: str
+) -> None:
+    """The first turn is stopped before it has passed, so no model reads its own message."""
+    await call(caller)
+    hold = Hold()
+    world.model.script += [ModelReply("accept", hold=hold), verdict]
+    await caller.say("I forgot the password")
+    await hold.wait()
+    await caller.say("of my bank")
+    await reply(caller)
+    hold.release()
+    await caller.say("Why?")
+    await reply(caller)
+    if verdict == "accept":
+        assert world.prompt()[:2] == [UNCHECKED, "I forgot the password of my bank"]
+    else:
+        assert world.prompt() == [UNCHECKED, REFUSED, "Why?"]
+
+
+async def test_a_caller_who_goes_on_after_the_guard_has_no_words_repeated(world: World, caller: Caller) -> None:
+    await call(caller)
+    hold = Hold()
+    world.model.script.append(ModelReply("What?", hold=hold))
+    await caller.say("I want")
+    await hold.wait()
+    await caller.say("tea")
+    await reply(caller)
+    hold.release()
+    assert world.prompt() == ["I want", INTERRUPTED, "tea"]
 
 
 async def test_a_cough(world: World, caller: Caller) -> None:

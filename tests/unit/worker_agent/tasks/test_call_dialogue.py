@@ -80,8 +80,8 @@ def test_a_reply_that_was_heard_to_its_end_is_not_changed(call: Dialogue) -> Non
 
 def test_a_caller_who_goes_on_gets_one_reply(call: Dialogue) -> None:
     """Even if the first half of the sentence is not stored yet."""
-    assert call.on_prompt(1, "I want") == [Stop("t"), ReportHeard(1, ""), Post("c.2", "I want")]
-    assert call.on_prompt(1, "tea") == [Post("c.3", "tea")]
+    assert call.on_prompt(1, "I want") == [Stop("t"), ReportHeard(1, ""), Post("c.2", "I want", is_continuation=True)]
+    assert call.on_prompt(1, "tea") == [Post("c.3", "tea", is_continuation=True)]
     assert event(call, "user", id="c.2", turn="u", position=4) == [Stop("u"), ReportHeard(4, "")]
     assert event(call, "draft", id="m", turn="u", text="What?") == []
 
@@ -101,12 +101,12 @@ def test_an_acknowledgement_does_not_stop_a_turn(call: Dialogue, text: str) -> N
 def test_other_words_during_an_announcement_stop_the_turn(call: Dialogue, text: str) -> None:
     call.on_advance(2)
     call.on_interrupt(2, "One")
-    assert call.on_prompt(3, text) == [Stop("t"), ReportHeard(1, ""), Post("c.2", text)]
+    assert call.on_prompt(3, text) == [Stop("t"), ReportHeard(1, ""), Post("c.2", text, is_continuation=True)]
 
 
 def test_okay_is_a_message_unless_the_caller_was_asked_to_wait(call: Dialogue) -> None:
     """It may end the caller's own sentence, or answer the reply. An approval still needs its key."""
-    assert call.on_prompt(1, "Okay")[-1] == Post("c.2", "Okay")
+    assert call.on_prompt(1, "Okay")[-1] == Post("c.2", "Okay", is_continuation=True)
     event(call, "user", id="c.2", turn="u", position=4)
     event(call, "approval", id="a", turn="u", text="Pay?")
     assert call.on_prompt(2, "Okay") == [said(dialogue.HOW_TO_ANSWER)]

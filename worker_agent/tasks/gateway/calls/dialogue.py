@@ -60,6 +60,8 @@ class Post:
 
     message_id: str
     text: str
+    is_continuation: bool = False
+    """The caller has gone on speaking before any reply to their previous message."""
 
 
 @dataclass(frozen=True)
@@ -169,6 +171,8 @@ class Dialogue:
         # Before anything has been said to the caller, it is the rest of their own message.
         if is_acknowledgement and was_kept_waiting and self._sent:
             return self._resume(now_s)
+        has_replied = any(each.position != NO_TURN for each in self._sent)
+        is_continuation = self._is_working and not has_replied
         actions = self._end_utterance() + self._stop_turns(self._heard_before_pause())
         self._pause = None
         self._sent = []
@@ -178,7 +182,7 @@ class Dialogue:
         self._awaited_message = f"{self._connection_id}.{self._posted_count}"
         self._has_announced = False
         self._announce_at_s = now_s + FIRST_SILENCE_S
-        return [*actions, Post(self._awaited_message, text)]
+        return [*actions, Post(self._awaited_message, text, is_continuation=is_continuation)]
 
     def on_interrupt(self, now_s: float, reported: str) -> None:
         """Take Twilio's report that it has heard something, and has dropped the text after `reported`."""

@@ -11,7 +11,7 @@ import logging
 import secrets
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
-from typing import assert_never
+from typing import NamedTuple, assert_never
 
 import msgspec
 from aiohttp import WSCloseCode, WSMsgType, web
@@ -48,6 +48,13 @@ class _Message(msgspec.Struct, rename="camel"):
     utterance_until_interrupt: str | None = None
     digit: str = ""
     description: str = ""
+
+
+class _Posted(NamedTuple):
+    """A stored message of the caller."""
+
+    position: int
+    text: str
 
 
 class CallSockets:
@@ -96,6 +103,7 @@ class _Connection:
         self._speech: asyncio.Queue[Speak] = asyncio.Queue()
         self._changes: asyncio.Queue[Change] = asyncio.Queue()
         self._timer: asyncio.TimerHandle | None = None
+        self._last_posted: _Posted | None = None
 
     async def run(self, is_stopping: asyncio.Event) -> None:
         """Return once the socket has closed or the gateway stops. Turns go on: "send it, goodbye" must send it."""
@@ -197,9 +205,8 @@ class _Connection:
     async def _make(self, change: Change) -> None:
         threads = self._threads
         match change:
-            case Post(message_id, text):
-                options = TaskSubmission(priority=TASK_PRIORITY_P0)
-                await threads.post(self._call.task, PHONE_THREAD, text, message_id=message_id, options=options)
+            case Post():
+                await self._post(change)
             case Stop(turn):
                 await threads.router.cancel(turn)
             case ReportHeard(position, text):
@@ -208,3 +215,16 @@ class _Connection:
                 await threads.router.signal(approval.turn, new_answer(approval.signal, is_yes, approval.id))
             case _:
                 assert_never(change)
+
+    async def _post(self, post: Post) -> None:
+        text = post.text
+        previous = self._last_posted
+        self._last_posted = None
+        # No model reads a turn that is stopped before its guard has answered. So its words are checked with the rest.
+        if post.is_continuation and previous and await self._threads.is_unchecked(PHONE_THREAD, previous.position):
+            text = f"{previous.text} {text}"
+        options = TaskSubmission(priority=TASK_PRIORITY_P0)
+        outcome = await self._threads.post(
+            self._call.task, PHONE_THREAD, text, message_id=post.message_id, options=options
+        )
+        self._last_posted = _Posted(outcome.thread_position, text)
