@@ -75,14 +75,6 @@ class ThreadCalls:
         response: task_pb2.ReadThreadResponse = await self._call("ReadThread", task_pb2.ReadThreadRequest(range=wanted))
         return response.page
 
-    async def is_unchecked(self, thread: str, position: int) -> bool:
-        """Return whether a recent message is that of a guarded task which has neither accepted nor refused it."""
-        page = await self.read(thread, after=position)
-        for event in page.events:
-            if event.type == "refusal" and event.turn_position == position:
-                return event.is_automatic
-        return any(each.position == position and each.is_unchecked for each in page.thread.turns)
-
     async def search(self, query: str, *, thread: str = "", start: str = "", limit: int = 0) -> ThreadMatches:
         """Return a page of the messages that contain all words of a query. Even an empty page may have a `next`."""
         request = task_pb2.SearchThreadsRequest(search=new_search(query, thread=thread, start=start, limit=limit))

@@ -404,9 +404,13 @@ def test_the_rights_for_phone_calls_reach_no_other_task_or_thread(cluster: Local
         for method, request in requests:
             error = error_of(owner, joined.credentials, f"TaskService/{method}", request)
             assert "'phone'" in error or (pool == "untrusted" and "cross_user_instances" in error), method
-        report = task_pb2.UpdateThreadRequest(user="bob", thread="phone", heard=heard, **vouched)
-        error = error_of(owner, joined.credentials, "TaskService/UpdateThread", report)
-        assert ("cross_user_instances" in error) == (pool == "untrusted")
+        needed = {
+            "ReadThread": task_pb2.ReadThreadRequest(user="bob", range={"thread": "phone"}, **vouched),
+            "UpdateThread": task_pb2.UpdateThreadRequest(user="bob", thread="phone", heard=heard, **vouched),
+        }
+        for method, request in needed.items():
+            error = error_of(owner, joined.credentials, f"TaskService/{method}", request)
+            assert ("cross_user_instances" in error) == (pool == "untrusted"), method
         task.cancel()
         client.tasks.undefine(name)
 

@@ -86,6 +86,14 @@ def test_a_caller_who_goes_on_gets_one_reply(call: Dialogue) -> None:
     assert event(call, "draft", id="m", turn="u", text="What?") == []
 
 
+def test_only_a_reply_ends_the_callers_message(call: Dialogue) -> None:
+    event(call, "assistant", turn="", turn_position=2, position=2, text="Your train leaves at six.")
+    assert call.on_prompt(1, "there")[-1] == Post("c.2", "there", is_continuation=True)
+    event(call, "user", id="c.2", turn="u", position=4)
+    event(call, "draft", id="m", turn="u", text="Hello")
+    assert call.on_prompt(2, "Bye")[-1] == Post("c.3", "Bye")
+
+
 @pytest.mark.parametrize("text", ["Okay.", "Mm-hm", "OK, thank you!", "Yeah, sure.", "Uh-huh."])
 def test_an_acknowledgement_does_not_stop_a_turn(call: Dialogue, text: str) -> None:
     """Neither during the announcement, nor after it."""

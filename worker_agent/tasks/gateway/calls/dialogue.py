@@ -171,7 +171,8 @@ class Dialogue:
         # Before anything has been said to the caller, it is the rest of their own message.
         if is_acknowledgement and was_kept_waiting and self._sent:
             return self._resume(now_s)
-        has_replied = any(each.position != NO_TURN for each in self._sent)
+        # A turn that has spoken is past its guard, even if the thread has not stored that yet.
+        has_replied = any(each.position in self._turns.values() for each in self._sent)
         is_continuation = self._is_working and not has_replied
         actions = self._end_utterance() + self._stop_turns(self._heard_before_pause())
         self._pause = None

@@ -219,12 +219,22 @@ class _Connection:
     async def _post(self, post: Post) -> None:
         text = post.text
         previous = self._last_posted
-        self._last_posted = None
         # No model reads a turn that is stopped before its guard has answered. So its words are checked with the rest.
-        if post.is_continuation and previous and await self._threads.is_unchecked(PHONE_THREAD, previous.position):
+        if post.is_continuation and previous and await self._lacks_verdict(previous.position):
             text = f"{previous.text} {text}"
         options = TaskSubmission(priority=TASK_PRIORITY_P0)
         outcome = await self._threads.post(
             self._call.task, PHONE_THREAD, text, message_id=post.message_id, options=options
         )
         self._last_posted = _Posted(outcome.thread_position, text)
+
+    async def _lacks_verdict(self, position: int) -> bool:
+        """Return whether the task is guarded, and has neither accepted nor refused the caller's latest message."""
+        try:
+            page = await self._threads.read(PHONE_THREAD, after=position)
+        except CoordinatorError:  # The new words must still be posted.
+            return False
+        for event in page.events:
+            if event.type == "refusal" and event.turn_position == position:
+                return event.is_automatic
+        return any(each.position == position and each.is_unchecked for each in page.thread.turns)
