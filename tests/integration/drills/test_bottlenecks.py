@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import sys
 import time
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -78,7 +79,8 @@ def test_a_leak_in_a_container_without_swap(tmp_path: Path) -> None:
         chat.users(4),
     ):
         chat.turn()
-        used_bytes = chat.client.metrics.current("pool")[DEFAULT_POOL]["memory_bytes"]
+        pools = partial(chat.client.metrics.current, "pool")
+        used_bytes = wait_until(lambda: pools()[DEFAULT_POOL].get("memory_bytes"), "the new instance has reported")
         chat.turn(leak_bytes=round(0.96 * MEMORY_BYTES - used_bytes))
         instance = chat.wait_for_bottleneck("memory_pressure").subject
         chat.wait_for_remedy("to 2 instances (memory_pressure")
