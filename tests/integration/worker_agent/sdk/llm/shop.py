@@ -55,7 +55,7 @@ class Shop:
 
 
 @contextmanager
-def open_shop(directory: Path) -> Iterator[Shop]:
+def open_shop(directory: Path, *, has_all_providers: bool = False) -> Iterator[Shop]:
     def configure(config: ClusterConfig) -> ClusterConfig:
         return replace(config, monitoring=replace(config.monitoring, interval_s=0.5))
 
@@ -64,7 +64,8 @@ def open_shop(directory: Path) -> Iterator[Shop]:
         bank.setblocking(False)
         shop = Shop(bank)
         with shop.model:
-            for name, value in {**openai_environment(shop.model), "TEST_BANK_PORT": str(bank.getsockname()[1])}.items():
+            providers = shop.model.environment if has_all_providers else openai_environment(shop.model)
+            for name, value in {**providers, "TEST_BANK_PORT": str(bank.getsockname()[1])}.items():
                 patch.setenv(name, value)
             app = "tests.support.apps.whole_agents:app"
             with app_cluster(directory, app, workers=1, change=configure, step_grace_s=600.0) as shop.cluster:

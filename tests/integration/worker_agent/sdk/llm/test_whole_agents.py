@@ -51,7 +51,7 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
         patch.delenv("PYTHONPYCACHEPREFIX", raising=False)
         patch.setenv("TEST_IMPORTS", MODULES)
         patch.setenv("LITELLM_LOCAL_MODEL_COST_MAP", "True")  # Otherwise it downloads its prices.
-        with open_shop(tmp_path_factory.mktemp("shop")) as opened:
+        with open_shop(tmp_path_factory.mktemp("shop"), has_all_providers=True) as opened:  # ADK calls Gemini.
             yield opened
 
 
