@@ -1,7 +1,8 @@
 """Repeat each attack on a default cluster of three masters and three workers, while other users run turns.
 
 - `failed`, `turn_ms`: the other users' turns. Each opens a new connection to the attacked gateway.
-- `elections`, `failovers`: new Raft terms, and shards that changed their primary.
+- `elections`, `failovers`: new Raft terms, and shards that changed their primary without a planned move.
+- `planned_moves`: the shards that the leader has moved, as it does to relieve a busy worker.
 - `memory_mib`, `descriptors`: the peak of any one daemon.
 """
 
@@ -80,12 +81,14 @@ async def _run(emit: Emit, duration_s: float) -> None:
             times_ms, failures, memory_mib, descriptors = await _measure(
                 http, daemons, make_floods(targets), duration_s
             )
-            moved = [old.primary != new.primary for old, new in zip(shards, client.shards.list().shards, strict=True)]
+            pairs = list(zip(shards, client.shards.list().shards, strict=True))
+            unmoved = [(old, new) for old, new in pairs if old.moved_unix_ms == new.moved_unix_ms]
             for failure in set(failures):
                 print(f"FAILED during {name}: {failure}", file=sys.stderr)
             emit(OURS, "failed", len(failures), "turns", params)
             emit(OURS, "elections", client.status().term - term, "terms", params)
-            emit(OURS, "failovers", sum(moved), "shards", params)
+            emit(OURS, "failovers", sum(old.primary != new.primary for old, new in unmoved), "shards", params)
+            emit(OURS, "planned_moves", len(pairs) - len(unmoved), "shards", params)
             emit(OURS, "memory_mib", memory_mib, "MiB", params)
             emit(OURS, "descriptors", descriptors, "files", params)
             emit_quantiles(emit, OURS, "turn_ms", "ms", params, times_ms)
