@@ -34,6 +34,7 @@ from coordinator.api.v1.schedule_pb2_grpc import ScheduleServiceStub
 from coordinator.api.v1.session_pb2_grpc import SessionServiceStub
 from coordinator.api.v1.state_pb2_grpc import StateServiceStub
 from coordinator.api.v1.task_pb2 import SubmitTasksRequest
+from coordinator.api.v1.thread_pb2 import ThreadRange
 from coordinator.client import ClusterClient, TaskRequest
 from coordinator.common.config.addresses import split_address
 from coordinator.common.config.settings import ClusterConfig
@@ -397,7 +398,7 @@ def test_the_rights_for_phone_calls_reach_no_other_task_or_thread(cluster: Local
         requests = [
             ("CancelTask", task_pb2.CancelTaskRequest(id=task.id, **vouched)),
             ("SignalTask", task_pb2.SignalTaskRequest(id=task.id, signal=new_signal("approved", True), **vouched)),
-            ("ReadThread", task_pb2.ReadThreadRequest(user="bob", range={"thread": "web"}, **vouched)),
+            ("ReadThread", task_pb2.ReadThreadRequest(user="bob", range=ThreadRange(thread="web"), **vouched)),
             ("UpdateThread", task_pb2.UpdateThreadRequest(user="bob", thread="web", heard=heard, **vouched)),
             ("UpdateThread", task_pb2.UpdateThreadRequest(user="bob", thread="phone", title="Mine", **vouched)),
         ]
@@ -405,7 +406,7 @@ def test_the_rights_for_phone_calls_reach_no_other_task_or_thread(cluster: Local
             error = error_of(owner, joined.credentials, f"TaskService/{method}", request)
             assert "'phone'" in error or (pool == "untrusted" and "cross_user_instances" in error), method
         needed = {
-            "ReadThread": task_pb2.ReadThreadRequest(user="bob", range={"thread": "phone"}, **vouched),
+            "ReadThread": task_pb2.ReadThreadRequest(user="bob", range=ThreadRange(thread="phone"), **vouched),
             "UpdateThread": task_pb2.UpdateThreadRequest(user="bob", thread="phone", heard=heard, **vouched),
         }
         for method, request in needed.items():
