@@ -103,16 +103,15 @@ class Scope:
                 "let a handler do it, or issue the token with `allow_schedules`"
             )
 
-    def narrow(self, other: Scope) -> Scope:
-        """Return what both scopes allow. Raises Forbidden if they are for different users."""
-        if other.user is not None:
-            self.check(other.user)
+    def narrow(self, claimed: Scope) -> Scope:
+        """Return the scope of a user token that a service with this scope has signed."""
+        assert self.user is None, "only a scope for any user may sign"
         return Scope(
-            user=self.user if other.user is None else other.user,
-            tasks=self.tasks if other.tasks is None else frozenset(filter(self.lists, other.tasks)),
-            priority_max=max(self.priority_max, other.priority_max),
-            needs_user=self.needs_user or other.needs_user,
-            allow_schedules=self.allow_schedules and other.allow_schedules,
+            user=claimed.user,
+            tasks=self.tasks if claimed.tasks is None else frozenset(filter(self.lists, claimed.tasks)),
+            priority_max=max(self.priority_max, claimed.priority_max),
+            needs_user=self.needs_user,
+            allow_schedules=self.allow_schedules and claimed.allow_schedules,
         )
 
 

@@ -150,7 +150,8 @@ def head_bytes(thread: str) -> int:
 
 def covers(scope: Scope, thread: Thread) -> bool:
     """Return whether a caller that may act for a thread's user may know of the thread."""
-    return scope.lists(thread.task) or (not thread.task and scope.user is not None)
+    has_turn = bool(thread.task)  # An agent that speaks first starts a thread without one.
+    return not has_turn or scope.lists(thread.task)
 
 
 def not_found(thread: str) -> Refused:

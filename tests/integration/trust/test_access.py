@@ -141,7 +141,7 @@ def test_erasure_ends_older_tokens(call: Gateway, client: ClusterClient, provide
         client.users.erase("eve")
         new = [provider.sign_in("eve"), mint_user_token(service, "eve")]
         assert "Unauthenticated" in stream.text
-    for token in (*old, mint_user_token(stored, "eve")):
+    for token in old:
         for request in (NOTE, "PUT /v1/schedules/s?task=note&every_s=600", f"GET /v1/tasks/{task_id}", "GET /v1/tasks"):
             assert "erased" in call(token, request, 401)["message"]
         call(token, "POST /v1/threads/t/messages", 401, MESSAGE)

@@ -112,6 +112,17 @@ def test_a_user_token_cannot_exceed_its_scope(call: Gateway, service: str) -> No
 
 
 @pytest.mark.behaviour
+def test_a_users_stored_token_cannot_sign_a_wider_one(call: Gateway, client: ClusterClient) -> None:
+    """Neither the gateway nor their own signature gives a user a higher class or a cross-user task."""
+    link = client.tokens.create("link", user="bob", tasks=["whoami"])
+    call(link, "POST tokens?user=bob&priority_max=P0", 403)
+    call(mint_user_token(link, "bob", priority_max="P0"), "POST tasks/whoami?priority=P0", 403)
+    phone = client.tokens.create("phone", user="bob")
+    call(mint_user_token(phone, "bob", tasks=["broadcast"]), "POST tasks/broadcast", 403, {"user": "ann"})
+    assert call(link, f"POST tasks/whoami?{WAIT}")["result"] == "bob"
+
+
+@pytest.mark.behaviour
 def test_a_service_token_cannot_exceed_its_tasks_and_class(
     cluster: LocalCluster, call: Gateway, client: ClusterClient
 ) -> None:

@@ -32,7 +32,7 @@ from coordinator.common.model.errors import (
 from coordinator.common.model.scope import Scope
 from coordinator.common.runtime.http.listener import admit_caller
 from coordinator.common.tls import audit
-from coordinator.features.auth.tokens.model import SECRET_PREFIX, Token
+from coordinator.features.auth.tokens.model import Token, check_may_sign
 from coordinator.features.auth.tokens.user_tokens import mint_user_token
 from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.features.blobs.reference import parse_reference
@@ -105,16 +105,12 @@ class TaskRoutes:
             raise InvalidRequest("this request takes no body; pass the options as query parameters")
         tasks = query.tasks.split(",") if query.tasks is not None else None
         wanted = Scope.parse(query.user, tasks, query.priority_max)
-        secret = bearer_secret(request)
         with audited(request, "MintToken", token):
-            if not secret.startswith(SECRET_PREFIX):
-                raise Forbidden("a user token cannot create tokens; use a service token")
+            check_may_sign(token)
             for name in sorted(wanted.tasks or [""]):
                 token.scope.check(query.user, name, wanted.priority_max)
-            if query.allow_schedules:
-                token.scope.check_may_schedule("create a token that schedules")
         minted = mint_user_token(
-            secret,
+            bearer_secret(request),
             query.user,
             tasks=wanted.tasks,
             priority_max=wanted.priority_max,

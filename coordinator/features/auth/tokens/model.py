@@ -7,7 +7,7 @@ import secrets
 from dataclasses import dataclass, field, replace
 
 from coordinator.api.v1 import token_types_pb2
-from coordinator.common.model.errors import Unauthenticated
+from coordinator.common.model.errors import Forbidden, Unauthenticated
 from coordinator.common.model.options import DAY_S
 from coordinator.common.model.scope import Scope
 
@@ -86,6 +86,18 @@ def new_secret() -> str:
 def hash_secret(secret: str) -> bytes:
     """Hash a secret. Random secrets cannot be guessed, so they need neither a salt nor a slow hash."""
     return hashlib.sha256(secret.encode(errors="replace")).digest()
+
+
+def check_may_sign(token: Token) -> None:
+    """Raise Forbidden unless a token may sign user tokens.
+
+    No token of a user may. In such a token, a class or a listed `cross_user` task is a grant as well as a limit, so
+    the user could sign one that looks narrower and allows more.
+    """
+    if token.scope.user is not None:
+        raise Forbidden("a user's token cannot create tokens; use a service token, which is created without --user")
+    if token.role not in ("service", "operator"):
+        raise Forbidden(f"token {token.name!r} has role {token.role}; sign user tokens with a service token")
 
 
 def require_valid(token: Token | None, now_ms: int) -> Token:

@@ -61,7 +61,8 @@ def mint_user_token(
     """Create a token for one user, offline. It never allows more than the service token does.
 
     Args:
-        secret: A token with the role "service" or "operator".
+        secret: A token with the role "service" or "operator", and without a user. The cluster refuses what any
+            other token has signed.
         user: The user's id.
         tasks: The tasks and pipelines that it may submit and see. Default: those of the service token.
         priority_max: Its most urgent class, such as "P2". Default: that of the service token.

@@ -22,7 +22,14 @@ from coordinator.common.tls.authorization import is_allowed
 from coordinator.common.tls.certificates import Role
 from coordinator.features.auth.tokens import user_tokens
 from coordinator.features.auth.tokens.expiry import TokenUse, find_expiring
-from coordinator.features.auth.tokens.model import SECRET_PREFIX, TOKEN_ROLES, Token, hash_secret, require_valid
+from coordinator.features.auth.tokens.model import (
+    SECRET_PREFIX,
+    TOKEN_ROLES,
+    Token,
+    check_may_sign,
+    hash_secret,
+    require_valid,
+)
 
 POLL_S = 2.0
 FETCH_PAUSE_S = 0.2
@@ -93,10 +100,8 @@ class TokenVerifier(TableCache):
         if claims is None:
             claims = self._verified[secret_hash] = user_tokens.verify(secret, key)
         claims.check_time(self._clock.wall_ms() / 1000)
-        if signer.role not in ("service", "operator"):
-            raise Forbidden(f"token {signer.name!r} has role {signer.role}; sign user tokens with a service token")
-        # A user who holds a stored token could sign a new one with any time of issue, so use the stored token's time.
-        issued_ms = signer.created_ms if signer.scope.user else round(1000 * claims.issued_s)
+        check_may_sign(signer)
+        issued_ms = round(1000 * claims.issued_s)
         return replace(signer, role="service", scope=signer.scope.narrow(claims.scope), created_ms=issued_ms)
 
     async def _find(self, look_up: Callable[[], Token | None]) -> Token:

@@ -86,7 +86,7 @@ def mint(session: Session, /, user: str, ttl: str, **scope: Any) -> None:
     """Print a short-lived token for one user.
 
     It is signed with the service token on standard input, and never allows more than that token. This command does not
-    contact the cluster.
+    contact the cluster, which refuses the result if the signer was created with --user.
 
     \b
     Examples:

@@ -10,61 +10,18 @@ import jwt
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from coordinator.api.v1.token_pb2 import SyncTokensResponse
-from coordinator.api.v1.token_types_pb2 import CreateToken, RevokeToken
+from coordinator.api.v1.token_types_pb2 import RevokeToken
 from coordinator.common.model import SystemClock, WallMs
-from coordinator.common.model.errors import Forbidden, InvalidRequest, NoLeader, Refused, Unauthenticated, Unreachable
+from coordinator.common.model.errors import Forbidden, InvalidRequest, Refused, Unauthenticated, Unreachable
 from coordinator.common.model.options import DAY_S
 from coordinator.common.model.scope import Scope
-from coordinator.core.machine.draft import Draft
 from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
-from coordinator.core.machine.state import State
-from coordinator.features.auth.tokens.machine import TOKENS, TOKENS_MAX, create_token, revoke_token
+from coordinator.features.auth.tokens.machine import TOKENS, TOKENS_MAX, revoke_token
 from coordinator.features.auth.tokens.model import hash_secret, new_secret
 from coordinator.features.auth.tokens.user_tokens import _signing_key, mint_user_token, public_key
-from coordinator.features.auth.tokens.verifier import TokenVerifier
+from tests.support.fakes.tokens import Tokens
 
 SUBMIT = "/coordinator.api.v1.TaskService/SubmitTasks"
-
-
-class Tokens(SystemClock):
-    """A token table with a manual clock, and a verifier that reads it."""
-
-    def __init__(self) -> None:
-        self.draft = Draft(State(), 1, WallMs(1_000), "")
-        self.verifier = TokenVerifier(self._fetch, self)
-        self.has_leader = True
-        self.fetches = 0
-
-    def wall_ms(self) -> WallMs:
-        return self.draft.time_ms
-
-    def create(self, **fields: Any) -> str:
-        """Create a token and return its secret."""
-        secret = new_secret()
-        fields = {"name": "web", "role": "service", "secret_hash": hash_secret(secret), "ttl_s": 60, **fields}
-        fields["public_key"] = public_key(secret)
-        create_token(self.draft, CreateToken(**fields))
-        return secret
-
-    async def restart(self) -> None:
-        """Replace the verifier, as a worker's restart does."""
-        await self.verifier.close()
-        self.verifier = TokenVerifier(self._fetch, self)
-        self.verifier.start_polling()
-        await self.verifier.refresh_soon().wait()
-
-    def expiring_after(self, days: float) -> list[str]:
-        """Let time pass, and return the names of the tokens that then need replacing."""
-        self.draft.time_ms = WallMs(self.draft.time_ms + round(days * DAY_S * 1_000))
-        return [token.name for token in self.verifier.expiring()]
-
-    async def _fetch(self, known_digest: bytes) -> SyncTokensResponse:
-        self.fetches += 1
-        if not self.has_leader:
-            raise NoLeader("no leader")
-        tokens = [token.to_proto() for token in TOKENS.of(self.draft).values()]
-        return SyncTokensResponse(tokens=tokens, digest=b"%d" % self.fetches)
 
 
 @pytest.fixture
@@ -155,6 +112,14 @@ async def test_a_user_token_has_the_intersection_of_both_scopes_until_it_expires
         await tokens.verifier.authorize(minted, SUBMIT)
 
 
+async def test_a_users_stored_token_signs_nothing(tokens: Tokens) -> None:
+    """Not even a token for the same user with the same limits."""
+    tokens.draft.time_ms = SystemClock().wall_ms()
+    link = tokens.create(scope={"user": "bob", "tasks": ["chat"]})
+    with pytest.raises(Forbidden, match="a user's token cannot create tokens"):
+        await tokens.verifier.identify(mint_user_token(link, "bob", tasks=["chat"]))
+
+
 async def test_forged_user_tokens_are_refused(tokens: Tokens) -> None:
     """What a verifier knows cannot sign, and even the signer cannot omit the user or the expiry."""
     secret = tokens.create()
@@ -183,7 +148,7 @@ def test_minting_refuses_empty_and_invalid_limits(options: dict[str, Any]) -> No
 
 
 async def test_a_user_may_schedule_only_if_allowed(tokens: Tokens) -> None:
-    """A user who holds a stored token cannot gain the right by signing another."""
+    """A service always may."""
     tokens.draft.time_ms = SystemClock().wall_ms()
     service = tokens.create()
     phone = tokens.create(name="phone", scope={"user": "ann"})
@@ -192,7 +157,7 @@ async def test_a_user_may_schedule_only_if_allowed(tokens: Tokens) -> None:
         mint_user_token(service, "ann", allow_schedules=True),
         tokens.create(name="planner", scope={"user": "ann", "allow_schedules": True}),
     ]
-    refused = [phone, mint_user_token(service, "ann"), mint_user_token(phone, "ann", allow_schedules=True)]
+    refused = [phone, mint_user_token(service, "ann")]
     for secret in allowed + refused:
         assert (await tokens.verifier.identify(secret)).scope.allow_schedules == (secret in allowed)
 
