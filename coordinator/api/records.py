@@ -2519,7 +2519,7 @@ class MoveShardResponse(Record, proto="cluster.MoveShardResponse"):
     """Response for MoveShard."""
 
     move_ids: Sequence[int] = field(default_factory=list)
-    """The shard's move, and that of the shard given in return, if any. Empty if the worker already is the primary."""
+    """The shard's move, and those that keep the counts even. Empty if the worker already is the primary."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

@@ -1199,7 +1199,7 @@ class MoveShardResponse(_message.Message):
     MOVE_IDS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def move_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The shard's move, and that of the shard given in return, if any. Empty if the worker already is the primary."""
+        """The shard's move, and those that keep the counts even. Empty if the worker already is the primary."""
 
     def __init__(
         self,

@@ -50,7 +50,7 @@ def choose_exchange(
     if not source_rate:
         return None
     held = [shard for shard in shards_naming(state, source) if source in shard.in_sync]
-    movable = [shard for shard in held if _is_free(state, shard) and not _is_resting(shard, now_ms)]
+    movable = [shard for shard in held if _is_free(state, shard) and not is_resting(shard, now_ms)]
     movable.sort(key=lambda shard: (rate_of(shard), shard.id))
     quietest_by_peer: dict[str, Shard] = {}
     for shard in movable:
@@ -84,11 +84,9 @@ def choose_return(state: State, shard: Shard, target: str, *, rate_of: RateOf, n
         is_other_copied = source not in other.in_sync
         return is_other_copied == is_copied and _is_free(state, other) and keeps_spread(state, other, source)
 
-    def rank(other: Shard) -> tuple[bool, float, int, int]:
-        # A shard that has just arrived comes last, or an operator's second move would undo the first.
-        return _is_resting(other, now_ms), rate_of(other), other.moved_ms, other.id
-
-    return min(filter(fits, primaries_of(state, target)), key=rank, default=None)
+    # A shard that has just arrived stays, or an operator's second move would undo the first.
+    settled = [other for other in primaries_of(state, target) if not is_resting(other, now_ms)]
+    return min(filter(fits, settled), key=lambda other: (rate_of(other), other.moved_ms, other.id), default=None)
 
 
 def keeps_spread(state: State, shard: Shard, target: str) -> bool:
@@ -116,15 +114,21 @@ def move_primary(shard: Shard, target: str, reason: str) -> PlannedMove:
 
 
 def exchange_command(shard: Shard, other: Shard, reason: str) -> command_pb2.Command:
-    """Return one command that starts both moves, so that a change of leader cannot separate them."""
+    """Return the command that gives each of two shards the other's primary."""
     outward = move_primary(shard, other.primary, reason)
     inward = move_primary(other, shard.primary, f"in exchange for shard {shard.id}")
-    return command_pb2.Command(start_moves=command_pb2.StartMoves(moves=[outward.to_command(), inward.to_command()]))
+    return start_together(outward, inward)
+
+
+def start_together(*moves: PlannedMove) -> command_pb2.Command:
+    """Return one command that starts all moves, so that neither a plan nor a change of leader comes between them."""
+    return command_pb2.Command(start_moves=command_pb2.StartMoves(moves=[move.to_command() for move in moves]))
 
 
 def _is_free(state: State, shard: Shard) -> bool:
     return shard.may_change and not shard.restoring_from and shard.id not in state.move_of_shard
 
 
-def _is_resting(shard: Shard, now_ms: WallMs) -> bool:
+def is_resting(shard: Shard, now_ms: WallMs) -> bool:
+    """Return whether a shard has moved within `REST_MS`."""
     return shard.moved_ms != UNSET_MS and now_ms < shard.moved_ms + REST_MS

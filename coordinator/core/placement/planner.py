@@ -26,13 +26,15 @@ The caller starts the moves that fit the budgets and plans again later.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 
 from coordinator.common.config.settings import PlacementSettings
-from coordinator.common.model import MoveKind, Node, NodeState, WallMs
+from coordinator.common.model import MoveKind, Node, NodeState, Shard, WallMs
 from coordinator.core.machine.replica_count import settings_for
 from coordinator.core.machine.state import State
 from coordinator.core.placement.balance import balance
+from coordinator.core.placement.exchange import is_resting
 from coordinator.core.placement.initial import assign_new_shards
 from coordinator.core.placement.maintenance import drain, drop_duplicates, drop_surplus, repair, spread_zones
 from coordinator.core.placement.plan import DrainCheck, Exclusions, LoadChange, Plan, PlannedMove, within_budgets
@@ -105,16 +107,38 @@ class Planner:
         """
         return assign_new_shards(state, self._settings, self.get_ring)
 
-    def would_undo(self, state: State, move: PlannedMove, now_ms: WallMs) -> bool:
-        """Return whether a move leaves counts of primaries that balancing cannot even out with other shards."""
+    def plan_compensation(self, state: State, move: PlannedMove, now_ms: WallMs) -> list[PlannedMove] | None:
+        """Return the moves of other shards that even out the counts after `move`, or None if none can.
+
+        They must start together with `move`. A later plan would take the shortest way, which is to move it back.
+        """
+        # Spare the shards that moved last, or an operator's second move would undo the first.
+        spared = [shard for shard in state.shards.values() if is_resting(shard, now_ms)]
+        spared.sort(key=lambda shard: (shard.moved_ms, shard.id), reverse=True)
+        while True:
+            projection = self._rebalance(state, now_ms, after=move, spared=spared)
+            if _is_even_after(projection, move):
+                break
+            if not spared:
+                return None
+            spared = spared[: len(spared) // 2]
+        was_uneven = bool(self._rebalance(state, now_ms).planned)
+        if was_uneven:  # That can take hundreds of moves, which must keep to the budgets.
+            return []
+        others = [each for each in projection.planned if each.shard_id != move.shard_id]
+        return [replace(each, reason=f"in exchange for shard {move.shard_id}") for each in others]
+
+    def _rebalance(
+        self, state: State, now_ms: WallMs, *, after: PlannedMove | None = None, spared: Sequence[Shard] = ()
+    ) -> Projection:
+        """Even out replicas and primaries without a cooldown, and without moving the `spared` shards."""
         projection = Projection(state, replace(self._settings, move_cooldown_s=0), now_ms, self.get_ring)
-        projection.add(state.shards[move.shard_id], move.source, move.target, move.kind, move.reason)
+        if after:
+            projection.add(state.shards[after.shard_id], after.source, after.target, after.kind, after.reason)
+        projection.busy.update(shard.id for shard in spared)
         balance(projection)
         transfer(projection)
-        bands = projection.primary_bands
-        has_too_many = move.target in bands and projection.primaries[move.target] > bands[move.target].high
-        has_too_few = move.source in bands and projection.primaries[move.source] < bands[move.source].low
-        return has_too_many or has_too_few
+        return projection
 
     def drain_check(self, state: State, node_id: str, now_ms: WallMs) -> DrainCheck:
         """Simulate draining a worker, and report anything that makes its removal unsafe."""
@@ -150,6 +174,19 @@ def placement_inputs(node: Node | None) -> tuple[object, ...] | None:
     if node is None:
         return None
     return (node.state, node.is_suspect, node.is_slow, node.drain_requested, node.weight, node.zone, node.labels)
+
+
+def _is_even_after(projection: Projection, move: PlannedMove) -> bool:
+    """Return whether the counts that a move changes are no reason to move its shard again."""
+    changed = [(projection.primaries, projection.primary_bands)]
+    if move.kind is not MoveKind.TRANSFER:
+        changed.append((projection.load, projection.bands))
+    for counts, bands in changed:
+        has_too_many = move.target in bands and counts[move.target] > bands[move.target].high
+        has_too_few = move.source in bands and counts[move.source] < bands[move.source].low
+        if has_too_many or has_too_few:
+            return False
+    return True
 
 
 def _refuse_unassigned(projection: Projection) -> None:

@@ -17,7 +17,13 @@ from coordinator.common.model.errors import NoLeader, RefusalReason, Refused, Ti
 from coordinator.core.machine.moves import precondition
 from coordinator.core.machine.state import State
 from coordinator.core.placement import Planner
-from coordinator.core.placement.exchange import choose_return, exchange_command, keeps_spread, move_primary
+from coordinator.core.placement.exchange import (
+    choose_return,
+    exchange_command,
+    keeps_spread,
+    move_primary,
+    start_together,
+)
 from coordinator.core.placement.maintenance import describe
 from coordinator.core.placement.projection import is_draining
 from coordinator.core.serving import Call, server_parts
@@ -137,13 +143,15 @@ class ClusterWrites:
             if other is not None:
                 return exchange_command(shard, other, reason)
         move = move_primary(shard, target.id, reason)
-        is_balancing = not state.settings.rebalance_paused
-        if is_balancing and await self._parts.driver.planning.dry_run(Planner.would_undo, state, move, now_ms):
+        if state.settings.rebalance_paused:
+            return start_together(move)
+        others = await self._parts.driver.planning.dry_run(Planner.plan_compensation, state, move, now_ms)
+        if others is None:
             raise precondition(
                 f"balancing would move shard {shard.id} back, because {target.id} has no shard to give in return; "
                 "choose another worker, or first run `clusterctl rebalance --pause`"
             )
-        return command_pb2.Command(start_move=move.to_command())
+        return start_together(move, *others)
 
     async def SplitShard(self, request: cluster_pb2.SplitShardRequest, context: Call) -> cluster_pb2.SplitShardResponse:
         async def handle_locally() -> cluster_pb2.SplitShardResponse:

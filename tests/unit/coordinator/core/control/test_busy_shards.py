@@ -226,9 +226,10 @@ def test_a_move_without_a_return_lasts_if_other_shards_can_even_the_counts() -> 
     state = with_shard(state, 2, "w2", "w3")
     state = with_shard(state, 3, "w3", "w1")
     move = move_primary(state.shards[1], "w2", "test")
-    assert not PLANNER.would_undo(state, move, NOW_MS)
+    others = PLANNER.plan_compensation(state, move, NOW_MS) or []
+    assert {each.shard_id: each.target for each in others} == {2: "w3", 3: "w1"}
     stuck = replace(state.shards[3], quarantine="crashes")
-    assert PLANNER.would_undo(replace(state, shards=state.shards.set(3, stuck)), move, NOW_MS)
+    assert PLANNER.plan_compensation(replace(state, shards=state.shards.set(3, stuck)), move, NOW_MS) is None
 
 
 def test_a_move_must_keep_the_copies_in_separate_zones() -> None:
