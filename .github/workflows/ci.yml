@@ -46,7 +46,9 @@ jobs:
           python-version: ${{ matrix.python }}
       - name: Static checks and the default tier
         if: runner.os == 'Linux'
-        run: PYTHON=python tools/test # The matrix's version, even if the runner has a newer one.
+        env:
+          PYTHON: python # The matrix's version, even if the runner has a newer one.
+        run: tools/test && tools/test --remaining
       - name: Windows tier
         if: runner.os == 'Windows'
         env:

@@ -19,7 +19,7 @@ jobs:
         with:
           python-version: "3.11"
       - uses: mamba-org/setup-micromamba@v2
-      - run: tools/test
+      - run: tools/test && tools/test --remaining
       - run: tools/release --tag "$GITHUB_REF_NAME"
       - uses: actions/upload-artifact@v4
         with:

@@ -1,10 +1,13 @@
 """Run the static checks and the tests.
 
-The default tier needs only Python. --all adds the tests marked `full`: real servers, the browser, tests that need root,
-and more faults and seeds. Other arguments go to a single pytest process and select within the tier:
-`tools/test -k planner`, `tools/test --all tests/integration/coordinator/ui`. `-m campaign`, `-m models`,
-`-m release` and `-m windows` select the tests outside both tiers, and `-m behaviour` implies --all.
-See tests/README.md.
+Without arguments, run the quick checks, the unit tests and one end-to-end test of each feature. --remaining runs the
+type checker and all other tests that need only Python. --all runs both, and the tests marked `full`: real servers, the
+browser, tests that need root, and more faults and seeds.
+
+Other arguments go to a single pytest process. They select among the tests that need only Python, or with --all also
+among the `full` ones: `tools/test -k planner`, `tools/test --all tests/integration/coordinator/ui`.
+`-m campaign`, `-m models`, `-m release` and `-m windows` select the tests outside these tiers, and `-m behaviour`
+implies --all. See tests/README.md.
 """
 
 from __future__ import annotations
@@ -45,23 +48,26 @@ class NamedCommand(NamedTuple):
 
 COMPUTING_NICE = 19
 """Work that only computes uses the CPU time that the steps beside it leave, so that it does not delay them."""
-CHECKS = (
+QUICK_CHECKS = (
     NamedCommand("ruff", ("ruff", "check", ".")),
     NamedCommand("ruff format", ("ruff", "format", "--check", ".")),
     NamedCommand("import layers", ("lint-imports", "--no-cache", "--no-logo")),
     NamedCommand("generated code", (sys.executable, "-m", "tools.dev.generate", "--check")),
-    NamedCommand("mypy --strict", ("mypy",)),
 )
+TYPE_CHECK = NamedCommand("mypy --strict", ("mypy",), COMPUTING_NICE)
+"""It takes a minute and a half on a fresh clone."""
 
 
 def main(arguments: list[str]) -> int:
     """Run every step, even after a failure, and return 0 if all passed."""
     parser = argparse.ArgumentParser(prog="tools/test", description=__doc__, allow_abbrev=False)
-    parser.add_argument("--all", action="store_true", help="also run the tests marked `full`")
+    tiers = parser.add_mutually_exclusive_group()
+    tiers.add_argument("--remaining", action="store_true", help="run what a plain run leaves out, except `full` tests")
+    tiers.add_argument("--all", action="store_true", help="run both, and the tests marked `full`")
     parser.add_argument("--durations", type=int, metavar="N", help="show the N slowest tests of each group (0: all)")
     parser.add_argument("-m", dest="markers", default="", help="select by pytest markers, such as `campaign`")
     only = parser.add_mutually_exclusive_group()
-    only.add_argument("--checks", action="store_true", help="run only the static checks")
+    only.add_argument("--checks", action="store_true", help="run only the static checks, with the type checker")
     only.add_argument("--tests", action="store_true", help="run only the tests")
     options, rest = parser.parse_known_args(arguments)
     os.environ["PATH"] = os.pathsep.join([str(Path(sys.executable).parent), *os.get_exec_path()])
@@ -77,21 +83,28 @@ def main(arguments: list[str]) -> int:
         print(f"each test's duration goes to {durations_file}")
 
     started_s = time.monotonic()
-    checks = () if options.tests else CHECKS
+    quick_checks = [] if options.tests else [*QUICK_CHECKS]
+    type_checks = [] if options.tests else [TYPE_CHECK]
+    checks = quick_checks + type_checks
     if options.markers == "windows":
         failed = run_steps([windows_step(pytest, ["-m", tier, *rest])])
     elif options.checks:
         failed = run_steps(checks)
     elif rest or options.markers:
         failed = run_steps([*checks, NamedCommand("tests", [*pytest, "-m", tier, *rest])])
-    else:
+    elif options.all:
         # Most mistakes fail one of these, so they report before any cluster starts.
         failed = run_steps(checks, beside=[unit_step(pytest, tier)])
         integration, *others = slow_steps(pytest, tier)
         failed += run_steps([integration], beside=others)
-        if options.all:
-            alone = [*pytest, "-m", f"{tier} and cpu_bound", *files_with_marker("cpu_bound")]
-            failed += run_steps([NamedCommand("CPU-bound integration tests", alone)])
+        alone = [*pytest, "-m", f"{tier} and cpu_bound", *files_with_marker("cpu_bound")]
+        failed += run_steps([NamedCommand("CPU-bound integration tests", alone)])
+    elif options.remaining:
+        integration, *others = slow_steps(pytest, f"{tier} and not smoke")
+        failed = run_steps([integration], beside=[*others, *type_checks])
+    else:
+        end_to_end, *others = smoke_steps(pytest, tier)
+        failed = run_steps([*quick_checks, end_to_end], beside=[*others, unit_step(pytest, tier)])
     heading(f"{'FAILED: ' + ', '.join(failed) if failed else 'passed'} ({time.monotonic() - started_s:.0f} s)")
     return 1 if failed else 0
 
@@ -122,9 +135,23 @@ def files_with_marker(name: str) -> list[str]:
 
 def unit_step(pytest: Sequence[str], tier: str) -> NamedCommand:
     """Return the step that runs the unit tests."""
-    # They outlast the static checks, and a single process would then leave the other core idle.
+    # They outlast the steps beside them, and a single process would then leave the other core idle.
     several = f"--numprocesses={max(2, CORES // 2)}"
     return NamedCommand("unit tests", [*pytest, "-m", tier, "--dist=worksteal", several, "tests/unit"], COMPUTING_NICE)
+
+
+def smoke_steps(pytest: Sequence[str], tier: str) -> list[NamedCommand]:
+    """Return the groups that run one end-to-end test of each feature, the longest first."""
+    # Name the files, because importing all others would take longer than many of these tests.
+    files = files_with_marker("smoke")
+    sdk_files = [path for path in files if path.startswith(SDK_TESTS)]
+    other_files = [path for path in files if path not in sdk_files]
+    smoke = [*pytest, "-m", f"{tier} and smoke"]
+    parallel = ["--dist=loadfile", f"--numprocesses={min(CORES, INTEGRATION_PROCESSES)}"]
+    return [
+        NamedCommand("end-to-end tests", [*smoke, *parallel, "--ports=1/2", *other_files]),
+        NamedCommand("end-to-end tests of the SDK", [*smoke, "--ports=2/2", *sdk_files]),
+    ]
 
 
 def slow_steps(pytest: Sequence[str], tier: str) -> list[NamedCommand]:

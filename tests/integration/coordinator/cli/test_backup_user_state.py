@@ -60,6 +60,7 @@ def contents(client: ClusterClient) -> Contents:
     return {user: {entry.key: entry.value for entry in client.state.scan(user)} for user in client.state.users()}
 
 
+@pytest.mark.smoke("backups")
 def test_restore_into_a_cluster_with_more_workers(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """An encrypted backup of two workers restores onto three. An interrupted load keeps shards closed and resumes."""
     file, truncated, key = tmp_path / "full", tmp_path / "truncated", tmp_path / "key"

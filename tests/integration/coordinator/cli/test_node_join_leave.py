@@ -92,6 +92,7 @@ def begin_run(cluster: LocalCluster, worker_id: str, until: Path) -> str:
     return owned[0]
 
 
+@pytest.mark.smoke("joining and leaving")
 def test_join_and_leave(cluster: LocalCluster, worker: LocalWorker) -> None:
     """A worker joins, gets its share of replicas, and leaves. Repeated commands and dry runs change nothing.
 

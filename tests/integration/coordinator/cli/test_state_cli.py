@@ -46,6 +46,7 @@ class Terminal:
         return json.loads(printed)
 
 
+@pytest.mark.smoke("users' state")
 async def test_put_get_scan_describe_and_delete(
     tmp_path: Path, capsysbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:

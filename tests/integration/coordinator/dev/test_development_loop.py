@@ -219,6 +219,7 @@ def test_editing_a_prompt_reloads(project: Project) -> None:
         assert project.call("chat", "hal", message="hi") == f"{word} {count}"
 
 
+@pytest.mark.smoke("clusterctl dev")
 def test_an_edit_keeps_state_and_waiting_and_running_tasks(project: Project) -> None:
     """A running task ends with the old code, also in a module that it imports late. A waiting one gets the new."""
     tasks, gate = project.client.tasks, project.directory / "gate"

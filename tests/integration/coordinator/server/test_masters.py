@@ -86,6 +86,7 @@ def test_stale_read_needs_no_quorum(cluster: LocalCluster) -> None:
         client.change_settings(rebalance_paused=True)
 
 
+@pytest.mark.smoke("Raft")
 def test_killed_leader_is_replaced_without_losing_writes(cluster: LocalCluster) -> None:
     """After kill -9 of the leader, another master leads with every acknowledged write, and the old leader rejoins."""
     leader = cluster.wait_leader()

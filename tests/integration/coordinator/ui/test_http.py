@@ -220,6 +220,7 @@ def test_an_outdated_page_cannot_answer_the_next_question(url: str, secret: str,
     assert handle.result(WAIT_S) == [False, False]
 
 
+@pytest.mark.smoke("the dashboard")
 def test_the_pages_of_a_task_its_user_and_its_worker(url: str, secret: str, client: ClusterClient) -> None:
     """They link to each other, escape what they show, and give a reader no payload."""
     visitor, name = Visitor(url).sign_in(secret), f"u{secrets.token_hex(4)}"

@@ -217,6 +217,7 @@ async def test_the_guide(monkeypatch: pytest.MonkeyPatch) -> None:
     assert sent == ["This address is now linked to ann.", "You said: hi", "Tea!"]
 
 
+@pytest.mark.smoke("Telegram and schedules")
 async def test_the_readme(monkeypatch: pytest.MonkeyPatch) -> None:
     """The README's assistant streams a model's reply into a thread, and schedules its greeting."""
     monkeypatch.setenv("BOT_TOKEN", BOT_TOKEN)

@@ -97,6 +97,7 @@ async def world(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
             yield world
 
 
+@pytest.mark.smoke("phone calls")
 async def test_only_the_pin_from_the_linked_number_connects(world: World, caplog: pytest.LogCaptureFixture) -> None:
     """A stranger cannot tell whether a number is linked, and a call has three tries."""
     caplog.set_level(logging.INFO)

@@ -220,6 +220,7 @@ async def test_idle_users_run_no_task_and_call_no_model() -> None:
         assert len(assistant.schedules("user19")) == 1
 
 
+@pytest.mark.smoke("the example assistant")
 async def test_a_reminder_is_sent_once_and_on_time_even_at_night(assistant: Assistant) -> None:
     """The model has asked twice, and the reminder was set on a call, which is over by then."""
     at = assistant.local(days=2, hours=11)

@@ -73,6 +73,7 @@ async def blocks(bubblewrap: None) -> AsyncIterator[Blocks]:
         yield created
 
 
+@pytest.mark.smoke("workspaces")
 async def test_run_returns_the_status_and_bounded_output(either: Blocks, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OPENAI_API_KEY", "secret")
     script = r"mkdir a; cat; echo $MINE$OPENAI_API_KEY; printf '\377' >&2; exit 3"

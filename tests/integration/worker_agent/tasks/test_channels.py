@@ -142,6 +142,7 @@ def text_of(chunks: list[Any]) -> str:
     return "".join(chunk.choices[0].delta.content or "" for chunk in chunks if chunk.choices)
 
 
+@pytest.mark.smoke("webhooks")
 async def test_a_text_message_is_one_task_at_any_gateway(cluster: LocalCluster) -> None:
     """A forged message stores nothing, and a redelivery to a trusted instance gets the first reply."""
     w1, w2, request = gateway_address(cluster, "w1"), gateway_address(cluster, "w2"), sms(sender := number(), "a < b")
@@ -164,6 +165,7 @@ async def test_a_pub_sub_push_is_one_task_at_any_gateway(cluster: LocalCluster, 
     assert len(tasks_of(cluster, user)) == 1
 
 
+@pytest.mark.smoke("Chat Completions")
 async def test_a_chat_client_talks_to_a_task(cluster: LocalCluster) -> None:
     """The Python client lists the chat tasks, and gets a reply with its usage, whole or streamed."""
     async with chat_client(cluster, unique_name("ann")) as client:

@@ -99,6 +99,7 @@ def test_the_cli_sets_lists_and_deletes(cluster: LocalCluster, client: ClusterCl
     assert has_value(client, user, None)
 
 
+@pytest.mark.smoke("tokens and stateless instances")
 def test_a_token_reaches_only_its_own_user(cluster: LocalCluster, client: ClusterClient, user: str) -> None:
     """Over HTTP, a user sets, lists and deletes. Others, limited tokens and suspended users are refused."""
     url, service = f"http://{gateway_address(cluster, 'w2')}/v1/secrets", client.tokens.create(unique_name("site"))

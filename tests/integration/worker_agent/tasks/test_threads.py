@@ -67,6 +67,7 @@ def finish(user: User, posted: Any) -> Any:
     return user.request("GET", f"/v1/tasks/{posted['turn']}?wait_s=45").json()
 
 
+@pytest.mark.smoke("the chat page")
 def test_a_link_opens_the_chat_page(chats: Chats) -> None:
     """Its token reaches only its user's conversations, and the page's route serves only the page's files."""
     command = ("--config", str(chats.cluster.config_path), "threads", "link", "--user", "lena")
@@ -100,6 +101,7 @@ def test_a_long_thread_is_summarized_in_the_background(chats: Chats, monkeypatch
     assert "cannot be submitted" in refused.text
 
 
+@pytest.mark.smoke("threads and approvals")
 def test_a_user_talks_approves_and_reads_back(chats: Chats) -> None:
     """One stream follows the thread from before its creation, across turns. Another user reaches none of it."""
     user, other = chats.user(tasks=["agent", "chat"]), chats.user()
@@ -456,6 +458,7 @@ async def test_a_cancelled_call_cancels_its_task(chats: Chats, mode: str) -> Non
         await ends_as(user, "cancelled")
 
 
+@pytest.mark.smoke("MCP")
 async def test_an_mcp_task_is_one_of_ours(chats: Chats) -> None:
     """A late answer does not approve the next wait, and neither the user nor a stranger gets more than their due."""
     user = chats.user()
@@ -579,6 +582,7 @@ def test_the_finish_reason_is_that_of_the_reply(chats: Chats, how: str, end: str
     assert chats.model.visits(user.name) == {"model/0": 2}
 
 
+@pytest.mark.smoke("front ends")
 def test_a_chat_is_reloaded_and_stopped(chats: Chats) -> None:
     """The same key continues the turn at another gateway, and its message is posted once."""
     user = chats.user()

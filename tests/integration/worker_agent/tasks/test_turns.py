@@ -360,6 +360,7 @@ def whole(cluster: LocalCluster) -> LocalCluster:
     return cluster
 
 
+@pytest.mark.smoke("durable tasks and failover")
 def test_conversations_survive_the_death_of_a_shard_worker(whole: LocalCluster, client: ClusterClient) -> None:
     """Every message is in its user's history exactly once and in order."""
     users, messages = [f"talker{n}" for n in range(10)], [str(n) for n in range(15)]

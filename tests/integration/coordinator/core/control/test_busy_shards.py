@@ -103,6 +103,7 @@ def reading(client: ClusterClient, users: Sequence[str]) -> Iterator[None]:
             reader.result()
 
 
+@pytest.mark.smoke("moving shards")
 def test_an_operator_finds_busy_shards_and_moves_them(cluster: LocalCluster, tmp_path: Path) -> None:
     """Streamed output shows as traffic. Moves with and without a copy last, even if the leader dies meanwhile."""
     client = cluster.client(timeout_s=WAIT_S)

@@ -62,6 +62,7 @@ def write_error(cluster: LocalCluster, caller: Credentials) -> str:
     return error_of(address_of(cluster, "w1"), caller, "StateService/Write", WRITE)
 
 
+@pytest.mark.smoke("certificates")
 async def test_revocation_ends_open_streams(cluster: LocalCluster, tmp_path: Path) -> None:
     """A new worker is accepted at once. Revoking it ends its streams on both daemons, and its key cannot rejoin."""
     worker = join(cluster, tmp_path, "thief")
@@ -108,6 +109,7 @@ def test_a_worker_acts_only_as_itself(cluster: LocalCluster, tmp_path: Path) -> 
     assert "not enrolled with this key" in error_of(master, outsider, "EnrolmentService/GetWorkerConfig", request)
 
 
+@pytest.mark.smoke("erasing a user")
 def test_a_service_exports_and_erases_a_user(cluster: LocalCluster, tmp_path: Path) -> None:
     """That is what a site's backend does for "download my data" and "delete my account"."""
     credentials = certify(cluster, tmp_path, Role.SERVICE, "backend")

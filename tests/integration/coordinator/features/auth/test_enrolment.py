@@ -56,6 +56,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         yield cluster
 
 
+@pytest.mark.smoke("join tokens")
 def test_a_token_admits_one_worker_without_the_masters_secrets(cluster: LocalCluster, tmp_path: Path) -> None:
     """An interrupted join can be repeated, and a restart needs no token."""
     token, address = cluster.client().join_tokens.create(role="worker")

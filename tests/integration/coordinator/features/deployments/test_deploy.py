@@ -192,6 +192,7 @@ def site(started: Site) -> Site:
     return started
 
 
+@pytest.mark.smoke("releases")
 def test_no_request_fails_and_no_stream_breaks_during_deployments(site: Site) -> None:
     """Streamed turns and webhooks go on through a deployment, a failed one, one without grace, and a rollback."""
     site.deploy(SOURCE + WEBHOOK)

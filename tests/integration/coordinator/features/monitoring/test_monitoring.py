@@ -59,6 +59,7 @@ def wait_for(client: ClusterClient, condition: str, scope: str = "cluster", name
 
 
 @pytest.mark.behaviour
+@pytest.mark.smoke("metrics")
 def test_a_task_shows_up_everywhere(
     cluster: LocalCluster, client: ClusterClient, capsys: pytest.CaptureFixture[str]
 ) -> None:

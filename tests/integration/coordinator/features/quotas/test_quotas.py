@@ -126,6 +126,7 @@ async def test_unused_slices_are_returned(cluster: LocalCluster, quotas: AsyncQu
 
 
 @pytest.mark.behaviour
+@pytest.mark.smoke("quotas")
 def test_a_throttled_task_resumes_when_there_is_room(client: ClusterClient) -> None:
     """It has one attempt, yet succeeds after being throttled. An impossible one fails at once."""
     client.quotas.set("user", "bob", limits={"tokens_per_month": 100})

@@ -96,6 +96,7 @@ def start_pool(directory: Path, settings: PoolScalingSettings, masters: int = 1)
 
 
 @pytest.mark.behaviour
+@pytest.mark.smoke("autoscaling")
 def test_a_pool_scales_to_zero_and_back(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """A task starts an empty pool and keeps it running while nothing waits. The commands explain and control it."""
     cli = Cli(capsys)

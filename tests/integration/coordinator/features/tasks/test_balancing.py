@@ -165,6 +165,7 @@ def test_random_with_retry_completes_on_another_instance(fleet: Fleet) -> None:
         assert set(fleet.route("random_with_retry", 30)) == {"w1", "w3"}
 
 
+@pytest.mark.smoke("load balancing")
 def test_an_instance_that_fails_its_tasks_is_ejected(fleet: Fleet) -> None:
     with fleet.fault("errors", "w2"):
         fleet.route("ejection", 15)

@@ -119,6 +119,7 @@ def test_a_delayed_task_is_explained_and_cancelled(cli: Cli, client: ClusterClie
         list(client.tasks.handle(task_id).stream())
 
 
+@pytest.mark.smoke("queues")
 def test_dead_letters_are_listed_redriven_and_dropped(cli: Cli, client: ClusterClient, tmp_path: Path) -> None:
     """A redriven task succeeds once the cause is fixed."""
     kept, dropped = (client.tasks.submit("read", {"path": str(tmp_path / "file")}) for _ in range(2))
@@ -175,6 +176,7 @@ def running_task(client: ClusterClient, user: str) -> TaskHandle:
     return client.tasks.handle(task.id)
 
 
+@pytest.mark.smoke("cron")
 def test_a_launch_has_the_outcome_of_its_task(cli: Cli, client: ClusterClient, tmp_path: Path) -> None:
     """The result or error is in the output, but not in the reason, which read-only roles can see."""
     (tmp_path / "file").write_text("contents")

@@ -97,6 +97,7 @@ async def test_missing_extra(monkeypatch: pytest.MonkeyPatch) -> None:
             await tester.run(*call("get", "key"))
 
 
+@pytest.mark.smoke("the cache")
 def test_invalidation_across_workers_without_servers(tmp_path: Path) -> None:
     """A change on one worker invalidates another worker's memory and disk tiers within the bound."""
     with app_cluster(tmp_path, APP, change=one_pool_per_worker) as cluster:

@@ -248,6 +248,7 @@ async def test_a_failing_tool_lets_a_parallel_one_finish(
 
 
 @streamed_or_not
+@pytest.mark.smoke("Pydantic AI and the OpenAI Agents SDK")
 async def test_approvals_are_waits_during_which_the_conversation_goes_on(
     tester: AppTester, model: ScriptedModel, chat: str, job: str, stream: bool
 ) -> None:

@@ -205,6 +205,7 @@ async def test_half_a_reply_is_retracted(model: ScriptedModel, name: str) -> Non
 
 
 @pytest.mark.parametrize("name", ["langgraph_stream", "langgraph_blocking"])
+@pytest.mark.smoke("LangGraph")
 async def test_approvals_repeat_no_output_or_sibling_call(model: ScriptedModel, name: str) -> None:
     """Each answer reaches the call that asked, although the calls share a ToolNode."""
     job = unique_name("job")

@@ -61,6 +61,7 @@ def settled_tokens(client: ClusterClient, user: str) -> float:
     return client.quotas.usage(user).accounts[0].usage.get("tokens_per_day", 0)
 
 
+@pytest.mark.smoke("model calls")
 def test_retried_task_is_charged_once_and_recorded_in_metrics(client: ClusterClient, provider: Provider) -> None:
     provider.requests.clear()
     assert client.tasks.submit("ask", {**HI, "failures": 2}, user="ann").result(WAIT_S)["text"] == "HI"

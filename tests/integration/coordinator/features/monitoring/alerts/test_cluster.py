@@ -59,6 +59,7 @@ def clusterctl(cluster: LocalCluster, *arguments: str) -> int:
     return run(["--config", str(cluster.config_path), "alerts", *arguments])
 
 
+@pytest.mark.smoke("alerts")
 def test_apply_notify_and_silence(cluster: LocalCluster, webhook: Webhook, capsys: pytest.CaptureFixture[str]) -> None:
     """An applied rule fires on a real metric. While one channel hangs, the other delivers and commands commit."""
     alerts, path = cluster.client().alerts, cluster.config_path.with_name("alerts.yaml")
