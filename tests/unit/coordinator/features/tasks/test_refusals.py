@@ -5,10 +5,11 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0
 from coordinator.api.v1.task_pb2 import SubmitOutcome, SubmitTasksResponse, TaskSubmission
 from coordinator.common.model.errors import TooBusy
 from coordinator.common.runtime.grpc.errors import encode_error
-from coordinator.features.tasks.refusals import RETRIES_MAX
+from coordinator.features.tasks.refusals import RETRIES_MAX, RetryPauses
 from coordinator.features.tasks.router import TaskRouter
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -56,6 +57,32 @@ async def test_a_flood_during_a_pause_does_not_reach_the_owner() -> None:
     router = TaskRouter(Mock(timeout_s=5), calls)
     with pytest.raises(TooBusy):
         await router.submit(turn("eve"))
-    outcomes = await asyncio.gather(*(router.submit(turn("eve")) for _ in range(100)), return_exceptions=True)
+    flood = asyncio.gather(*(router.submit(turn("eve")) for _ in range(100)), return_exceptions=True)
+    outcomes = await asyncio.wait_for(flood, timeout=2 * PAUSE_S)
     assert outcomes[:RETRIES_MAX] == [ACCEPTED] * RETRIES_MAX
     assert all(isinstance(each, TooBusy) for each in outcomes[RETRIES_MAX:])
+
+
+@pytest.mark.parametrize(
+    ("refused", "following"),
+    [
+        pytest.param(turn("ann"), TaskSubmission(name="search", user="ann"), id="another task"),
+        pytest.param(turn("ann"), TaskSubmission(name="chat", user="ann", priority=TASK_PRIORITY_P0), id="P0"),
+        pytest.param(turn(""), turn(""), id="no user"),
+    ],
+)
+async def test_a_pause_delays_nothing_but_a_retry(refused: TaskSubmission, following: TaskSubmission) -> None:
+    """A retry has the same user, task and class."""
+    pauses = RetryPauses()
+    pauses.begin(refused, TooBusy("busy", retry_after_s=PAUSE_S))
+    await asyncio.wait_for(pauses.wait(following), timeout=PAUSE_S / 2)
+
+
+async def test_a_second_refusal_does_not_strand_a_waiting_retry() -> None:
+    """The pause ends when the first refusal said."""
+    pauses = RetryPauses()
+    pauses.begin(turn("ann"), TooBusy("busy", retry_after_s=PAUSE_S))
+    retry = asyncio.create_task(pauses.wait(turn("ann")))
+    await asyncio.sleep(PAUSE_S / 2)
+    pauses.begin(turn("ann"), TooBusy("busy", retry_after_s=10 * PAUSE_S))
+    await asyncio.wait_for(retry, timeout=PAUSE_S)

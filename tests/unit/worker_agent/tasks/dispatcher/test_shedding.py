@@ -7,6 +7,7 @@ import pytest
 
 from coordinator.common.model.errors import TooBusy
 from tests.support.drivers.owner import POOL, Fleet
+from worker_agent.tasks.dispatcher.shedding import QUEUE_MIN
 
 LIMIT = 10
 
@@ -138,3 +139,63 @@ def test_a_flood_does_not_shut_others_out_of_a_lagging_shard_worker() -> None:
     assert len(crowd(fleet, ["eve"] * 100)) < 2 * LIMIT
     other = turn(fleet, "ann")
     assert [each.task_id for each in fleet.assigned[LIMIT:]] == [other]
+
+
+def full_fleet() -> Fleet:
+    """Return an elastic pool whose only slot has been taken for a while."""
+    fleet = Fleet()
+    fleet.attach(slots=1, is_elastic=True)
+    turn(fleet, "first")
+    fleet.wait(5)
+    return fleet
+
+
+def test_p0_is_never_refused() -> None:
+    """It queues although no slot is free, and however many of its class are ahead."""
+    fleet = full_fleet()
+    calls = [turn(fleet, user, priority="P0") for user in MANY]
+    fleet.finish()
+    assert [fleet.finish() for _ in calls] == calls
+
+
+def test_only_recent_starts_lengthen_the_queue() -> None:
+    """A pool that has stalled accepts the minimum, and one more turn for each that it starts."""
+    fleet = full_fleet()
+    assert len(crowd(fleet, MANY[:30])) == QUEUE_MIN + 1  # The forecast leaves out the largest backlog.
+    fleet.finish()
+    accepted = crowd(fleet, MANY[30:])
+    assert len(accepted) == 2  # One takes the place of the started turn.
+
+
+def send_messages(fleet: Fleet, *, count: int) -> None:
+    for _ in range(count):
+        turn(fleet, "ann", name="chat")
+
+
+def test_a_users_own_line_counts_only_while_no_slot_is_free() -> None:
+    """The turns of a serial task wait for each other, outside the pool's queue."""
+    fleet = full_fleet()
+    with pytest.raises(TooBusy):
+        send_messages(fleet, count=QUEUE_MIN + 1)
+    fleet.attach(slots=500, is_elastic=True, names=["chat"])
+    fleet.submit("work")  # The owner asks only while some task is queued.
+    send_messages(fleet, count=10)
+
+
+def test_refused_callers_are_told_to_return_at_different_times() -> None:
+    """They would otherwise overload the pool again together."""
+    fleet = full_fleet()
+    crowd(fleet, MANY)
+    pauses_s = set()
+    for user in ("ann", "bob"):
+        with pytest.raises(TooBusy) as refusal:
+            turn(fleet, user)
+        pauses_s.add(refusal.value.retry_after_s)
+    assert len(pauses_s) == 2
+
+
+def test_every_refusal_without_a_user_counts_as_demand() -> None:
+    """Such callers cannot be told apart, so none is taken for a retry."""
+    fleet = full_fleet()
+    accepted = crowd(fleet, [""] * 10)
+    assert sum(fleet.observed["refusal_rate"]) == 10 - len(accepted) > 1
