@@ -42,3 +42,28 @@ def test_trying_a_bad_release_again_keeps_the_good_one_as_the_target() -> None:
     """It is deployed by its number, like a rollback, but is none."""
     history = with_release(history_after("a", "b", "back"), Release(number=4, archive_hash="b", copy_of=2))
     assert rollback_target(history) == history[-2]
+
+
+def test_a_change_of_the_model_alone_can_be_rolled_back() -> None:
+    """The [llm] table is part of a release."""
+    history = with_release(history_after("a"), Release(number=2, archive_hash="a", llm='{"model": "new"}'))
+    assert rollback_target(history) == history[0]
+
+
+def test_deploying_the_current_release_again_is_no_rollback() -> None:
+    """That is how a variable is changed."""
+    history = with_release(history_after("a"), Release(number=2, archive_hash="a", copy_of=1))
+    assert not any(each.is_rolled_back for each in history)
+
+
+def test_a_rollback_skips_a_removal() -> None:
+    """Nobody knows what the workers' disks hold by now."""
+    history = [*history_after("a"), Release(number=2, is_removal=True), Release(number=3, archive_hash="b")]
+    assert rollback_target(history) == history[0]
+
+
+def test_a_rollback_does_not_modify_the_earlier_history() -> None:
+    """Its records belong to a state that others may be reading."""
+    history = history_after("a", "b")
+    with_release(history, Release(number=3, archive_hash="a", copy_of=1))
+    assert history == history_after("a", "b")

@@ -10,7 +10,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from coordinator.features.deployments.archive import make_archive, unpack
+from coordinator.features.deployments.archive import PackedFile, make_archive, unpack
 from coordinator.features.deployments.packing import BYTES_MAX, CannotPack, read_directory
 
 
@@ -101,3 +101,9 @@ def test_an_archive_keeps_names_and_modes_but_no_times(app: Path, tmp_path: Path
     assert make_archive(read_directory(app)) == archive
     unpack(archive, tmp_path / "copy")
     assert read_directory(tmp_path / "copy") == read_directory(app)
+
+
+def test_an_archive_does_not_depend_on_the_order_of_its_files() -> None:
+    """The same code has the same hash on every machine."""
+    files = [PackedFile(name, b"", is_executable=False) for name in ("a.py", "b.py")]
+    assert make_archive(files) == make_archive(reversed(files))

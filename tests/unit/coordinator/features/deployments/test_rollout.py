@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from coordinator.api.v1.release_pb2 import ROLLOUT_STATE_SERVING, AppReport, InstanceRollout, Release
-from coordinator.features.deployments.rollout import MIXED_VERSIONS_MS_MAX, find_differences
+import pytest
+
+from coordinator.api.v1.release_pb2 import ROLLOUT_STATE_SERVING, AppReport, InstanceRollout, Release, RolloutState
+from coordinator.api.v1.session_pb2 import NodeMetrics
+from coordinator.features.deployments.rollout import MIXED_VERSIONS_MS_MAX, find_differences, state_of
 
 APP = "shop:app"
 
@@ -34,3 +37,24 @@ def test_a_machine_that_has_joined_without_a_key_is_named() -> None:
     """Its app starts, and would fail only at the first call."""
     said = warnings_for(AppReport(app=APP, machine_variables=["OPENAI_API_KEY"]), AppReport(app=APP))
     assert "set OPENAI_API_KEY, but not the environment file of w2" in said
+
+
+@pytest.mark.parametrize(
+    ("report", "error", "state"),
+    [
+        pytest.param(AppReport(release=2, deployed_unix_ms=200, is_ready=True), "", "SERVING", id="current"),
+        pytest.param(AppReport(release=2, deployed_unix_ms=200), "", "LOADING", id="not ready"),
+        pytest.param(AppReport(release=2, deployed_unix_ms=100, is_ready=True), "", "LOADING", id="older"),
+        pytest.param(AppReport(release=2, deployed_unix_ms=300, is_ready=True), "", "AHEAD", id="newer"),
+        pytest.param(AppReport(failed_release=2), "ImportError", "FAILED", id="failed"),
+        pytest.param(AppReport(failed_release=1), "ImportError", "LOADING", id="failed an earlier release"),
+        pytest.param(None, "", "FAILED", id="a build without releases"),
+    ],
+)
+def test_an_instance_serves_once_it_is_ready_with_the_current_release(
+    report: AppReport | None, error: str, state: str
+) -> None:
+    """Numbers repeat after a restore, so the time decides."""
+    heartbeat = NodeMetrics(app_report=report, app_error=error)
+    current = Release(number=2, deployed_unix_ms=200)
+    assert RolloutState.Name(state_of(heartbeat, current)) == f"ROLLOUT_STATE_{state}"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
 from tests.support.drivers.owner import Fleet
@@ -41,3 +43,16 @@ def test_an_instance_gains_nothing_by_claiming_a_later_release(fleet: Fleet) -> 
     """Only the masters say which one is current."""
     fleet.attach("liar", slots=1, app=APP, app_version="c", release=99, next_release=99)
     assert {fleet.holder(fleet.submit()) for _ in range(2)} == {"liar", "new"}
+
+
+@pytest.mark.parametrize(
+    "difference",
+    [{"release": 1}, {"app": "blog:app"}, {"slots": 0}, {"names": ["chat"]}, {"is_dedicated": True}],
+    ids=["still loading", "another app", "takes no tasks", "lacks the handler", "only for P0"],
+)
+def test_old_code_runs_what_the_current_release_cannot(fleet: Fleet, difference: dict[str, Any]) -> None:
+    """An instance is passed over only for one that could run the task with that release now."""
+    status: dict[str, Any] = {"app": APP, "app_version": "b", "release": 2, "next_release": 2}
+    fleet.attach("new", **(status | difference))
+    fleet.attach("old", slots=2, app=APP, app_version="a", release=1, next_release=1)
+    assert fleet.states(fleet.submit(), fleet.submit()) == "running running"

@@ -9,12 +9,19 @@ import pytest
 
 from coordinator.api.v1.release_pb2 import AppVariable, Deployment, Release
 from coordinator.cli.deploy.command import _find_release
-from coordinator.cli.deploy.plan import describe_lost_variables, plan_directory
+from coordinator.cli.deploy.plan import (
+    change_variables,
+    describe_changes,
+    describe_lost_variables,
+    plan_copy,
+    plan_directory,
+)
 from coordinator.common.config.loader import render
 from coordinator.common.console.session import Session
 from coordinator.common.model.errors import DefiniteError
 from coordinator.dev.app import EXAMPLE_APP
 from coordinator.dev.machine import Machine, new_cluster
+from coordinator.features.deployments.packing import CannotPack
 
 DEPLOYED = '{"model": "deployed"}'
 
@@ -53,3 +60,41 @@ def test_a_rollback_of_the_first_release_says_how_to_restore_the_old_code() -> N
     session.client().releases_of().releases = [Release(number=1)]
     with pytest.raises(DefiniteError, match="run `clusterctl deploy` in a directory"):
         _find_release(session, "shop:app", None)
+
+
+def test_a_rollback_has_the_earlier_code_and_the_current_variables() -> None:
+    """A revoked key must not return. The number is that of a new release."""
+    earlier = Release(number=1, archive_hash="a", llm=DEPLOYED, pools=["old"])
+    variables = [AppVariable(name="KEY", value="rotated")]
+    current = Deployment(release=Release(number=5, archive_hash="b", pools=["new"]), variables=variables)
+    planned = plan_copy(mock.Mock(), current, earlier).deployment
+    assert planned.release.number == 6
+    assert planned.release.archive_hash == earlier.archive_hash
+    assert planned.release.llm == earlier.llm
+    assert planned.release.pools == earlier.pools
+    assert planned.variables == current.variables
+
+
+def test_the_wrong_directory_cannot_replace_the_deployed_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The release would have no code."""
+    monkeypatch.chdir(tmp_path)
+    current = Deployment(app="shop:app", release=Release(number=1, archive_hash="a"))
+    with pytest.raises(CannotPack, match="run this in the app's directory"):
+        plan_directory(mock.Mock(find_config=lambda: None), current)
+
+
+def test_a_variable_is_removed_only_from_the_named_pool() -> None:
+    """Naming a pool that lacks it is an error, or the operator would believe that the key is gone."""
+    common = AppVariable(name="KEY")
+    deployment = Deployment(variables=[common, AppVariable(name="KEY", pool="billing")])
+    change_variables(deployment, pool="billing", values={}, unset=["KEY"])
+    assert list(deployment.variables) == [common]
+    with pytest.raises(DefiniteError, match="no deployed variable KEY"):
+        change_variables(deployment, pool="billing", values={}, unset=["KEY"])
+
+
+def test_the_list_of_changes_shows_no_secret() -> None:
+    """An address may contain one too."""
+    release = Release(llm='{"base_url": "https://ann:secret@proxy"}')
+    new = Deployment(release=release, variables=[AppVariable(name="KEY", value="secret")])
+    assert list(describe_changes(Deployment(), new)) == ["llm.base_url changes", "variable KEY is set"]

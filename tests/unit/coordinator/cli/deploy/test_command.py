@@ -1,0 +1,75 @@
+"""A release becomes current only after it has been stored and proved."""
+
+from unittest.mock import MagicMock, Mock
+
+import click
+import pytest
+
+from coordinator.api.v1.release_pb2 import AppReleases, Deployment, Release
+from coordinator.cli.deploy import command, proof
+from coordinator.common.console.session import Session
+from coordinator.common.model.errors import ConfigError, DefiniteError
+
+APP = "shop:app"
+
+
+@pytest.fixture
+def cluster(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """Stands in for the command's calls and proofs. The app has one release and a task, and passes every proof."""
+    release = Release(number=1, pools=["chat"])
+    cluster = MagicMock()
+    cluster.current.return_value = Deployment(app=APP, release=release)
+    cluster.releases_of.return_value = AppReleases(releases=[release])
+    cluster.report.refusal = ""
+    cluster.find_dependents.return_value = []
+    cluster.on_shard_worker.return_value = Mock(pools=["chat"])
+    monkeypatch.setattr(proof, "sample_of_app", Mock())
+    monkeypatch.setattr(proof, "rehearse_plan", Mock(return_value=(Mock(pools=["chat"]), cluster.report)))
+    monkeypatch.setattr(proof, "report_text", Mock())
+    monkeypatch.setattr(proof, "report_to_plain", Mock(return_value={}))
+    monkeypatch.setattr(proof, "find_dependents", cluster.find_dependents)
+    monkeypatch.setattr(proof, "Trials", Mock(return_value=cluster))
+    monkeypatch.setattr(command, "watch", Mock())
+    return cluster
+
+
+def deploy(cluster: Mock, **options: bool) -> None:
+    session = Mock(spec=Session, client=lambda _: cluster)
+    with click.Context(command.deploy, obj=session) as context:
+        context.invoke(command.deploy, app=APP, release="current", names=(), unset=(), **options)
+
+
+def changes(cluster: Mock) -> list[str]:
+    return [name for name, _, _ in cluster.method_calls if name in ("upload", "commit", "prune")]
+
+
+def test_the_archive_is_stored_before_the_commit(cluster: Mock) -> None:
+    """The command may be killed at any time."""
+    deploy(cluster)
+    assert changes(cluster) == ["upload", "commit", "prune"]
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        pytest.param({"report.refusal": "a task would fail"}, id="rehearsal"),
+        pytest.param({"find_dependents.return_value": ["a schedule needs a removed task"]}, id="dependents"),
+        pytest.param({"on_pools.side_effect": DefiniteError("ImportError")}, id="trial"),
+    ],
+)
+def test_a_release_that_fails_a_proof_is_committed_only_by_force(cluster: Mock, fault: dict[str, object]) -> None:
+    """Its record then says so."""
+    cluster.configure_mock(**fault)
+    with pytest.raises(ConfigError, match="nothing was deployed"):
+        deploy(cluster)
+    assert changes(cluster) == ["upload"]
+    deploy(cluster, force=True)
+    (committed,) = cluster.commit.call_args.args
+    assert committed.release.is_forced
+
+
+def test_a_dry_run_changes_nothing(cluster: Mock) -> None:
+    """It does not even store the archive."""
+    with pytest.raises(click.exceptions.Exit):
+        deploy(cluster, dry_run=True)
+    assert not changes(cluster)
