@@ -13,6 +13,7 @@ from coordinator.api import records
 from coordinator.api.conversion import from_proto
 from coordinator.api.v1.thread_pb2 import Attachment, ThreadList, ThreadMatches, ThreadPage, ThreadSpan
 from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge
+from coordinator.common.model.invisible import reveal, reveal_in_json
 from coordinator.common.model.logs import check_count
 from coordinator.features.blobs.transfer import upload
 from coordinator.features.threads import model
@@ -47,6 +48,8 @@ SUMMARY_TOKENS_MIN = 500
 """A history is not summarized to fit a smaller limit, whatever a provider has refused."""
 TOOL_FAILED = "The tool call has failed."
 """Shown in place of an exception's text, which may hold a secret."""
+HAS_INVISIBLE = "Careful: this request contains invisible characters."
+"""Added to an approval's prompt, because a page may show the model's own call instead of the approval's copy."""
 
 
 class ToolCall(NamedTuple):
@@ -66,9 +69,16 @@ def thread_entry(thread: str = "", **fields: Any) -> JournalEntry:
 
 def message_entry(calls: Sequence[ToolCall] = (), kind: str = "assistant", **fields: Any) -> JournalEntry:
     """Return the event that stores the turn's draft as a message with some tool calls, or an approval of one."""
+    return thread_entry(type=kind, tool_calls=[each._asdict() for each in _fit_calls(calls)], **fields)
+
+
+def _fit_calls(calls: Sequence[ToolCall]) -> list[ToolCall]:
     room = min(SHOWN_CHARS_MAX, CALLS_CHARS_MAX // max(1, len(calls)))
-    shown = [each._replace(arguments=ARGUMENTS_LEFT_OUT) if len(each.arguments) > room else each for each in calls]
-    return thread_entry(type=kind, tool_calls=[each._asdict() for each in shown], **fields)
+    return [each._replace(arguments=ARGUMENTS_LEFT_OUT) if len(each.arguments) > room else each for each in calls]
+
+
+def _reveal_call(call: ToolCall) -> ToolCall:
+    return ToolCall(id=call.id, name=reveal(call.name), arguments=reveal_in_json(call.arguments))
 
 
 def result_entry(call_id: str, result: object, *, is_error: bool = False) -> JournalEntry:
@@ -111,23 +121,31 @@ class UserApprovals(NamedTuple):
     held_call_ids: Sequence[str] = ()
 
     def opened(self, started_ms: int) -> list[JournalEntry]:
+        """Return the events that ask. Every client shows these, so this is where invisible characters are marked."""
+        prompts = {signal: reveal(cut(prompt, SHOWN_CHARS_MAX)) for signal, prompt in self.prompts.items()}
+        calls = _fit_calls(self.calls)
+        # A page runs its call, so it needs the exact arguments.
+        shown_calls = calls if self.is_front_end_call else [_reveal_call(each) for each in calls]
+        if shown_calls != calls:
+            prompts = {signal: f"{HAS_INVISIBLE}\n{prompt}".strip() for signal, prompt in prompts.items()}
+
         lines = [
-            *dict.fromkeys(self.prompts.values()),
-            *(f"Allow {each.name}({each.arguments})?" for each in self.calls),
+            *dict.fromkeys(prompts.values()),
+            *(f"Allow {each.name}({each.arguments})?" for each in shown_calls),
         ]
         question = cut("\n".join(filter(None, lines)), QUESTION_CHARS_MAX)
         approvals = [
             message_entry(
-                self.calls,
+                shown_calls,
                 "approval",
                 signal=name,
-                text=prompt[:SHOWN_CHARS_MAX],
+                text=cut(prompt, 2 * SHOWN_CHARS_MAX),  # The marks have made it longer.
                 outlasts_messages=self.outlasts_messages,
                 is_front_end_call=self.is_front_end_call,
                 takes_code=self.takes_code,
                 held_call_ids=self.held_call_ids,
             )
-            for name, prompt in self.prompts.items()
+            for name, prompt in prompts.items()
         ]
         asked = thread_entry(
             type="question",

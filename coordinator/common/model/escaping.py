@@ -10,7 +10,9 @@ import re
 import unicodedata
 from collections.abc import Callable
 
-_NOT_PLAIN_ASCII = re.compile(r"[^ -~]")
+from coordinator.common.model.invisible import TAGGED_FLAGS
+
+_NOT_PLAIN_ASCII = re.compile("|".join([*TAGGED_FLAGS, "[^ -~]"]))
 _UNSAFE_CATEGORIES = frozenset({"Cc", "Cf", "Cs", "Zl", "Zp"})
 """Controls, invisible formatting such as bidirectional overrides, surrogates, and line and paragraph separators."""
 _JOINERS = "\u200c\u200d"
@@ -29,6 +31,8 @@ def safe_json(value: object, *, indent: int | None = None, separators: tuple[str
 
 def _replace(text: str, keep: str, quote: Callable[[str], str]) -> str:
     def replace(match: re.Match[str]) -> str:
+        if match[0] in TAGGED_FLAGS:
+            return match[0]
         char = match[0]
         is_safe = char in keep or char in _JOINERS or unicodedata.category(char) not in _UNSAFE_CATEGORIES
         return char if is_safe else quote(char)[1:-1]

@@ -11,6 +11,7 @@ import re
 from xxhash import xxh3_64_intdigest
 
 from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.model.invisible import IGNORABLE
 
 KEY_BYTES_MAX = 512
 SYSTEM_PREFIX = "\U0010ffff" * 4
@@ -56,11 +57,7 @@ No token may act as one. They have no user quotas, and their tasks keep no argum
 _MISLEADING = re.compile(r"\A\s|\s\Z|[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
 """White space at either end, control characters, line separators, and what changes the direction of text."""
 # The next two are compiled when they are first needed, so that no command starts more slowly.
-_INVISIBLE = (
-    r"[\xad\u034f\u061c\u115f\u1160\u17b4\u17b5\u180b-\u180f\u200a-\u200f\u2060-\u206f\u2800\u3164\ufe00-\ufe0f\ufeff"
-    r"\uffa0\ufff0-\ufffb\U0001bca0-\U0001bca3\U0001d173-\U0001d17a\U000e0000-\U000e0fff]"
-)
-"""Unicode's default ignorable code points, and a few other blanks."""
+_INVISIBLE = f"[{IGNORABLE}]"
 _SPELLING = r"""(?x)
       (?<=[\u0590-\u10ff\u1700-\u1cff\ua800-\uabff\U00010a00-\U00011fff\U0001e900-\U0001e95f])
         [\u034f\u200c\u200d]  # The joiners of Hebrew, Arabic, Indic and similar scripts.

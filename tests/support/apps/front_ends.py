@@ -9,7 +9,7 @@ from tests.support.apps.threads import app
 from tests.support.servers.visits import visit
 from worker_agent import Context, File, FrontEnd, Step
 from worker_agent.sdk.adapter import Adapter
-from worker_agent.sdk.threads import ToolCall
+from worker_agent.sdk.threads import ToolCall, message_entry
 
 __all__ = ["app"]
 
@@ -42,6 +42,15 @@ async def batch(ctx: Context, message: str) -> str:
     """Ask one question about two tool calls, as LangChain's human-in-the-loop middleware does."""
     calls = [ToolCall(f"call_{name}", name, '{"n": 1}') for name in ("pay", "ship")]
     answer = await Adapter(ctx).approval("both", calls, prompt="Pay and ship?")
+    return str(answer and answer.value)
+
+
+@app.task(serial="thread")
+async def mailer(ctx: Context, message: str) -> str:
+    """Ask about a model's call that has the message as its argument."""
+    calls = [ToolCall("call_mail", "mail", json.dumps({"prompt": message}))]
+    await Adapter(ctx).show("call", 0, [message_entry(calls)])
+    answer = await Adapter(ctx).approval("mail", calls)
     return str(answer and answer.value)
 
 

@@ -27,6 +27,7 @@ from coordinator.api.v1.thread_pb2 import Attachment, Thread, ThreadEvent, ToolC
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.escaping import escape
 from coordinator.common.model.hosts import Destination
+from coordinator.common.model.invisible import reveal, reveal_in_json
 from coordinator.common.model.keys import check_user_id
 from coordinator.features.blobs.reference import split_reference
 from coordinator.features.cron.schedule.parser import schedule_error
@@ -178,6 +179,8 @@ LINEAR: dict[str, list[Place]] = {
     # In a shared handler process.
     "a webhook's form": texts(lambda text: WebhookRequest("/", "", {}, text.encode()).form, "a=1&", "%", chars=8_000),
     "an update from Telegram": texts(telegram, "a", "@", start="/"),
+    "an approval's prompt": texts(reveal, " ", " \t", "\r", "a\u200b", "\U0001f600\u200d", chars=8_000),
+    "an approval's arguments": texts(reveal_in_json, '"', '\\"', "\\", "[", start='"', chars=8_000),
     "a command or an answer": texts(commands, " ", "\n", ", please", "!"),
     "quoted data": texts(lambda text: typed_text(data_line("a", text) + text), "[\n", "\u2028"),
     "a mail's sender": texts(lambda text: claimed_sender(f"From: {text}\r\n\r\n".encode()), "a", '"', "(", "\r\n "),

@@ -7,6 +7,7 @@ import json
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, NamedTuple, TypeVar
 
+from coordinator.common.model.invisible import reveal_in_json
 from coordinator.features.threads.history import UNANSWERED
 from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, TurnLog
 from worker_agent.integrations.common.steps import draw_token, idle
@@ -41,6 +42,13 @@ Approver = Callable[[Context, ApprovalRequest], Awaitable[object]]
 """Returns True to approve a call. Anything else denies it, and the model is given a string as the reason."""
 
 
+def as_shown(value: object) -> object:
+    """Return a question's JSON value for the task's output, with its invisible characters marked as in its approval."""
+    text = json.dumps(value, default=str, skipkeys=True)
+    shown = reveal_in_json(text)
+    return value if shown == text else json.loads(shown)
+
+
 def approved_by(*senders: str) -> Approver:
     """Return an `approve` that emits `{"signal": ..., "tool": ..., "arguments": ...}`, and waits for that signal.
 
@@ -49,8 +57,8 @@ def approved_by(*senders: str) -> Approver:
     """
 
     async def approve(ctx: Context, request: ApprovalRequest) -> object:
-        await ctx.emit({"signal": request.signal, "tool": request.tool, "arguments": request.arguments})
         call = ToolCall(request.call_id, request.tool, json.dumps(request.arguments, ensure_ascii=False, default=str))
+        await ctx.emit({"signal": request.signal, "tool": request.tool, "arguments": as_shown(request.arguments)})
         answer = await Adapter(ctx).approval(request.signal, [call], senders)
         return answer and answer.value
 

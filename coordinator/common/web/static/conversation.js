@@ -4,7 +4,6 @@ import { externalLink, markdown, verbatim } from "./markdown.js";
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
 
 const PREVIEW_CHARS = 120;
-const DIRECTION_OVERRIDES = /[\u202a-\u202e\u2066-\u2069]/g;
 const CUT_OFF = { length: "The reply was cut off at its length limit.", content_filter: "A content filter cut off the reply." };
 
 /**
@@ -131,14 +130,9 @@ function argumentsOf(call) {
   }
 }
 
-/** Reveal the characters that could make an address or a command read as another. */
-function inTrueOrder(text) {
-  return text.replaceAll(DIRECTION_OVERRIDES, (each) => `\\u${each.charCodeAt(0).toString(16)}`);
-}
-
 function fields(pairs) {
   if (!pairs.length) return nothing;
-  return html`<dl>${pairs.map(([name, text]) => html`<dt>${inWords(name)}</dt><dd>${inTrueOrder(text)}</dd>`)}</dl>`;
+  return html`<dl>${pairs.map(([name, text]) => html`<dt>${inWords(name)}</dt><dd>${text}</dd>`)}</dl>`;
 }
 
 function toolCall(call, later) {
@@ -179,7 +173,7 @@ function question(approval, events, page) {
   const calls = approval.tool_calls ?? [];
   const prompt = approval.text || (calls.length || choices.length > 1 ? "" : `${inWords(approval.signal)}?`);
   const subject = html`
-    ${prompt ? verbatim(inTrueOrder(prompt)) : nothing}
+    ${prompt ? verbatim(prompt) : nothing}
     ${calls.map((call) => html`<b>${inWords(call.name)}</b>${fields(argumentsOf(call))}`)}
   `;
   if (!choices.every(page.isOpen)) {

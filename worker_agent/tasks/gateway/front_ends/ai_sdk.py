@@ -51,6 +51,7 @@ class _Part(BaseModel):
     approval: _Approval | None = None
     provider_executed: bool | None = Field(None, alias="providerExecuted")
     provider_metadata: Any = Field(None, alias="providerMetadata")
+    input: Any = None
     output: Any = None
     error_text: str | None = Field(None, alias="errorText")
 
@@ -347,6 +348,9 @@ class ReplyRenderer:
             self._add_call("", call)  # The client sends its answers once the last step has no unfinished call.
         part = self._calls[call.id]
         if _approval_id(part) != event.id:
+            # The user must see the approval's copy of the call, in which invisible characters are marked.
+            if part.get("input") != _decode(call.arguments or "{}"):
+                part.update(self._offer(call, is_provider_executed=True))
             part.update(state="approval-requested", approval={"id": event.id})
             self._out.append({"type": "tool-approval-request", "approvalId": event.id, "toolCallId": call.id})
 

@@ -23,6 +23,7 @@ from tests.support.threads import Chats, chat_cluster
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.openclaw import NODE
 from worker_agent import examples
+from worker_agent.sdk.threads import HAS_INVISIBLE
 from worker_agent.tasks.gateway.front_ends.intents import STALE
 
 pytestmark = pytest.mark.full
@@ -189,6 +190,16 @@ def test_one_approval_of_several_calls_is_not_shown_as_that_of_one(open_tab: Ope
     assert (tab.do("send", "go"), tab.state["approvals"]) == ("interrupt", ["Pay and ship?"])
     assert tab.do("answer", NO | {"reason": "later"}) == "success"
     assert tab.transcript() == ["user go", "assistant later"]
+
+
+def test_an_approval_shows_invisible_characters(open_tab: Open) -> None:
+    tab = open_tab("mailer")
+    expected = ["No[U+E0031]" if tab.protocol == "ai-sdk" else HAS_INVISIBLE]
+    assert (tab.do("send", "No\U000e0031"), tab.state["approvals"]) == ("interrupt", expected)
+    reloaded = tab.another()
+    reloaded.do("reload")
+    assert reloaded.state["approvals"] == expected
+    assert tab.do("answer", NO) == "success"
 
 
 def test_declining_an_alternative_does_not_answer_the_next_wait(open_tab: Open) -> None:

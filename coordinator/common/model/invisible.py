@@ -1,0 +1,98 @@
+"""Mark the characters that a reader cannot see, in a text that they are asked to approve. Pure.
+
+Invariant: an invisible character stays only where it is part of the spelling of the visible one before it. Few can
+stand in any such place, so they hide no more than a choice between similar words would.
+
+The ranges are written out, so that the result does not depend on Python's version of Unicode. The patterns are compiled
+when they are first needed, so that no command starts more slowly.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+
+IGNORABLE = (
+    r"\xad\u034f\u061c\u115f\u1160\u17b4\u17b5\u180b-\u180f\u200a-\u200f\u2060-\u206f\u2800\u3164\ufe00-\ufe0f\ufeff"
+    r"\uffa0\ufff0-\ufffb\U0001bca0-\U0001bca3\U0001d173-\U0001d17a\U000e0000-\U000e0fff"
+)
+"""Unicode's default ignorable code points except the overrides of direction, and a few other blanks."""
+_CONTROLS = r"\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e"
+_RARE_BLANKS = r"\u1680\u2000-\u2008\u205f\u2d7f\ufffc\U0001107f\U00013430-\U00013442\U00016fe4\U0001d159"
+_WITHOUT_GLYPH = r"\ud800-\uf8ff\ufdd0-\ufdef\ufffe\uffff\U0001fffe\U0001ffff\U0002fffe\U0002ffff\U0003fffe-\U0010ffff"
+"""Surrogates, private use, noncharacters and the empty planes."""
+_INVISIBLE = f"[{IGNORABLE}{_CONTROLS}{_RARE_BLANKS}{_WITHOUT_GLYPH}]"
+_SPACE = r"[ \t\xa0\u2009\u202f\u3000]"
+"""The blanks of ordinary text. They are seen as a gap, except at the end of a line."""
+
+_EMOJI = (
+    r"[\xa9\xae\u203c\u2049\u2122\u2139\u2194-\u21aa\u231a-\u23fa\u24c2\u25aa-\u27bf\u2934\u2935\u2b05-\u2b55"
+    r"\u3030\u303d\u3297\u3299\U0001f000-\U0001faff]"
+)
+_ARABIC = r"[\u0620-\u06ff\u0750-\u077f\u08a0-\u08ff]"
+_INDIC = r"[\u0900-\u0dff]"
+_VIRAMA = r"[\u094d\u09cd\u0a4d\u0acd\u0b4d\u0bcd\u0c4d\u0ccd\u0d4d\u0dca\u1039\u103a\u17d2]"
+_UNSPACED = r"[\u0e00-\u109f\u1780-\u17b3\u17b6-\u17ff]"
+"""Thai, Lao, Tibetan, Burmese and Khmer."""
+
+
+def _flag(region: str) -> str:
+    tags = "".join(chr(0xE0000 + ord(letter)) for letter in region)
+    return f"\N{WAVING BLACK FLAG}{tags}\N{CANCEL TAG}"
+
+
+TAGGED_FLAGS = (_flag("gbeng"), _flag("gbsct"), _flag("gbwls"))
+"""The only emoji with tag characters. With other tags, the black flag would hide any text."""
+
+_SPELLING = rf"""
+      \r\n
+    | {"|".join(TAGGED_FLAGS)}
+    | (?<={_EMOJI}) \ufe0f? \u200d (?={_EMOJI})  # A family, or a profession.
+    | (?<={_EMOJI}) [\ufe0e\ufe0f]  # Drawn as text, or in colour.
+    | (?<=[0-9*\#]) \ufe0f (?=\u20e3)  # A keycap.
+    | (?<={_ARABIC}) \u200c  # The half-space of Persian.
+    | (?<={_ARABIC}) \u200d (?!{_ARABIC})  # The joined form of a last letter, as in abbreviations.
+    | (?<={_VIRAMA}) [\u200c\u200d]  # The forms of Indic conjuncts.
+    | (?<={_INDIC}) [\u200c\u200d] (?={_VIRAMA})
+    | (?<={_UNSPACED}) \u200b (?={_UNSPACED})  # The boundary of a word.
+    | (?<=[\u1820-\u18aa]) [\u180b-\u180f]  # The forms of Mongolian letters.
+    | (?<=[\u3400-\u9fff]) [\U000e0100\U000e0101]  # Japanese names. All 240 selectors would hide a byte each.
+"""
+_CANDIDATE = rf"""(?mx)
+      (?P<spelling> {_SPELLING} )
+    | (?: (?!\r\n) {_INVISIBLE} )++
+    | (?<!{_SPACE}) [ ]*+ {_SPACE}++ (?=\r?$)  # Blanks at the end of a line, unless all are plain spaces.
+"""
+_JSON_PIECE = r'(?s)"(?:[^"\\]|\\.)*+"?|[^" \t\r\n]+'
+"""A string, or anything else but the white space between values."""
+
+
+def reveal(text: str) -> str:
+    """Replace each run of invisible characters with a mark, such as "[U+202E]"."""
+    return re.sub(_CANDIDATE, _mark, text)
+
+
+def reveal_in_json(text: str) -> str:
+    """Apply `reveal` to the keys and strings of JSON, including their escapes. The text need not be valid."""
+    return re.sub(_JSON_PIECE, _reveal_piece, text)
+
+
+def _mark(match: re.Match[str]) -> str:
+    run = match[0]
+    if match["spelling"]:
+        return run
+    first = f"U+{ord(run[0]):04X}"
+    # A mark for each character would bury the visible text, and be read aloud or paid for as SMS.
+    return f"[{first}]" if len(run) == 1 else f"[{len(run)} invisible characters: {first}...]"
+
+
+def _reveal_piece(match: re.Match[str]) -> str:
+    piece = match[0]
+    if not piece.startswith('"'):
+        return reveal(piece)
+    try:
+        value = json.loads(piece)
+    except ValueError:
+        return reveal(piece)
+    shown = reveal(value)
+    return piece if shown == value else json.dumps(shown, ensure_ascii=False)
