@@ -131,6 +131,7 @@ class Channel(ABC):
         indicator = Indicator(self, links)
         turns = Turns(self, indicator, task=task, parameters=app.handlers[task].parameters)
         receiver = Receiver(self, links, turns=turns, indicator=indicator)
+        deliverer = Deliverer(self, links, over_budget_text=app.handlers[task].definition.notices.over_budget)
         register_task(app, links.link, channel=self.name, action="link")
         register_task(app, links.address, channel=self.name, action="address")
         register_task(app, links.unlink, channel=self.name, action="unlink")
@@ -138,7 +139,7 @@ class Channel(ABC):
         register_task(app, directory.serve, channel=self.name, action="directory")
         register_task(app, router.route, channel=self.name, action="route")
         register_task(app, receiver.receive, channel=self.name, action="receive")
-        register_task(app, Deliverer(self, links).deliver, channel=self.name, action="deliver")
+        register_task(app, deliverer.deliver, channel=self.name, action="deliver")
         if self.typing_renewal_s:
             register_task(app, indicator.typing, channel=self.name, action="typing")
         if self.answers_strangers:

@@ -7,7 +7,7 @@ from typing import Literal, assert_never
 
 from coordinator.api.records import Attachment, ThreadEvent
 from coordinator.common.model.errors import Refused
-from coordinator.features.tasks.notices import OVER_BUDGET
+from coordinator.features.tasks.notices import OVER_BUDGET, with_renewal
 from coordinator.features.threads.calls import File
 from worker_agent.channels import model
 from worker_agent.channels.buttons import Buttons, Question
@@ -38,8 +38,19 @@ class _Part:
     is_markdown: bool = False
 
 
-_Sent = Question | Literal["unpaid", "refused"] | None
+@dataclass(frozen=True)
+class _BudgetSpent:
+    """A part is unpaid, and the time at which the budget renews is known."""
+
+    renews_unix_ms: int
+
+
+_Sent = Question | _BudgetSpent | Literal["unpaid", "refused"] | None
 """The result of sending a part. It is a `Question` if the message has buttons."""
+
+
+def _is_unpaid(sent: _Sent) -> bool:
+    return sent == "unpaid" or isinstance(sent, _BudgetSpent)
 
 
 def _is_reply(event: ThreadEvent) -> bool:
@@ -93,7 +104,8 @@ async def send_once(provider: Provider, address: str, text: str, *, details: dic
 class Deliverer:
     """Each part of an event is sent in a step of its own, so a retry repeats at most one message."""
 
-    def __init__(self, provider: Provider, links: Links) -> None:
+    def __init__(self, provider: Provider, links: Links, *, over_budget_text: str) -> None:
+        self._over_budget_text = over_budget_text
         self._provider = provider
         self._links = links
         self._buttons = Buttons(provider)
@@ -116,19 +128,26 @@ class Deliverer:
         for part in _parts_of(event, self._provider):
             send = self._send_if_free if event.error_code == OVER_BUDGET else self._send
             sent = await ctx.step("send", send, part, details)
-            if sent == "unpaid" and _is_reply(event) and await self._overdrafts.allows_reply(ctx, event.turn):
+            if _is_unpaid(sent) and _is_reply(event) and await self._overdrafts.allows_reply(ctx, event.turn):
                 sent = await ctx.step("overdraw", self._overdraw, part, details)
-            if sent == "unpaid":
+            if _is_unpaid(sent):
                 # It is not kept for later, because a backlog would spend the next budget. The thread still has it.
-                text = event.text if event.error_code == OVER_BUDGET else OVER_BUDGET_NOTICE
                 if await self._overdrafts.allows_notice(ctx):
-                    await ctx.step("notice", self._overdraw, _Part(text), details)
+                    await ctx.step("notice", self._overdraw, _Part(self._notice(event, sent)), details)
                 return False
             if sent == "refused":
                 is_complete = False
             if isinstance(sent, Question):
                 await self._buttons.add(ctx, sent)
         return is_complete
+
+    def _notice(self, event: ThreadEvent, sent: _Sent) -> str:
+        """Return the day's only notice. The app's own text is preferred, because it may say what the user can do."""
+        if event.error_code == OVER_BUDGET:
+            return event.text
+        if self._over_budget_text and isinstance(sent, _BudgetSpent):
+            return with_renewal(self._over_budget_text, sent.renews_unix_ms)
+        return OVER_BUDGET_NOTICE
 
     async def _read(self, ctx: Context, position: int, event_id: str) -> ThreadEvent | None:
         """Return a stored event, unless it must no longer be sent."""
@@ -167,7 +186,7 @@ class Deliverer:
             message_id = await _pay_and_send(self._provider, message, may_overdraw=pays == "anyway")
         except OverBudget as error:
             ctx.log.warning("the budget cannot pay for the message: %s", error)
-            return "unpaid"
+            return _BudgetSpent(error.renews_unix_ms) if error.renews_unix_ms else "unpaid"
         except (PermanentError, Refused) as error:
             # The task still succeeds, because dead letters would use up the user's room for tasks.
             ctx.log.warning("the message was not delivered: %s", error)

@@ -18,6 +18,11 @@ from worker_agent.sdk.internals import Internals
 class OverBudget(PermanentError):
     """A daily or monthly budget cannot pay for something."""
 
+    def __init__(self, reason: str, renews_unix_ms: int = 0) -> None:
+        super().__init__(reason)
+        self.renews_unix_ms = renews_unix_ms
+        """0 if even a whole budget is too small."""
+
 
 @asynccontextmanager
 async def paying(label: str, cost_usd: float, *, may_overdraw: bool = False, wait_s: float = 0) -> AsyncIterator[None]:
@@ -72,7 +77,7 @@ async def _reserve(runtime: Runtime, request: ReserveTokens, wait_s: float) -> s
         if outcome.reservation_id:
             return outcome.reservation_id
         if outcome.budget_renews_unix_ms:
-            raise OverBudget(outcome.reason)
+            raise OverBudget(outcome.reason, outcome.budget_renews_unix_ms)
         pause_s = max(outcome.delay_s, POLL_S_MIN)
         if pause_s > wait_s:
             raise Throttled(outcome.delay_s, outcome.reason)

@@ -52,6 +52,10 @@ def notice_text(catalog: Catalog, task_name: str, kind: NoticeKind) -> str:
 
 def over_budget_text(catalog: Catalog, task_name: str, renews_unix_ms: int) -> str:
     """Return the text that says when a budget renews."""
+    return with_renewal(notice_text(catalog, task_name, "over_budget"), renews_unix_ms)
+
+
+def with_renewal(text: str, renews_unix_ms: int) -> str:
+    """Put a time in place of "{renews}"."""
     renews = datetime.fromtimestamp(round(renews_unix_ms / 1000), UTC)
-    text = notice_text(catalog, task_name, "over_budget")
     return text.replace("{renews}", f"{renews.day} {renews:%B at %H:%M} UTC")
