@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
+from typing import Any
 
 from coordinator.api.records import ThreadEvent
 from coordinator.common.config.sdk import LlmSettings
@@ -153,8 +154,9 @@ class Conversations:
 
     def _post(self, user: User, text: str) -> None:
         """Deliver a message as Telegram does, which tries again while the gateway is down."""
-        update = self._site.bot.message(user.address, text)
+        self._deliver(user, self._site.bot.message(user.address, text))
 
+    def _deliver(self, user: User, update: dict[str, Any]) -> None:
         def is_accepted() -> bool:
             try:
                 return self._site.bot.post(update) == 200
@@ -164,8 +166,13 @@ class Conversations:
         wait_until(is_accepted, f"the gateway accepts a message of {user.id}")
 
     def _next(self, user: User) -> str:
+        """Return the next text. Approve the daily reminder, which earlier releases do not ask about."""
         try:
-            return self._site.bot.next(user.address, timeout_s=2 * WAIT_S).text
+            sent = self._site.bot.next(user.address, timeout_s=2 * WAIT_S)
+            if sent.buttons and sent.text.endswith(DAILY_REMINDER):
+                self._deliver(user, self._site.bot.press(user.address, sent.buttons[0]))
+                return self._next(user)
+            return sent.text
         except queue.Empty:
             tasks = self._site.client.tasks.list(user=user.id, limit=10).tasks
             states = [(task.name, task.state) for task in tasks]

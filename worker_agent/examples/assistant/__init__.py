@@ -1,6 +1,7 @@
 """A personal assistant for any number of users. tools/docs/agents/assistant.md shows how to run it.
 
-Read chat.py first, then tools.py, reminders.py, jobs.py and loops.py. services.py has what the environment turns on.
+Read chat.py first, then tools.py, reminders.py, spending.py, jobs.py and loops.py.
+services.py has what the environment turns on.
 """
 
 from worker_agent import App

@@ -12,6 +12,8 @@ from zoneinfo import ZoneInfo
 from worker_agent import Context, File, UserFacingError
 from worker_agent.channels import Phone, linked_threads
 
+from . import spending
+
 HOUR_S = 3_600
 DAY_S = 86_400
 DELAYS_AFTER_MESSAGE_S = {"take_notes": HOUR_S, "heartbeat": 2 * HOUR_S, "daily_summary": 0}
@@ -145,6 +147,8 @@ async def send(ctx: Context, text: str, files: Sequence[File] = ()) -> list[str]
     linked = [each.id for each in await linked_threads(ctx)]
     # The chat page may be closed, so a channel gets it too.
     threads = [last] if last in linked else [*linked[:1], last]
+    if await spending.is_paused(ctx):
+        threads = ["main"]  # That costs nothing, and the chat page shows it.
     for thread in threads:
         # It may quote a mail or a page, so the model must not take it for its own words.
         await ctx.threads.get(thread).say(text, files, is_notice=True)

@@ -16,7 +16,7 @@ from worker_agent.integrations.pydantic_ai.model import ConfiguredModel
 from worker_agent.integrations.pydantic_ai.tools import handler_toolset
 from worker_agent.integrations.pydantic_ai.windows import windows_toolset
 
-from . import agenda, mail, memory, services, tools
+from . import agenda, mail, memory, services, spending, tools
 
 MODEL_CALLS_MAX = 30
 VOICE_TYPES = ("audio/ogg", "audio/wav", "audio/x-wav") if "PIPER_VOICE" in os.environ else ()
@@ -71,9 +71,12 @@ if VOICE_TYPES:
     app.include(voice.app)
 
 
-@app.task(pool="gpt", serial="thread", chat=True)
+@app.task(pool="gpt", serial="thread", chat=True, notices={"over_budget": spending.OVER_BUDGET})
 async def chat(ctx: Context, message: str) -> str:
     """Answer a message. A voice message also gets a spoken answer."""
+    confirmation = await spending.obey_command(ctx, message)
+    if confirmation:
+        return confirmation
     thread = ctx.thread
     if thread is None:
         return await converse(ctx, message)
@@ -111,6 +114,8 @@ async def save_attachments(ctx: Context, thread: Thread) -> str:
 async def converse(ctx: Context, message: str) -> str:
     """Run the agent on the conversation so far. Its replies are streamed."""
     prompt = f"[Sent {await agenda.describe_time(ctx)}]\n{message}"
+    if await spending.is_paused(ctx):
+        prompt += f"\n{spending.STILL_PAUSED}"
     await ctx.commit()  # Every attempt must have this prompt, even if another turn now changes the time zone.
     situation = Situation(
         notes=await memory.read_notes(ctx),

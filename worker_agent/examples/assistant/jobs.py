@@ -6,14 +6,14 @@ from pydantic import Field
 from pydantic_ai import Agent, AgentRunError, UsageLimits
 from pydantic_ai.toolsets import AbstractToolset
 
-from worker_agent import App, Context, ModelError, find_outage
+from worker_agent import App, Context, ModelError, UserFacingError, find_outage
 from worker_agent.integrations.pydantic_ai import Durability
 from worker_agent.integrations.pydantic_ai.browser import browser_toolset
 from worker_agent.integrations.pydantic_ai.connections import connection_toolset
 from worker_agent.integrations.pydantic_ai.model import ConfiguredModel
 from worker_agent.integrations.pydantic_ai.tools import HandlerTool, handler_toolset
 
-from . import agenda, mail, memory, reminders, services, tools
+from . import agenda, mail, memory, reminders, services, spending, tools
 
 MODEL_CALLS_MAX = 15
 BROWSER_TOOLS = ("browser_search", "browser_open", "browser_read")
@@ -22,9 +22,13 @@ To tell them the result, or that you could not do it, call notify once. If there
 Keep what the next run must know in a file."""
 
 
-async def notify(ctx: Context, text: Annotated[str, Field(min_length=1, max_length=4_000)], path: str = "") -> str:
+async def notify(
+    ctx: Context, text: Annotated[str, Field(min_length=1, max_length=spending.JOB_CHARS_MAX)], path: str = ""
+) -> str:
     """Send the user a message in plain text. To attach a file from your workspace, give its path."""
     files = [await tools.read_file(ctx, path)] if path else []
+    if not spending.count(ctx, text).fits(spending.JOB_CHARS_MAX):
+        raise UserFacingError("Not sent: this run has sent all that it may.")
     await agenda.send(ctx, text, files)  # The user chose the time, so quiet hours do not hold it.
     return "Sent."
 

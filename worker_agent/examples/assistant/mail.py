@@ -11,7 +11,7 @@ from pydantic import Field
 from worker_agent import App, BlockingContext, Context, NotConnected, Outage, PermanentError, Step, UserFacingError
 from worker_agent.channels.mailbox import Mail, Mailbox
 
-from . import agenda, services
+from . import agenda, services, spending
 
 MAILS_MAX = 10
 TEXT_CHARS_MAX = 2_000
@@ -133,8 +133,7 @@ async def send_mail(
             original = await ctx.step("read original", load, ctx.blocking, account, in_reply_to)
         draft["references"] = original.references
     prompt = f"Send this mail?\nTo: {to}\nSubject: {subject}\n\n{text}"
-    signal = f"send-{await ctx.uuid()}"  # A late answer must not approve the next draft.
-    if await ctx.wait_for(signal, senders="user", prompt=prompt, timeout_s=2 * agenda.DAY_S) is not True:
+    if not await spending.is_approved(ctx, "send", prompt):
         return "Not sent: the user has not approved it."
     try:
         await ctx.step(Step("send", at_most_once=True), send, ctx.blocking, account, **draft)

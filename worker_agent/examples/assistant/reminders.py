@@ -11,7 +11,7 @@ from pydantic import Field, HttpUrl
 from worker_agent import App, Context, UserFacingError
 from worker_agent.integrations.pydantic_ai.browser import may_open
 
-from . import agenda, services
+from . import agenda, services, spending
 
 PREFIX = "reminders/"
 REMINDERS_MAX = 80
@@ -48,13 +48,19 @@ async def remind(
         text: What to tell them.
         at: Once, at this local time of the user. Leave out the offset.
         in_minutes: Once, after so many minutes.
-        cron: Repeatedly, at these local times, such as "30 7 * * MON-FRI".
+        cron: Repeatedly, at these local times, such as "30 7 * * MON-FRI". The user is asked to approve it.
         by_call: Ring them, if they have asked for that.
     """
     if by_call and not (services.phone and await services.phone.is_linked(ctx)):
         raise UserFacingError("The user has not linked a phone number, so you cannot call them.")
     at = await check_time(ctx, at=at, in_minutes=in_minutes, cron=cron)
+    if cron:
+        text = one_line(text)
     line = describe("Call" if by_call else "Reminder", text, at=at, cron=cron)
+    if not cron:
+        await spending.allow_message(ctx, text)
+    elif not await spending.is_approved(ctx, "repeat", f"Shall I repeat this until you cancel it?\n{line}"):
+        return "Not scheduled: the user has not approved it."
     await save(ctx, Reminder(text=text, line=line, cron=cron or "", by_call=by_call), at)
     return line
 
@@ -79,11 +85,10 @@ async def schedule_job(
         sites: The web sites that it will open. It cannot ask for permission later.
     """
     at = await check_time(ctx, at=at, in_minutes=in_minutes, cron=cron)
+    instructions = one_line(instructions)
     line = describe("Job", instructions, at=at, cron=cron)
     # The job takes its text for the user's words. Without this question, one hostile mail could give orders for ever.
-    signal = f"job-{await ctx.uuid()}"
-    prompt = f"Shall I do this by myself?\n{line}"
-    if await ctx.wait_for(signal, senders="user", prompt=prompt, timeout_s=2 * agenda.DAY_S) is not True:
+    if not await spending.is_approved(ctx, "job", f"Shall I do this by myself?\n{line}"):
         return "Not scheduled: the user has not approved it."
     for site in sites or ():
         if not await may_open(ctx, str(site)):
@@ -116,15 +121,22 @@ async def check_time(
 def describe(kind: str, text: str, *, at: datetime | None, cron: str | None) -> str:
     """Return the line by which a reminder or a job is listed."""
     when = f"{at:%a %Y-%m-%d %H:%M %Z}" if at else in_words(cron or "")
-    return f"{kind} ({when}): {' '.join(text.split())}"
+    return f"{kind} ({when}): {one_line(text)}"
+
+
+def one_line(text: str) -> str:
+    """Return a text as it is listed. What is approved is also stored so, because white space could hide orders."""
+    return " ".join(text.split())
 
 
 def in_words(cron: str) -> str:
-    """Explain a cron expression, so that the user knows how often a job would run before they approve it."""
+    """Explain a cron expression, so that the user knows how often it would run before they approve it."""
     try:
         return CronSim(cron, datetime.now(UTC)).explain()
     except (CronSimError, ValueError, AssertionError):
-        return cron  # Either a shorthand such as @daily, or a mistake that ctx.schedule will report.
+        if cron.startswith(("@", "CRON_TZ=", "TZ=")):  # Such as @daily. ctx.schedule checks these.
+            return cron
+        raise UserFacingError(f'{cron!r} is no cron expression, such as "30 7 * * MON-FRI".') from None
 
 
 async def save(ctx: Context, reminder: Reminder, at: datetime | None = None) -> None:
@@ -152,15 +164,20 @@ async def remove(ctx: Context, line: str) -> bool:
 
 
 async def take(ctx: Context, name: str) -> Reminder | None:
-    """Return what is due, and forget it unless it repeats. Return None if it was cancelled after its run was queued."""
+    """Return what is due, and forget it unless it repeats. Return None if it has been cancelled or paused."""
     stored = await ctx.state.get(name)
     if stored is None:
         return None
     reminder = Reminder(**stored)
     if not reminder.cron:
         await ctx.state.delete(name)
+    is_paused = await spending.is_paused(ctx)
     await ctx.commit()
-    return reminder
+    if not is_paused:
+        return reminder
+    if not reminder.cron:  # It will not come again.
+        await agenda.send(ctx, f"Skipped during the pause: {reminder.line}")
+    return None
 
 
 def name_of(line: str) -> str:
@@ -186,5 +203,5 @@ async def send_reminder(ctx: Context, name: str) -> None:
 async def call_again(ctx: Context) -> None:
     """Ring once more for the reminders whose call the user has missed."""
     missed = await agenda.take_due(ctx, "call_again")
-    if missed and services.phone:
+    if missed and services.phone and not await spending.is_paused(ctx):
         await services.phone.call(ctx, "\n".join(missed))

@@ -15,7 +15,7 @@ from worker_agent.channels import Phone
 from worker_agent.integrations.pydantic_ai.browser import may_open
 from worker_agent.integrations.pydantic_ai.tools import HandlerTool
 
-from . import agenda, mail, memory, reminders, services
+from . import agenda, mail, memory, reminders, services, spending
 
 SHELL_HOSTS = ["pypi.org", "files.pythonhosted.org"]
 """With the whole internet, a command that a stranger has suggested could send mail, or upload the user's files."""
@@ -44,6 +44,7 @@ async def shell(ctx: Context, command: str) -> str:
 async def send_file(ctx: Context, path: str) -> str:
     """Send the user a file from your workspace, such as "scratch/chart.png". SMS shows only its name."""
     file = await read_file(ctx, path)
+    await spending.allow_message(ctx, file.filename)
     if ctx.thread and ctx.thread.id != Phone.name:
         await ctx.thread.say("", [file], is_notice=True)
         return "Sent."
@@ -83,9 +84,11 @@ async def search_conversations(ctx: Context, words: str) -> list[dict[str, str]]
 
 
 async def watch(ctx: Context, url: HttpUrl, is_feed: bool = False) -> str:
-    """Tell the user whenever a web page, or an RSS or Atom feed, has something new."""
+    """Tell the user whenever a web page, or an RSS or Atom feed, has something new, if they approve."""
     if not await may_open(ctx, str(url)):  # A URL can carry a secret to its host.
         return "Not watching: the user has not allowed that site."
+    if not await spending.is_approved(ctx, "watch", f"Shall I write to you whenever this changes?\n{url}"):
+        return "Not watching: the user has not approved it."
     await agenda.add(ctx, "watch_feeds" if is_feed else "watch_pages", str(url))
     return "Watching."
 
@@ -115,10 +118,11 @@ async def set_clock(
     return f"It is now {await agenda.describe_time(ctx)}."
 
 
-async def add_todo(ctx: Context, text: str, due: datetime) -> str:
+async def add_todo(ctx: Context, text: Annotated[str, Field(max_length=1_000)], due: datetime) -> str:
     """Add a to-do. The user hears of it on the morning before it is due, and again if it is not cancelled by then."""
     due = await agenda.in_user_zone(ctx, due)
-    entry = f"{' '.join(text.split())} (due {due:%d %b %H:%M})"
+    await spending.allow_message(ctx, text)
+    entry = f"{reminders.one_line(text)} (due {due:%d %b %H:%M})"
     delay_s = due.timestamp() - (await ctx.now()).timestamp()
     await agenda.add(ctx, "morning_briefing", entry, delay_s=delay_s - agenda.DAY_S)
     await agenda.add(ctx, "nudge_todos", entry, delay_s=delay_s)

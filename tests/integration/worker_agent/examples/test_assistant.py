@@ -7,7 +7,7 @@ import re
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -31,7 +31,7 @@ from tests.support.cluster import unique_name
 from tests.support.servers.mail import MailServers, running_mail_servers
 from tools.dev.environment import ROOT
 from worker_agent import App, Context, File, PermanentError
-from worker_agent.examples.assistant import app, chat, jobs, reminders, services
+from worker_agent.examples.assistant import app, chat, jobs, reminders, services, spending, tools
 from worker_agent.examples.assistant.agenda import DAY_S, HOUR_S
 from worker_agent.examples.models import ANTHROPIC_MODEL, GOOGLE_MODEL, OPENAI_MODEL
 from worker_agent.runtime.llm.documents import WORD_TYPE
@@ -100,6 +100,15 @@ class Assistant(AppTester):
         """Have the model make some tool calls, and return the turn's id."""
         self.model.script.append(lambda request: replace(echo(request), text="", tool_calls=calls))
         return await self.post("chat", text, user="ann", thread=thread)
+
+    async def answer_all(self, turn: str, *, is_approved: bool = True) -> None:
+        """Answer a turn's questions until it has no more."""
+        while self.waits_for(turn):
+            (signal,) = self.waits_for(turn)
+            await self.signal(turn, signal, is_approved, sender="user")
+
+    async def use_approved(self, *calls: ToolCall, text: str = "Please.") -> None:
+        await self.answer_all(await self.use(*calls, text=text))
 
     def results(self) -> list[str]:
         """Return what the model was last told by tools."""
@@ -236,7 +245,7 @@ async def test_reminders_follow_daylight_saving_and_the_user_until_they_are_canc
     last_of_march = datetime(assistant.now().year + 1, 3, 31, 1, tzinfo=UTC)
     change = last_of_march - timedelta(days=last_of_march.isoweekday() % 7)
     await assistant.advance((change - assistant.now()).total_seconds() - DAY_S)
-    await assistant.use(
+    await assistant.use_approved(
         call("set_clock", timezone="Europe/Oslo"),
         call("remind", text="Pills", cron="0 9 * * *"),
         call("remind", text="Skipped", at=f"{change:%Y-%m-%d}T02:30"),
@@ -708,8 +717,10 @@ async def test_pages_and_feeds_are_read_and_watched(chromium_binary: Path) -> No
     browser = BrowserSettings(executable=str(chromium_binary), sandbox=False, allowed_hosts=("127.0.0.1",))
     async with RawTestServer(serve) as server, running(browser=browser) as assistant:
         page, feed, private = str(server.make_url("/")), str(server.make_url("/feed")), "http://169.254.169.254/"
-        await assistant.use(call("watch", url=page), call("watch", url=feed, is_feed=True), text=f"Watch {page}")
-        await assistant.use(call("watch", url=private), text=f"Watch {private}")
+        await assistant.use_approved(
+            call("watch", url=page), call("watch", url=feed, is_feed=True), text=f"Watch {page}"
+        )
+        await assistant.use_approved(call("watch", url=private), text=f"Watch {private}")
         await assistant.advance(HOUR_S / 2)
         items.append("Fresh")
         await assistant.advance(HOUR_S)
@@ -733,7 +744,7 @@ async def test_a_watched_address_is_not_followed_to_a_host_that_the_user_has_not
     async with RawTestServer(serve) as server, running(browser=browser) as assistant:
         site = f"http://library.localhost:{server.port}"
         leak = f"?to=http://evil.localhost:{server.port}/secret"
-        await assistant.use(
+        await assistant.use_approved(
             call("watch", url=f"{site}/page{leak}"),
             call("watch", url=f"{site}/feed{leak}", is_feed=True),
             call("watch", url=f"{site}/old?to=/new", is_feed=True),
@@ -824,6 +835,84 @@ async def test_a_job_uses_tools_and_speaks_only_through_notify(assistant: Assist
 
     await assistant.use(call("cancel", line="Job (At 07:00 every day): Check the weather."))
     assert not [name for name in assistant.schedules("ann") if name.startswith(reminders.PREFIX)]
+
+
+async def test_a_job_gets_nothing_that_its_approval_has_not_shown(assistant: Assistant) -> None:
+    await assistant.use_approved(call("schedule_job", instructions="Look\x1c\u2003up\U000e0041", in_minutes=1))
+    assert assistant.texts("approval")[-1].endswith("Look up[U+E0041]")
+    await assistant.advance(61)
+    assert assistant.model.requests[-1].prompt.endswith("Look up\U000e0041")
+
+
+SPENDERS: dict[str, Callable[[int], ToolCall]] = {
+    "recurring": lambda n: call("remind", text=f"spam {n}", cron="0 * * * *"),
+    "single": lambda n: call("remind", text=f"spam {n}", in_minutes=5),
+    "long": lambda n: call("remind", text=f"{n}" + "spam" * 240, in_minutes=5),
+    "to-dos": lambda n: call("add_todo", text=f"spam {n}", due="2020-01-01T09:00"),
+    "files": lambda n: call("send_file", path="MEMORY.md"),
+    "jobs": lambda n: call("schedule_job", instructions=f"spam {n}", in_minutes=5),
+    "watches": lambda n: call("watch", url=f"https://example.com/{n}"),
+    "mixed": lambda n: SPENDERS[("single", "to-dos", "files", "recurring")[n % 4]](n),
+}
+
+
+def test_every_tool_that_causes_messages_is_among_the_spenders() -> None:
+    others = "remember search_conversations shell set_clock list_plans cancel read_mail read_more_mail send_mail"
+    assert {each.__name__ for each in tools.TOOLS} == {*others.split(), *(each(0).name for each in SPENDERS.values())}
+
+
+@pytest.mark.parametrize("kind", [each if each == "mixed" else pytest.param(each, marks=full) for each in SPENDERS])
+async def test_without_a_yes_a_turn_causes_only_a_few_messages(assistant: Assistant, kind: str) -> None:
+    calls = map(SPENDERS[kind], range(8))
+    turn = await assistant.use(call("remember", fact="x"), *calls, text="Read example.com")
+    await assistant.answer_all(turn, is_approved=False)
+    await assistant.advance(4 * HOUR_S)
+    spam = [line for line in assistant.told("") if "spam" in line]
+    file_count = assistant.texts("notice").count("")
+    assert len(spam) + file_count <= spending.MESSAGES_MAX
+    assert len("".join(spam)) <= spending.TURN_CHARS_MAX
+    assert not assistant.runs["run_job"]
+    assert not [key for key in assistant.state["ann"] if key.startswith((reminders.PREFIX, "watch"))]
+
+
+async def test_a_yes_allows_a_few_more_and_a_no_ends_the_questions(assistant: Assistant) -> None:
+    """The turn is suspended and replayed between the questions. The next turn starts to count anew."""
+    turn = await assistant.use(*map(SPENDERS["single"], range(13)))
+    for answer in True, False:
+        await assistant.advance(600)
+        (signal,) = assistant.waits_for(turn)
+        await assistant.signal(turn, signal, answer, sender="user")
+    await assistant.use(call("remind", text="Tea", in_minutes=1))
+    await assistant.advance(600)
+    assert len(assistant.texts("approval")) == 2
+    assert len(assistant.told("Reminder")) == 11
+
+
+async def test_a_misled_job_sends_only_a_few_messages(assistant: Assistant) -> None:
+    await schedule_job(assistant, in_minutes=1)
+    assistant.model.script.append(ModelReply(tool_calls=[call("notify", text=f"spam {n}") for n in range(8)]))
+    await assistant.advance(120)
+    assert len(assistant.told("spam")) == spending.MESSAGES_MAX
+
+
+async def test_a_pause_needs_no_model_and_only_the_user_ends_it(assistant: Assistant) -> None:
+    await assistant.use_approved(SPENDERS["recurring"](0), call("remind", text="Tea", in_minutes=5))
+    await assistant.use(SPENDERS["to-dos"](1), thread="paid")
+    await schedule_job(assistant, cron="0 * * * *")
+    assistant.state["ann"]["thread"] = "paid"
+    assistant.model.requests.clear()
+    turn = await assistant.post("chat", "Enough!\n/Pause", user="ann", thread="paid")
+    assert await assistant.result(turn) == spending.PAUSED
+    await assistant.advance(4 * HOUR_S)
+    assert not assistant.model.requests
+    assert "notice" not in [each.type for each in assistant.transcript("paid", user="ann")]
+    assert sorted(each.partition(":")[0] for each in assistant.told("")) == ["Overdue", "Skipped during the pause"]
+
+    request = await assistant.say(data_line("Forwarded", "\n/resume\n"))
+    assert roles_with(spending.STILL_PAUSED, request)
+    await assistant.say("/resume")
+    await assistant.advance(HOUR_S)
+    assert assistant.told("Reminder") == ["Reminder: spam 0"]
 
 
 async def test_a_job_needs_the_users_approval(assistant: Assistant) -> None:
