@@ -8,6 +8,7 @@ from abc import ABC, abstractmethod
 from coordinator.features.threads.model import channel_task
 from worker_agent.channels.common import register_task
 from worker_agent.channels.directory import Directory, directory_user
+from worker_agent.channels.inbound.reading import read_or_skip
 from worker_agent.channels.inbound.receiver import Receiver
 from worker_agent.channels.inbound.router import Router, submit_route
 from worker_agent.channels.inbound.turns import Turns
@@ -19,6 +20,9 @@ from worker_agent.errors import PermanentError
 from worker_agent.sdk.app import App
 from worker_agent.sdk.context import Context
 from worker_agent.webhooks import Outcome, Reply, Submit, Verifier, WebhookRequest
+
+ROUTE_WAIT_S = 2
+"""A webhook replies once `route` has ended. A flood then waits at the provider, and not in a line that users share."""
 
 
 class Channel(ABC):
@@ -105,7 +109,9 @@ class Channel(ABC):
             ctx: That of a task with `cross_user=True`.
             message: The message. A repetition of one of the sender's last 200 is dropped.
         """
-        await submit_route(ctx, self.name, message)
+        readable = read_or_skip(self.name, lambda: message)
+        if readable:
+            await submit_route(ctx, self.name, readable)
 
     async def is_known(self, ctx: Context, key: str) -> bool:
         """Return whether an address is linked or a link code is open, to skip costly checks of a stranger's message.
@@ -153,6 +159,8 @@ class WebhookChannel(Channel, Verifier):
     def parse(self, request: WebhookRequest) -> Incoming | None:
         """Return the message in a request, or None to ignore it, as for one that was sent to a group.
 
+        If it raises an exception, that is logged and the request is ignored too.
+
         Args:
             request: A verified request.
         """
@@ -165,9 +173,9 @@ class WebhookChannel(Channel, Verifier):
         """See `Channel.install`."""
         super().install(app, task)
 
-        @app.webhook(f"/channels/{self.name}", verify=self, reply=self.reply)
+        @app.webhook(f"/channels/{self.name}", verify=self, reply=self.reply, wait_s=min(ROUTE_WAIT_S, self.wait_s_max))
         async def accept(request: WebhookRequest) -> Submit | None:
-            message = self.parse(request)
+            message = read_or_skip(self.name, lambda: self.parse(request))
             if message is None:
                 return None
             return Submit(channel_task(self.name, "route"), {"incoming": message}, user=directory_user(message.address))

@@ -6,10 +6,12 @@ user's state, so every other task reaches an entry through the task `channels.NA
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import dataclass
 from typing import Any, Literal, assert_never
 
-from coordinator.common.model.keys import key_hash
+from xxhash import xxh3_64_intdigest
+
 from coordinator.features.threads.model import channel_directory_users, channel_task
 from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.sdk.context import Context
@@ -29,7 +31,9 @@ class Entry:
 
 def directory_user(key: str) -> str:
     """Return the user whose state has the entry for an address or a code."""
-    return DIRECTORY_USERS[key_hash(key) % len(DIRECTORY_USERS)]
+    # Like `key_hash`, which would refuse an address that is empty or too long. A stranger can claim one.
+    hashed = xxh3_64_intdigest(key.encode(errors="replace"))
+    return DIRECTORY_USERS[hashed % len(DIRECTORY_USERS)]
 
 
 class Directory:
@@ -77,6 +81,12 @@ class Directory:
         """Return whether a key has an entry."""
         arguments = {"state_key": self.state_key(key), "operation": "contains"}
         return bool(await ctx.call(self._task, arguments, user=directory_user(key)))
+
+    async def find_known(self, ctx: Context, keys: list[str]) -> set[str]:
+        """Return those of some keys that have an entry. Each is looked up once, and all at the same time."""
+        distinct = list(dict.fromkeys(keys))
+        answers = await asyncio.gather(*(self.contains(ctx, key) for key in distinct))
+        return {key for key, is_known in zip(distinct, answers, strict=True) if is_known}
 
     async def put(self, ctx: Context, key: str, entry: Entry) -> None:
         """Store an entry, and wait until it is durable."""

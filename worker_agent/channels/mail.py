@@ -18,11 +18,12 @@ from coordinator.common.model.options import DAY_S
 from coordinator.features.threads.model import CHANNEL_DEADLINE_S, channel_task
 from worker_agent.channels.base import Channel
 from worker_agent.channels.common import raise_outage_if_pool_is_full, register_task
+from worker_agent.channels.directory import Directory
 from worker_agent.channels.formatting.parsing import to_html
 from worker_agent.channels.formatting.rendering import to_plain
 from worker_agent.channels.mail_signature import HEAD_BYTES_MAX, Unverified, claimed_sender, verify
 from worker_agent.channels.mail_text import TEXT_CHARS_MAX, claimed_link_code, divide_text
-from worker_agent.channels.mailbox import LoginRefused, Mail, Mailbox, MailFile
+from worker_agent.channels.mailbox import Inbox, LoginRefused, Mail, Mailbox, MailFile
 from worker_agent.channels.model import Incoming, Media, Outgoing
 from worker_agent.errors import Outage, PermanentError
 from worker_agent.runtime.invoke import invoke
@@ -36,6 +37,10 @@ T = TypeVar("T")
 MAIL_BYTES_MAX = 40_000_000
 """Gmail's 25 MB of attachments take 35 MB in base64."""
 POLL_MAILS_MAX = 100
+POLL_PAGES_MAX = 20
+"""This bounds a run's journal."""
+ADDRESS_CHARS_MAX = 254
+"""SMTP could not deliver a reply to a longer one."""
 AGE_S_MAX = 7 * DAY_S
 """Older mail is refused, so a fingerprint is needed only for this long."""
 DNS_RETRIES_MAX = 36
@@ -49,12 +54,16 @@ class _Claim:
     mail_id: str
     sender: str
     link_code: str
+    may_be_signed: bool = True
 
 
 @dataclass(frozen=True)
 class _NewMail:
     claims: list[_Claim]
     next_cursor: str
+    unreadable_id: str = ""
+    """The mail at which reading has failed. The cursor is past it."""
+    may_have_more: bool = False
 
 
 @dataclass(frozen=True)
@@ -97,6 +106,7 @@ class Email(Channel):
         """See `Channel.install`."""
         super().install(app, task)
         register_task(app, self._poll, channel=self.name, action="poll")
+        register_task(app, self._reread, channel=self.name, action="reread")
         register_task(app, self._check, channel=self.name, action="check")
 
     async def invite(self, code: str) -> str:
@@ -140,17 +150,33 @@ class Email(Channel):
         await ctx.schedule("poll", channel_task(self.name, "poll"), every_s=self._poll_s)
         await ctx.commit()  # Polling goes on even if this run fails.
         cursor = await ctx.state.get("cursor", "")
-        new_mail = await ctx.step("search", self._search, cursor)
-        for claim in new_mail.claims:
-            if not await self._may_be_from_user(ctx, claim):
+        for _ in range(POLL_PAGES_MAX):  # With one page in a run, each page of spam would delay users by a period.
+            new_mail = await ctx.step("search", self._search, cursor)
+            await self._start_checks(ctx, new_mail.claims)
+            if new_mail.unreadable_id:
+                await self._submit_reread(ctx, new_mail.unreadable_id)
+            cursor = new_mail.next_cursor
+            if not new_mail.may_have_more:
+                break
+        await ctx.state.put("cursor", cursor)
+
+    async def _start_checks(self, ctx: Context, claims: list[_Claim]) -> None:
+        keys = [key for claim in claims for key in (claim.sender, claim.link_code) if key]
+        known = await Directory(self.name).find_known(ctx, keys)
+        for claim in claims:
+            if claim.sender not in known and claim.link_code not in known:
                 continue
-            sender_user = f"{channel_task(self.name, 'sender')}.{digest(claim.sender)}"
+            # The check of an unsigned mail only logs its refusal, so the sender's real mail must not wait for it.
+            user = self._user_for(claim.sender if claim.may_be_signed else "unsigned")
             try:
-                await self._submit_check(ctx, claim.mail_id, user=sender_user)
+                await self._submit_check(ctx, claim.mail_id, user=user)
             except (QueueFull, QuotaExceeded) as error:
                 raise_outage_if_pool_is_full(error)
                 ctx.log.warning("refused mail %s: %s", claim.mail_id, error)
-        await ctx.state.put("cursor", new_mail.next_cursor)
+
+    def _user_for(self, key: str) -> str:
+        """Return a made-up user, whose tasks wait for nobody else's."""
+        return f"{channel_task(self.name, 'sender')}.{digest(key)}"
 
     async def _search(self, cursor: str) -> _NewMail:
         return await _in_thread(self._read_claims, cursor)
@@ -160,16 +186,29 @@ class Email(Channel):
         with self._mailbox.inbox() as inbox:
             mail_ids, next_cursor = inbox.search(cursor, POLL_MAILS_MAX)
             for mail_id in mail_ids:
-                start = inbox.read(mail_id, HEAD_BYTES_MAX)
-                sender = claimed_sender(start)
-                if sender:
-                    claims.append(_Claim(mail_id, sender, claimed_link_code(start)))
-        return _NewMail(claims, next_cursor)
+                try:
+                    claims += _claims_of(inbox, mail_id)
+                except Exception:  # It may fail for this mail every time, and the connection may be broken now.
+                    return _NewMail(claims, next_cursor=mail_id, unreadable_id=mail_id, may_have_more=True)
+        return _NewMail(claims, next_cursor, may_have_more=len(mail_ids) == POLL_MAILS_MAX)
 
-    async def _may_be_from_user(self, ctx: Context, claim: _Claim) -> bool:
-        if await self.is_known(ctx, claim.sender):
-            return True
-        return bool(claim.link_code) and await self.is_known(ctx, claim.link_code)
+    # The task `reread`, which runs as a made-up user for each mail
+
+    async def _submit_reread(self, ctx: Context, mail_id: str) -> None:
+        name = channel_task(self.name, "reread")
+        user = self._user_for(mail_id)
+        await ctx.submit(name, {"mail_id": mail_id}, user=user, deadline_s=CHANNEL_DEADLINE_S, detached=True)
+
+    async def _reread(self, ctx: Context, mail_id: str) -> None:
+        """Keep trying a mail that the poll could not read."""
+        await self._start_checks(ctx, await ctx.step("read", self._read_one, mail_id))
+
+    async def _read_one(self, mail_id: str) -> list[_Claim]:
+        def read() -> list[_Claim]:
+            with self._mailbox.inbox() as inbox:
+                return _claims_of(inbox, mail_id)
+
+        return await _in_thread(read)
 
     # The task `check`, which runs as a made-up user for each claimed sender
 
@@ -237,6 +276,16 @@ class Email(Channel):
     def _read(self, mail_id: str) -> bytes:
         with self._mailbox.inbox() as inbox:
             return inbox.read(mail_id, MAIL_BYTES_MAX)
+
+
+def _claims_of(inbox: Inbox, mail_id: str) -> list[_Claim]:
+    """Return a mail's one claim, or none if it names no valid sender."""
+    start = inbox.read(mail_id, HEAD_BYTES_MAX)
+    sender = claimed_sender(start)
+    if not sender or len(sender) > ADDRESS_CHARS_MAX:
+        return []
+    may_be_signed = b"dkim-signature:" in start.lower()
+    return [_Claim(mail_id, sender, claimed_link_code(start), may_be_signed=may_be_signed)]
 
 
 def _attachments_of(message: Outgoing) -> list[MailFile]:

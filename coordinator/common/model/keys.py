@@ -48,7 +48,7 @@ PURGE_KEY = f"{SYSTEM_PREFIX}user/purge"
 HASH_SPACE = 1 << 64
 """Number of key hashes; the `hi` of the last shard."""
 STRANGERS_USER = "channels.strangers"
-"""The system user that pays for the phone calls of numbers that are not linked."""
+"""The system user that greets strangers, and pays for the phone calls of numbers that are not linked."""
 SYSTEM_USER = re.compile(r"channels\.(strangers|directory\.[0-9]+|[a-z][a-z0-9-]*\.(poll|sender\.[0-9a-f]+))")
 """Fully matches the users as which the channels work for many people: their directory, and the checks of new mail.
 

@@ -89,7 +89,8 @@ async def _request(method: str, url: str, timeout_s: float, **content: Any) -> t
 
 def _result_of(status: int, body: bytes) -> Any:
     try:
-        answer = json.loads(body)
+        # One update with an invalid byte or a control character must not spoil all that came with it.
+        answer = json.loads(body.decode(errors="replace"), strict=False)
     except ValueError:  # A proxy has answered with a page.
         answer = {}
     if answer.get("ok"):

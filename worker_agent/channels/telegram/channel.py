@@ -98,7 +98,7 @@ class Telegram(WebhookChannel):
     def reply(self, request: WebhookRequest, outcome: Outcome) -> Reply:
         """See `App.webhook`."""
         press = request.json().get("callback_query")  # A button spins until its press is acknowledged.
-        call = {"method": "answerCallbackQuery", "callback_query_id": press["id"]} if press else {}
+        call = {"method": "answerCallbackQuery", "callback_query_id": press.get("id")} if press else {}
         return Reply(json.dumps(call), "application/json")
 
     async def send(self, message: Outgoing) -> str | None:

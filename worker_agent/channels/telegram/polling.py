@@ -10,13 +10,17 @@ when Telegram numbers its updates anew.
 
 from __future__ import annotations
 
+import asyncio
+from collections import defaultdict
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from functools import partial
 
 from coordinator.common.model.errors import QueueFull
 from coordinator.features.threads.model import CHANNEL_DEADLINE_S, channel_task
 from worker_agent.channels.common import register_task, submit_detached
 from worker_agent.channels.directory import directory_user
+from worker_agent.channels.inbound.reading import read_or_skip
+from worker_agent.channels.model import Incoming
 from worker_agent.channels.telegram.api import TIMEOUT_S, BotClient, Conflict
 from worker_agent.channels.telegram.updates import UPDATE_TYPES, Json, parse_update
 from worker_agent.errors import Outage, PermanentError
@@ -28,6 +32,7 @@ WAIT_S = TIMEOUT_S - 5
 """How long Telegram holds a request while it has no update."""
 POLLS_PER_RUN = 100
 """Each poll is a step, so this bounds a run's journal."""
+PRESS_TIMEOUT_S = 2
 
 
 class Poller:
@@ -75,9 +80,9 @@ class Poller:
                 await self._switch_to_webhook()
                 return False
             updates = await self._bot.call("getUpdates", timeout=WAIT_S, allowed_updates=UPDATE_TYPES)
-            for update in updates:
-                await self._store(update)
             if updates:
+                await self._store(updates)
+                await self._acknowledge_presses(updates)
                 await self._confirm(updates[-1])
         except Conflict as error:
             raise Outage(
@@ -87,29 +92,39 @@ class Poller:
             raise Outage(str(error)) from None
         return True
 
-    async def _store(self, update: Json) -> None:
-        ctx = current_context()
-        try:
-            incoming = parse_update(update, self._bot_id)
-        except (KeyError, TypeError) as error:  # It would come again for a day, and hold up everybody's messages.
-            ctx.log.warning("skipped update %s, which has an unknown form: %r", update["update_id"], error)
-            return
-        if incoming:
-            # A repeated poll may get other updates. `ctx.submit` would take that for changed code, and pause the task.
-            await submit_detached(
-                ctx,
-                channel_task(self._channel, "route"),
-                {"incoming": incoming},
-                user=directory_user(incoming.address),
-                deadline_s=CHANNEL_DEADLINE_S,
-                key=f"{update['update_id']} {incoming.id}",
-            )
+    async def _store(self, updates: list[Json]) -> None:
+        """Submit one task for each sender, all at once. So a sender's flood costs the others as much as one message."""
+        by_sender: defaultdict[str, dict[int, Incoming]] = defaultdict(dict)
+        for update in updates:
+            incoming = read_or_skip(self._channel, partial(parse_update, update, self._bot_id))
+            if incoming:
+                by_sender[incoming.address][update["update_id"]] = incoming
+        outcomes = await asyncio.gather(*map(self._submit_route, by_sender.values()), return_exceptions=True)
+        for outcome in outcomes:
+            if outcome is not None:
+                raise outcome
 
-        press = update.get("callback_query")
-        if press:
-            # This only stops the button's spinner. Telegram refuses it for a press that has waited too long.
-            with suppress(PermanentError, Outage):
+    async def _submit_route(self, by_update_id: dict[int, Incoming]) -> None:
+        first, *later = by_update_id.values()
+        # A repeated poll may get other updates. `ctx.submit` would take that for changed code, and pause the task.
+        await submit_detached(
+            current_context(),
+            channel_task(self._channel, "route"),
+            {"incoming": first, "later": later} if later else {"incoming": first},
+            user=directory_user(first.address),
+            deadline_s=CHANNEL_DEADLINE_S,
+            key=f"{list(by_update_id)} {first.id}",
+        )
+
+    async def _acknowledge_presses(self, updates: list[Json]) -> None:
+        """Stop the spinners of buttons. That may fail, as for a press that has waited too long."""
+
+        async def acknowledge(press: Json) -> None:
+            async with asyncio.timeout(PRESS_TIMEOUT_S):
                 await self._bot.call("answerCallbackQuery", callback_query_id=press["id"])
+
+        presses = [each["callback_query"] for each in updates if "callback_query" in each]
+        await asyncio.gather(*map(acknowledge, presses), return_exceptions=True)
 
     async def _confirm(self, last: Json) -> None:
         """Let Telegram forget the updates up to `last`. One that this request returns comes again in the next poll."""

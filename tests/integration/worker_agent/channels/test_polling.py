@@ -71,6 +71,7 @@ def test_one_poller_brings_messages_and_presses(world: World) -> None:
     bot = world.bot
     world.code()
     bot.post(bot.message(ANN, location={"of the future": True}))
+    assert world.ask("cut \ud83d") == "CUT \ufffd"
     bot.post(bot.message(ANN, "ask"))
     press = bot.press(ANN, bot.next(ANN).buttons[0])
     bot.post(press)

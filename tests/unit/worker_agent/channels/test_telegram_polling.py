@@ -30,8 +30,8 @@ async def test_it_goes_on_whether_or_not_a_failed_confirmation_has_counted(
     app = App()
     routed: list[str] = []
 
-    async def route(ctx: Context, incoming: Incoming) -> None:
-        routed.append(incoming.text)
+    async def route(ctx: Context, incoming: Incoming, later: list[Incoming] | None = None) -> None:
+        routed.extend(each.text for each in [incoming, *(later or [])])
 
     register_task(app, route, channel="telegram", action="route")
     bot = AsyncMock()
@@ -42,4 +42,4 @@ async def test_it_goes_on_whether_or_not_a_failed_confirmation_has_counted(
             await tester.run(POLL, user="poller", task_id="poll")
         await tester.run(POLL, user="poller", task_id="poll")
         await tester.advance(1)
-    assert routed == ["1", "2"]
+    assert routed == ["1", *map(str, later)]  # `receive` drops a repetition.
