@@ -16,16 +16,16 @@ from worker_agent.channels.formatting.styled import Span
 Markup = Literal["markdown", "spans", "plain"]
 
 LINK_CODE_PATTERN = "link-[0-9a-f]{20}"
-_LINK_CODE = re.compile(rf"\s*({LINK_CODE_PATTERN})[ \t\r]*(?:\n|$)", re.IGNORECASE)
+_LINK_CODE = re.compile(rf"\s*+({LINK_CODE_PATTERN})[ \t\r]*(?:\n|$)", re.IGNORECASE)
 """80 bits cannot be guessed. Only a whole first line counts, so that forwarding somebody's text links nothing."""
-_ANSWER = re.compile(r"\s*(yes|no) +([0-9]{6,})\.?[ \t\r]*(?:\n|$)", re.IGNORECASE)
+_ANSWER = re.compile(r"\s*+(yes|no) +([0-9]{6,})\.?[ \t\r]*(?:\n|$)", re.IGNORECASE)
 _ANSWER_WITHOUT_CODE = re.compile(
-    r"\s*(yes|yeah|yep|ok|okay|sure|no|nope)"
-    r"([ ,]+(please|thanks|thank you|go ahead|(do|send|book|buy|pay|run) it))*[.!]*\s*",
+    r"\s*+(yes|yeah|yep|ok|okay|sure|no|nope)"
+    r"([ ,]++(please|thanks|thank you|go ahead|(do|send|book|buy|pay|run) it))*[.!]*+\s*+",
     re.IGNORECASE,
 )
-_COMMAND = re.compile(r"\s*/(new|start|stop)(?!\S)([^\n]*)", re.IGNORECASE)
-_UNLINK = re.compile(r"\s*/unlink(?: +([0-9]+))?[ \t\r]*(?:\n|$)", re.IGNORECASE)
+_COMMAND = re.compile(r"\s*+/(new|start|stop)(?!\S)([^\n]*)", re.IGNORECASE)
+_UNLINK = re.compile(r"\s*+/unlink(?: +([0-9]+))?[ \t\r]*(?:\n|$)", re.IGNORECASE)
 ANSWER_CHARS_MAX = 120
 """The room that a message leaves for saying how to answer it."""
 

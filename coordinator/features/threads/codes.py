@@ -5,8 +5,11 @@ from __future__ import annotations
 import re
 import secrets
 
-_INTRODUCTION = r"(?:(?:the |my )?code(?: is)?:? *)?"
-_CODE = re.compile(rf"\s*{_INTRODUCTION}([0-9]{{4}})[ -]?([0-9]{{4}})[ \t.]*(\r?\n|\Z)", re.IGNORECASE)
+_CODE = re.compile(
+    r"\s{0,1000}+(?:(?:the |my )?code(?: is)?:? {0,1000}+)?([0-9]{4})[ -]?([0-9]{4})[ \t.]{0,1000}+(\r?\n|\Z)",
+    re.IGNORECASE,
+)
+"""The runs of blanks are bounded, because a message may consist of megabytes of them."""
 
 
 def new_code() -> str:

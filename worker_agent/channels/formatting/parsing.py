@@ -6,7 +6,9 @@ Models also write "List<int>", "2*3*4" and "__init__.py" outside of code. Strict
 from __future__ import annotations
 
 import re
+import string
 from functools import cache
+from urllib.parse import quote
 
 from markdown_it import MarkdownIt
 from markdown_it.rules_core import StateCore
@@ -21,6 +23,8 @@ BRACKETS_MAX = 1_000
 """The parser searches the text after each for the end of a link."""
 LABEL_DEPTH_MAX = 4
 """Of the brackets in a link's label. The text after them is parsed once for each level."""
+HOST_LETTERS_MAX = 32
+"""Of those in a link's host that are not ASCII. Their Punycode takes quadratic time."""
 
 _MARK = re.compile(r"[\r\n*_~`|<>&\\\]!#$%:=@^{}+-]|[0-9][.)]")
 _TABLE_RULE = re.compile(r"[-|:> \t]+")
@@ -38,10 +42,19 @@ def parser() -> MarkdownIt:
     return markdown
 
 
+class _InlineParser(MarkdownIt):
+    def normalizeLink(self, url: str) -> str:
+        """Percent-encode a long international host name. A browser reads that like its Punycode."""
+        up_to_path = "".join(url.split("/", 3)[:3])
+        if sum(not each.isascii() for each in up_to_path) > HOST_LETTERS_MAX:
+            url = quote(url, safe=string.punctuation)
+        return super().normalizeLink(url)
+
+
 @cache
 def _inline_parser() -> MarkdownIt:
     """Return a parser for the text of a block. In the main one, this limit would drop the items of nested lists."""
-    markdown = MarkdownIt("js-default", {"maxNesting": LABEL_DEPTH_MAX})
+    markdown = _InlineParser("js-default", {"maxNesting": LABEL_DEPTH_MAX})
     # A mail program would fetch an image, as for a link's preview. Without its rule, it is parsed as "!" and a link.
     return markdown.disable("image")
 

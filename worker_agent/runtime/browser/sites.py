@@ -11,6 +11,12 @@ import re
 from coordinator.common.model.normalization import split_url
 from coordinator.features.threads.quoting import typed_text
 
+TEXT_CHARS_MAX = 200_000
+NAMES_MAX = 1_000
+INTERNATIONAL_NAMES_MAX = 20
+"""How much of a text `named_sites` reads. Python takes milliseconds to encode a long name that is not ASCII."""
+_LABEL_CHARS_MAX = 63
+
 _HOST = re.compile(r"[a-z0-9_-]+(\.[a-z0-9_-]+)*|[0-9a-f:]+")
 _LETTER = r"[0-9_a-z\u00c0-\u052f-]"
 """Latin, Greek or Cyrillic. Chinese and Japanese put no space between a host name and the next word."""
@@ -36,7 +42,10 @@ def site_of(url: str) -> str:
     try:
         # A browser reads a backslash as a slash, so it would find another host in "https://a.com\@b.com".
         parsed = split_url(url.strip().replace("\\", "/"))
-        host = (parsed.hostname or "").encode("idna").decode().removesuffix(".")
+        name = parsed.hostname or ""
+        if max(map(len, name.split("."))) > _LABEL_CHARS_MAX:  # The codec would refuse it after quadratic work.
+            return ""
+        host = name.encode("idna").decode().removesuffix(".")
     except ValueError:
         return ""
     if parsed.scheme not in ("http", "https") or not _HOST.fullmatch(host):
@@ -64,10 +73,17 @@ def named_sites(text: str) -> set[str]:
     A mail address names none, and neither does a URL's path or query, or what the user has quoted or forwarded.
     A name without a scheme or "www." could be a file's, so it counts only with one of `_WEB_ENDINGS`.
     """
+    if len(text) > TEXT_CHARS_MAX:
+        # Cut between words, because the start of a name could be another site.
+        end = max(text.rfind(blank, 0, TEXT_CHARS_MAX) for blank in " \n")
+        text = text[: end + 1]
     own_lines = [line for line in typed_text(text).splitlines() if not line.lstrip().startswith(">")]
     mentions = _MENTION.finditer("\n".join(own_lines))
     words = [each["address"] for each in mentions if not each["mail_domain"]]
-    return {site_of(with_scheme(word)) for word in words if _WEB_ADDRESS.fullmatch(word)} - {""}
+    names = [word for word in dict.fromkeys(words) if _WEB_ADDRESS.fullmatch(word)]
+    plain = [name for name in names if name.isascii()][:NAMES_MAX]
+    international = [name for name in names if not name.isascii()][:INTERNATIONAL_NAMES_MAX]
+    return {site_of(with_scheme(name)) for name in plain + international} - {""}
 
 
 def are_related(site: str, other: str) -> bool:

@@ -20,8 +20,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
-from coordinator.common.model.normalization import join_url
-from worker_agent.runtime.browser.sites import site_of
+from coordinator.common.model.normalization import join_url, split_url
 
 PART_CHARS_MAX = 12_000
 URL_CHARS_MAX = 300
@@ -171,9 +170,11 @@ def _target(href: str, base_url: str) -> str:
         return ""
     try:
         url = join_url(base_url[:BASE_CHARS_MAX], _one_line(href))
+        parts = split_url(url)
     except ValueError:
         return ""
-    return url if site_of(url) else ""
+    # Not `site_of`, which takes milliseconds for an international name. A site is checked when it is opened.
+    return url if parts.scheme in ("http", "https") and parts.hostname else ""
 
 
 def _nearest_twins(controls: list[Element]) -> dict[Element, list[Element]]:

@@ -95,4 +95,4 @@ async def _sites_named_by_user(ctx: Context) -> set[str]:
         texts = [each.text for each in events if each.type == "user" and not each.superseded_by]
     else:
         texts = [client_message(each).text for each in await ctx.history() if each["role"] == "user"]
-    return {site for text in texts for site in named_sites(text)}
+    return named_sites("\n".join(reversed(texts)))  # Its limits hold for all messages together, and favour the newest.

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from coordinator.api.v1.task_pb2 import TaskQuestion
 
 _ANSWER = re.compile(r"\s*(yes|no)(?: +([0-9]{8}))?[.!]?\s*", re.IGNORECASE)
+_ANSWER_CHARS_MAX = 1_000
 _HINT = re.compile(r"(Reply|reply) YES ([0-9]{8}) or NO \2\.\Z")
 _HINT_CHARS_MAX = 100
 
@@ -49,7 +50,7 @@ def ask(question: TaskQuestion) -> str:
 
 def find_reaction(text: str, previous_reply: str) -> Reaction | None:
     """Return what a message does with the question that it names or follows, if any."""
-    answer = _ANSWER.fullmatch(text)
+    answer = _ANSWER.fullmatch(text) if len(text) <= _ANSWER_CHARS_MAX else None
     is_yes = answer[1].lower() == "yes" if answer else None
     if answer and answer[2]:
         return Reaction(answer[2], is_yes)
