@@ -284,7 +284,7 @@ class Threads:
 
         async def fetch() -> str:
             found = ThreadMatches(next=start)
-            while True:  # The owner examines only a few hundred events at a time.
+            while True:  # The owner examines a bounded amount at a time.
                 request = SearchThreads(search.query, thread, found.next, limit - len(found.matches))
                 encoded: str = await self._runtime.call(request)
                 page = ThreadMatches.FromString(base64.b64decode(encoded))

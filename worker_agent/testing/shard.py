@@ -105,5 +105,14 @@ class MemoryShard:
     def transaction(self) -> AbstractContextManager[None]:
         return nullcontext()
 
+    def snapshot(self) -> AbstractContextManager[MemoryShard]:
+        frozen = MemoryShard()
+        for user, items in self.rows.items():
+            frozen.rows[user] = dict(items)
+            frozen._keys[user] = list(self._keys[user])
+        frozen._bytes = self._bytes.copy()
+        frozen._sequence = self._sequence
+        return nullcontext(frozen)
+
     def applied(self) -> int:
         return self._sequence

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
+from collections.abc import Iterator
 from urllib.parse import SplitResult, urljoin, urlsplit
 
 MARKS_MAX = 30
@@ -18,7 +19,10 @@ AUTHORITY_CHARS_MAX = 300
 
 # `re` has no class of combining marks. This one also has symbols, between which a cut does no harm. The two halfwidth
 # sound marks of Katakana count as letters, but decompose into combining marks.
-_RUN_OF_MARKS = re.compile(rf"((?:[^\x00-\x7f\w]|[\uff9e\uff9f]){{{MARKS_MAX}}})")
+_MARK = r"[^\x00-\x7f\w]|[\uff9e\uff9f]"
+_RUN_OF_MARKS = re.compile(rf"((?:{_MARK}){{{MARKS_MAX}}})")
+_REST_OF_LETTER = re.compile(rf"(?:{_MARK}|[\u1160-\u11ff]){{1,{MARKS_MAX}}}")
+"""The vowels and final consonants of Hangul also combine with what precedes them."""
 _MASK = "^"
 """Stands for a character that is not ASCII. No valid authority has it."""
 _NOT_ASCII = re.compile(r"[^\x00-\x7f]")
@@ -30,6 +34,16 @@ def normalize(text: str) -> str:
         return text
     pieces = _RUN_OF_MARKS.split(text)
     return "".join([unicodedata.normalize("NFKC", piece) for piece in pieces])
+
+
+def split_between_letters(text: str, piece_chars: int) -> Iterator[str]:
+    """Yield pieces of about a size that can be normalized separately."""
+    start = 0
+    while start < len(text):
+        rest = _REST_OF_LETTER.match(text, start + piece_chars)
+        end = rest.end() if rest else start + piece_chars
+        yield text[start:end]
+        start = end
 
 
 def split_url(url: str) -> SplitResult:

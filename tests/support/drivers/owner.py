@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Sequence
-from contextlib import suppress
 from copy import copy
 from functools import partial
 from random import Random
@@ -48,11 +47,13 @@ CATALOG = Catalog(
 )
 
 
-def run(work: Coroutine[Any, Any, object]) -> None:
+def run(work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that waits for nothing but its next turn."""
-    with suppress(StopIteration):
+    try:
         while True:
             assert work.send(None) is None
+    except StopIteration as end:
+        return cast(T, end.value)
 
 
 class Attempt:

@@ -16,10 +16,12 @@ from typing import Any
 from coordinator.api.v1.metrics_pb2 import DispatcherSamples
 from coordinator.api.v1.session_pb2 import LeaseGrant
 from coordinator.api.v1.task_pb2 import HashRange, PoolStats
+from coordinator.api.v1.thread_pb2 import ThreadMatches, ThreadSearch
 from coordinator.api.v1.user_pb2 import UserGeneration
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError, CorruptData, NotPrimary
 from coordinator.common.model.keys import TIMER_PREFIX, key_hash
+from coordinator.common.model.scope import Scope
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.ticks import next_tick
 from coordinator.features.auth.keys.grants import Grants
@@ -43,6 +45,7 @@ from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.node import TaskNode
 from worker_agent.tasks.owner.pacing import Pacer
 from worker_agent.tasks.owner.scheduler import Scheduler
+from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.timers import TimerKey
 
 TAKEOVER_WAIT_S = 2.0
@@ -133,6 +136,10 @@ class Owners:
         """Give the owners their access to the cluster."""
         pacer = Pacer(self.node.context.settings.recurring_per_s)
         self._jobs = Jobs(self.driver, cluster, Scheduler(self.driver, cluster, pacer=pacer))
+
+    async def search(self, home: Home, search: ThreadSearch, scope: Scope) -> ThreadMatches:
+        """See `Jobs.search`."""
+        return await self._jobs.search(home, search, scope)
 
     async def close(self) -> None:
         """Discard all owners."""

@@ -10,13 +10,17 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Protocol, assert_never
+from weakref import WeakValueDictionary
 
 from coordinator.api.v1.dispatch_pb2 import AttemptReply, Letter, TaskStatus
+from coordinator.api.v1.thread_pb2 import ThreadMatches, ThreadSearch
 from coordinator.common.config.addresses import join_address, split_address
-from coordinator.common.model.errors import CoordinatorError, WaitCycle
+from coordinator.common.model.errors import CoordinatorError, CorruptData, NotPrimary, WaitCycle
+from coordinator.common.model.scope import Scope
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.grpc.errors import encode_error
+from coordinator.common.runtime.loop_budget import BUDGET_S, LoopBudget
 from coordinator.features.tasks import model
 from worker_agent.data.state.walks import WalkThrottle
 from worker_agent.tasks.dispatcher.instances import AttachedInstance
@@ -29,13 +33,15 @@ from worker_agent.tasks.owner.requests import (
     Probe,
     Recheck,
     RewindSchedules,
+    Search,
     SendLetters,
     VisitSchedule,
     Watch,
 )
 from worker_agent.tasks.owner.scheduler import RunChecks, Scheduler
 from worker_agent.tasks.owner.store import indexes
-from worker_agent.tasks.owner.store.home import Shard
+from worker_agent.tasks.owner.store.home import Home, Shard, Unreadable
+from worker_agent.tasks.owner.threads.search import search_threads
 
 CONFIRM_S = 0.1
 """Time for a wait that has just ended to be reported, before a cycle is read again."""
@@ -63,6 +69,9 @@ class Jobs:
         self._rechecking: set[str] = set()
         self._measuring = asyncio.Lock()
         """A worker measures one shard at a time."""
+        self._searching: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._search_budget = LoopBudget(pause_s=BUDGET_S)
+        """All searches together get half of the loop's time."""
         self.probes = BackgroundTasks()
         driver.start_job = self.start
 
@@ -73,6 +82,8 @@ class Jobs:
                 self._spawn(job.attempt.home.shard, partial(self._check_child, job))
             case Watch():
                 self._spawn(job.attempt.home.shard, partial(self._watch, job))
+            case Search():
+                self._spawn(job.attempt.home.shard, partial(self._answer_search, job))
             case SendLetters():
                 self._spawn(job.home.shard, partial(self._send_letters, job))
             case Recheck():
@@ -132,6 +143,30 @@ class Jobs:
                 continue
             backoff.reset()
             self._driver.apply(outbox.on_delivered, home, job.key_hash, dict(zip(page, replies, strict=True)))
+
+    # Searches
+
+    async def search(self, home: Home, search: ThreadSearch, scope: Scope) -> ThreadMatches:
+        """Return a page of a search of the applied rows. A user's searches run one at a time, whoever has asked."""
+        async with self._searching.setdefault(home.user, asyncio.Lock()):
+            if home.shard not in self._driver.node.owner_of:
+                raise NotPrimary("the user's shard has moved while the search was waiting")
+            with home.shard.reader().snapshot() as snapshot:
+                return await search_threads(
+                    snapshot, user=home.user, search=search, scope=scope, pause=self._search_budget.wait
+                )
+
+    async def _answer_search(self, job: Search, _owner: Owner) -> None:
+        attempt = job.attempt
+        try:
+            reply = AttemptReply(thread_matches=await self.search(attempt.home, job.search, Scope()))
+        except CorruptData as error:
+            self._driver.apply(_give_up_home, attempt.home, error)
+            return
+        except CoordinatorError as error:
+            reply = AttemptReply(error=encode_error(error))
+        if attempt.is_current:
+            self._driver.apply(attempt.reply, job.number, reply)
 
     # Waits
 
@@ -267,6 +302,11 @@ class Jobs:
                 after = page.after
                 if not after:
                     break
+
+
+def _give_up_home(home: Home, error: CorruptData) -> None:
+    """Fail like `Home.read`, so that the driver hands the shard to a replica that is intact."""
+    raise Unreadable(home, error)
 
 
 async def connect(address: str) -> str:

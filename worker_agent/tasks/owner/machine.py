@@ -265,6 +265,7 @@ class Owner:
         )
         requests = Requests(
             context.refusals,
+            jobs=context.jobs,
             outbox=self.outbox,
             messages=self.messages,
             threads=self.threads,

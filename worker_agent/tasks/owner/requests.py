@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import NamedTuple, TypeAlias
 
 from coordinator.api.v1.dispatch_pb2 import ChildRequest, Letter
+from coordinator.api.v1.thread_pb2 import ThreadSearch
 from worker_agent.tasks.dispatcher.instances import AttachedInstance
 from worker_agent.tasks.owner.store.home import Home, Shard
 from worker_agent.tasks.owner.store.live import OwnerAttempt
@@ -27,6 +28,14 @@ class Watch(NamedTuple):
 
     attempt: OwnerAttempt
     letter: Letter
+
+
+class Search(NamedTuple):
+    """Answer an attempt's request with a page of a search of its user's threads."""
+
+    attempt: OwnerAttempt
+    number: int
+    search: ThreadSearch
 
 
 class SendLetters(NamedTuple):
@@ -62,4 +71,4 @@ class Probe(NamedTuple):
     instance: AttachedInstance
 
 
-Job: TypeAlias = CheckChild | Watch | SendLetters | Recheck | VisitSchedule | RewindSchedules | Probe
+Job: TypeAlias = CheckChild | Watch | Search | SendLetters | Recheck | VisitSchedule | RewindSchedules | Probe

@@ -13,7 +13,6 @@ from weakref import WeakValueDictionary
 from coordinator.api.v1 import dispatch_pb2, dispatch_pb2_grpc, task_pb2, task_pb2_grpc
 from coordinator.api.v1.connection_pb2 import OAuthGrant
 from coordinator.api.v1.journal_pb2 import TaskRow
-from coordinator.api.v1.thread_pb2 import ThreadMatches, ThreadSearch
 from coordinator.common.model.errors import (
     CoordinatorError,
     Forbidden,
@@ -41,7 +40,6 @@ from worker_agent.tasks.owner.host import Owners, ranges_of
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.secrets import Reencryption
 from worker_agent.tasks.owner.store.home import Home
-from worker_agent.tasks.owner.threads.search import BYTES_OFF_LOOP, search_threads
 from worker_agent.tasks.rpc.attachment import InstanceStream
 from worker_agent.tasks.rpc.callers import Caller, Callers, check_user_access
 from worker_agent.tasks.rpc.constraints import confine_hello
@@ -64,16 +62,10 @@ PARSED_HERE_BYTES = 2 << 10
 
 @dataclass(frozen=True)
 class _Search:
-    """One page of a search, which runs off the loop that serves shards."""
+    """What a caller may search."""
 
     home: Home
-    search: ThreadSearch
     scope: Scope
-
-    async def run(self) -> ThreadMatches:
-        with self.home.shard.reader().snapshot() as snapshot:
-            scan = partial(search_threads, snapshot, user=self.home.user, search=self.search, scope=self.scope)
-            return await asyncio.to_thread(scan, bytes_max=BYTES_OFF_LOOP)
 
 
 class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchServiceServicer):
@@ -365,14 +357,14 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         self, request: task_pb2.SearchThreadsRequest, context: Context
     ) -> task_pb2.SearchThreadsResponse:
         def prepare(owner: Owner, home: Home, scope: Scope) -> task_pb2.SearchThreadsResponse | _Search:
-            return _Search(home, request.search, scope)
+            return _Search(home, scope)
 
         # After this, every earlier change can be read from the store.
         prepared = await self._with_home(request, context, "SearchThreads", prepare)
         if not isinstance(prepared, _Search):  # Another worker has answered.
             return prepared
-        # A cancelled call must not close the snapshot while the other thread reads it.
-        return task_pb2.SearchThreadsResponse(page=await shield(prepared.run()))
+        page = await self._owners.search(prepared.home, request.search, prepared.scope)
+        return task_pb2.SearchThreadsResponse(page=page)
 
     async def UpdateThread(
         self, request: task_pb2.UpdateThreadRequest, context: Context

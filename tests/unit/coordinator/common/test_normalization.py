@@ -14,10 +14,16 @@ import pytest
 
 from coordinator.common.model.normalization import MARKS_MAX, join_url, normalize, split_url
 from coordinator.features.connections.model import is_secure_url
-from coordinator.features.threads.search import Query
+from coordinator.features.threads.search import PIECE_CHARS, TextSearch, words_of
 from worker_agent.runtime.browser.sites import named_sites, site_of
 
 HOSTILE = "a" + "\u0301" * 2_000 + "\u0316" * 2_000
+
+
+def matches(query: str, text: str) -> bool:
+    search = TextSearch(text, words_of(query))
+    list(search.steps())
+    return search.is_match
 
 
 @pytest.fixture(scope="module")
@@ -46,7 +52,7 @@ def run_lengths(marks: set[str], monkeypatch: pytest.MonkeyPatch) -> list[int]:
 @pytest.mark.parametrize(
     "use",
     [
-        pytest.param(lambda text: Query("word").matches(text), id="search"),
+        pytest.param(lambda text: matches("word", text), id="search"),
         pytest.param(lambda text: site_of(f"https://{text}.test/site"), id="site"),
         pytest.param(lambda text: site_of(f"https:/\t/{text}@a.test/"), id="user name"),
         pytest.param(lambda text: named_sites(f"Open {text}.com"), id="message"),
@@ -70,7 +76,22 @@ def test_every_combining_mark_is_known(marks: set[str], run_lengths: list[int]) 
 
 def test_a_search_still_ignores_the_encoding_of_a_letter() -> None:
     """Words are found on both sides of a long run."""
-    assert Query("caf\u00e9 vi\u1ec7t \u30ac").matches(f"CAFE\u0301 {HOSTILE} Vie\u0302\u0323t \uff76\uff9e")
+    assert matches("caf\u00e9 vi\u1ec7t \u30ac", f"CAFE\u0301 {HOSTILE} Vie\u0302\u0323t \uff76\uff9e")
+
+
+@pytest.mark.parametrize("word", ["passport", "vi\u1ec7t", "\ud55c\uad6d\uc5b4", "\u30ac\u30b9"])
+def test_a_search_finds_a_word_wherever_a_piece_ends(word: str) -> None:
+    """Its letters are decomposed, so a piece could also end inside one."""
+    decomposed = unicodedata.normalize("NFD", word)
+    for chars_before in range(PIECE_CHARS - len(decomposed), PIECE_CHARS + 1):
+        assert matches(word, " " * chars_before + decomposed)
+
+
+def test_no_character_grows_much_in_a_search() -> None:
+    """One that stands for a whole phrase is not spelled out, and is still found."""
+    for character in filter(unicodedata.decomposition, map(chr, range(sys.maxunicode + 1))):
+        assert len(" ".join(words_of(character))) <= 6
+        assert character.isspace() or matches(character, f"a {character} b")
 
 
 def test_only_the_authority_of_a_url_is_limited() -> None:

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
+from typing import Any
 
 import pytest
 
+from coordinator.api.v1.thread_pb2 import ThreadMatches
 from coordinator.common.model.errors import TaskCancelled, TaskFinished
+from coordinator.features.threads.search import PIECE_CHARS
 from worker_agent import App, Context
+from worker_agent.tasks.owner.threads.search import search_threads
 from worker_agent.testing import AppTester
 
 app = App()
@@ -84,13 +89,38 @@ async def test_a_test_edits_regenerates_and_resets(tester: AppTester) -> None:
     assert messages(tester) == []
 
 
-async def test_a_handler_resets_names_and_searches(tester: AppTester) -> None:
+async def test_a_handler_resets_names_and_searches(tester: AppTester, monkeypatch: pytest.MonkeyPatch) -> None:
     """The search goes on through a page without matches."""
+    monkeypatch.setattr("worker_agent.tasks.owner.threads.search.WORK_MAX", 300_000)
     await post(tester, "my passport is blue")
     await post(tester, "x" * 300_000)
     await post(tester, "forget Travel")
     assert messages(tester) == ["forget Travel"]
     assert await tester.run(find, {"query": "Passport"}, user="ann") == ["Travel: my passport is blue"]
+
+
+async def test_a_user_runs_one_search_at_a_time(tester: AppTester, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A search pauses within a long message. Another user's search runs meanwhile, but not the user's own."""
+    running: list[str] = []
+    seen_at_pauses: list[list[str]] = []
+
+    async def pause() -> None:
+        seen_at_pauses.append(sorted(running))
+        await asyncio.sleep(0)
+
+    async def observed(*arguments: Any, **options: Any) -> ThreadMatches:
+        running.append(options["user"])
+        page = await search_threads(*arguments, **options | {"pause": pause})
+        running.remove(options["user"])
+        return page
+
+    monkeypatch.setattr("worker_agent.tasks.owner.jobs.search_threads", observed)
+    pieces = 100
+    for user in ("ann", "bob"):
+        await tester.post(chat, "x" * pieces * PIECE_CHARS, user=user, thread="a")
+    await asyncio.gather(*(tester.run(find, {"query": "tea"}, user=user) for user in ("ann", "ann", "bob")))
+    assert max(seen_at_pauses, key=len) == ["ann", "bob"]
+    assert len(seen_at_pauses) >= 3 * pieces
 
 
 async def test_a_thread_searches_only_its_own_messages(tester: AppTester) -> None:

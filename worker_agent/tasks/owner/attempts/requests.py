@@ -10,7 +10,6 @@ from functools import partial
 from coordinator.api.v1.dispatch_pb2 import AttemptReply, AttemptRequest, Letter, OwnerMessage
 from coordinator.api.v1.state_pb2 import ReadRequest, ScanRequest
 from coordinator.api.v1.task_pb2 import SignalTaskRequest
-from coordinator.api.v1.thread_pb2 import ThreadSearch
 from coordinator.common.model.errors import (
     CoordinatorError,
     Forbidden,
@@ -32,12 +31,12 @@ from worker_agent.tasks.owner.attempts.permissions import Permissions, is_own_ke
 from worker_agent.tasks.owner.connections import Connections
 from worker_agent.tasks.owner.outbox import Outbox
 from worker_agent.tasks.owner.queueing.messages import Messages
+from worker_agent.tasks.owner.requests import Job, Search
 from worker_agent.tasks.owner.secrets import Secrets
 from worker_agent.tasks.owner.store import journal
 from worker_agent.tasks.owner.store.live import OwnerAttempt
 from worker_agent.tasks.owner.store.rows import OUTPUTS, STEPS
 from worker_agent.tasks.owner.threads.reader import ThreadReader
-from worker_agent.tasks.owner.threads.search import BYTES_ON_LOOP, search_threads
 
 BACKLOG_BYTES_MAX = 256 << 20
 """Requests are refused while this much is waiting to be sent. A ten-byte request can have a reply of megabytes."""
@@ -50,6 +49,7 @@ class Requests:
         self,
         refusals: Refusals,
         *,
+        jobs: list[Job],
         outbox: Outbox,
         messages: Messages,
         threads: ThreadReader,
@@ -60,6 +60,7 @@ class Requests:
         permissions: Permissions,
     ) -> None:
         self._refusals = refusals
+        self._jobs = jobs
         self._outbox = outbox
         self._messages = messages
         self._threads = threads
@@ -81,7 +82,7 @@ class Requests:
                 case "scan":
                     _start_scan(attempt, number, request.scan)
                 case "search_threads":
-                    attempt.home.later(_search, attempt, number, request.search_threads)
+                    attempt.home.later(self._jobs.append, Search(attempt, number, request.search_threads))
                 case "child":
                     self._children.request(attempt, number, request.child)
                 case "signal":
@@ -174,19 +175,6 @@ def _read_state(attempt: OwnerAttempt, number: int, query: ReadRequest | ScanReq
             message.reply.read.CopyFrom(attempt.home.read(partial(writes.read, query)))
         else:
             message.reply.scan.CopyFrom(attempt.home.read(partial(writes.scan, query)))
-    except CoordinatorError as error:
-        message.reply.error.CopyFrom(encode_error(error))
-    if attempt.is_current:
-        attempt.instance.send(message)
-
-
-def _search(attempt: OwnerAttempt, number: int, search: ThreadSearch) -> None:
-    """Answer with a small page, from the applied rows. The handler asks for the next one until it has enough."""
-    home = attempt.home
-    message = OwnerMessage(attempt_id=attempt.id, reply=AttemptReply(number=number))
-    scan = partial(search_threads, user=home.user, search=search, scope=Scope(), bytes_max=BYTES_ON_LOOP)
-    try:
-        message.reply.thread_matches.CopyFrom(home.read(scan))
     except CoordinatorError as error:
         message.reply.error.CopyFrom(encode_error(error))
     if attempt.is_current:

@@ -1,32 +1,33 @@
 """Search a user's threads by scanning their events, newest first. Pure.
 
 There is no index to keep, replicate or erase. One call examines a bounded number of events, and returns where the next
-goes on. It uses only a `Reader`, so it can run on a snapshot in another thread.
+goes on. It pauses after each short step, so that it can run on the loop that serves shards. A thread would not spare
+that loop, which would wait for the GIL after each of its system calls.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from typing import NamedTuple
 
 from coordinator.api.v1.thread_pb2 import RewindsRow, Thread, ThreadEvent, ThreadMatches, ThreadRow, ThreadSearch
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.scope import Scope
 from coordinator.features.threads import model
-from coordinator.features.threads.search import MATCHES_DEFAULT, Query, check_search
+from coordinator.features.threads.search import MATCHES_DEFAULT, TextSearch, check_search, words_of
 from coordinator.features.threads.spans import Coverage
 from worker_agent.data.state.generation import read_generation
 from worker_agent.data.storage.interface import Reader
-from worker_agent.tasks.owner.store.rows import AFTER_HEX, PAGE_BYTES, PAGE_ROWS
+from worker_agent.tasks.owner.store.rows import AFTER_HEX, PAGE_ROWS
 
-BYTES_ON_LOOP = PAGE_BYTES // 4
-BYTES_OFF_LOOP = 32 << 20
-"""How much one call examines, if it runs on the event loop or in another thread."""
+BYTES_MAX = 32 << 20
+WORK_MAX = 1 << 30
+"""A page ends with the event that reaches either. This much work of `TextSearch.steps` takes seconds at worst."""
 _ROW_COST_BYTES = 256
 _THREAD_COST_BYTES = 2048
 """What an event and a thread count in addition to their size, because even an empty one takes time."""
-_SCANNED_ROWS = 64
+_SCANNED_ROWS = 8
 """Each may have megabytes."""
 _CURSOR = re.compile("([0-9a-f]{1,14})-([0-9a-f]{1,8})")
 _NEWEST = 0xFFFFFFFF
@@ -49,41 +50,54 @@ class _Cursor(NamedTuple):
         return f"{self.sequence:x}-{self.position:x}"
 
 
-def search_threads(reader: Reader, *, user: str, search: ThreadSearch, scope: Scope, bytes_max: int) -> ThreadMatches:
+async def search_threads(
+    reader: Reader,
+    *,
+    user: str,
+    search: ThreadSearch,
+    scope: Scope,
+    pause: Callable[[], Awaitable[None]],
+    bytes_max: int = BYTES_MAX,
+) -> ThreadMatches:
     """Return a page of matches from the threads that a caller may know of. Raises InvalidRequest or CorruptData."""
     check_search(search)
     start = _Cursor.parse(search.start) if search.start else None
     generation = read_generation(reader, user)
     if generation and generation.is_erasing:
         return ThreadMatches()
-    scan = _Scan(reader, user=user, search=search, bytes_max=bytes_max)
+    scan = _Scan(reader, user=user, search=search, pause=pause, bytes_max=bytes_max)
     for head in scan.heads(start):
         is_continued = start is not None and (bool(search.thread) or head.updated_sequence == start.sequence)
         before = start.position if start and is_continued else _NEWEST
         if not scan.is_full and not head.is_deleting and model.covers(scope, head.thread):
-            before = scan.examine(head, before)
+            before = await scan.examine(head, before)
         if scan.is_full and before > 1:
             scan.page.next = _Cursor(head.updated_sequence, before).encode()
             break
         scan.room_bytes -= _THREAD_COST_BYTES
+        await pause()
     return scan.page
 
 
 class _Scan:
     """The work on one page."""
 
-    def __init__(self, reader: Reader, *, user: str, search: ThreadSearch, bytes_max: int) -> None:
+    def __init__(
+        self, reader: Reader, *, user: str, search: ThreadSearch, pause: Callable[[], Awaitable[None]], bytes_max: int
+    ) -> None:
         self._reader = reader
         self._user = user
         self._only_thread = search.thread
-        self._query = Query(search.query)
+        self._words = words_of(search.query)
+        self._pause = pause
+        self._work = 0
         self._limit = search.limit or MATCHES_DEFAULT
         self.room_bytes = bytes_max
         self.page = ThreadMatches()
 
     @property
     def is_full(self) -> bool:
-        return self.room_bytes <= 0 or len(self.page.matches) >= self._limit
+        return self.room_bytes <= 0 or self._work >= WORK_MAX or len(self.page.matches) >= self._limit
 
     def heads(self, start: _Cursor | None) -> Iterator[ThreadRow]:
         """Yield the threads to examine, the most recently updated one first."""
@@ -102,7 +116,7 @@ class _Scan:
     def _head_of(self, thread: str) -> list[ThreadRow]:
         return [ThreadRow.FromString(item.value) for item in self._reader.get(self._user, [model.HEAD + thread])]
 
-    def examine(self, head: ThreadRow, before: int) -> int:
+    async def examine(self, head: ThreadRow, before: int) -> int:
         """Add a thread's matches before a position, until the page is full. Return the last position examined."""
         thread = head.thread
         index = self._index_of(thread)
@@ -119,27 +133,39 @@ class _Scan:
             for item in items:
                 event = ThreadEvent.FromString(item.value)
                 self.room_bytes -= len(item.value) + _ROW_COST_BYTES
-                if event.type in ("user", "assistant", "notice") and self._query.matches(event.text):
+                found = await self._search_in(event)
+                if found:
                     is_late_event_of_edit = event.superseded_by and event.superseded_by not in resets
                     is_edited_away = is_late_event_of_edit or edits.superseded_by(event.position)
                     if not is_edited_away and event.turn_position not in hidden_turns:
-                        self._add(thread, event)
+                        self._add(thread, event, found.excerpt())
                 if self.is_full:
                     return event.position
             before = event.position
+            await self._pause()
         return 1
+
+    async def _search_in(self, event: ThreadEvent) -> TextSearch | None:
+        """Return the search of a message that matches."""
+        if event.type not in ("user", "assistant", "notice"):
+            return None
+        search = TextSearch(event.text, self._words)
+        for work in search.steps():
+            self._work += work
+            await self._pause()
+        return search if search.is_match else None
 
     def _index_of(self, thread: Thread) -> RewindsRow:
         has_index = thread.last_rewind or thread.last_refusal
         items = self._reader.get(self._user, [model.REWINDS + thread.id]) if has_index else []
         return RewindsRow.FromString(items[0].value if items else b"")
 
-    def _add(self, thread: Thread, event: ThreadEvent) -> None:
+    def _add(self, thread: Thread, event: ThreadEvent, excerpt: str) -> None:
         self.page.matches.add(
             thread=thread.id,
             title=thread.title,
             position=event.position,
             type=event.type,
             unix_ms=event.unix_ms,
-            excerpt=self._query.excerpt(event.text),
+            excerpt=excerpt,
         )

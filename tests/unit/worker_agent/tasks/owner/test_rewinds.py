@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from copy import copy
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -15,10 +16,10 @@ from coordinator.common.model.keys import THREAD_PREFIX
 from coordinator.common.model.scope import Scope
 from coordinator.features.tasks.waits import new_answer
 from coordinator.features.threads.spans import span_of_turns
-from tests.support.drivers.owner import Attempt, Fleet
+from tests.support.drivers.owner import Attempt, Fleet, run
 from worker_agent.tasks.owner.lifecycle import ATTEMPTS_KEPT
 from worker_agent.tasks.owner.machine import Owner
-from worker_agent.tasks.owner.threads.search import BYTES_OFF_LOOP, search_threads
+from worker_agent.tasks.owner.threads.search import BYTES_MAX, search_threads
 from worker_agent.tasks.owner.threads.summaries import RETRY_S_MIN
 
 PAY = {"id": "c1", "name": "pay", "arguments": "{}"}
@@ -89,12 +90,13 @@ class Chat:
         signal = TaskSignal(id="0" * 24, name="ok", value="true", answers=approval_id)
         self.fleet.on_task(Owner.signal, turn.task_id, signal)
 
-    def search(self, query: str, bytes_max: int = BYTES_OFF_LOOP, **fields: Any) -> list[str]:
+    def search(self, query: str, bytes_max: int = BYTES_MAX, **fields: Any) -> list[str]:
         search = ThreadSearch(query=query, **fields)
         found: list[str] = []
         while True:
-            page = search_threads(
-                self.owner.shard.reader(), user="ann", search=search, scope=Scope(), bytes_max=bytes_max
+            reader = self.owner.shard.reader()
+            page = run(
+                search_threads(reader, user="ann", search=search, scope=Scope(), pause=AsyncMock(), bytes_max=bytes_max)
             )
             found += [each.excerpt for each in page.matches]
             search.start = page.next
@@ -470,8 +472,9 @@ def test_a_search_works_in_any_script(chat: Chat, text: str, query: str) -> None
     assert chat.search(query) == [text]
 
 
-def test_an_excerpt_shows_the_word_in_a_long_message(chat: Chat) -> None:
-    chat.post("x " * 5000 + "Needle" + " y" * 5000)
+@pytest.mark.parametrize("filler", ["x ", "\u00df ", "e\u0301", "\ufb03"])
+def test_an_excerpt_shows_the_word_in_a_long_message(chat: Chat, filler: str) -> None:
+    chat.post(filler * 5000 + "Needle" + " y" * 5000)
     (excerpt,) = chat.search("needle")
     assert "Needle" in excerpt
     assert len(excerpt) <= 300
