@@ -421,6 +421,8 @@ class ReserveTokens(Request[tuple[str, float, str, int]]):
     """The call has been made already, so no limit refuses it."""
     is_model_call: bool = True
     """If not, as for an SMS, only the limits in money apply."""
+    usage_max: Usage | None = None
+    """The most that the call can use, which its user's budgets hold."""
 
 
 class ReportUsage(Request[None]):

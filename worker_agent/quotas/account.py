@@ -2,6 +2,9 @@
 
 Every limit is checked the same way: charged + held + requested <= limit. For a rate, the charged amount drains at that
 rate and the limit is the burst. Held amounts do not drain, so a reservation can be used late without an overshoot.
+
+A user's own budgets hold the most that each open call can cost. Rates and shared limits hold only its usual cost, or a
+few calls with documents would stop everybody.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ from coordinator.features.quotas.model import (
     has_counter,
 )
 from coordinator.features.quotas.policy import Amounts, Subject
-from worker_agent.quotas.charges import CACHED_TOKENS, OTHER_USD, UNPRICED_TOKENS
+from worker_agent.quotas.charges import CACHED_TOKENS, MARGINS, OTHER_USD, UNPRICED_TOKENS
 from worker_agent.quotas.history import DAY_MS
 
 HELD_RETRY_MS = 500
@@ -58,7 +61,7 @@ class Shortage(NamedTuple):
 
 def rounded(resource: str, amount: float) -> float:
     """Round a sum, so that holding and releasing fractions returns to zero."""
-    return round(amount, USD_DIGITS if resource in ("usd", OTHER_USD) else 6)
+    return round(amount, USD_DIGITS if resource in ("usd", OTHER_USD, MARGINS["usd"]) else 6)
 
 
 @lru_cache(64)
@@ -169,7 +172,14 @@ class Account:
         return usage
 
     def _usage(self, resource: str, name: str) -> float:
-        return self.charged.get(name, 0) + self.held.get(resource, 0)
+        return self.charged.get(name, 0) + self._held(resource, name)
+
+    def _held(self, resource: str, name: str) -> float:
+        held = self.held.get(resource, 0)
+        is_own_budget = self.subject.scope == "user" and name not in _RATES
+        if is_own_budget and resource in MARGINS:
+            held += self.held.get(MARGINS[resource], 0)
+        return held
 
     def _capacity(self, name: str) -> float:
         if name in _RATES:
@@ -182,7 +192,7 @@ class Account:
 
     def _delay_ms(self, resource: str, name: str, excess: float) -> float:
         """Return when to try again. The excess that is only held may be released at any moment."""
-        charged_excess = rounded(resource, excess - self.held.get(resource, 0))
+        charged_excess = rounded(resource, excess - self._held(resource, name))
         if name not in _RATES:
             if charged_excess > 0:
                 return self._period_end_ms(name) - self.time_ms

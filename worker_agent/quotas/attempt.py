@@ -22,6 +22,7 @@ from coordinator.features.quotas.usage import add_model_call
 from coordinator.features.tasks.model import CLASSES
 from coordinator.features.tasks.model_calls import ModelCall
 from worker_agent.protocol.requests import ReserveTokens
+from worker_agent.quotas.holds import HeldBack, SettlementTimeout, WaitingAttempts
 from worker_agent.quotas.rates import Rates
 
 T = TypeVar("T")
@@ -41,6 +42,9 @@ class Ledger(Protocol):
 
     @property
     def rates(self) -> Rates: ...
+
+    @property
+    def waiting(self) -> WaitingAttempts: ...
 
     @property
     def overdrawn(self) -> MutableMapping[tuple[str, str], ReserveTokens]: ...
@@ -70,9 +74,15 @@ class AttemptQuotas:
         self,
         instance: Ledger,
         assignment: TaskAssignment,
+        *,
         grant: Callable[[], bytes],
         on_call: Callable[[JournalEntry], None],
+        on_delay: Callable[[float], None],
+        may_wait: Callable[[], bool],
     ) -> None:
+        """`on_delay` takes the seconds for which a call was held back. `may_wait` is false while the worker stops."""
+        self._on_delay = on_delay
+        self._may_wait = may_wait
         self._on_call = on_call
         self._grant = grant
         self._instance = instance
@@ -81,6 +91,9 @@ class AttemptQuotas:
         self._allocation_id = ""
         self._calls: dict[str, _OpenCall] = {}
         self._settled = asyncio.Event()
+        self._first_in_line = asyncio.Lock()
+        """Of the calls that were refused, only one keeps asking the ledger."""
+        self._timeout = SettlementTimeout()
         self._waits = 0
         self.tokens_charged = 0.0
         self.output_tokens = 0.0
@@ -104,7 +117,8 @@ class AttemptQuotas:
         if call:
             # Reserving the least amount raises for as long as that limit is exceeded.
             least_usd = 10**-USD_DIGITS if call.cost_usd else call.cost_usd
-            probe_id = await self._reserve(structs.replace(call, tokens=1, cost_usd=least_usd), is_forced=False)
+            probe = structs.replace(call, tokens=1, cost_usd=least_usd, usage_max=None)
+            probe_id = await self._reserve(probe, is_forced=False)
             self._instance.settle(probe_id, Usage())
             self._instance.overdrawn.pop(self._overdraft_key, None)
         self._allocation_id = await self._instance.allocate(self._request(), CLASSES[self._assignment.priority].name)
@@ -143,21 +157,44 @@ class AttemptQuotas:
         return await self._reserve_in_turn(call)
 
     async def _reserve_in_turn(self, call: ReserveTokens) -> str:
-        """Reserve a call. Raise QuotaExceeded only once the attempt has no other call open.
+        """Reserve a call, after waiting for the open calls that are in its way."""
+        had_calls = bool(self._calls)
+        try:
+            return await self._reserve(call, is_forced=call.is_sent)
+        except QuotaExceeded as error:
+            if not (had_calls or self._calls or isinstance(error, HeldBack)):
+                raise
+        async with self._first_in_line:
+            with self._instance.waiting.place(self._assignment.user) as has_place:
+                # A channel decides for itself how long a message or a caller may wait.
+                reservation_id = await self._keep_reserving(call, waits_for_user=has_place and call.is_model_call)
+        self._timeout.reset()
+        return reservation_id
+
+    async def _keep_reserving(self, call: ReserveTokens, *, waits_for_user: bool) -> str:
+        """Ask until the call fits. Raise QuotaExceeded only once the attempt has no other call open.
 
         Throttling the task earlier would abandon those calls, and one that fans out beyond a limit would never finish.
         """
+        loop = asyncio.get_running_loop()
         while True:
             had_calls = bool(self._calls)
+            asked_s = loop.time()
             try:
                 return await self._reserve(call, is_forced=call.is_sent)
             except QuotaExceeded as error:
-                if self._calls:
-                    with suppress(TimeoutError):
-                        async with asyncio.timeout(error.retry_after_s):
-                            await self._settled.wait()
-                elif not had_calls:  # Otherwise the last one has just been settled, which may have made room.
+                if had_calls and not self._calls:  # The last one has just been settled, which may have made room.
+                    continue
+                awaits_other_tasks = isinstance(error, HeldBack) and waits_for_user and self._may_wait()
+                if not self._calls and not awaits_other_tasks:
                     raise
+                if isinstance(error, HeldBack):
+                    self._timeout.check(error, asked_s)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(error.retry_after_s):
+                        await self._settled.wait()
+                if isinstance(error, HeldBack):
+                    self._on_delay(loop.time() - asked_s)
 
     def report(self, reservation_id: str, usage: Usage) -> None:
         """Note what an open model call has used so far."""
@@ -199,6 +236,8 @@ class AttemptQuotas:
     async def _reserve(self, call: ReserveTokens, *, is_forced: bool) -> str:
         usage = call.usage.to_proto()
         request = self._request(task=self._assignment.name, model=call.model, usage=usage, is_sent=is_forced)
+        if call.usage_max:
+            request.usage_max.CopyFrom(call.usage_max.to_proto())
         if call.is_model_call:
             add_model_call(request, call.tokens, call.cost_usd)
         else:

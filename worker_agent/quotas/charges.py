@@ -10,6 +10,8 @@ UNPRICED_TOKENS = "unpriced_tokens"
 """The tokens of calls whose price is unknown."""
 OTHER_USD = "other_usd"
 """The cost of calls that have no tokens, such as an SMS."""
+MARGINS = {"tokens": "tokens_margin", "usd": "usd_margin", UNPRICED_TOKENS: "unpriced_tokens_margin"}
+"""By resource, the name of what calls may use beyond their hold. Only a user's own budgets count it."""
 CACHED_DISCOUNT = 0.9
 """Assumed for a model without a price. Most providers bill cached input at a tenth."""
 
@@ -40,3 +42,10 @@ def built_in_hold(hold: dict[str, float], estimate: Counts) -> dict[str, float]:
     if "usd" in hold and not hold.get("tokens"):
         return {OTHER_USD: hold["usd"]}
     return {}
+
+
+def margins(hold: dict[str, float], most: Counts) -> dict[str, float]:
+    """Return what a call must also hold, so that its user's budgets cover the most that it can use."""
+    amounts_max = charges_of(most)
+    excess = {margin: amounts_max.get(resource, 0) - hold.get(resource, 0) for resource, margin in MARGINS.items()}
+    return {margin: amount for margin, amount in excess.items() if amount > 0}

@@ -21,6 +21,7 @@ from coordinator.features.quotas.model import BUDGETS, TASK_RESOURCES, TTL_S_MAX
 from coordinator.features.quotas.policy import Amounts, Subject
 from worker_agent.protocol.requests import ReserveTokens
 from worker_agent.quotas.attempt import BudgetSpent
+from worker_agent.quotas.holds import HeldBack, WaitingAttempts
 from worker_agent.quotas.rates import USERS_MAX, UserRates
 
 TTL_LEASES = 3
@@ -47,6 +48,7 @@ class InstanceQuotas:
         self.rates = UserRates(client, instance_id, clock)
         self.overdrawn: LRUCache[tuple[str, str], ReserveTokens] = LRUCache(USERS_MAX)
         """By user and task name, a call that was sent before its reservation and exceeded a limit."""
+        self.waiting = WaitingAttempts()
         self._client = client
         self._id = instance_id
         self._clock = clock
@@ -145,6 +147,8 @@ class InstanceQuotas:
             # The delay is short if only open reservations are in the way, because they may cost less than they hold.
             if decision.limit_name in BUDGETS and delay_s > RECHECK_S_MAX:
                 raise BudgetSpent(decision.reason, RECHECK_S_MAX, renews_unix_ms=round(1000 * decision.retry_after))
+            if decision.limit_name in BUDGETS and decision.scope == "user":
+                raise HeldBack(decision.reason, delay_s, usage=decision.current_usage)
             raise QuotaExceeded(decision.reason, min(delay_s, RECHECK_S_MAX))
         self._open.add(decision.reservation_id)
         return decision.reservation_id

@@ -40,7 +40,7 @@ from coordinator.features.quotas.policy import PRIORITY_MULTIPLIERS, Amounts, Qu
 from coordinator.features.quotas.usage import ERASED_USER, NAME_CHARS_MAX, check_model
 from worker_agent.quotas.account import Account, Shortage, rounded
 from worker_agent.quotas.budgets import SharedBudgets
-from worker_agent.quotas.charges import built_in_hold, charges_of, correction
+from worker_agent.quotas.charges import MARGINS, built_in_hold, charges_of, correction, margins
 from worker_agent.quotas.history import DAY_MS, NOTHING, Changes, Counts, Labels, day_of, read_counts
 from worker_agent.quotas.rankings import Ranking, Score
 from worker_agent.quotas.reservations import OPEN, OpenReservations, Reservation
@@ -277,6 +277,8 @@ class Ledger:
         hold = _read_amounts(request.hold, model.RESOURCES)
         if labels:
             hold |= built_in_hold(hold, estimate)
+            for name, amount in margins(hold, read_counts(request.usage_max)).items():
+                hold[name] = rounded(name, amount)
         return Reservation(
             expires_ms=self._now_ms + ttl_ms,
             ttl_ms=ttl_ms,
@@ -369,7 +371,8 @@ def _required(reservation: Reservation, spend: Amounts) -> Amounts:
     prompt = charges_of(reservation.counts) if reservation.labels else {}
     required = dict(spend)
     for resource, held in reservation.hold.items():
-        required[resource] = spend.get(resource, 0) + min(held, prompt.get(resource, held))
+        if resource not in MARGINS.values():
+            required[resource] = spend.get(resource, 0) + min(held, prompt.get(resource, held))
     if reservation.counts.unpriced_calls:
         required.setdefault("usd", 0)  # Its reply may name a price, so an overdrawn budget in money must stop it.
     return required

@@ -16,6 +16,7 @@ from coordinator.features.blobs.reference import Reference
 from worker_agent.protocol.requests import ReserveTokens
 from worker_agent.protocol.settings import CacheTuning
 from worker_agent.quotas.buckets import Buckets
+from worker_agent.quotas.holds import WaitingAttempts
 from worker_agent.rehearsal.blobs import MemoryBlobs
 from worker_agent.testing.state import StateView
 
@@ -53,6 +54,7 @@ class MemoryLedger:
 
     def __init__(self, test: Test) -> None:
         self.rates = NoRates()
+        self.waiting = WaitingAttempts()
         self._test = test
         self._open: dict[str, _Reservation] = {}
 

@@ -178,6 +178,7 @@ class ReserveQuota(_message.Message):
     TASK_ID_FIELD_NUMBER: _builtins.int
     CLAIMED_UNIX_MS_FIELD_NUMBER: _builtins.int
     IS_SENT_FIELD_NUMBER: _builtins.int
+    USAGE_MAX_FIELD_NUMBER: _builtins.int
     user: _builtins.str
     """Empty for system work, which has no user limits and may use the system reserve."""
     instance: _builtins.str
@@ -213,6 +214,10 @@ class ReserveQuota(_message.Message):
         operator's limit in money applies.
         """
 
+    @_builtins.property
+    def usage_max(self) -> Global___ModelUsage:
+        """The most that the model call can use. Its user's daily and monthly budgets hold this instead of `hold`."""
+
     def __init__(
         self,
         *,
@@ -229,10 +234,11 @@ class ReserveQuota(_message.Message):
         task_id: _builtins.str = ...,
         claimed_unix_ms: _builtins.int = ...,
         is_sent: _builtins.bool = ...,
+        usage_max: Global___ModelUsage | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["usage", b"usage"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["usage", b"usage", "usage_max", b"usage_max"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimed_unix_ms", b"claimed_unix_ms", "grant", b"grant", "hold", b"hold", "instance", b"instance", "is_sent", b"is_sent", "is_slice", b"is_slice", "model", b"model", "spend", b"spend", "task", b"task", "task_id", b"task_id", "ttl_s", b"ttl_s", "usage", b"usage", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimed_unix_ms", b"claimed_unix_ms", "grant", b"grant", "hold", b"hold", "instance", b"instance", "is_sent", b"is_sent", "is_slice", b"is_slice", "model", b"model", "spend", b"spend", "task", b"task", "task_id", b"task_id", "ttl_s", b"ttl_s", "usage", b"usage", "usage_max", b"usage_max", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

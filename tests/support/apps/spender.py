@@ -7,7 +7,7 @@ from typing import Any
 
 import httpx
 
-from tests.support.packed_pdf import packed_pdf
+from tests.support.pdf import pdf_with_text
 from tools.dev.telephone import ACCOUNT_SID, AUTH_TOKEN, NUMBER, PUBLIC_URL
 from worker_agent import App, Context
 from worker_agent.channels import Phone, Twilio
@@ -23,7 +23,7 @@ http = httpx.AsyncClient(base_url=os.environ["OPENAI_BASE_URL"], headers={"Autho
 
 def prompt(user: str, pages: int) -> list[dict[str, Any]]:
     """Its text tells the stand-in whom to bill, and for how many pages."""
-    data = "data:application/pdf;base64," + base64.b64encode(packed_pdf(pages)).decode()
+    data = "data:application/pdf;base64," + base64.b64encode(pdf_with_text("It looks small.")).decode()
     file = {"type": "file", "file": {"filename": "a.pdf", "file_data": data}}
     return [{"role": "user", "content": [{"type": "text", "text": f"{user} {pages}"}, file]}]
 

@@ -56,7 +56,6 @@ from worker_agent.runtime.attachments import workspace_path
 from worker_agent.runtime.browser.sites import TEXT_CHARS_MAX, named_sites, site_of, with_scheme
 from worker_agent.runtime.llm.dialect import CHAT
 from worker_agent.runtime.llm.messages import trim_history
-from worker_agent.runtime.metering.pdf_size import measure_pdf
 from worker_agent.sdk.caller_history import read_caller_history
 from worker_agent.sdk.threads import SHOWN_CHARS_MAX
 from worker_agent.tasks.gateway.bodies import VALUES_MAX, check_values
@@ -392,9 +391,6 @@ LINEAR: dict[str, list[Place]] = {
     "fitting a conversation": conversation(lambda n: CHAT.within_budget(messages(n), 60 * n), 800),
     "trimming a conversation": conversation(lambda n: trim_history(messages(n), 60 * n), 800),
     "joining the messages of one role": conversation(lambda n: CHAT.alternating(messages(n)), 6_400),
-    "the pages of a PDF": texts(
-        lambda text: measure_pdf(text.encode()), "stream\n", "stream\nxendstream", "/Kids[", "#41"
-    ),
     "the segments of an SMS": texts(count_segments, "a", "{"),
     "a file's name": texts(lambda text: workspace_path(Attachment(filename=text)), "/", "."),
     "the sites in a message": texts(

@@ -21,6 +21,6 @@ def is_openai_reasoning_model(name: object) -> bool:
 
 
 def reply_tokens(settings: LlmSettings, body: Mapping[str, Any]) -> int:
-    """Return the token limit for a request through the proxy that sets none."""
+    """Return the token limit for a request that sets none. The proxy sends it, and other clients only hold it."""
     thinks = body.get("reasoning_effort") or body.get("reasoning") or is_openai_reasoning_model(body.get("model"))
     return settings.reply_tokens_max or (THINKING_TOKENS if thinks else PLAIN_TOKENS)

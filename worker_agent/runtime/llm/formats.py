@@ -28,7 +28,7 @@ OPERATIONS = {
 """By the end of the path. The first match counts."""
 LIMIT_NAMES = ("max_tokens", "max_completion_tokens", "max_output_tokens")
 RESERVED_REPLY_TOKENS = 4_096
-"""Few replies are longer. Limits are often 32,768 or more, and holding that much would block a user's other calls."""
+"""Few replies are longer. Limits are often 32,768 or more, and holding that much would block other users' calls."""
 
 _COUNTS = (*LIMIT_NAMES, "n", "best_of")
 _CONTENT = ("system", "instructions", "messages", "input", "prompt")
@@ -96,7 +96,6 @@ def describe(api: str, url: str, body: Mapping[str, Any], reply_tokens: int, upl
         output_tokens_max=replies * limit,
         output_tokens_reserved=replies * reserved,
         units=units,
-        file_margin_tokens=files.generous - files.typical,
     )
 
 

@@ -66,8 +66,8 @@ class PartialReply:
         self.reply = Reply()
         self.is_billable = False
         """Whether the provider may have worked on the request."""
-        self.charges_most = False
-        """Whether to charge all the reserved output, because the provider may have done work that it never reports."""
+        self.assumed_output_tokens = 0
+        """The least to charge without a count, because the provider may have done work that it never reports."""
         self.began_at_s: float | None = None
         """The `perf_counter` time at which a stream first had or announced any output, which may be reasoning."""
         self.answered_at_s: float | None = None
@@ -119,16 +119,18 @@ class PartialReply:
         """Return the tokens used so far. What the provider has not counted is estimated."""
         if not self.is_billable:
             return Usage()
-        counted = self.counted or Usage(self.request.input_tokens + self.request.file_margin_tokens)
+        counted = self.counted or Usage(self.request.input_tokens)
         if self.is_counted:
             return counted
         reply = self.reply
         output = estimate_tokens([reply.text, reply.reasoning, reply.tool_calls])
-        output_min = max(self.pieces, 1 if reply.text else 0)
+        output_min = max(self.pieces, 1 if reply.text else 0, self.assumed_output_tokens)
         output = max(output + self._other_bytes // TOKEN_BYTES, output_min)
-        if self.charges_most:
-            output = max(output, self.request.output_tokens_reserved)
         return replace(counted, output_tokens=max(output, counted.output_tokens), is_estimate=True)
+
+    def assume_usual_output(self) -> None:
+        """Charge all the reserved output, unless the provider's count arrives."""
+        self.assumed_output_tokens = self.request.output_tokens_reserved
 
     def read(self, response: Any) -> None:
         """Take a whole response. Raises one of MALFORMED, after it has taken the usage."""
@@ -256,7 +258,7 @@ class PartialReply:
             self._add_output_item(item)
         match response.get("status"):
             case "queued" | "in_progress":  # It runs in the background, and its usage is never seen here.
-                self.charges_most = True
+                self.assume_usual_output()
                 self.counted = None
             case "failed":
                 self.error = str(response.get("error"))

@@ -28,13 +28,12 @@ class ModelRequest:
     input_tokens: int
     """The best estimate, which must fit the limits."""
     input_tokens_max: int
+    """Regardless of the model's window."""
     output_tokens_max: int
     output_tokens_reserved: int
-    """What the quota holds for the reply while the call runs. A longer reply is charged afterwards."""
+    """What rates and shared limits hold for the reply. The user's budget holds `output_tokens_max`."""
     units: Mapping[str, float] = field(default_factory=dict)
     """Estimates of other priced amounts, by their names in genai-prices, such as "audio_seconds"."""
-    file_margin_tokens: int = 0
-    """What its files may have beyond `input_tokens`. Both are charged if the provider's count never arrives."""
     quota_wait_s: float = 0
     """How long to wait in place for a reservation, before the task is throttled."""
     priced_as: str = ""

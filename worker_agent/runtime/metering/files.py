@@ -1,20 +1,15 @@
 """Estimate the tokens of the files in a prompt.
 
 Each gets two estimates. The typical one must fit the budget, so that a call that can be paid for is not refused. The
-generous one is held while the call runs, and is charged if the provider's count never arrives.
+generous one is held by the user's budget while the call runs.
 """
 
 from __future__ import annotations
 
-import base64
-import threading
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
-from cachetools import LRUCache, cached
-
 from coordinator.features.threads.budget import FILE_TOKENS, TOKEN_BYTES
-from worker_agent.runtime.metering.pdf_size import measure_pdf
 
 
 class FileTokens(NamedTuple):
@@ -26,14 +21,10 @@ class FileTokens(NamedTuple):
 
 IMAGE = FileTokens(FILE_TOKENS, 6_000)
 """Providers scale a large image down, so its size hardly matters."""
-PAGE = FileTokens(2_000, 3_000)
-"""A provider reads both the text of a page and an image of it."""
 WINDOW_TOKENS = 1_000_000
 """Providers refuse a longer prompt, and do not bill for it."""
-UNKNOWN = FileTokens(PAGE.typical, WINDOW_TOKENS)
-"""A file that cannot be measured. Hiding its pages must not make it cheaper."""
-REMOTE = FileTokens(PAGE.typical, 100 * PAGE.generous)
-"""A document that the prompt names by a URL or an id."""
+DOCUMENT = FileTokens(2_000, WINDOW_TOKENS)
+"""One page, or all that a model can read. Its sender chooses the bytes, so only the provider knows its pages."""
 _IMAGE_TYPES = ("image", "image_url", "input_image")
 
 
@@ -42,8 +33,6 @@ def estimate_files(parts: Iterable[Mapping[str, Any]]) -> FileTokens:
     typical = 0
     generous = 0
     for part in parts:
-        if generous >= WINDOW_TOKENS:  # This also bounds the work for a prompt with many files.
-            break
         tokens = _estimate_part(part)
         typical += tokens.typical
         generous += tokens.generous
@@ -63,7 +52,7 @@ def _estimate_part(part: Mapping[str, Any]) -> FileTokens:
         case {"source": {"type": "base64", "media_type": str(media_type), "data": str(encoded)}}:
             return _estimate_content(media_type, encoded)
         case {"source": {"type": "url" | "file"}} | {"file": {"file_id": _}} | {"file_id": _} | {"file_url": _}:
-            return REMOTE
+            return DOCUMENT
     # A document of plain text, or a tool's data that only looks like a file.
     return _estimate_text(len(str(part).encode(errors="replace")))
 
@@ -84,25 +73,8 @@ def _estimate_content(media_type: str, encoded: str) -> FileTokens:
         return FileTokens(size_bytes // 3_200, size_bytes // 250)
     if media_type.startswith(("audio/", "video/")):  # Video has about ten times the tokens and the bytes.
         return FileTokens(size_bytes // 1_600, size_bytes // 32)
-    return _estimate_document(encoded)
+    return DOCUMENT
 
 
 def _estimate_text(size_bytes: int) -> FileTokens:
     return FileTokens(size_bytes // TOKEN_BYTES, size_bytes // 2)
-
-
-# Every turn sends the files of its history again. The key is a hash, so that the cache keeps no file alive.
-@cached(LRUCache(1_000), key=hash, lock=threading.Lock())
-def _estimate_document(encoded: str) -> FileTokens:
-    try:
-        document = base64.urlsafe_b64decode(encoded + "==")  # It takes both alphabets, and ignores spare padding.
-    except ValueError:
-        return UNKNOWN
-    size = measure_pdf(document)
-    typical = max(1, size.pages) * PAGE.typical
-    if not size.is_complete:
-        return FileTokens(typical, WINDOW_TOKENS)
-    # Tiny print can put a book on one page.
-    by_text = size.pages * IMAGE.typical + _estimate_text(size.text_bytes).generous
-    by_size = size.read_bytes // 16  # For text that is encoded as numbers.
-    return FileTokens(typical, max(size.pages * PAGE.generous, by_text, by_size))

@@ -216,7 +216,7 @@ class Meter:
     async def _reserve(self, request: ModelRequest, record: ModelCall, *, is_sent: bool) -> str:
         """Return the id of the call's reservation."""
         prompt = Usage(request.input_tokens, is_estimate=True)
-        with_reply = Usage(request.input_tokens_max, output_tokens=request.output_tokens_reserved)
+        with_reply = Usage(request.input_tokens, output_tokens=request.output_tokens_reserved)
         held = self._prices.price(request, ModelResponse(with_reply))
         reserve = ReserveTokens(
             tokens=held.tokens,
@@ -225,6 +225,7 @@ class Meter:
             model=request.model,
             record=record,
             is_sent=is_sent,
+            usage_max=self._prices.price_most(request),
         )
         return await open_reservation(self._runtime, self.replay, reserve, wait_s=request.quota_wait_s)
 

@@ -78,9 +78,15 @@ class Prices:
         """Return a response's usage with its cost. The name in the response counts if the requested one is unknown."""
         if not response.usage.tokens:
             return response.usage
-        if request.file_margin_tokens:
-            response = replace(response, usage=_within_window(request, response.usage))
         return replace(response.usage, cost_usd=self._cost_usd(request, response))
+
+    def price_most(self, request: ModelRequest) -> Usage:
+        """Return the most that a call can use, with its cost."""
+        window_tokens = listed_window_tokens(request.model) or request.input_tokens_max
+        readable_tokens = max(window_tokens, request.input_tokens)  # An account may have a larger window.
+        input_tokens = min(request.input_tokens_max, readable_tokens)
+        most = Usage(input_tokens, output_tokens=request.output_tokens_max, is_estimate=True)
+        return self.price(request, ModelResponse(most))
 
     def _cost_usd(self, request: ModelRequest, response: ModelResponse) -> float | None:
         amounts = _amounts(request, response)
@@ -126,16 +132,6 @@ class Prices:
                 )
                 return float(calculation.total_price)
         return None
-
-
-def _within_window(request: ModelRequest, usage: Usage) -> Usage:
-    """Limit the generous estimate of a prompt with files to what its model can read. A provider's count stays."""
-    generous_tokens = request.input_tokens + request.file_margin_tokens
-    if not usage.is_estimate or usage.input_tokens != generous_tokens:
-        return usage
-    window_tokens = listed_window_tokens(request.model) or generous_tokens
-    tokens_max = max(window_tokens, request.input_tokens)  # An account may have a larger window than the listed one.
-    return replace(usage, input_tokens=min(generous_tokens, tokens_max))
 
 
 def _amounts(request: ModelRequest, response: ModelResponse) -> dict[str, int]:

@@ -218,9 +218,11 @@ class Charge:
             self._recording.save(self._receiver.content_type, self._receiver.chunks)
 
     def _charge_unfinished(self, *, is_cancelled: bool) -> None:
-        """Charge the whole reservation, which hidden reasoning may have used, unless a trusted caller was cancelled."""
-        if not (is_cancelled and self._is_trusted):
-            self._reading.charges_most = True
+        """Charge for output that may never be reported, unless a trusted caller was cancelled."""
+        if not self._is_trusted:
+            self._reading.assumed_output_tokens = self._reading.request.output_tokens_max
+        elif not is_cancelled:
+            self._reading.assume_usual_output()
 
 
 def call_soon(loop: asyncio.AbstractEventLoop, function: Callable[[], object]) -> None:

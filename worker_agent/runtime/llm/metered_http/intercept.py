@@ -13,7 +13,7 @@ from typing import Any
 
 from coordinator.common.model.errors import ConfigError
 from worker_agent.runtime.imports import patch_on_import, unpatched
-from worker_agent.runtime.llm.defaults import PLAIN_TOKENS
+from worker_agent.runtime.llm.defaults import reply_tokens
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.formats import describe, without_invalid_counts
 from worker_agent.runtime.llm.metered_http import requests_adapter
@@ -155,7 +155,7 @@ def _exchange(request: Any) -> Exchange | None:
     endpoint = meter.resources.get(ModelEndpoint)
     address = f"{url.scheme}://{url.netloc.decode()}{url.path}"
     size = int(request.headers.get("content-length", 0))
-    limit = endpoint.settings.reply_tokens_max or PLAIN_TOKENS  # Only reserved. Any excess is charged afterwards.
+    limit = reply_tokens(endpoint.settings, body)  # Only reserved. Any excess is charged afterwards.
     described = describe(api, address, without_invalid_counts(body), limit, size)
     return Exchange(meter, request, described, endpoint.account_of(request), hides_errors=True)
 

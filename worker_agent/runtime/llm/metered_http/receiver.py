@@ -72,7 +72,7 @@ class Receiver:
             try:
                 self.reading.read(json.loads(body))
             except MALFORMED:
-                self.reading.charges_most = True
+                self.reading.assume_usual_output()
         self.complete()
 
     def feed(self, data: bytes) -> None:
@@ -85,7 +85,7 @@ class Receiver:
         self._read_events(b"\n")  # The last line may lack its end.
         self._is_complete = True
         if not self._is_text:
-            self.reading.charges_most = True
+            self.reading.assume_usual_output()
 
     def _read_events(self, data: bytes) -> None:
         pieces_before = self.reading.pieces

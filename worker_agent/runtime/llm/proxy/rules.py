@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import replace
 
 from worker_agent.runtime.llm.formats import LIMIT_NAMES, describe
 from worker_agent.runtime.llm.proxy.checks import Json, refuse
@@ -51,14 +50,9 @@ def complete(route: Route, fields: Json, *, reply_tokens: int, is_openai_model: 
 
 
 def describe_untrusted(route: Route, url: str, body: Json) -> ModelRequest:
-    """Describe a completed request for the meter. Raises CallRefused.
-
-    It reserves its whole limit. With the usual 4,096 tokens, a program could start eight calls on the last 40,000 of a
-    budget, and let each write 128,000. This way, a call that might overdraw makes the next one wait for its end. The
-    first still starts, because only its prompt must fit.
-    """
+    """Describe a completed request for the meter. Raises CallRefused."""
     request = describe(route.api, url, body, reply_tokens=0)
     if request.output_tokens_max > OUTPUT_TOKENS_MAX:
         asked = f"asking for {request.output_tokens_max:,} tokens"
         refuse(asked, f"keep the limit, times n, within {OUTPUT_TOKENS_MAX:,}")
-    return replace(request, output_tokens_reserved=request.output_tokens_max)
+    return request

@@ -88,7 +88,12 @@ class ExecutorAttempt:
         self._log = AttemptLog(state, services, self.link)
         self._limit = TimeLimit(assignment, services.clock, self._on_time_limit)
         self._quotas = AttemptQuotas(
-            services.quotas, assignment, grant=lambda: state.grant, on_call=self._log.add_record
+            services.quotas,
+            assignment,
+            grant=lambda: state.grant,
+            on_call=self._log.add_record,
+            on_delay=self._on_throttled,
+            may_wait=lambda: not self.waiter.must_not_idle,
         )
         usage = AttemptUsage(
             user=assignment.user,

@@ -129,10 +129,10 @@ async def test_unused_slices_are_returned(cluster: LocalCluster, quotas: AsyncQu
 @pytest.mark.smoke("quotas")
 def test_a_throttled_task_resumes_when_there_is_room(client: ClusterClient) -> None:
     """It has one attempt, yet succeeds after being throttled. An impossible one fails at once."""
-    client.quotas.set("user", "bob", limits={"tokens_per_month": 100})
-    blocker = client.quotas.reserve("bob", 100)
+    client.quotas.set("user", "bob", limits={"tokens_per_month": 100, "concurrency": 1})
+    blocker = client.quotas.reserve("bob", 1)
     task = client.tasks.submit("ask", user="bob")
-    wait_until(lambda: any("Throttled: tokens_per_month" in each.error for each in task.get().attempts), "throttled")
+    wait_until(lambda: any("Throttled: concurrency" in each.error for each in task.get().attempts), "throttled")
     client.quotas.settle(blocker.reservation_id, 0)
     task.result(WAIT_S)
     with pytest.raises(TaskFailed, match=r"tokens_per_month .* can never be allowed"):
