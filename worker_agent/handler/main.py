@@ -69,6 +69,7 @@ from worker_agent.protocol.commands import (
     Load,
     Ping,
     PoolNeeds,
+    ReadStoppedCall,
     RouteWebhook,
     RunAttempt,
     RunResult,
@@ -177,6 +178,8 @@ class _Service:
             case AnnounceMessage(task_id, attempt, message_id, may_take):
                 self._runner.interrupt(task_id, attempt, message_id, may_take)
                 return command.respond(None)
+            case ReadStoppedCall(reservation_id):
+                return command.respond(await self._runner.stopped_calls.claim(reservation_id))
             case ForgetUser(user):
                 await self._runner.forget(user)
                 return command.respond(None)

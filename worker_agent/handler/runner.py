@@ -37,6 +37,7 @@ from worker_agent.runtime.metering import cutoffs
 from worker_agent.runtime.metering.attribution import ChargedAttempt, owned_by
 from worker_agent.runtime.metering.call import CallRefused
 from worker_agent.runtime.metering.meter import Meter
+from worker_agent.runtime.metering.stopped import StoppedCalls
 from worker_agent.runtime.replay.branches import attempt_tasks, create_task
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.entries.failures import explain_replayed, original_of
@@ -86,6 +87,7 @@ class Runner:
         self._inspector = inspector
         self._warn = warn
         self._resources = Resources(settings)
+        self.stopped_calls = self._resources.get(StoppedCalls)
         self._batchers = {
             name: TaskBatcher(each.function, each.batch_size, each.batch_wait_s, bool(each.context_parameter))
             for name, each in app.handlers.items()
@@ -117,6 +119,7 @@ class Runner:
             stack.push_async_callback(self._resources.close)
             for hook in self._app.shutdown_hooks:
                 stack.push_async_callback(self._invoke_for_nobody, hook)
+            await self.stopped_calls.close()  # First, because a hook that closed their client would raise their charge.
 
     async def forget(self, user: str) -> None:
         """Drop what this process keeps for an erased user."""

@@ -8,6 +8,7 @@ from typing import Literal, TypeAlias
 import msgspec
 
 from coordinator.api.v1 import dispatch_pb2, task_pb2
+from coordinator.common.model.usage import Usage
 from coordinator.features.tasks.differences import Difference
 from worker_agent.protocol.requests import Changes, Invocation, Request
 from worker_agent.protocol.settings import SdkSettings
@@ -114,6 +115,12 @@ class AnnounceMessage(Request[None]):
     may_take: bool
 
 
+class ReadStoppedCall(Request[Usage]):
+    """Return what to charge for a stopped model call, once it has ended. See runtime/metering/stopped.py."""
+
+    reservation_id: str
+
+
 class ForgetUser(Request[None]):
     """Drop a user's private cache entries from memory, and the user's browser contexts."""
 
@@ -195,6 +202,7 @@ Command: TypeAlias = (
     | Cancel
     | HandleTimeout
     | AnnounceMessage
+    | ReadStoppedCall
     | ForgetUser
     | CollectMetrics
     | CollectLatencies

@@ -438,6 +438,8 @@ class SettleTokens(Request[None]):
     reservation_id: str
     usage: Usage
     record: ModelCall | None
+    is_still_read: bool = False
+    """The call was stopped, and `usage` is provisional. Before it replies, the executor sends `ReadStoppedCall`."""
 
 
 class AwaitProvider(Request[bool]):

@@ -1,4 +1,4 @@
-"""The reservations of one attempt. They all end with it, even if its handler process crashes."""
+"""The reservations of one attempt. Unless the instance takes one over, it ends with the attempt, even in a crash."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import time
 from collections.abc import Awaitable, Callable, MutableMapping
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from msgspec import structs
@@ -21,7 +22,7 @@ from coordinator.features.quotas.model import USD_DIGITS
 from coordinator.features.quotas.usage import add_model_call
 from coordinator.features.tasks.model import CLASSES
 from coordinator.features.tasks.model_calls import ModelCall
-from worker_agent.protocol.requests import ReserveTokens
+from worker_agent.protocol.requests import ReserveTokens, SettleTokens
 from worker_agent.quotas.holds import HeldBack, SettlementTimeout, WaitingAttempts
 from worker_agent.quotas.rates import Rates
 
@@ -56,6 +57,8 @@ class Ledger(Protocol):
     async def reserve(self, request: ReserveQuota) -> str: ...
 
     def report(self, reservation_id: str, usage: Usage) -> None: ...
+
+    def detach(self, reservation_id: str, user: str, usage: Usage) -> None: ...
 
     def settle(self, reservation_id: str, usage: Usage) -> None: ...
 
@@ -210,6 +213,21 @@ class AttemptQuotas:
             return
         if call:
             self._instance.settle(reservation_id, usage)
+        self._note_end(call, usage, record)
+
+    def detach(self, stop: SettleTokens, read_to_end: Callable[[str], asyncio.Future[Usage]]) -> None:
+        """Record a stopped call with its estimate, and leave its reservation to the instance until it is read."""
+        reservation_id = stop.reservation_id
+        call = self._calls.pop(reservation_id, None)
+        if call is None:
+            return
+        self._instance.detach(reservation_id, self._assignment.user, stop.usage)
+        settle = partial(_settle_stopped, instance=self._instance, reservation_id=reservation_id, estimate=stop.usage)
+        read_to_end(reservation_id).add_done_callback(settle)
+        self._note_end(call, stop.usage, stop.record)
+
+    def _note_end(self, call: _OpenCall | None, usage: Usage, record: ModelCall | None) -> None:
+        if call:
             self._add_to_totals(usage)
             self._settled.set()  # This wakes the calls that wait now, and no later one.
             self._settled.clear()
@@ -263,3 +281,8 @@ class AttemptQuotas:
         if self._allocation_id:
             self._instance.release(self._allocation_id)
             self._allocation_id = ""
+
+
+def _settle_stopped(reading: asyncio.Future[Usage], *, instance: Ledger, reservation_id: str, estimate: Usage) -> None:
+    has_process_ended = reading.cancelled() or reading.exception() is not None
+    instance.settle(reservation_id, estimate if has_process_ended else reading.result())

@@ -14,6 +14,8 @@ from coordinator.common.model.errors import QuotaExceeded, QuotaTooSmall
 UNSETTLED_S_MAX = 600.0
 WAITING_ATTEMPTS_MAX = 8
 """Of one user on one instance. Each keeps its slot, so further ones go back to their queue."""
+STOPPED_CALLS_MAX = 16
+"""While an instance reads this many stopped calls of one user, it starts no further call of theirs."""
 
 
 class HeldBack(QuotaExceeded):

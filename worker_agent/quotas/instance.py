@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import Counter
 from collections.abc import Callable
 
 from cachetools import LRUCache
@@ -20,8 +21,9 @@ from coordinator.features.quotas.client import AsyncQuotasClient
 from coordinator.features.quotas.model import BUDGETS, TASK_RESOURCES, TTL_S_MAX
 from coordinator.features.quotas.policy import Amounts, Subject
 from worker_agent.protocol.requests import ReserveTokens
+from worker_agent.quotas.account import HELD_RETRY_MS
 from worker_agent.quotas.attempt import BudgetSpent
-from worker_agent.quotas.holds import HeldBack, WaitingAttempts
+from worker_agent.quotas.holds import STOPPED_CALLS_MAX, HeldBack, WaitingAttempts
 from worker_agent.quotas.rates import USERS_MAX, UserRates
 
 TTL_LEASES = 3
@@ -56,6 +58,9 @@ class InstanceQuotas:
         self._on_change = on_change
         self._open: set[str] = set()
         self._unreported: dict[str, Usage] = {}
+        self._stopped_users: dict[str, str] = {}
+        """By reservation, the user of each stopped call that is still being read."""
+        self._stopped_counts: Counter[str] = Counter()
         self._full_until_s = -math.inf
 
     @property
@@ -81,6 +86,11 @@ class InstanceQuotas:
 
     async def reserve(self, request: ReserveQuota) -> str:
         """Reserve one paid call and return the id. Raises QuotaExceeded, also while the ledger is unavailable."""
+        stopped_count = self._stopped_counts[request.user]
+        is_new_model_call = "tokens" in request.hold and not request.is_sent
+        if request.user and is_new_model_call and stopped_count >= STOPPED_CALLS_MAX:
+            reason = f"{stopped_count} stopped model calls of this user have not ended yet"
+            raise HeldBack(reason, HELD_RETRY_MS / 1000, usage=stopped_count)
         request.instance = self._id
         request.ttl_s = self._ttl_s
         try:
@@ -96,10 +106,20 @@ class InstanceQuotas:
             asyncio.get_running_loop().call_later(REPORT_DELAY_S, self._send_report, reservation_id)
         self._unreported[reservation_id] = usage
 
+    def detach(self, reservation_id: str, user: str, usage: Usage) -> None:
+        """Keep a stopped call's reservation beyond its attempt, until `settle`."""
+        self._stopped_users[reservation_id] = user
+        self._stopped_counts[user] += 1
+        self._unreported.pop(reservation_id, None)
+        renew = RenewQuota(usage=usage.to_proto(), is_detached=True)
+        self._client.router.apply_soon(QuotaOperation(reservation_id=reservation_id, renew=renew))
+
     def settle(self, reservation_id: str, usage: Usage) -> None:
         """Close a model call in the background, ahead of any later reservation from this instance."""
         self._open.discard(reservation_id)
         self._unreported.pop(reservation_id, None)
+        if reservation_id in self._stopped_users:
+            self._stopped_counts -= Counter([self._stopped_users.pop(reservation_id)])  # This also drops a zero.
         settle = SettleQuota(usage=usage.to_proto())
         self._client.router.apply_soon(QuotaOperation(reservation_id=reservation_id, settle=settle))
 

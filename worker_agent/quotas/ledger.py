@@ -323,6 +323,8 @@ class Ledger:
         reservation = self._open.find(reservation_id)
         if reservation.has_expired:
             raise Refused(RefusalReason.NOT_FOUND, f"reservation {reservation_id!r} has expired; settle it")
+        if request.is_detached:
+            reservation = self._open.remove(reservation_id)._replace(task_id="")
         counts = read_counts(request.usage) if request.HasField("usage") else reservation.counts
         expires_ms = self._now_ms + reservation.ttl_ms
         self._open.put(reservation_id, reservation._replace(expires_ms=expires_ms, counts=counts))

@@ -347,6 +347,9 @@ class RenewQuota(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     USAGE_FIELD_NUMBER: _builtins.int
+    IS_DETACHED_FIELD_NUMBER: _builtins.int
+    is_detached: _builtins.bool
+    """The call goes on without its attempt, so a later attempt of the task no longer makes it expire."""
     @_builtins.property
     def usage(self) -> Global___ModelUsage:
         """What a model call has used so far."""
@@ -355,10 +358,11 @@ class RenewQuota(_message.Message):
         self,
         *,
         usage: Global___ModelUsage | None = ...,
+        is_detached: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_detached", b"is_detached", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

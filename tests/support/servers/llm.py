@@ -72,8 +72,8 @@ def ask_blocking(ctx: BlockingContext) -> str:
 
 @app.task(pool="gpt", attempts_max=1)
 async def stall(ctx: Context, then: str = "wait") -> None:
-    """Get four words of a stream that never ends. Then wait, or fail, or crash the process."""
-    call = asyncio.ensure_future(ctx.llm.chat("stall", stream=True, max_tokens=16_000))
+    """Get four words of a stream that never ends. Then wait, fail or crash. Without reasoning, it is cut off."""
+    call = asyncio.ensure_future(ctx.llm.chat("stall", reasoning_effort="none", stream=True, max_tokens=16_000))
     if then == "wait":
         await call
     call.add_done_callback(lambda _: call.cancelled() or call.exception())
@@ -88,7 +88,7 @@ async def stall(ctx: Context, then: str = "wait") -> None:
 
 @app.task(pool="gpt", attempts_max=1)
 def stall_blocking(ctx: BlockingContext) -> None:
-    ctx.llm.chat("stall", stream=True, max_tokens=16_000)
+    ctx.llm.chat("stall", reasoning_effort="none", stream=True, max_tokens=16_000)
 
 
 @app.task(pool="gpt", attempts_max=2)

@@ -15,7 +15,7 @@ from coordinator.common.model.usage import Usage
 from worker_agent.runtime.llm.errors import ModelError
 from worker_agent.runtime.llm.reading import PartialReply
 from worker_agent.runtime.metering.call import ModelRequest
-from worker_agent.runtime.metering.meter import Meter
+from worker_agent.runtime.metering.meter import Meter, OpenCall
 from worker_agent.runtime.metrics import record
 
 _log = logging.getLogger("task")
@@ -52,13 +52,13 @@ class Providers:
         return not self._sole_users[key]
 
     @asynccontextmanager
-    async def call(self, meter: Meter, reading: PartialReply, sent_at_s: float = 0) -> AsyncIterator[None]:
+    async def call(self, meter: Meter, reading: PartialReply, sent_at_s: float = 0) -> AsyncIterator[OpenCall]:
         """Meter and time the request that the block sends. `sent_at_s` is its `perf_counter` time if already sent."""
         request = reading.request
-        async with meter.call(request, reading.response, is_sent=bool(sent_at_s)):
+        async with meter.call(request, reading.response, is_sent=bool(sent_at_s)) as call:
             started_s = sent_at_s or time.perf_counter()
             try:
-                yield
+                yield call
             except Exception as error:
                 is_limited = isinstance(error, ModelError) and error.is_rate_limit
                 record("gpt_throttled_per_min" if is_limited else "gpt_errors_per_min")

@@ -34,6 +34,8 @@ class ModelRequest:
     """What rates and shared limits hold for the reply. The user's budget holds `output_tokens_max`."""
     units: Mapping[str, float] = field(default_factory=dict)
     """Estimates of other priced amounts, by their names in genai-prices, such as "audio_seconds"."""
+    needs_final_count: bool = False
+    """Whether only the provider can count it, and it is safe to let it finish after a stop."""
     quota_wait_s: float = 0
     """How long to wait in place for a reservation, before the task is throttled."""
     priced_as: str = ""

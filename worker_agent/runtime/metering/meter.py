@@ -2,7 +2,7 @@
 
 A call first reserves its prompt and room for a reply. While it runs, its usage so far is reported to the executor and
 from there to the ledger. This process normally settles the reservation, with any excess. If it dies, the executor does,
-and if that dies too, the reservation expires in the ledger.
+and if that dies too, the reservation expires in the ledger. Some calls are still read after a stop (stopped.py).
 
 A reservation needs the attempt's event loop. An async handler blocks that loop if it calls a blocking client, or joins
 a thread that does. Such a call is sent first, and reserved regardless of limits when the loop runs again.
@@ -34,6 +34,7 @@ from worker_agent.runtime.metering.prices import Prices
 from worker_agent.runtime.metering.prompts import LABEL_CHARS_MAX, WORD_CHARS_MAX, PromptRecorder, cut
 from worker_agent.runtime.metering.reservations import holds_reservation, open_reservation
 from worker_agent.runtime.metering.spans import model_span
+from worker_agent.runtime.metering.stopped import StoppedCalls, TransferEnd
 from worker_agent.runtime.metering.thread_ranges import ThreadParts
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.resources import Resources
@@ -47,12 +48,16 @@ REPLY_CHARS_MAX = 40_000
 
 
 @dataclass(eq=False)
-class _OpenCall:
+class OpenCall:
     """A call in progress."""
 
     task: asyncio.Task[Any] | None
     interrupter: asyncio.Timeout
     """A timeout without a deadline. Expiring it cancels the call's block, and not the rest of its asyncio task."""
+    is_read_to_end: bool
+    """Whether the block should leave its transfer running if it is stopped, and set `rest`."""
+    rest: asyncio.Future[TransferEnd] | None = None
+    """The transfer that goes on after the block. Cancelling it cuts that off."""
     settled: asyncio.Event = field(default_factory=asyncio.Event)
 
 
@@ -67,7 +72,7 @@ class Meter:
         self.loop = asyncio.get_running_loop()
         self._attempt = asyncio.current_task()
         self._is_closed = False
-        self._open: set[_OpenCall] = set()
+        self._open: set[OpenCall] = set()
         self.event_for_next_call: JournalEntry | None = None
         """An event of the task's thread that is sent only if a model is called. It must be safe to repeat."""
         self.sent_first: list[Future[Any]] = []
@@ -135,7 +140,7 @@ class Meter:
     @asynccontextmanager
     async def call(
         self, request: ModelRequest, observe: Callable[[], ModelResponse], is_sent: bool = False
-    ) -> AsyncIterator[None]:
+    ) -> AsyncIterator[OpenCall]:
         """Meter the request that the block sends. `observe` returns what has arrived, at any time and without raising.
 
         If the request `is_sent` already, no limit refuses it.
@@ -144,6 +149,7 @@ class Meter:
             InvalidRequest: See `check`.
             Throttled: A limit is reached.
             QuotaTooSmall: A limit can never allow the call, or a budget in money applies and the price is unknown.
+                Or the user's other calls hold the budget, and are never settled.
             TaskCancelled: The attempt has ended.
         """
         if not is_sent:
@@ -154,10 +160,12 @@ class Meter:
             self.event_for_next_call = None
             await self._runtime.call(append)
         record, prefixes = self._prompts.describe(request)
-        reservation_id = await self._reserve(request, record, is_sent=is_sent)
+        most = self._prices.price_most(request)
+        reservation_id = await self._reserve(request, record, most=most, is_sent=is_sent)
 
         reporting = asyncio.create_task(self._report(reservation_id, request, observe))
-        call = _OpenCall(asyncio.current_task(), asyncio.timeout(None))
+        is_read_to_end = request.needs_final_count and bool(most.cost_usd)
+        call = OpenCall(asyncio.current_task(), asyncio.timeout(None), is_read_to_end=is_read_to_end)
         self._open.add(call)
         failure: BaseException | None = None
         try:
@@ -167,7 +175,7 @@ class Meter:
                         call.interrupter.reschedule(0)  # The block still gets a reply that is complete.
                     elif self._is_closed:
                         raise TaskCancelled("the attempt has ended")
-                    yield
+                    yield call
         except BaseException as error:
             if isinstance(error, TimeoutError) and call.interrupter.expired():
                 failure = TaskCancelled("the attempt has ended")
@@ -184,8 +192,13 @@ class Meter:
             else:
                 self._prompts.remember(record.number, prefixes)
             ended = _ended(record, response, failure)
+            usage = self._prices.price(request, response)
+            stopped = self.resources.get(StoppedCalls)
+            if call.rest:
+                stopped.add(reservation_id, call.rest, usage=lambda: self._prices.price(request, observe()), most=most)
             try:
-                await self._settle(SettleTokens(reservation_id, self._prices.price(request, response), ended))
+                await self._settle(SettleTokens(reservation_id, usage, ended, is_still_read=call.rest is not None))
+                stopped.drop_if_unclaimed(reservation_id)
             finally:
                 call.settled.set()
 
@@ -213,7 +226,7 @@ class Meter:
         for settlement in list(self.sent_first):
             await asyncio.wrap_future(settlement)
 
-    async def _reserve(self, request: ModelRequest, record: ModelCall, *, is_sent: bool) -> str:
+    async def _reserve(self, request: ModelRequest, record: ModelCall, *, most: Usage, is_sent: bool) -> str:
         """Return the id of the call's reservation."""
         prompt = Usage(request.input_tokens, is_estimate=True)
         with_reply = Usage(request.input_tokens, output_tokens=request.output_tokens_reserved)
@@ -225,7 +238,7 @@ class Meter:
             model=request.model,
             record=record,
             is_sent=is_sent,
-            usage_max=self._prices.price_most(request),
+            usage_max=most,
         )
         return await open_reservation(self._runtime, self.replay, reserve, wait_s=request.quota_wait_s)
 

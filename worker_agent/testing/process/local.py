@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 from coordinator.api.v1 import task_pb2
+from coordinator.common.model.usage import Usage
 from coordinator.common.runtime.shielding import shield
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
 from worker_agent.errors import NeedsResident, Released, Suspended, user_facing
@@ -81,6 +82,10 @@ class LocalProcess:
         arguments = (command.task_id, command.attempt, command.message_id, command.may_take)
         asyncio.get_running_loop().call_soon(self._runner.interrupt, *arguments)  # After the handler has started.
         return resolved(None)
+
+    def read_stopped_call(self, reservation_id: str) -> asyncio.Future[Usage]:
+        """See `AttemptProcess`."""
+        return self._runner.stopped_calls.claim(reservation_id)
 
     async def run(self, attempt: RunningAttempt, invocation: Invocation) -> RunResult:
         """Return an attempt's result and its state changes. Cancellation stops the handler, and waits for it."""

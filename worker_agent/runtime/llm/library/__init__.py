@@ -8,6 +8,7 @@ Each maker's client takes a second or more to import, so each has a module that 
 | `openai`, `anthropic`, `google`, `bedrock` | The providers that serve this maker's API |
 | `others` | Any other provider that Pydantic AI knows |
 | `reported` | Charges the usage that the library reports, where the meter cannot read the HTTP request |
+| `handover` | Lets such a stream outlive its caller |
 | `failures` | What the library's exceptions mean for a task |
 | `shortcuts` | Spares the libraries work that they would repeat for every request |
 """

@@ -1,13 +1,16 @@
 """Meter a model whose HTTP requests the meter cannot read, from what Pydantic AI reports.
 
 The call is shown to the meter as one of Chat Completions, so it is reserved, recorded and estimated like any other.
+The library runs in an asyncio task of its own, so that a stopped call can be read to its end.
 """
 
 from __future__ import annotations
 
+import asyncio
 import json
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, closing
+from contextvars import copy_context
 from dataclasses import replace
 from typing import Any
 
@@ -18,20 +21,24 @@ from pydantic_ai.settings import ModelSettings
 
 from coordinator.common.model.errors import TaskCancelled
 from coordinator.common.model.usage import Usage
+from coordinator.common.runtime.shielding import shield
 from worker_agent.runtime.llm.defaults import PLAIN_TOKENS
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.errors import cut_off_error, early_end_error
 from worker_agent.runtime.llm.formats import describe
 from worker_agent.runtime.llm.health import watch_request
 from worker_agent.runtime.llm.library.failures import may_be_billed, translate
+from worker_agent.runtime.llm.library.handover import Handover
 from worker_agent.runtime.llm.messages import Reply
 from worker_agent.runtime.llm.providers import host_of
 from worker_agent.runtime.llm.reading import PartialReply
 from worker_agent.runtime.metering.attribution import already_metered, current_owner
 from worker_agent.runtime.metering.call import ModelRequest
+from worker_agent.runtime.metering.stopped import TransferEnd
 from worker_agent.runtime.metrics import record
 
 Json = dict[str, Any]
+_Transfer = asyncio.Task[parts.ModelResponse]
 
 
 class ReportedModel(WrapperModel):
@@ -48,10 +55,15 @@ class ReportedModel(WrapperModel):
         model_request_parameters: ModelRequestParameters,
     ) -> parts.ModelResponse:
         """See `Model.request`."""
-        async with _metered(self._describe(messages, model_settings, model_request_parameters)) as reading:
-            with already_metered():
-                response = await self.wrapped.request(messages, model_settings, model_request_parameters)
+        reading = _Reading(self._describe(messages, model_settings, model_request_parameters))
+
+        async def transfer() -> parts.ModelResponse:
+            response = await self.wrapped.request(messages, model_settings, model_request_parameters)
             reading.take(response)
+            return response
+
+        async with _metered(reading, transfer) as running:
+            response = await shield(running)
             _check_whole(response, reading.request)
         return response
 
@@ -64,14 +76,21 @@ class ReportedModel(WrapperModel):
         run_context: Any = None,
     ) -> AsyncGenerator[StreamedResponse]:
         """See `Model.request_stream`."""
-        request = self._describe(messages, model_settings, model_request_parameters)
-        async with _metered(request) as reading, AsyncExitStack() as stack:
+        reading = _Reading(self._describe(messages, model_settings, model_request_parameters))
+        handover = Handover()
+
+        async def transfer() -> parts.ModelResponse:
             opening = self.wrapped.request_stream(messages, model_settings, model_request_parameters, run_context)
-            with already_metered():
-                stream = await stack.enter_async_context(opening)
-            reading.stream = stream
-            yield stream
-            _check_whole(stream.get(), request)
+            async with opening as stream:
+                reading.stream = stream
+                await handover.read(stream)
+                return stream.get()
+
+        async with _metered(reading, transfer) as running:
+            with closing(handover):
+                stream = await handover.open(running)
+                yield stream
+            _check_whole(stream.get(), reading.request)
 
     def _describe(
         self, messages: list[parts.ModelMessage], settings: ModelSettings | None, parameters: ModelRequestParameters
@@ -88,7 +107,9 @@ class ReportedModel(WrapperModel):
             "max_tokens": (settings or {}).get("max_tokens"),
         }
         request = describe("chat/completions", self.base_url or "", body, PLAIN_TOKENS)
-        return replace(request, priced_as=self._priced_as)
+        # Each provider has its own settings for reasoning, and `body` shows none of them.
+        needs_final_count = request.needs_final_count or bool(self.profile.get("supports_thinking"))
+        return replace(request, priced_as=self._priced_as, needs_final_count=needs_final_count)
 
 
 class _Reading(PartialReply):
@@ -132,24 +153,44 @@ class _Reading(PartialReply):
 
 
 @asynccontextmanager
-async def _metered(request: ModelRequest) -> AsyncIterator[_Reading]:
+async def _metered(
+    reading: _Reading, transfer: Callable[[], Awaitable[parts.ModelResponse]]
+) -> AsyncIterator[_Transfer]:
+    """Reserve a call, and yield the asyncio task that runs its transfer."""
     meter = current_owner.get().meter
     if meter is None:
         raise TaskCancelled("the attempt has ended")
-    reading = _Reading(request)
-    async with meter.resources.get(ModelEndpoint).providers.call(meter, reading):
-        with watch_request(host_of(request)) as watched:
+    async with meter.resources.get(ModelEndpoint).providers.call(meter, reading) as call:
+        with watch_request(host_of(reading.request)) as watched:
             record("gpt_requests_per_min")
             reading.on_content = watched.on_reply
             reading.is_billable = True
+            running = asyncio.create_task(_translated(reading, transfer), context=copy_context())
             try:
-                yield reading
-            except Exception as error:
-                reading.is_billable = bool(reading.stream or reading.counted) or may_be_billed(error)
-                failure = translate(error, host_of(request))
-                if failure:
-                    raise failure from None
-                raise
+                yield running
+            finally:
+                if call.is_read_to_end and not running.done():
+                    call.rest = asyncio.create_task(_end_of(running), context=copy_context())
+                else:
+                    running.cancel()
+                    await _end_of(running)
+
+
+async def _translated(reading: _Reading, transfer: Callable[[], Awaitable[parts.ModelResponse]]) -> parts.ModelResponse:
+    try:
+        with already_metered():
+            return await transfer()
+    except Exception as error:
+        reading.is_billable = bool(reading.stream or reading.counted) or may_be_billed(error)
+        failure = translate(error, host_of(reading.request))
+        if failure:
+            raise failure from None
+        raise
+
+
+async def _end_of(transfer: _Transfer) -> TransferEnd:
+    await asyncio.gather(transfer, return_exceptions=True)
+    return TransferEnd.PROVIDER
 
 
 def _check_whole(response: parts.ModelResponse, request: ModelRequest) -> None:

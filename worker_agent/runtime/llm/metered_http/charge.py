@@ -8,6 +8,9 @@ reservation. The two talk through three futures, in this order:
 3. `settled`: the holder has charged it.
 
 If the caller blocks the attempt's loop, it admits itself. The request is then *sent first*, and reserved afterwards.
+
+A call that `is_read_to_end` is *detached* if its caller or its attempt goes first. `settled` then resolves as usual,
+while the transfer goes on until `end` or `abandon` (../../metering/stopped.py).
 """
 
 from __future__ import annotations
@@ -26,7 +29,8 @@ from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.health import watch_request
 from worker_agent.runtime.llm.metered_http.receiver import Receiver
 from worker_agent.runtime.llm.metered_http.recording import Recording
-from worker_agent.runtime.metering.meter import Meter
+from worker_agent.runtime.metering.meter import Meter, OpenCall
+from worker_agent.runtime.metering.stopped import TransferEnd
 from worker_agent.runtime.metrics import record
 
 Failure = BaseException | None
@@ -54,6 +58,15 @@ class Charge:
         """When the request was sent without waiting for a reservation, or 0."""
         self.on_attempt_end: Callable[[], object] = lambda: None
         """Called on the attempt's loop if the attempt ends during the call."""
+        self.cut_off: Callable[[], object] = lambda: None
+        """Stops the asyncio task that transfers the reply, from any thread."""
+        self.is_client_closed: Callable[[], bool] = lambda: False
+        self.is_read_to_end = False
+        """Known once the request is admitted. If set, the caller must leave it to the holder to call `cut_off`."""
+        self.is_detached = False
+        self.released: Future[None] = _uncancellable()
+        """Resolves when a call that `is_read_to_end` no longer needs its connection."""
+        self._transfer: asyncio.Future[TransferEnd] = meter.loop.create_future()
 
     # The caller's side
 
@@ -66,6 +79,11 @@ class Charge:
     def may_block(self) -> bool:
         """Whether the current thread can wait for the attempt's loop."""
         return not self.is_sent_first and asyncio._get_running_loop() is not self._meter.loop
+
+    @property
+    def is_over(self) -> bool:
+        """Whether neither the caller nor the meter wants more of the reply."""
+        return self._transfer.done() if self.is_detached else self.settled.done()
 
     async def admit(self) -> Any:
         """Return the recorded response, or None if the request is to be sent. Raises the error if it is refused."""
@@ -110,8 +128,21 @@ class Charge:
         return True
 
     def end(self, failure: Failure) -> None:
-        """Settle the call, unless it has ended already."""
+        """Note that the transfer is over, and settle the call unless it has ended already."""
+        self._end_transfer(TransferEnd.APP if failure and self.is_client_closed() else TransferEnd.PROVIDER)
         self._end_with(lambda: failure)
+
+    def abandon(self, *, is_cancelled: bool = False) -> None:
+        """Do what `leave` does, for a transfer that has been interrupted too."""
+        self._end_transfer(TransferEnd.APP)
+        self.leave(is_cancelled=is_cancelled)
+
+    def _end_transfer(self, end: TransferEnd) -> None:
+        def resolve() -> None:
+            if not self._transfer.done():
+                self._transfer.set_result(end)
+
+        call_soon(self._meter.loop, resolve)
 
     def leave(self, *, is_cancelled: bool = False) -> None:
         """End a call that its caller no longer reads, unless it has ended already."""
@@ -190,15 +221,19 @@ class Charge:
         providers = self._meter.resources.get(ModelEndpoint).providers
         receiver = self._receiver
         try:
-            async with providers.call(self._meter, self._reading, sent_at_s):
+            async with providers.call(self._meter, self._reading, sent_at_s) as call:
                 self._is_reserved = True
+                self.is_read_to_end = call.is_read_to_end
                 is_watched = providers.note_user(self._reading.request, receiver.account, self._meter.user)
                 with watch_request(receiver.host) if is_watched else nullcontext() as watched:
                     if watched:
                         receiver.on_content = watched.on_reply
                     record("gpt_requests_per_min")
                     self._decide(None)
-                    await self._await_outcome()
+                    try:
+                        await self._await_outcome()
+                    finally:
+                        self._release_transfer(call)
         except (Exception, Throttled) as error:
             return error
         return None
@@ -210,6 +245,8 @@ class Charge:
             if not self._receiver.is_done:
                 self._charge_unfinished(is_cancelled=self._meter.is_cancelled)
             self.on_attempt_end()
+            if not self.is_read_to_end:
+                self.cut_off()
             raise
         failure = conclude()
         if failure is not None:
@@ -217,9 +254,26 @@ class Charge:
         if self._reading.reply.finish_reason or self._reading.is_counted:
             self._recording.save(self._receiver.content_type, self._receiver.chunks)
 
+    def _release_transfer(self, call: OpenCall) -> None:
+        """Pass a detached transfer on to the meter, or cut off one that its caller has left running in vain."""
+        if not self.is_read_to_end:
+            return
+        self._transfer.add_done_callback(self._on_transfer_end)
+        if self.is_detached:
+            call.rest = self._transfer
+        else:
+            self._transfer.cancel()
+
+    def _on_transfer_end(self, transfer: asyncio.Future[TransferEnd]) -> None:
+        if transfer.cancelled():
+            self.cut_off()
+        self.released.set_result(None)
+
     def _charge_unfinished(self, *, is_cancelled: bool) -> None:
-        """Charge for output that may never be reported, unless a trusted caller was cancelled."""
-        if not self._is_trusted:
+        """Wait for the count. Otherwise charge for unreported output, unless a trusted caller was cancelled."""
+        if self.is_read_to_end:
+            self.is_detached = self._reading.is_billable and not self._reading.is_counted
+        elif not self._is_trusted:
             self._reading.assumed_output_tokens = self._reading.request.output_tokens_max
         elif not is_cancelled:
             self._reading.assume_usual_output()

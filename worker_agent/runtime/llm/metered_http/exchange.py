@@ -17,8 +17,12 @@ charge.py holds the reservation, receiver.py reads the reply, and relay.py passe
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Awaitable, Callable
-from concurrent.futures import CancelledError
+from concurrent.futures import CancelledError, Future, InvalidStateError
+from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
 from typing import Any
 
 from coordinator.common.model.errors import TaskCancelled
@@ -33,6 +37,7 @@ from worker_agent.runtime.llm.errors import (
     transport_error,
 )
 from worker_agent.runtime.llm.metered_http.charge import Charge, Failure, call_soon
+from worker_agent.runtime.llm.metered_http.closing import current_charge
 from worker_agent.runtime.llm.metered_http.libraries import connection_error, make_response
 from worker_agent.runtime.llm.metered_http.receiver import Receiver
 from worker_agent.runtime.llm.metered_http.recording import Recording
@@ -62,10 +67,11 @@ class Exchange:
         is_trusted: bool = True,
         is_recorded: bool = True,
         hides_errors: bool = False,
+        is_client_closed: Callable[[], bool] = lambda: False,
     ) -> None:
         """`http` is the library's request. `is_trusted` is false if the caller might cancel it to pay less.
 
-        `hides_errors` is for an app's own client; see `Receiver.hides_error`.
+        `hides_errors` (see `Receiver.hides_error`) and `is_client_closed` are for an app's own client.
         """
         self._meter = meter
         self._http = http
@@ -73,19 +79,23 @@ class Exchange:
         self._account = account
         self._is_trusted = is_trusted
         self._hides_errors = hides_errors
+        self._is_client_closed = is_client_closed
         self._recording = Recording(meter.replay, http, is_enabled=is_recorded)
         is_signed = http.headers.get("authorization", "").startswith("AWS4-")
         self._wait = meter.replay.provider_wait(SIGNED_WAIT_S_MAX if is_signed else WAIT_S_MAX)
         self.is_wanted: Callable[[], bool] = lambda: True
-        """Asked before the request is sent again. Replace it if the caller can go away without cancelling `send`."""
+        """Asked before each try. Replace it if the caller can go away without cancelling `send`."""
         self._is_streamed = False
         """Whether a stream of events has begun. After that, the request is never sent again."""
+        self._is_relayed = False
+        """Whether a `Relay` reads the response, and ends the call."""
         self._begin_try()
 
     def _begin_try(self) -> None:
         user_agent = self._http.headers.get("user-agent", "")
         self._receiver = Receiver(self._request, self._account, hides_errors=self._hides_errors, user_agent=user_agent)
         self._charge = Charge(self._meter, self._receiver, self._recording, is_trusted=self._is_trusted)
+        self._charge.is_client_closed = self._is_client_closed
 
     async def send(self, send: Callable[[], Awaitable[Any]]) -> Any:
         """Return the response of `send`, which makes the HTTP request.
@@ -175,23 +185,17 @@ class Exchange:
             recorded = await self._charge.admit()
             if recorded is not None:
                 return recorded
+            if not self.is_wanted():
+                raise ConnectionAbortedError("the caller has gone while the request waited for its quota")
             self._receiver.reading.is_billable = True
-            response = await send()
-            self._read_headers(response)
-            if self._is_streamed and not response.is_closed:
-                Relay(self._http, response, self._receiver, self._charge).start(self._pace())
-                return response
-            try:
-                body = await response.aread() if self._needs_body(response) else b""
-            except BaseException:
-                await response.aclose()
-                raise
-            response = self._finish(response, body)
-        except BaseException as error:
-            self._fail(error)
+            transfer = self._transfer_in_task if self._charge.is_read_to_end else self._transfer
+            response = await transfer(send)
+        except BaseException:
+            self._charge.leave(is_cancelled=True)
             await self._charge.settlement()
             raise
-        _raise_unless_providers(await self._charge.settlement())
+        if not self._is_relayed:
+            _raise_unless_providers(await self._charge.settlement())
         return response
 
     def _send_once_blocking(self, send: Callable[[], Any]) -> Any:
@@ -200,9 +204,39 @@ class Exchange:
             if recorded is not None:
                 return recorded
             self._receiver.reading.is_billable = True
+            transfer = self._transfer_in_thread if self._charge.is_read_to_end else self._transfer_blocking
+            response = transfer(send)
+        except BaseException:
+            self._charge.leave(is_cancelled=True)
+            self._charge.settlement_blocking()
+            raise
+        if not self._is_relayed:
+            _raise_unless_providers(self._charge.settlement_blocking())
+        return response
+
+    async def _transfer(self, send: Callable[[], Awaitable[Any]]) -> Any:
+        """Send the request, and read the response or start to relay it."""
+        try:
+            response = await send()
+            self._read_headers(response)
+            if self._is_relayed:
+                Relay(self._http, response, self._receiver, self._charge).start(self._pace())
+                return response
+            try:
+                body = await response.aread() if self._needs_body(response) else b""
+            except BaseException:
+                await response.aclose()
+                raise
+            return self._finish(response, body)
+        except BaseException as error:
+            self._fail(error)
+            raise
+
+    def _transfer_blocking(self, send: Callable[[], Any]) -> Any:
+        try:
             response = send()
             self._read_headers(response)
-            if self._is_streamed and not response.is_closed:
+            if self._is_relayed:
                 Relay(self._http, response, self._receiver, self._charge).start_blocking()
                 return response
             try:
@@ -210,13 +244,39 @@ class Exchange:
             except BaseException:
                 response.close()
                 raise
-            response = self._finish(response, body)
+            return self._finish(response, body)
         except BaseException as error:
             self._fail(error)
-            self._charge.settlement_blocking()
             raise
-        _raise_unless_providers(self._charge.settlement_blocking())
-        return response
+
+    async def _transfer_in_task(self, send: Callable[[], Awaitable[Any]]) -> Any:
+        """Do what `_transfer` does, but let it go on if the caller is stopped."""
+        outcome = _Outcome(self._charge)
+
+        async def transfer() -> None:
+            current_charge.set(self._charge)
+            try:
+                outcome.succeed(await self._transfer(send))
+            except BaseException as error:
+                outcome.fail(error)
+
+        task = asyncio.create_task(transfer(), context=copy_context())  # So it is no branch of the handler.
+        self._charge.cut_off = partial(call_soon, task.get_loop(), task.cancel)
+        return await asyncio.wrap_future(outcome.future)
+
+    def _transfer_in_thread(self, send: Callable[[], Any]) -> Any:
+        """Do the same for a blocking client. A handler that went on waiting would get its process replaced."""
+        outcome = _Outcome(self._charge)
+
+        def transfer() -> None:
+            current_charge.set(self._charge)
+            try:
+                outcome.succeed(self._transfer_blocking(send))
+            except BaseException as error:
+                outcome.fail(error)
+
+        threading.Thread(target=copy_context().run, args=(transfer,), name="model call", daemon=True).start()
+        return outcome.future.result()
 
     def _pace(self) -> Pace | None:
         """Return the attempt's pace, unless the caller is on another event loop than its tick."""
@@ -229,6 +289,7 @@ class Exchange:
             record_rate_limit(response.headers)
         self._receiver.begin(response.headers.get("content-type", ""))
         self._is_streamed = response.is_success and self._receiver.has_events
+        self._is_relayed = self._is_streamed and not response.is_closed
 
     def _needs_body(self, response: Any) -> bool:
         """Return False for audio, which has no usage and which the caller may want to play as it arrives."""
@@ -266,7 +327,23 @@ class Exchange:
                 failure.is_unanswered = True  # The client's error alone may not tell.
             self._charge.end(failure)
         else:
-            self._charge.leave(is_cancelled=True)
+            self._charge.abandon(is_cancelled=True)
+
+
+class _Outcome:
+    """What the caller of a transfer gets: its result, or TaskCancelled if the attempt ends first."""
+
+    def __init__(self, charge: Charge) -> None:
+        self.future: Future[Any] = Future()
+        charge.on_attempt_end = lambda: self.fail(TaskCancelled("the attempt has ended"))
+
+    def succeed(self, response: Any) -> None:
+        with suppress(InvalidStateError):  # The caller has gone.
+            self.future.set_result(response)
+
+    def fail(self, error: BaseException) -> None:
+        with suppress(InvalidStateError):
+            self.future.set_exception(error)
 
 
 def _raise_unless_providers(failure: Failure) -> None:

@@ -17,6 +17,7 @@ from worker_agent.runtime.llm.defaults import reply_tokens
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.formats import describe, without_invalid_counts
 from worker_agent.runtime.llm.metered_http import requests_adapter
+from worker_agent.runtime.llm.metered_http.closing import defer_closing
 from worker_agent.runtime.llm.metered_http.exchange import Exchange
 from worker_agent.runtime.llm.recognition import billed_api, meterable
 from worker_agent.runtime.metering.attribution import already_metered, current_owner, is_metered
@@ -50,7 +51,7 @@ def _patch_httpx(library: Any) -> None:
 
     @wraps(send)
     async def metered(self: Any, request: Any, **options: Any) -> Any:
-        exchange = _exchange(request)
+        exchange = _exchange(request, is_client_closed=lambda: self.is_closed)
         if not exchange:
             return await send(self, request, **options)
         with already_metered():  # A transport may pass it to another client.
@@ -58,7 +59,7 @@ def _patch_httpx(library: Any) -> None:
 
     @wraps(send_blocking)
     def metered_blocking(self: Any, request: Any, **options: Any) -> Any:
-        exchange = _exchange(request)
+        exchange = _exchange(request, is_client_closed=lambda: self.is_closed)
         if not exchange:
             return send_blocking(self, request, **options)
         with already_metered():
@@ -66,6 +67,7 @@ def _patch_httpx(library: Any) -> None:
 
     library.AsyncClient.send = metered
     library.Client.send = metered_blocking
+    defer_closing(library)
 
 
 def _patch_requests(module: Any) -> None:
@@ -138,7 +140,7 @@ _PATCHES: dict[str, Callable[[Any], None]] = {
 }
 
 
-def _exchange(request: Any) -> Exchange | None:
+def _exchange(request: Any, is_client_closed: Callable[[], bool] = lambda: False) -> Exchange | None:
     """Return what meters an HTTP request, or None if it is to pass. Raises CallRefused."""
     url = request.url
     if not _may_be_call(request.method, url.host, url.port):
@@ -157,7 +159,8 @@ def _exchange(request: Any) -> Exchange | None:
     size = int(request.headers.get("content-length", 0))
     limit = reply_tokens(endpoint.settings, body)  # Only reserved. Any excess is charged afterwards.
     described = describe(api, address, without_invalid_counts(body), limit, size)
-    return Exchange(meter, request, described, endpoint.account_of(request), hides_errors=True)
+    account = endpoint.account_of(request)
+    return Exchange(meter, request, described, account, hides_errors=True, is_client_closed=is_client_closed)
 
 
 def _may_be_call(method: str, host: str, port: int | None) -> bool:

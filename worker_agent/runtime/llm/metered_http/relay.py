@@ -16,6 +16,7 @@ from collections import deque
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Iterator
 from concurrent.futures import wait
 from contextlib import closing
+from contextvars import copy_context
 from functools import cache, partial
 from typing import Any
 
@@ -48,13 +49,11 @@ class Relay:
         """How many texts the attempt had emitted before this reply had any."""
         self._held: list[bytes] = []
         """What waits for the end of a tick. The meter has not seen it yet."""
-        self._stop_pump: Callable[[], object] = lambda: None
         charge.on_attempt_end = self._on_attempt_end
 
     def _on_attempt_end(self) -> None:
         self._release_held()
         self._buffer.put(TaskCancelled("the attempt has ended"))
-        self._stop_pump()
 
     def _pass_on(self, decoded: bytes) -> None:
         """Meter some bytes before the caller sees them."""
@@ -63,7 +62,8 @@ class Relay:
             self._flush()
 
     def _flush(self) -> None:
-        self._buffer.put(b"".join(self._unsent))
+        if not self._charge.is_detached:
+            self._buffer.put(b"".join(self._unsent))
         self._unsent.clear()
 
     def _complete(self) -> Failure:
@@ -98,8 +98,9 @@ class Relay:
         self._pace = pace
         source = self._response.stream
         loop = asyncio.get_running_loop()
-        pump = loop.create_task(self._pump(source, self._decompressed(source)))
-        self._stop_pump = partial(call_soon, loop, pump.cancel)
+        # With a context of its own, it is no branch of the handler, and can outlive the attempt.
+        pump = loop.create_task(self._pump(source, self._decompressed(source)), context=copy_context())
+        self._charge.cut_off = partial(call_soon, loop, pump.cancel)
         stream_type = _stream_type(library_of(self._response))
         self._response.stream = stream_type(source, self._buffer, partial(self._aclose, pump))
 
@@ -126,7 +127,7 @@ class Relay:
             self._break_off(error)
         except BaseException:
             last = TaskCancelled("the attempt has ended")
-            self._charge.leave()
+            self._charge.abandon()
         finally:
             if self._charge.is_sent_first:
                 self._buffer.put(last)
@@ -182,9 +183,11 @@ class Relay:
                 await asyncio.wait([pump], timeout=DRAIN_S)
         finally:
             self._charge.leave(is_cancelled=is_cancelled)
-            pump.cancel()
-        await asyncio.wait([pump])
+            if not self._charge.is_read_to_end:
+                pump.cancel()
         await self._charge.settlement()
+        if not self._charge.is_detached:
+            await asyncio.wait([pump])
 
     # Blocking clients
 
@@ -203,7 +206,7 @@ class Relay:
 
     def _arriving(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
         for chunk in chunks:
-            if self._charge.settled.done():  # Only the pump's thread can safely close the connection.
+            if self._charge.is_over:  # Only the pump's thread can safely close the connection.
                 raise TaskCancelled("the attempt has ended")
             self._unsent.append(chunk)
             yield chunk

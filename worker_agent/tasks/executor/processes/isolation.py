@@ -87,7 +87,7 @@ class IsolatedProcesses:
             await self._has_processes.wait()
             await next_tick(TRIM_INTERVAL_S)
             for process in self.processes:
-                if not process.attempts and not self._picking.locked():
+                if not process.attempts and not process.stopped_calls and not self._picking.locked():
                     process.retire()
             if all(process.retired.is_set() for process in self.processes):
                 self._has_processes.clear()

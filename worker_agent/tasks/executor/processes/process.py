@@ -28,6 +28,7 @@ import psutil
 from coordinator.api.v1 import catalog_pb2
 from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model.errors import ConfigError, InvalidRequest, TaskCancelled
+from coordinator.common.model.usage import Usage
 from coordinator.common.runtime.files import TEMPORARY_VARIABLES, remove_tree
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.runtime.ticks import Activity
@@ -51,6 +52,7 @@ from worker_agent.protocol.commands import (
     Load,
     Ping,
     PoolNeeds,
+    ReadStoppedCall,
     RunAttempt,
     RunResult,
     Start,
@@ -209,6 +211,8 @@ class AttemptProcess(Protocol):
 
     def call(self, command: AnnounceMessage) -> asyncio.Future[Any]: ...
 
+    def read_stopped_call(self, reservation_id: str) -> asyncio.Future[Usage]: ...
+
     async def handle_timeout(self, attempt: RunningAttempt) -> tuple[float, str]: ...
 
 
@@ -255,6 +259,8 @@ class HandlerProcess:
         """As last measured."""
         self._requests = 0
         """The calls of `request` in progress."""
+        self.stopped_calls: set[asyncio.Future[Usage]] = set()
+        """The model calls that it still reads. They do not delay its exit."""
         self._log_reader = LogReader()
         self._log_ends: dict[int, asyncio.Future[None]] = {}
         """By attempt, what is resolved when the pipe has brought the mark at the end of its log."""
@@ -337,6 +343,13 @@ class HandlerProcess:
         if self._channel is None:
             raise ChannelClosed
         return self._channel.call(command)
+
+    def read_stopped_call(self, reservation_id: str) -> asyncio.Future[Usage]:
+        """Return the result of `ReadStoppedCall`. The future fails if the process ends first."""
+        reading = self.call(ReadStoppedCall(reservation_id))
+        self.stopped_calls.add(reading)
+        reading.add_done_callback(self.stopped_calls.discard)
+        return reading
 
     async def request(self, command: Request[R]) -> R:
         """Like `call`, for a command that runs the app's code. An orderly exit waits until it returns."""

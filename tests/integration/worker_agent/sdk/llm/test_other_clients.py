@@ -214,7 +214,8 @@ async def test_an_abandoned_stream_is_not_cheaper(
     tasks: Tasks, provider: Provider, client: openai.AsyncOpenAI, blocking: openai.OpenAI, ending: str
 ) -> None:
     provider.script.append(held := HeldStream("stop" if ending == "close after the text" else None))
-    request, streams = CHAT | {"stream": True, "max_completion_tokens": 9_000}, []
+    request = CHAT | {"stream": True, "max_completion_tokens": 9_000, "reasoning_effort": "none"}  # So it is cut off.
+    streams = []
 
     async def handler() -> None:
         streams.append(stream := await client.chat.completions.create(**request))

@@ -1,0 +1,69 @@
+"""Pass a Pydantic AI stream from the asyncio task that reads it to its caller, so that it can outlive the caller."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Any, cast
+
+from pydantic_ai.messages import ModelResponse, ModelResponseStreamEvent
+from pydantic_ai.models import StreamedResponse
+
+
+class Handover:
+    """Reads an event only when the caller asks for it, because the stream's `get` must not be ahead of its events."""
+
+    def __init__(self) -> None:
+        self._opened: asyncio.Future[StreamedResponse] = asyncio.Future()
+        self._events: asyncio.Queue[ModelResponseStreamEvent | None] = asyncio.Queue()
+        self._wanted = asyncio.Event()
+        self._has_caller = True
+
+    async def read(self, stream: StreamedResponse) -> None:
+        """Read a stream to its end."""
+        self._opened.set_result(stream)
+        await self._wanted.wait()
+        async for event in stream:
+            if self._has_caller:
+                self._wanted.clear()
+                self._events.put_nowait(event)
+                await self._wanted.wait()
+
+    async def open(self, reader: asyncio.Task[ModelResponse]) -> StreamedResponse:
+        """Return the caller's stream. This and its iteration raise the errors of the task that calls `read`."""
+        reader.add_done_callback(lambda _: self._events.put_nowait(None))
+        outcomes: list[asyncio.Future[Any]] = [self._opened, reader]
+        await asyncio.wait(outcomes, return_when=asyncio.FIRST_COMPLETED)
+        if reader.done():
+            reader.result()
+        return cast(StreamedResponse, _WithEvents(self._opened.result(), self._iterate(reader)))
+
+    def close(self) -> None:
+        """Let `read` go on without the caller."""
+        self._has_caller = False
+        self._wanted.set()
+
+    async def _iterate(self, reader: asyncio.Task[ModelResponse]) -> AsyncIterator[ModelResponseStreamEvent]:
+        while True:
+            self._wanted.set()
+            event = await self._events.get()
+            if event is None:
+                reader.result()
+                return
+            yield event
+
+
+class _WithEvents:
+    """Stands for a stream in everything but its iteration."""
+
+    def __init__(self, stream: StreamedResponse, events: AsyncIterator[ModelResponseStreamEvent]) -> None:
+        vars(self).update(stream=stream, events=events)
+
+    def __aiter__(self) -> Any:
+        return self.events
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.stream, name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        setattr(self.stream, name, value)

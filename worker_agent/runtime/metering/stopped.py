@@ -1,0 +1,73 @@
+"""Read a stopped call to its end, if only the provider can count it.
+
+Its count comes last, and nothing before it shows a document's pages or hidden reasoning. So the caller is released at
+once, while this process keeps the connection and the instance keeps the reservation.
+
+| The rest of the call | Charge |
+| --- | --- |
+| Arrives, or the provider fails | The same as if nobody had stopped it |
+| Takes over `llm.timeout_s`, or the app closes the connection | The most that it can cost |
+| Outlasts this process | The estimate at its stop |
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextvars import Context
+from enum import Enum, auto
+
+from coordinator.common.model.usage import Usage
+from worker_agent.protocol.settings import SdkSettings
+
+
+class TransferEnd(Enum):
+    """Who has ended the transfer of a reply."""
+
+    PROVIDER = auto()
+    """The reply is complete, or has failed."""
+    APP = auto()
+    """It has closed a transport of its own, or its event loop, so the count is lost."""
+
+
+class StoppedCalls:
+    """The calls of one process that nobody but the meter still reads."""
+
+    def __init__(self, settings: SdkSettings) -> None:
+        self._timeout_s = settings.llm.timeout_s
+        self._transfers: dict[asyncio.Task[Usage], asyncio.Future[TransferEnd]] = {}
+        self._unclaimed: dict[str, asyncio.Task[Usage]] = {}
+        """By reservation id."""
+
+    def add(
+        self, reservation_id: str, transfer: asyncio.Future[TransferEnd], *, usage: Callable[[], Usage], most: Usage
+    ) -> None:
+        """Take over a call. Cancelling `transfer` must cut it off. `usage` prices what has arrived."""
+        reading = asyncio.create_task(self._read(transfer, usage, most), context=Context())
+        self._transfers[reading] = transfer
+        reading.add_done_callback(self._transfers.pop)
+        self._unclaimed[reservation_id] = reading
+
+    def claim(self, reservation_id: str) -> asyncio.Future[Usage]:
+        """Return what a call is to be charged. Call it once for each."""
+        return self._unclaimed.pop(reservation_id)
+
+    def drop_if_unclaimed(self, reservation_id: str) -> None:
+        """Cut a call off if the executor has not asked for its usage, because its reservation is closed."""
+        reading = self._unclaimed.pop(reservation_id, None)
+        if reading and not reading.done():
+            self._transfers[reading].cancel()
+
+    async def close(self) -> None:
+        """Cut all calls off."""
+        for reading, transfer in self._transfers.items():
+            reading.cancel()
+            transfer.cancel()
+        await asyncio.gather(*self._transfers, *self._transfers.values(), return_exceptions=True)
+
+    async def _read(self, transfer: asyncio.Future[TransferEnd], usage: Callable[[], Usage], most: Usage) -> Usage:
+        await asyncio.wait([transfer], timeout=self._timeout_s)
+        has_ended = transfer.done() and not transfer.cancelled() and transfer.result() is TransferEnd.PROVIDER
+        transfer.cancel()
+        used = usage()
+        return most if used.is_estimate and not has_ended else used
