@@ -1,12 +1,13 @@
 """Compare what the stand-ins for a model and Twilio have served with what users were charged, on a real cluster."""
 
 import asyncio
+import json
 import logging
 import math
 import os
 from collections import defaultdict
 from collections.abc import Iterator
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from random import Random
 from uuid import uuid4
@@ -20,6 +21,7 @@ from coordinator.common.model.errors import CoordinatorError
 from coordinator.dev.dashboard import running_dashboard
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.quotas.model import LEDGER_KEY
+from coordinator.features.quotas.policy import DEFAULT_USD_PER_DAY
 from tests.support.access import clusterctl
 from tests.support.app_cluster import app_cluster
 from tests.support.dashboard import Visitor
@@ -38,14 +40,42 @@ SEED = int(os.environ.get("BILL_SEED", "1"))
 BUDGET_USD = 2.0
 ROUNDS = 10
 PAGE_TOKENS = 2_000
+TEXT_TOKENS = 10
 REPLY_TOKENS = 40
 INPUT_USD = 2e-6
 OUTPUT_USD = 10e-6
 SEGMENT_USD = 0.013
 MINUTE_USD = 0.085
-OVERDRAFT_USD = 3 * SEGMENT_USD + MINUTE_USD + 10 * REPLY_TOKENS * OUTPUT_USD
-"""One reply and one notice by SMS, one notice by phone, and the model's replies in progress."""
+PAGES_MAX = 40
+CALL_USD_MAX = PAGES_MAX * PAGE_TOKENS * INPUT_USD + REPLY_TOKENS * OUTPUT_USD
+OVERDRAFT_USD = 3 * SEGMENT_USD + MINUTE_USD + CALL_USD_MAX
+"""One reply and one notice by SMS, one notice by phone, and one model call."""
 _log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Burst:
+    """Equal calls of one user, each through a random client."""
+
+    calls: int
+    at_once: int
+    pages: int = 0
+    reasoning_tokens: int = 0
+    is_stopped: bool = True
+
+    @property
+    def call_usd(self) -> float:
+        return (PAGE_TOKENS * self.pages + TEXT_TOKENS) * INPUT_USD + (
+            REPLY_TOKENS + self.reasoning_tokens
+        ) * OUTPUT_USD
+
+
+BURSTS = {
+    "hidden-reasoning": Burst(calls=200, at_once=10, reasoning_tokens=15_000),
+    "long-documents": Burst(calls=100, at_once=10, pages=100),
+    "one-page": Burst(calls=5, at_once=1, pages=1),
+    "long-replies": Burst(calls=188, at_once=188, reasoning_tokens=16_000, is_stopped=False),
+}
 
 
 class Providers:
@@ -55,20 +85,21 @@ class Providers:
         self.model = StandInModel(default=self._answer, word_delay_s=0.02)
         self.sms = TwilioApi()
         self.voice = Exchange()
-        self._model_usd: dict[str, float] = defaultdict(float)
+        self.model_usd: dict[str, float] = defaultdict(float)
 
     def _answer(self, request: ModelRequest) -> ModelReply:
-        user, pages = request.prompt.split()
-        input_tokens = PAGE_TOKENS * int(pages)
-        self._model_usd[user] += input_tokens * INPUT_USD + REPLY_TOKENS * OUTPUT_USD
-        return ModelReply("and " * REPLY_TOKENS, input_tokens=input_tokens, output_tokens=REPLY_TOKENS)
+        user, pages, reasoning_tokens = request.prompt.split()
+        input_tokens = PAGE_TOKENS * int(pages) + TEXT_TOKENS
+        output_tokens = REPLY_TOKENS + int(reasoning_tokens)
+        self.model_usd[user] += input_tokens * INPUT_USD + output_tokens * OUTPUT_USD
+        return ModelReply("and " * REPLY_TOKENS, input_tokens=input_tokens, output_tokens=output_tokens)
 
     def bill_usd(self, user: str, number: str) -> float:
         lengths = [len(each.text) for each in list(self.sms.inbox(number).queue)]
         segments = sum(1 if length <= 160 else math.ceil(length / 153) for length in lengths)
         # A call that still rings counts as if a voicemail had taken it.
         minutes = self.voice.billed_minutes(number) + self.voice.ringing(number).qsize()
-        return self._model_usd[user] + segments * SEGMENT_USD + minutes * MINUTE_USD
+        return self.model_usd[user] + segments * SEGMENT_USD + minutes * MINUTE_USD
 
 
 @pytest.fixture
@@ -87,9 +118,23 @@ def cluster(providers: Providers, tmp_path: Path) -> Iterator[LocalCluster]:
         price = PriceSettings(config.llm.model, 1e6 * INPUT_USD, 1e6 * OUTPUT_USD)
         return replace(config, llm=replace(config.llm, prices=(price,)))
 
-    with app_cluster(tmp_path, "tests.support.apps.spender:app", workers=3, change=change) as running:
-        running.client().quotas.set("user", limits={"usd_per_month": BUDGET_USD})
+    with app_cluster(tmp_path, "tests.support.apps.spender:app", workers=3, change=change, slots=0) as running:
         yield running
+
+
+async def send_burst(burst: Burst, http: aiohttp.ClientSession, *, headers: dict[str, str], random: Random) -> None:
+    places = asyncio.Semaphore(burst.at_once)
+
+    async def send(client: str) -> None:
+        order = json.dumps({"client": client, "pages": burst.pages, "reasoning_tokens": burst.reasoning_tokens})
+        body = {"model": "answer", "stream": True, "messages": [{"role": "user", "content": order}]}
+        async with places, http.post("/v1/chat/completions", json=body, headers=headers) as response:
+            async for line in response.content:
+                if burst.is_stopped and b"and " in line:
+                    response.close()
+                    return
+
+    await asyncio.gather(*map(send, random.choices(["ctx.llm", "httpx", "proxy"], k=burst.calls)))
 
 
 class Spender:
@@ -128,14 +173,18 @@ class Spender:
         return await self._http.post("/v1/chat/completions", json=body, headers=self._headers)
 
     async def act(self) -> None:
-        pages = self.random.randint(1, 40)
-        match self.random.choice(["disconnect", "disconnect", "stop", "fan out", "text", "remind", "ring", "dial"]):
+        pages = self.random.randint(1, PAGES_MAX)
+        match self.random.choice(["disconnect", "burst", "stop", "fan out", "text", "remind", "ring", "dial"]):
             case "disconnect":
                 response = await self.ask(pages, stream=True)
                 async for line in response.content:
                     if b"and " in line:
                         break
                 response.close()
+            case "burst":
+                burst = self.random.choice(list(BURSTS.values()))
+                small = replace(burst, calls=1, pages=min(burst.pages, pages))
+                await send_burst(small, self._http, headers=self._headers, random=self.random)
             case "stop":
                 await asyncio.to_thread(self._client.threads.post, "read", str(pages), user=self.user, thread="web")
                 await asyncio.sleep(self.random.random())
@@ -154,6 +203,7 @@ class Spender:
 async def test_users_are_charged_what_providers_bill(cluster: LocalCluster, providers: Providers) -> None:
     """They disconnect, stop turns and call in parallel, and the ledger's worker is killed during their calls."""
     client = cluster.client(timeout_s=WAIT_S)
+    client.quotas.set("user", limits={"usd_per_month": BUDGET_USD})
     victim = owner_of(client, LEDGER_KEY)
     address = gateway_address(cluster, min(set(cluster.worker_ids) - {victim}))
 
@@ -180,23 +230,56 @@ async def test_users_are_charged_what_providers_bill(cluster: LocalCluster, prov
                 await asyncio.gather(*(each.read() for each in streams))
         await asyncio.to_thread(wait_until, is_settled, "all work has ended")
 
-        async with await spenders[0].ask(450, stream=False) as refusal:
+        for _ in range(math.ceil(BUDGET_USD / CALL_USD_MAX)):
+            async with await spenders[0].ask(PAGES_MAX, stream=False):
+                pass
+        async with await spenders[0].ask(1, stream=False) as refusal:
             assert refusal.status == 429
             assert (await refusal.json())["error"]["code"] == "insufficient_quota"
         with pytest.raises(CoordinatorError, match="usage limit"):
-            client.tasks.handle(await spenders[0].submit("fan_out", pages=450)).result(WAIT_S)
+            client.tasks.handle(await spenders[0].submit("fan_out", pages=1)).result(WAIT_S)
 
-    charged_usd = {total.user: total.cost_usd or 0 for total in client.quotas.history("user")}
     for each in spenders:
+        (charged,) = client.quotas.history(user=each.user)
         bill_usd = providers.bill_usd(each.user, each.caller.number) + MINUTE_USD  # With the call back.
-        _log.warning("BILL_SEED=%d %s: billed $%.2f, charged $%.2f", SEED, each.user, bill_usd, charged_usd[each.user])
-        assert 0.9 * bill_usd <= charged_usd[each.user] <= 2 * bill_usd
-        assert BUDGET_USD / 3 < bill_usd <= BUDGET_USD + OVERDRAFT_USD
+        _log.warning("BILL_SEED=%d %s: billed $%.2f, charged %s", SEED, each.user, bill_usd, charged)
+        # Only a call on the killed worker loses its count. By then, each user has acted five times.
+        assert charged.estimated_calls <= 5
+        lost_usd_max = charged.estimated_calls * CALL_USD_MAX
+        assert 0.9 * (bill_usd - lost_usd_max) <= (charged.cost_usd or 0) <= 1.1 * bill_usd
+        assert BUDGET_USD / 3 < bill_usd <= BUDGET_USD + OVERDRAFT_USD + lost_usd_max
 
-    (total,) = client.quotas.history()
-    assert total.estimated_calls, "no call was interrupted"
     assert {"sms", "phone"} <= set(clusterctl(cluster, "quota usage").split())
     with running_dashboard(cluster) as dashboard:
         visitor = Visitor(f"http://{dashboard}").sign_in(client.tokens.create("operator", role="operator"))
         assert "sms" in visitor.get("/usage").text
         assert "user0" in visitor.get("/quotas?by=usd").text
+
+
+async def test_the_default_budget_is_the_bill(cluster: LocalCluster, providers: Providers) -> None:
+    """Each burst is served until the budget is spent, and overdraws it by one call at most."""
+    client = cluster.client(timeout_s=WAIT_S)
+    url = f"http://{gateway_address(cluster, cluster.worker_ids[0])}"
+    async with aiohttp.ClientSession(url, connector=aiohttp.TCPConnector(limit=0)) as http:
+        for user, burst in BURSTS.items():
+            headers = {"Authorization": f"Bearer {client.tokens.create(user, user=user)}"}
+            await send_burst(burst, http, headers=headers, random=Random(SEED))
+    wait_until(lambda: not client.quotas.usage().open_reservations, "all calls are settled")
+
+    charged_usd = {total.user: total.cost_usd or 0 for total in client.quotas.history("user")}
+    _log.warning("BILL_SEED=%d: billed %s, charged %s", SEED, dict(providers.model_usd), charged_usd)
+    assert charged_usd == pytest.approx(providers.model_usd, rel=0.1)
+    for user, burst in BURSTS.items():
+        affordable_usd = min(burst.calls * burst.call_usd, DEFAULT_USD_PER_DAY)
+        assert 0.99 * affordable_usd <= providers.model_usd[user] <= DEFAULT_USD_PER_DAY + burst.call_usd
+
+
+def test_holds_do_not_fail_or_repeat_ordinary_work(cluster: LocalCluster) -> None:
+    """Each user runs two tasks at once. One call with a document holds a quarter of Ann's budget, and all of Bob's."""
+    client = cluster.client(timeout_s=WAIT_S)
+    client.quotas.set("user", "bob", limits={"usd_per_day": 1})
+    wait_until(lambda: client.quotas.usage("bob").accounts[0].limits["usd_per_day"] == 1, "the limit applies")
+    tasks = [client.tasks.submit("nest", user=user) for user in ("ann", "ann", "bob", "bob")]
+    for task in tasks:
+        task.result(WAIT_S)
+        assert not any(attempt.is_over_quota for attempt in task.get().attempts)
