@@ -147,17 +147,18 @@ class Account:
         """Return how much of a resource the tightest limit has left."""
         return min(self._capacity(name) - self._usage(resource, name) for name in _COUNTERS[resource])
 
-    def shortages(self, amounts: Amounts) -> Iterator[Shortage]:
-        """Yield each limit that the amounts would exceed."""
+    def shortages(self, amounts: Amounts, *, counts_margins: bool) -> Iterator[Shortage]:
+        """Yield each limit that the amounts would exceed. Without margins, open calls hold only their usual cost."""
         for resource, amount in amounts.items():
             for name in _COUNTERS[resource]:
                 if name not in self.limits or not has_counter(self.subject.scope, name):
                     continue
                 limit = self._capacity(name)
-                usage = self._usage(resource, name)
+                held = self._held(resource, name) if counts_margins else self.held.get(resource, 0)
+                usage = self.charged.get(name, 0) + held
                 excess = rounded(resource, usage + amount - limit)
                 if excess > 0:
-                    delay_ms = math.inf if amount > limit else self._delay_ms(resource, name, excess)
+                    delay_ms = math.inf if amount > limit else self._delay_ms(resource, name, excess, held=held)
                     yield Shortage(delay_ms, self.subject, limit_name=name, limit=limit, usage=usage, amount=amount)
 
     def usage(self) -> dict[str, float]:
@@ -190,9 +191,9 @@ class Account:
                 return 0
         return self.limits.get(name, math.inf)
 
-    def _delay_ms(self, resource: str, name: str, excess: float) -> float:
+    def _delay_ms(self, resource: str, name: str, excess: float, *, held: float) -> float:
         """Return when to try again. The excess that is only held may be released at any moment."""
-        charged_excess = rounded(resource, excess - self._held(resource, name))
+        charged_excess = rounded(resource, excess - held)
         if name not in _RATES:
             if charged_excess > 0:
                 return self._period_end_ms(name) - self.time_ms

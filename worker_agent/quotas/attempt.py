@@ -165,11 +165,12 @@ class AttemptQuotas:
         try:
             return await self._reserve(call, is_forced=call.is_sent)
         except QuotaExceeded as error:
-            if not (had_calls or self._calls or isinstance(error, HeldBack)):
+            # A channel decides for itself how long a message or a caller may wait.
+            is_held_back = isinstance(error, HeldBack) and call.is_model_call
+            if not (had_calls or self._calls or is_held_back):
                 raise
         async with self._first_in_line:
             with self._instance.waiting.place(self._assignment.user) as has_place:
-                # A channel decides for itself how long a message or a caller may wait.
                 reservation_id = await self._keep_reserving(call, waits_for_user=has_place and call.is_model_call)
         self._timeout.reset()
         return reservation_id
@@ -188,16 +189,20 @@ class AttemptQuotas:
             except QuotaExceeded as error:
                 if had_calls and not self._calls:  # The last one has just been settled, which may have made room.
                     continue
-                awaits_other_tasks = isinstance(error, HeldBack) and waits_for_user and self._may_wait()
-                if not self._calls and not awaits_other_tasks:
-                    raise
-                if isinstance(error, HeldBack):
+                may_wait_for_holds = bool(self._calls) or (waits_for_user and self._may_wait())
+                if isinstance(error, HeldBack) and may_wait_for_holds:
                     self._timeout.check(error, asked_s)
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(error.retry_after_s):
-                        await self._settled.wait()
-                if isinstance(error, HeldBack):
+                    await self._wait_for_settlement(error.retry_after_s)
                     self._on_delay(loop.time() - asked_s)
+                elif self._calls:
+                    await self._wait_for_settlement(error.retry_after_s)
+                else:
+                    raise
+
+    async def _wait_for_settlement(self, timeout_s: float) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self._settled.wait()
 
     def report(self, reservation_id: str, usage: Usage) -> None:
         """Note what an open model call has used so far."""
@@ -218,12 +223,13 @@ class AttemptQuotas:
     def detach(self, stop: SettleTokens, read_to_end: Callable[[str], asyncio.Future[Usage]]) -> None:
         """Record a stopped call with its estimate, and leave its reservation to the instance until it is read."""
         reservation_id = stop.reservation_id
-        call = self._calls.pop(reservation_id, None)
-        if call is None:
+        if reservation_id not in self._calls:
             return
+        reading = read_to_end(reservation_id)  # It raises if the process has ended, and `close` then settles the call.
+        call = self._calls.pop(reservation_id)
         self._instance.detach(reservation_id, self._assignment.user, stop.usage)
         settle = partial(_settle_stopped, instance=self._instance, reservation_id=reservation_id, estimate=stop.usage)
-        read_to_end(reservation_id).add_done_callback(settle)
+        reading.add_done_callback(settle)
         self._note_end(call, stop.usage, stop.record)
 
     def _note_end(self, call: _OpenCall | None, usage: Usage, record: ModelCall | None) -> None:

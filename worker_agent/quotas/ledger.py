@@ -40,7 +40,7 @@ from coordinator.features.quotas.policy import PRIORITY_MULTIPLIERS, Amounts, Qu
 from coordinator.features.quotas.usage import ERASED_USER, NAME_CHARS_MAX, check_model
 from worker_agent.quotas.account import Account, Shortage, rounded
 from worker_agent.quotas.budgets import SharedBudgets
-from worker_agent.quotas.charges import MARGINS, built_in_hold, charges_of, correction, margins
+from worker_agent.quotas.charges import MARGINS, OTHER_USD, built_in_hold, charges_of, correction, margins
 from worker_agent.quotas.history import DAY_MS, NOTHING, Changes, Counts, Labels, day_of, read_counts
 from worker_agent.quotas.rankings import Ranking, Score
 from worker_agent.quotas.reservations import OPEN, OpenReservations, Reservation
@@ -250,7 +250,14 @@ class Ledger:
             if reservation.counts.unpriced_calls:
                 _refuse_unpriced(accounts, request.model)
             required = spend if request.is_slice else _required(reservation, spend)
-            shortages = [each for account in accounts if account.limits for each in account.shortages(required)]
+            # An SMS or a phone call cannot wait for minutes while a model reads a document.
+            is_payment = OTHER_USD in reservation.hold
+            shortages = [
+                each
+                for account in accounts
+                if account.limits
+                for each in account.shortages(required, counts_margins=not is_payment)
+            ]
             if shortages:
                 self.budgets.on_refusal(shortages, self._now_ms)
                 return self._refuse(max(shortages, key=lambda shortage: shortage.delay_ms))

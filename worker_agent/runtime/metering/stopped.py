@@ -6,7 +6,7 @@ once, while this process keeps the connection and the instance keeps the reserva
 | The rest of the call | Charge |
 | --- | --- |
 | Arrives, or the provider fails | The same as if nobody had stopped it |
-| Takes over `llm.timeout_s`, or the app closes the connection | The most that it can cost |
+| Stalls for `llm.timeout_s`, or the app closes the connection | The most that it can cost |
 | Outlasts this process | The estimate at its stop |
 """
 
@@ -66,8 +66,12 @@ class StoppedCalls:
         await asyncio.gather(*self._transfers, *self._transfers.values(), return_exceptions=True)
 
     async def _read(self, transfer: asyncio.Future[TransferEnd], usage: Callable[[], Usage], most: Usage) -> Usage:
-        await asyncio.wait([transfer], timeout=self._timeout_s)
+        earlier = None
+        used = usage()
+        while not transfer.done() and used != earlier:  # A long reply is no fault as long as more of it arrives.
+            await asyncio.wait([transfer], timeout=self._timeout_s)
+            earlier = used
+            used = usage()
         has_ended = transfer.done() and not transfer.cancelled() and transfer.result() is TransferEnd.PROVIDER
         transfer.cancel()
-        used = usage()
         return most if used.is_estimate and not has_ended else used

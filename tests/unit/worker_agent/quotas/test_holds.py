@@ -9,6 +9,7 @@ import pytest
 
 from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.api.v1.quota_pb2 import QuotaDecision, QuotaOperation, ReserveQuota
+from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.clock import ManualClock
 from coordinator.common.model.errors import QuotaExceeded, QuotaTooSmall
 from coordinator.common.model.usage import Usage
@@ -18,6 +19,7 @@ from worker_agent.protocol.requests import ReserveTokens, SettleTokens
 from worker_agent.quotas.attempt import AttemptQuotas, BudgetSpent
 from worker_agent.quotas.holds import STOPPED_CALLS_MAX, UNSETTLED_S_MAX, WAITING_ATTEMPTS_MAX
 from worker_agent.quotas.instance import InstanceQuotas
+from worker_agent.runtime.metering.stopped import StoppedCalls, TransferEnd
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
@@ -104,6 +106,37 @@ async def test_rates_and_shared_budgets_hold_only_the_usual_cost() -> None:
     for user in ("ann", "ann", "bob", "bob"):
         await instance.attempt(user).reserve_tokens(call(most_usd=6))
     assert not instance.delays_s
+
+
+async def test_an_sms_does_not_wait_for_a_document_to_be_read() -> None:
+    instance = Instance()
+    await instance.attempt().reserve_tokens(call(most_usd=30))
+    price = Usage(cost_usd=0.01)
+    sms = ReserveTokens(tokens=0, cost_usd=0.01, usage=price, model="sms", record=None, is_model_call=False)
+    assert await instance.attempt().reserve_tokens(sms)
+
+
+async def test_a_process_that_ends_during_a_stop_leaves_no_hold() -> None:
+    instance = Instance()
+    attempt = instance.attempt()
+    reservation_id = await attempt.reserve_tokens(call(most_usd=30))
+    with pytest.raises(ChannelClosed):
+        attempt.detach(SettleTokens(reservation_id, usage(0.02), None), MagicMock(side_effect=ChannelClosed))
+    attempt.close()
+    assert instance.ledger.usage("usd_per_day") == pytest.approx(0.01)
+
+
+async def test_a_stopped_reply_is_read_for_as_long_as_it_continues() -> None:
+    stopped = StoppedCalls(MagicMock(llm=LlmSettings(timeout_s=60)))
+    transfer: asyncio.Future[TransferEnd] = asyncio.Future()
+    arrived = [Usage(is_estimate=True)]
+    stopped.add("r", transfer, usage=lambda: arrived[-1], most=usage(30))
+    for tokens in range(1, 10):
+        await asyncio.sleep(50)
+        arrived.append(Usage(output_tokens=tokens, is_estimate=True))
+    arrived.append(usage(0.1))
+    transfer.set_result(TransferEnd.PROVIDER)
+    assert await stopped.claim("r") == usage(0.1)
 
 
 async def test_calls_wait_for_as_long_as_others_are_settled() -> None:

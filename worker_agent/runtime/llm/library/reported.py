@@ -108,7 +108,8 @@ class ReportedModel(WrapperModel):
         }
         request = describe("chat/completions", self.base_url or "", body, PLAIN_TOKENS)
         # Each provider has its own settings for reasoning, and `body` shows none of them.
-        needs_final_count = request.needs_final_count or bool(self.profile.get("supports_thinking"))
+        has_hidden_costs = request.needs_final_count or bool(self.profile.get("supports_thinking"))
+        needs_final_count = has_hidden_costs and not parameters.native_tools  # Those would go on acting after a stop.
         return replace(request, priced_as=self._priced_as, needs_final_count=needs_final_count)
 
 

@@ -10,7 +10,10 @@ reservation. The two talk through three futures, in this order:
 If the caller blocks the attempt's loop, it admits itself. The request is then *sent first*, and reserved afterwards.
 
 A call that `is_read_to_end` is *detached* if its caller or its attempt goes first. `settled` then resolves as usual,
-while the transfer goes on until `end` or `abandon` (../../metering/stopped.py).
+while the transfer goes on until `end` or `abandon` (../../metering/stopped.py). That takes two more futures:
+
+4. `_transfer`: the reply has ended, or the meter has given it up.
+5. `released`: the same for other threads, which may now close the connection (closing.py).
 """
 
 from __future__ import annotations

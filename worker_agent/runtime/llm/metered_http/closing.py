@@ -1,7 +1,7 @@
 """Keep the connections of a closed httpx client until its stopped calls have been read.
 
 Many apps close their client as the handler unwinds, and Pydantic AI closes one after each request. The client still
-counts as closed at once. Only its transport waits, in the background, and for no longer than `llm.timeout_s`.
+counts as closed at once. Only its transport waits, in the background.
 """
 
 from __future__ import annotations
