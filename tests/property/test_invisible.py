@@ -42,6 +42,7 @@ def is_invisible(char: str) -> bool:
 INVISIBLE = [each for each in map(chr, [*range(0x20000), *range(0xE0000, 0xE1000)]) if is_invisible(each)]
 SCOTLAND = f"🏴{tags('gbsct')}\N{CANCEL TAG}"
 WRITING = [
+    *("PDF\u200c\u0647\u0627", "«کتاب»\u200c\u0647\u0627", "שלום\u200f!", "\u200fمن", "Yes.\xa0 No."),
     *("👨\u200d👩\u200d👧", "🏳\ufe0f\u200d🌈", "🤸🏽\u200d♀\ufe0f", "🐈\u200d⬛", "1\ufe0f\u20e3", "🇳🇴", SCOTLAND),
     *("می\u200cروم", "\u0647\u200d.ش", "\u06dd٢", "שלום", "क्\u200dष", "र्\u200cय", "র\u200d্য", "ශ්\u200dරී", "അവന്\u200d"),
     *("សុខ\u200bសាន", "葛\U000e0100城", "Oui\u202f!", "a\tb  \r\nc", 'C:\\u202e "x"'),
@@ -102,7 +103,16 @@ def test_no_script_or_emoji_gives_cover(cover: str, secret: list[str], at: int) 
 
 @pytest.mark.parametrize(
     "text",
-    [f"🏴{tags('4815')}\N{CANCEL TAG}", "😀\ufe04", "好\U000e0134", "س\u200dل", "क\u200dम", "No. \t \nBye", "rm\rls"],
+    [
+        f"🏴{tags('4815')}\N{CANCEL TAG}",
+        "😀\ufe04",
+        "好\U000e0134",
+        "س\u200dل",
+        "क\u200dम",
+        "No. \t \nBye",
+        "rm\rls",
+        "No,\xa0 \u2009\u202f\u2009thanks",
+    ],
 )
 def test_what_only_resembles_spelling_is_marked(text: str) -> None:
     assert "U+" in reveal(text)

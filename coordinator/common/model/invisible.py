@@ -1,6 +1,6 @@
 """Mark the characters that a reader cannot see, in a text that they are asked to approve. Pure.
 
-Invariant: an invisible character stays only where it is part of the spelling of the visible one before it. Few can
+Invariant: an invisible character stays only where it is part of the spelling of a visible one beside it. Few can
 stand in any such place, so they hide no more than a choice between similar words would.
 
 The ranges are written out, so that the result does not depend on Python's version of Unicode. The patterns are compiled
@@ -30,6 +30,7 @@ _EMOJI = (
     r"\u3030\u303d\u3297\u3299\U0001f000-\U0001faff]"
 )
 _ARABIC = r"[\u0620-\u06ff\u0750-\u077f\u08a0-\u08ff]"
+_RIGHT_TO_LEFT = rf"(?:[\u05b0-\u05f4]|{_ARABIC})"
 _INDIC = r"[\u0900-\u0dff]"
 _VIRAMA = r"[\u094d\u09cd\u0a4d\u0acd\u0b4d\u0bcd\u0c4d\u0ccd\u0d4d\u0dca\u1039\u103a\u17d2]"
 _UNSPACED = r"[\u0e00-\u109f\u1780-\u17b3\u17b6-\u17ff]"
@@ -51,6 +52,9 @@ _SPELLING = rf"""
     | (?<={_EMOJI}) [\ufe0e\ufe0f]  # Drawn as text, or in colour.
     | (?<=[0-9*\#]) \ufe0f (?=\u20e3)  # A keycap.
     | (?<={_ARABIC}) \u200c  # The half-space of Persian.
+    | (?<=[A-Za-z0-9)»"]) \u200c (?={_ARABIC})  # The same before the suffix of a foreign word or a quotation.
+    | (?<={_RIGHT_TO_LEFT}) [\u200e\u200f] (?!{_RIGHT_TO_LEFT})  # A mark of direction, at either end of a word.
+    | (?:^|(?<=[ ])) \u200f (?={_RIGHT_TO_LEFT})
     | (?<={_ARABIC}) \u200d (?!{_ARABIC})  # The joined form of a last letter, as in abbreviations.
     | (?<={_VIRAMA}) [\u200c\u200d]  # The forms of Indic conjuncts.
     | (?<={_INDIC}) [\u200c\u200d] (?={_VIRAMA})
@@ -62,6 +66,7 @@ _CANDIDATE = rf"""(?mx)
       (?P<spelling> {_SPELLING} )
     | (?: (?!\r\n) {_INVISIBLE} )++
     | (?<!{_SPACE}) [ ]*+ {_SPACE}++ (?=\r?$)  # Blanks at the end of a line, unless all are plain spaces.
+    | (?<!{_SPACE}) (?=[ \t\u3000]*+[\xa0\u2009\u202f]) {_SPACE}{{3,}}+  # A mix of widths in one gap is a code.
 """
 _JSON_PIECE = r'(?s)"(?:[^"\\]|\\.)*+"?|[^" \t\r\n]+'
 """A string, or anything else but the white space between values."""

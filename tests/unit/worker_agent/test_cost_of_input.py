@@ -335,7 +335,7 @@ LINEAR: dict[str, list[Place]] = {
     ),
     "an update from Telegram": texts(telegram, "a", "@", start="/", bytes_max=webhooks.BODY_BYTES_MAX),
     "an approval's prompt": texts(
-        reveal, " ", " \t", "\r", "a\u200b", "\U0001f600\u200d", chars=8_000, bytes_max=2 * SHOWN_CHARS_MAX
+        reveal, " ", " \t", " \xa0", "\r", "a\u200b", "\U0001f600\u200d", chars=8_000, bytes_max=2 * SHOWN_CHARS_MAX
     ),
     "an approval's arguments": texts(
         reveal_in_json, '"', '\\"', "\\", "[", start='"', chars=8_000, bytes_max=SHOWN_CHARS_MAX
