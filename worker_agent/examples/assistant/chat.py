@@ -75,9 +75,13 @@ if VOICE_TYPES:
 async def chat(ctx: Context, message: str) -> str:
     """Answer a message. A voice message also gets a spoken answer."""
     confirmation = await spending.obey_command(ctx, message)
-    if confirmation:
-        return confirmation
     thread = ctx.thread
+    if confirmation:
+        # A pause must not reach a model that may be misled. But "Cancel the reminder", then "/resume", needs it.
+        has_request = confirmation == spending.RESUMED and len(message.split()) > 1
+        if thread is None or not has_request:
+            return confirmation
+        await thread.say(confirmation, is_notice=True)
     if thread is None:
         return await converse(ctx, message)
     await agenda.note_message(ctx, thread.id)
