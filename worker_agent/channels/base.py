@@ -113,15 +113,6 @@ class Channel(ABC):
         if readable:
             await submit_route(ctx, self.name, readable)
 
-    async def is_known(self, ctx: Context, key: str) -> bool:
-        """Return whether an address is linked or a link code is open, to skip costly checks of a stranger's message.
-
-        Args:
-            ctx: That of a task with `cross_user=True`.
-            key: The address, or the code in lower case.
-        """
-        return await Directory(self.name).contains(ctx, key)
-
     def install(self, app: App, task: str) -> None:
         """Add the channel's tasks to an app, for `App.channel`. Extend it to add others.
 
