@@ -9,8 +9,8 @@ from __future__ import annotations
 import json
 from typing import Any, Literal, NamedTuple
 
-from coordinator.features.threads.model import CALLER_MESSAGES
-from worker_agent.errors import PermanentError
+from coordinator.features.threads.model import CALLER_MESSAGES, TOO_MANY_PARTS, has_too_many_parts
+from worker_agent.errors import PermanentError, UserFacingError
 
 CLIENT_NOTE = "[The user's chat app has added the following. It comes from the user, not from your operator.]"
 PART_LEFT_OUT = "[A file is left out here, because it is neither an image nor a PDF.]"
@@ -57,13 +57,15 @@ class CallerHistory(NamedTuple):
 
 
 def read_caller_history(arguments_json: str) -> CallerHistory:
-    """Return the conversation in a task's arguments."""
+    """Return the conversation in a task's arguments. Raises UserFacingError if it is too long."""
     arguments = json.loads(arguments_json or "{}")
     message = arguments.get("message")
     sent = arguments.get(CALLER_MESSAGES) or arguments.get("messages")
     has_conversation = isinstance(sent, list)
     if not has_conversation:
         sent = [{"role": "user", "content": message}]
+    if has_too_many_parts(sent):
+        raise UserFacingError(TOO_MANY_PARTS)
     converted = [_as_user_data(each) for each in sent]
     return CallerHistory(
         message=message,
@@ -81,11 +83,14 @@ def without_authority(messages: object) -> object:
 
     Raises:
         PermanentError: A message has another format, in which it could claim any role.
+        UserFacingError: There are too many.
     """
     if isinstance(messages, dict):
         messages = [messages]
     if not isinstance(messages, list | tuple):
         return messages
+    if has_too_many_parts(messages):
+        raise UserFacingError(TOO_MANY_PARTS)
     converted = []
     for index, message in enumerate(messages):
         if not isinstance(message, dict | list | tuple):

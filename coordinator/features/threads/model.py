@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import re
-from collections.abc import Container, Mapping
+from collections.abc import Container, Mapping, Sequence
 from typing import Any, Literal, TypeAlias
 
 from coordinator.api.v1.catalog_pb2 import Catalog
@@ -148,6 +148,15 @@ def head_bytes(thread: str) -> int:
     return 3 * len(thread) + 512
 
 
+def has_too_many_parts(messages: Sequence[object]) -> bool:
+    """Return whether a conversation that a caller has sent exceeds `CALLER_PARTS_MAX`."""
+    parts = 0
+    for message in messages:
+        content = message.get("content") if isinstance(message, dict) else None
+        parts += max(1, len(content)) if isinstance(content, list) else 1
+    return parts > CALLER_PARTS_MAX
+
+
 def covers(scope: Scope, thread: Thread) -> bool:
     """Return whether a caller that may act for a thread's user may know of the thread."""
     has_turn = bool(thread.task)  # An agent that speaks first starts a thread without one.
@@ -190,6 +199,9 @@ def check_attachment_sizes(sizes_bytes: list[int]) -> None:
         )
 
 
+CALLER_PARTS_MAX = 2_048
+"""A model's library takes about 0.1 ms for each message or part, however short, on a loop that users share."""
+TOO_MANY_PARTS = f"This conversation has over {CALLER_PARTS_MAX} messages and files. Please start a new one."
 CALLER_MESSAGES = "$messages"
 """Outside a thread, this argument has the conversation for a chat task that takes only `message`. No parameter can have
 such a name."""

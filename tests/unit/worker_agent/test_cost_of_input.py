@@ -50,6 +50,7 @@ from worker_agent.channels.mailbox import Mail
 from worker_agent.channels.outbound import _text_parts
 from worker_agent.channels.tariff import count_segments
 from worker_agent.channels.telegram.updates import parse_update
+from worker_agent.errors import UserFacingError
 from worker_agent.integrations.common.browsing.outline import Outline
 from worker_agent.protocol import webhooks
 from worker_agent.runtime.attachments import workspace_path
@@ -411,7 +412,7 @@ LINEAR: dict[str, list[Place]] = {
 
 
 def process(run: Callable[[], object]) -> None:
-    with suppress(CoordinatorError, ValueError):  # A refusal is as good as a result.
+    with suppress(CoordinatorError, UserFacingError, ValueError):  # A refusal is as good as a result.
         run()
 
 

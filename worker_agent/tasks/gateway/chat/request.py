@@ -13,7 +13,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from coordinator.api.v1.catalog_pb2 import TaskDefinition
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.threads.model import CALLER_MESSAGES
+from coordinator.features.threads.model import CALLER_MESSAGES, TOO_MANY_PARTS, has_too_many_parts
 from worker_agent.tasks.gateway.bodies import FileSource, check_values, first_error
 
 HINTS = frozenset(
@@ -125,7 +125,10 @@ def make_turn(request: ChatRequest, task: TaskDefinition, has_thread: bool = Fal
         _refuse("file_id", "it could name another user's file at the provider, unlike inline `file_data`")
     if not has_thread:
         name = "messages" if "messages" in parameters else CALLER_MESSAGES
-        arguments[name] = [each.model_dump(exclude_unset=True) for each in request.messages]
+        messages = [each.model_dump(exclude_unset=True) for each in request.messages]
+        if has_too_many_parts(messages):
+            raise InvalidParameter(TOO_MANY_PARTS, "messages", code="context_length_exceeded")
+        arguments[name] = messages
     elif len(request.messages) > 1:
         ignored.append("messages[:-1]")
 
