@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from coordinator.features.threads.budget import text_tokens
+from coordinator.features.threads.budget import TOKEN_BYTES, text_tokens
 from worker_agent.runtime.llm.hidden_costs import may_reason, uses_providers_tools
 from worker_agent.runtime.llm.messages import split_files
 from worker_agent.runtime.metering.call import CallRefused, ModelRequest
@@ -61,7 +61,7 @@ def describe(api: str, url: str, body: Mapping[str, Any], reply_tokens: int, upl
     tokens = text_tokens(text)
     files = estimate_files(file_parts)
     input_tokens = tokens + files.typical
-    input_tokens_max = tokens * 4 // 3 + files.generous  # Code and many languages have more tokens than English.
+    input_tokens_max = tokens * TOKEN_BYTES + files.generous  # A user can write text in which each byte is a token.
     limit = max(_count(body, name) for name in LIMIT_NAMES) or reply_tokens
     replies = max(1, _count(body, "n"), _count(body, "best_of"))
     units: dict[str, float] = {}

@@ -19,6 +19,7 @@ from worker_agent.protocol.requests import ReserveTokens, SettleTokens
 from worker_agent.quotas.attempt import AttemptQuotas, BudgetSpent
 from worker_agent.quotas.holds import STOPPED_CALLS_MAX, UNSETTLED_S_MAX, WAITING_ATTEMPTS_MAX
 from worker_agent.quotas.instance import InstanceQuotas
+from worker_agent.runtime.llm.formats import describe
 from worker_agent.runtime.metering.stopped import StoppedCalls, TransferEnd
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -99,6 +100,12 @@ async def test_parallel_calls_use_the_whole_budget_and_one_call_more(seed: int, 
     outcomes = await asyncio.gather(*calls, return_exceptions=True)
     assert {type(each) for each in outcomes if each} == {BudgetSpent}
     assert 9.99 <= instance.ledger.usage("usd_per_day") <= 11
+
+
+def test_the_hold_covers_text_in_which_each_byte_is_a_token() -> None:
+    text = "1,a;" * 1_000
+    request = describe("chat/completions", "", {"messages": [{"role": "user", "content": text}]}, reply_tokens=1)
+    assert request.input_tokens_max >= len(text)
 
 
 async def test_rates_and_shared_budgets_hold_only_the_usual_cost() -> None:

@@ -87,12 +87,13 @@ class ExecutorAttempt:
         self._reporter = Reporter(state, services)
         self._log = AttemptLog(state, services, self.link)
         self._limit = TimeLimit(assignment, services.clock, self._on_time_limit)
+        self._was_held_back = False
         self._quotas = AttemptQuotas(
             services.quotas,
             assignment,
             grant=lambda: state.grant,
             on_call=self._log.add_record,
-            on_delay=self._on_throttled,
+            on_delay=self._on_held_back,
             may_wait=lambda: not self.waiter.must_not_idle,
         )
         usage = AttemptUsage(
@@ -391,6 +392,13 @@ class ExecutorAttempt:
         self._state.process.call(announcement).cancel()  # The call is sent; only its empty reply is not awaited.
 
     # The time limit
+
+    def _on_held_back(self, delay_s: float) -> None:
+        if not self._was_held_back:
+            self._was_held_back = True
+            text = "a model call waits for this user's other calls, which may be stopped ones that are still being read"
+            self.write_log(self._clock.wall_ms(), text)
+        self._on_throttled(delay_s)
 
     def _on_throttled(self, delay_s: float) -> None:
         """Count the time spent throttled neither towards the timeout nor as a hang."""
