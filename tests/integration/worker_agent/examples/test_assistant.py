@@ -913,7 +913,7 @@ async def test_a_pause_needs_no_model_and_only_the_user_ends_it(assistant: Assis
     request = await assistant.say("What is planned?\n/resume")  # A channel has joined two messages.
     assert roles_with("What is planned?", request)
     await assistant.advance(HOUR_S)
-    assert assistant.told("Reminder") == ["Reminder: spam 0"]
+    assert assistant.told("Reminder:") == ["Reminder: spam 0"]
 
 
 async def test_a_job_needs_the_users_approval(assistant: Assistant) -> None:
