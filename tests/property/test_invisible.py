@@ -42,7 +42,7 @@ def is_invisible(char: str) -> bool:
 INVISIBLE = [each for each in map(chr, [*range(0x20000), *range(0xE0000, 0xE1000)]) if is_invisible(each)]
 SCOTLAND = f"🏴{tags('gbsct')}\N{CANCEL TAG}"
 WRITING = [
-    *("PDF\u200c\u0647\u0627", "«کتاب»\u200c\u0647\u0627", "שלום\u200f!", "\u200fمن", "Yes.\xa0 No."),
+    *("PDF\u200c\u0647\u0627", "«کتاب»\u200c\u0647\u0627", "שלום\u200f!", "\u200fمن", "Yes.\xa0 No.", "שלום!\u200f"),
     *("👨\u200d👩\u200d👧", "🏳\ufe0f\u200d🌈", "🤸🏽\u200d♀\ufe0f", "🐈\u200d⬛", "1\ufe0f\u20e3", "🇳🇴", SCOTLAND),
     *("می\u200cروم", "\u0647\u200d.ش", "\u06dd٢", "שלום", "क्\u200dष", "र्\u200cय", "র\u200d্য", "ශ්\u200dරී", "അവന്\u200d"),
     *("សុខ\u200bសាន", "葛\U000e0100城", "Oui\u202f!", "a\tb  \r\nc", 'C:\\u202e "x"'),
@@ -111,6 +111,7 @@ def test_no_script_or_emoji_gives_cover(cover: str, secret: list[str], at: int) 
         "क\u200dम",
         "No. \t \nBye",
         "rm\rls",
+        "No \t\t  \t \t.",
         "No,\xa0 \u2009\u202f\u2009thanks",
     ],
 )

@@ -54,6 +54,7 @@ _SPELLING = rf"""
     | (?<={_ARABIC}) \u200c  # The half-space of Persian.
     | (?<=[A-Za-z0-9)»"]) \u200c (?={_ARABIC})  # The same before the suffix of a foreign word or a quotation.
     | (?<={_RIGHT_TO_LEFT}) [\u200e\u200f] (?!{_RIGHT_TO_LEFT})  # A mark of direction, at either end of a word.
+    | (?<={_RIGHT_TO_LEFT}[.,:!?)]) \u200f
     | (?:^|(?<=[ ])) \u200f (?={_RIGHT_TO_LEFT})
     | (?<={_ARABIC}) \u200d (?!{_ARABIC})  # The joined form of a last letter, as in abbreviations.
     | (?<={_VIRAMA}) [\u200c\u200d]  # The forms of Indic conjuncts.
@@ -67,6 +68,7 @@ _CANDIDATE = rf"""(?mx)
     | (?: (?!\r\n) {_INVISIBLE} )++
     | (?<!{_SPACE}) [ ]*+ {_SPACE}++ (?=\r?$)  # Blanks at the end of a line, unless all are plain spaces.
     | (?<!{_SPACE}) (?=[ \t\u3000]*+[\xa0\u2009\u202f]) {_SPACE}{{3,}}+  # A mix of widths in one gap is a code.
+    | (?<!{_SPACE}) \t*+ [ ]++ \t++ [ ]++ \t {_SPACE}*+  # So are spaces and tabs that alternate.
 """
 _JSON_PIECE = r'(?s)"(?:[^"\\]|\\.)*+"?|[^" \t\r\n]+'
 """A string, or anything else but the white space between values."""
