@@ -27,6 +27,18 @@ REPLACED = {
         *(f"{library}:{client}.send" for library in ("httpx", "httpx2") for client in ("Client", "AsyncClient")),
         "requests.adapters:HTTPAdapter.send",
     },
+    "keep a closed client's connection until its stopped call is read": {
+        f"{library}:{method}"
+        for library in ("httpx", "httpx2")
+        for method in (
+            "AsyncHTTPTransport.handle_async_request",
+            "AsyncHTTPTransport.aclose",
+            "AsyncHTTPTransport.__aexit__",
+            "HTTPTransport.handle_request",
+            "HTTPTransport.close",
+            "HTTPTransport.__exit__",
+        )
+    },
     "count those that cannot be metered": {
         "aiohttp.client_reqrep:ClientRequest.__init__",
         "http.client:HTTPConnection.putrequest",
