@@ -4,7 +4,6 @@ import asyncio
 import json
 import zlib
 from collections.abc import AsyncIterator, Sequence
-from concurrent.futures import Future
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
@@ -136,7 +135,9 @@ class BrokenReply(httpx2.AsyncByteStream):
         attempt = Attempt(task_class)
         extensions = {"network_stream": Mock(), "http_version": self.http_version}
         response = httpx2.Response(200, headers=self._headers, stream=self, extensions=extensions)
-        charge = Mock(is_sent_first=True, settled=Future(), settlement=AsyncMock())
+        charge = Mock(
+            is_sent_first=True, is_read_to_end=False, is_detached=False, is_over=False, settlement=AsyncMock()
+        )
         Relay(httpx2.Request("POST", URL), response, self.receiver, charge).start(attempt.replay.writer.pace)
 
         async def read() -> None:
