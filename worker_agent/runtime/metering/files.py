@@ -77,4 +77,4 @@ def _estimate_content(media_type: str, encoded: str) -> FileTokens:
 
 
 def _estimate_text(size_bytes: int) -> FileTokens:
-    return FileTokens(size_bytes // TOKEN_BYTES, size_bytes // 2)
+    return FileTokens(size_bytes // TOKEN_BYTES, size_bytes)

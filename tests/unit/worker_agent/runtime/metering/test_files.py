@@ -20,7 +20,7 @@ def estimates(part: dict[str, Any], model: str = "unlisted") -> FileTokens:
     """Return the tokens of a prompt, without the few of its framing."""
     request = describe("chat/completions", "", {"model": model, "messages": [{"role": "user", "content": [part]}]}, 100)
     most = Prices(SdkSettings.from_config(ClusterConfig(), Path())).price_most(request)
-    return FileTokens(round(request.input_tokens, -2), round(int(most.input_tokens), -2))
+    return FileTokens(request.input_tokens // 100 * 100, int(most.input_tokens) // 100 * 100)
 
 
 def file(content: bytes, media_type: str = PDF) -> dict[str, Any]:
@@ -43,8 +43,8 @@ def test_the_bytes_of_a_document_do_not_matter_in_any_api(pdf: bytes) -> None:
 def test_other_files_count_by_their_kind_and_size() -> None:
     """A tool's data that looks like a file is only text."""
     assert estimates(file(bytes(90_000), "image/png")) == IMAGE
-    assert estimates(file(bytes(90_000), "text/csv")).generous == 45_000
-    assert estimates({"type": "document", "source": {"type": "text", "data": "x" * 90_000}}).generous == 45_000
+    assert estimates(file(bytes(90_000), "text/csv")).generous == 90_000
+    assert estimates({"type": "document", "source": {"type": "text", "data": "x" * 90_000}}).generous == 90_000
     assert estimates(file(bytes(96_000), "audio/ogg")).generous == 3_000
     assert estimates({"type": "file", "path": "notes.txt"}).generous == 0
 
