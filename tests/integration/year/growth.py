@@ -94,6 +94,8 @@ def _limits(users: int) -> list[Limit]:
         Limit("shard table: log", Unit.BYTES, SHARDS * STORE.log_bytes_kept),
         # Request ids last an hour of the monotonic clock, which does not jump.
         Limit("shard table: requests", Unit.COUNT, SHARDS * STORE.requests_kept),
+        # Each jump makes a backup due, so a sample may or may not meet its process.
+        Limit("memory: master's children", Unit.BYTES, 200 << 20),
         Limit("scheduled backups", Unit.COUNT, BackupSettings().keep + 1),
     ]
 
