@@ -66,9 +66,12 @@ function reply(event, events, page) {
   // A call that needs an approval is shown with that.
   const asked = callIds(later, "approval");
   const calls = (event.tool_calls ?? []).filter((call) => !asked.includes(call.id));
+  // Only the last part of a draft is revealed gradually, so nothing appears before the text above it.
+  const draft = event.type === "draft" ? event : null;
+  const reasoningDraft = event.text ? null : draft;
   return html`
-    ${event.reasoning ? fold("Reasoning", markdown(event.reasoning)) : nothing}
-    ${event.text ? html`<div class="reply" role="group" aria-label="Assistant">${markdown(event.text)}</div>` : nothing}
+    ${event.reasoning ? fold("Reasoning", markdown(event.reasoning, reasoningDraft)) : nothing}
+    ${event.text ? html`<div class="reply" role="group" aria-label="Assistant">${markdown(event.text, draft)}</div>` : nothing}
     ${files(event, page)} ${calls.map((call) => toolCall(call, later))}
   `;
 }

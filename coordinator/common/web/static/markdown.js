@@ -2,6 +2,7 @@
 // the parser escapes HTML and makes images into links, DOMPurify keeps only the tags below, and the page has a
 // content security policy.
 import { patchChildren } from "./patch.js";
+import { Reveal, roundUpToGrapheme } from "./reveal.js";
 import DOMPurify from "./vendor/dompurify/purify.es.mjs";
 import { html } from "./vendor/lit-html/lit-html.js";
 import MarkdownIt from "./vendor/markdown-it/markdown-it.esm.min.mjs";
@@ -15,6 +16,7 @@ const ALLOWED = {
   RETURN_DOM_FRAGMENT: true,
 };
 const COPIED_MS = 1500;
+const reducedMotion = matchMedia("(prefers-reduced-motion)");
 
 const parser = new MarkdownIt({ html: false, linkify: true, breaks: true });
 const { escapeHtml } = parser.utils;
@@ -38,7 +40,6 @@ function toFragment(text) {
     Object.assign(link, { target: "_blank", rel: "noopener noreferrer", title: link.href });
   }
   for (const block of fragment.children) block.dir = "auto";
-  if (navigator.clipboard) fragment.querySelectorAll("pre").forEach(addCopyButton);
   return fragment;
 }
 
@@ -55,17 +56,64 @@ export async function copy(text, button) {
   setTimeout(() => button.classList.remove("copied"), COPIED_MS);
 }
 
-customElements.define(
-  "markdown-text",
-  class extends HTMLElement {
-    set text(value) {
-      patchChildren(this, toFragment(value));
+/** Return a copy of a fragment that ends after `length` code units of its text. */
+function copyPrefix(fragment, length) {
+  const range = new Range();
+  range.selectNodeContents(fragment);
+  const texts = document.createTreeWalker(fragment, NodeFilter.SHOW_TEXT);
+  let remaining = length;
+  while (texts.nextNode()) {
+    const node = texts.currentNode;
+    if (remaining <= node.length) {
+      range.setEnd(node, roundUpToGrapheme(node.data, remaining));
+      break;
     }
-  },
-);
+    remaining -= node.length;
+  }
+  return range.cloneContents();
+}
 
-export function markdown(text) {
-  return html`<markdown-text .text=${text}></markdown-text>`;
+/** It reveals the rendered text and not the source, so a piece is parsed once, and its markup is never cut in half. */
+class MarkdownText extends HTMLElement {
+  #text = null;
+  #draft = null;
+  #fragment = null;
+  #reveal = null;
+  #frame = 0;
+
+  set content({ text, draft }) {
+    if (text === this.#text && draft === this.#draft) return;
+    const isContinued = draft !== null && draft === this.#draft;
+    this.#text = text;
+    this.#draft = draft;
+    this.#fragment = toFragment(text);
+    const length = this.#fragment.textContent.trimEnd().length;
+    if (isContinued && !reducedMotion.matches) this.#reveal.update(length, performance.now());
+    else this.#reveal = new Reveal(length, performance.now());
+    this.#draw();
+  }
+
+  #draw() {
+    cancelAnimationFrame(this.#frame);
+    const nowMs = performance.now();
+    let shown = this.#fragment;
+    if (this.#reveal.isDoneAt(nowMs)) {
+      this.#fragment = null; // Patching moves its nodes into the page.
+    } else {
+      shown = copyPrefix(this.#fragment, this.#reveal.lengthAt(nowMs));
+      this.#frame = requestAnimationFrame(() => this.#draw());
+    }
+    // The buttons come last, because a copy of a node has no listeners.
+    if (navigator.clipboard) shown.querySelectorAll("pre").forEach(addCopyButton);
+    patchChildren(this, shown);
+  }
+}
+
+customElements.define("markdown-text", MarkdownText);
+
+/** Show a text at once. While `draft` stays the same object, what is added to the text is revealed evenly. */
+export function markdown(text, draft = null) {
+  return html`<markdown-text .content=${{ text, draft }}></markdown-text>`;
 }
 
 /** Return a link to another site, or only its content if the address could run a script. */

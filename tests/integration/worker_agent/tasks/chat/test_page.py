@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import json
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import replace
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -251,6 +253,122 @@ async def test_a_stream_leaves_the_reader_alone(page: Page, chats: Chats) -> Non
     assert await page.evaluate("getSelection().toString().trim()") == "line49"
     await button(page, "Go to the end").click()
     await expect(replies(page).get_by_text("line99")).to_be_in_viewport()
+
+
+class ScriptedStream:
+    """Replaces the page's event stream and its clock, so that a test decides what arrives before which frame."""
+
+    _INSTALL = """
+        const realFetch = fetch;
+        window.fetch = async (path, options) => {
+            if (!path.includes("/events")) return realFetch(path, options);
+            const stream = new ReadableStream({start: (controller) => (window.events = controller)});
+            return new Response(stream.pipeThrough(new TextEncoderStream()));
+        };
+        window.nowMs = 0;
+        performance.now = () => nowMs;
+    """
+    _ADVANCE = """async (durationMs) => {
+        nowMs += durationMs;
+        await new Promise(requestAnimationFrame);
+        return document.querySelector(".reply")?.textContent.trim() ?? "";
+    }"""
+
+    def __init__(self, page: Page) -> None:
+        self._page = page
+
+    async def start(self, user: User) -> None:
+        """Sign in, and begin a reply with "Go", half a second before the next piece."""
+        await self._page.add_init_script(self._INSTALL)
+        await sign_in(self._page, user)
+        await self._page.wait_for_function("() => window.events")
+        await self.send(type="user", id="question", position=1, text="hi")
+        assert await self.send(text="Go", is_reset=True) == "Go"
+        await self.advance(500)
+
+    async def send(self, **fields: object) -> str:
+        """Deliver an event, by default a draft, and return the reply in the next frame."""
+        event = {"type": "draft", "id": "reply", "turn": "turn", "turn_position": 1, "unix_ms": 1, **fields}
+        await self._page.evaluate("text => events.enqueue(text)", f"data: {json.dumps(event)}\n\n")
+        return await self.advance(0)
+
+    async def advance(self, duration_ms: int) -> str:
+        """Move the clock, and return the reply in the next frame."""
+        return str(await self._page.evaluate(self._ADVANCE, duration_ms))
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def stream(page: Page, chats: Chats) -> ScriptedStream:
+    scripted = ScriptedStream(page)
+    await scripted.start(chats.user(["echo"]))
+    return scripted
+
+
+async def test_pieces_are_revealed_evenly(stream: ScriptedStream) -> None:
+    """Text without spaces grows in each frame, stays about one piece behind, and catches up after missed frames."""
+    piece = "字" * 100
+    lengths = []
+    for count in range(1, 5):
+        await stream.send(text=piece)
+        lengths += [(await stream.advance(100)).count("字") for _ in range(5)]
+        assert lengths[-1] >= count * 100 - 20
+    assert all(15 <= later - earlier <= 21 for earlier, later in pairwise(lengths))
+
+    await stream.advance(60_000)  # A pause of the model does not slow the next piece.
+    await stream.send(text=piece)
+    await stream.send(text=piece)
+    assert (await stream.advance(300)).count("字") == 500
+    assert (await stream.advance(300)).count("字") == 600
+
+
+async def test_revealing_splits_neither_graphemes_nor_markup(stream: ScriptedStream) -> None:
+    """Each frame shows a prefix of the rendered text."""
+    graphemes = ["👩\u200d👩\u200d👧", "🇳🇴", "e\u0301", "𠮷"]
+    await stream.send(text=f" **a** [b](https://example.test) `c` {''.join(graphemes)}")
+    shown = {await stream.advance(20) for _ in range(30)}
+    units = [*"Go a b c ", *graphemes]
+    assert shown == {"".join(units[:count]).strip() for count in range(2, len(units) + 1)}
+
+
+@pytest.mark.parametrize(
+    ("event", "expected"),
+    [
+        pytest.param({"type": "assistant", "position": 2, "text": "Go on and on"}, "Go on and on", id="stored"),
+        pytest.param({"is_reset": True, "text": "Go on and on again"}, "Go on and on again", id="reconnected"),
+        pytest.param({"is_reset": True, "text": "Something else"}, "Something else", id="replaced"),
+        pytest.param({"is_reset": True}, "", id="retracted"),
+        pytest.param({"type": "end", "id": "end", "position": 2, "state": "failed"}, "", id="void"),
+    ],
+)
+async def test_only_a_continued_draft_is_revealed(
+    stream: ScriptedStream, event: dict[str, object], expected: str
+) -> None:
+    """Anything else shows at once. A draft is stored before a tool call, an approval or the end of its turn."""
+    await stream.send(text=" on and on")
+    assert await stream.advance(170) == "Go on"
+    assert await stream.send(**event) == expected
+    assert await stream.advance(1_000) == expected
+
+
+async def test_reduced_motion_reveals_a_piece_at_once(page: Page, stream: ScriptedStream) -> None:
+    """The preference applies without a reload."""
+    await page.emulate_media(reduced_motion="reduce")
+    assert await stream.send(text=" on and on") == "Go on and on"
+
+
+async def test_revealing_leaves_the_reader_alone(page: Page, stream: ScriptedStream) -> None:
+    """The selection stays, the page follows, code can be copied, and a screen reader hears no fragments."""
+    await page.context.grant_permissions(["clipboard-read", "clipboard-write"])
+    await replies(page).get_by_text("Go").dblclick(position={"x": 5, "y": 10})
+    code = "line\n" * 100
+    await stream.send(text=f" on\n```\n{code}```\nlast")
+    for _ in range(6):
+        await stream.advance(100)
+    assert await page.evaluate("getSelection().toString().trim()") == "Go"
+    await expect(replies(page).get_by_text("last")).to_be_in_viewport()
+    await expect(page.locator("[aria-live]")).to_be_empty()
+    await button(page, "Copy code").click()
+    assert await page.evaluate("navigator.clipboard.readText()") == code
 
 
 async def test_a_long_thread_is_read_in_parts(page: Page, chats: Chats) -> None:

@@ -54,10 +54,12 @@ export class Transcript {
   #addProvisional(event) {
     const draft = this.#provisional.find((each) => each.type === "draft" && each.id === event.id);
     if (!draft) return this.#provisional.push(event);
-    for (const part of ["text", "reasoning"]) {
-      const earlier = event.is_reset ? "" : (draft[part] ?? "");
-      draft[part] = earlier + (event[part] ?? "");
+    if (event.is_reset) {
+      // A reconnect or a retraction. The view shows a new object at once.
+      this.#provisional[this.#provisional.indexOf(draft)] = event;
+      return;
     }
+    for (const part of ["text", "reasoning"]) draft[part] = (draft[part] ?? "") + (event[part] ?? "");
   }
 
   #supersede({ start, end, kept }) {
