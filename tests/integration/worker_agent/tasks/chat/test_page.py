@@ -437,6 +437,67 @@ async def test_a_message_is_neither_lost_nor_doubled(page: Page, chats: Chats) -
     await expect(replies(page)).to_have_text(["ONE", "TWO"])
 
 
+BUSY = {"code": "TooBusy", "message": "The service is busy right now.", "definite": False}
+
+
+async def hold_posts(page: Page) -> asyncio.Queue[Route]:
+    """Return a queue of the page's posts, which wait until the test answers them."""
+    posts: asyncio.Queue[Route] = asyncio.Queue()
+    await page.route("**/messages", lambda route: posts.put_nowait(route))
+    return posts
+
+
+async def test_refused_messages_return_in_order(page: Page, chats: Chats) -> None:
+    """A later message does not overtake a refused one, and the text survives a reload."""
+    await sign_in(page, chats.user(["echo"]))
+    posts = await hold_posts(page)
+    await send(page, "one")
+    await send(page, "two")
+    await composer(page).fill("three")
+    await (await posts.get()).fulfill(status=429, json=BUSY)
+    await expect(composer(page)).to_have_value("one\n\ntwo\n\nthree")
+    await expect(page.get_by_role("alert")).to_have_text("The service is busy right now.")
+    await page.reload()
+    await expect(composer(page)).to_have_value("one\n\ntwo\n\nthree")
+    assert posts.empty()
+
+
+@pytest.mark.parametrize(("again", "expected"), [("one", ["one"]), ("other", ["one", "other"])])
+async def test_a_refused_message_keeps_its_id(page: Page, chats: Chats, again: str, expected: list[str]) -> None:
+    """It was stored, which the page cannot see. Sending it again stores nothing, unless the user has changed it."""
+    await page.route("**/events?*", lambda route: route.abort())
+    user = await sign_in(page, chats.user(["echo"]))
+    posts = await hold_posts(page)
+    for text in ("one", again):
+        await send(page, text)
+        post = await posts.get()
+        await post.fetch()
+        await post.fulfill(status=429, json=BUSY)
+        await expect(composer(page)).to_have_value(text)
+    assert [each.text for each in user.events("main") if each.type == "user"] == expected
+
+
+@pytest.mark.parametrize("is_refusal_first", [True, False])
+async def test_a_refused_message_that_arrives_is_sent(page: Page, chats: Chats, is_refusal_first: bool) -> None:
+    """The transcript overrules a refusal, so the user is not asked to repeat what has been answered."""
+    await sign_in(page, chats.user(["echo"]))
+    posts = await hold_posts(page)
+    await send(page, "one")
+    post = await posts.get()
+    if is_refusal_first:
+        await post.fulfill(status=429, json=BUSY)
+        await expect(composer(page)).to_have_value("one")
+    await page.request.fetch(post.request)
+    await expect(replies(page)).to_have_text(["ONE"])
+    if not is_refusal_first:
+        await send(page, "two")
+        await post.fulfill(status=429, json=BUSY)
+        await (await posts.get()).continue_()
+        await expect(replies(page)).to_have_text(["ONE", "TWO"])
+    await expect(composer(page)).to_have_value("")
+    await expect(page.get_by_role("alert")).to_be_hidden()
+
+
 async def test_a_failover_in_the_middle_of_a_reply(page: Page, chats: Chats) -> None:
     """The user's owner is killed. A page on another gateway goes on, and one on the owner's waits for it."""
     user = chats.user(["chat"])

@@ -9,9 +9,11 @@ const UPLOAD_BYTES_PER_MS_MIN = 20;
 
 /** The gateway has refused a request, so repeating it at once would not help. */
 export class Refusal extends Error {
-  constructor(status, message) {
+  constructor(status, message, isDefinite) {
     super(message);
     this.status = status;
+    /** If false, the request may have been applied all the same. */
+    this.isDefinite = isDefinite;
   }
 }
 
@@ -32,9 +34,10 @@ export class Gateway {
   async fetch(path, options = {}) {
     const response = await fetch(path, { ...options, headers: { Authorization: `Bearer ${this.#token}` } });
     if (response.ok) return response;
-    const { message = `the server answered with status ${response.status}` } = await response.json().catch(() => ({}));
+    const body = await response.json().catch(() => ({}));
+    const { message = `the server answered with status ${response.status}`, definite = true } = body;
     if (response.status === 401) this.onSignedOut();
-    throw response.status <= 500 ? new Refusal(response.status, message) : new Error(message);
+    throw response.status <= 500 ? new Refusal(response.status, message, definite) : new Error(message);
   }
 
   async call(method, path, value) {

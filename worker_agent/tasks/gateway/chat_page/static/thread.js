@@ -9,6 +9,11 @@ export function newId() {
   return Array.from(crypto.getRandomValues(new Uint8Array(8)), (byte) => byte.toString(16).padStart(2, "0")).join("");
 }
 
+function hasSameContent(message, other) {
+  if (message.text !== other.text || message.files.length !== other.files.length) return false;
+  return message.files.every((file) => other.files.includes(file));
+}
+
 export class Thread {
   transcript = new Transcript();
   /** Its title, task and so on, once it exists. */
@@ -27,6 +32,8 @@ export class Thread {
   #path;
   #following = null;
   #posting = Promise.resolve();
+  /** The refused message that is back in the composer. An earlier try may have stored it. */
+  #returned = null;
   #underWay = new Set();
 
   constructor(chat, id) {
@@ -129,6 +136,9 @@ export class Thread {
   send() {
     if (!this.canSend) return;
     const message = { id: newId(), text: this.typed.trimEnd(), files: this.files, position: Infinity };
+    // The cluster stores a message only once for each id.
+    if (this.#returned && hasSameContent(message, this.#returned)) message.id = this.#returned.id;
+    this.#returned = null;
     this.typed = "";
     this.files = [];
     this.error = "";
@@ -138,18 +148,37 @@ export class Thread {
   }
 
   async #post(message) {
+    if (!this.outbox.includes(message)) return; // It has returned to the composer with an earlier one.
     try {
       const attachments = await Promise.all(message.files.map(encodeFile));
       const posted = await this.#call("POST", "/messages", { task: this.#task, id: message.id, text: message.text, attachments });
       message.position = posted.position;
       this.#tidyOutbox();
     } catch (error) {
-      this.outbox = this.outbox.filter((each) => each !== message);
-      this.typed = [message.text, this.typed].filter(Boolean).join("\n\n");
-      this.files = [...message.files, ...this.files];
-      this.error = `Not sent: ${error.message}`;
+      const hasArrived = !this.outbox.includes(message);
+      if (!hasArrived) this.#returnToComposer(message, error);
     }
     this.#chat.onChange();
+  }
+
+  /** Give a message back to the user, with those behind it, which must not overtake it. */
+  #returnToComposer(message, error) {
+    const unsent = this.outbox.splice(this.outbox.indexOf(message));
+    this.typed = [...unsent.map((each) => each.text), this.typed].filter(Boolean).join("\n\n");
+    this.files = [...unsent.flatMap((each) => each.files), ...this.files];
+    this.error = error.isDefinite === false ? error.message : `Not sent: ${error.message}`;
+    this.#returned = message;
+  }
+
+  /** Undo the return of a message that was stored after all. What the user has changed since then stays. */
+  #undoReturn() {
+    const composed = { text: this.typed.trimEnd(), files: this.files };
+    if (hasSameContent(composed, this.#returned)) {
+      this.typed = "";
+      this.files = [];
+    }
+    this.error = "";
+    this.#returned = null;
   }
 
   get hasUnsent() {
@@ -161,6 +190,7 @@ export class Thread {
     const { events, position } = this.transcript;
     const hasArrived = (message) => message.position <= position || events.some((each) => each.id === message.id);
     this.outbox = this.outbox.filter((each) => !hasArrived(each));
+    if (this.#returned && hasArrived(this.#returned)) this.#undoReturn();
   }
 
   /** Replace a message with the edited text, and keep its files. */
