@@ -64,11 +64,7 @@ def test_unfinished_turns_fail_and_count_as_late() -> None:
     assert values["turns", "failed"] == 2
 
 
-def test_refusals_are_counted_and_the_wait_for_them_is_shown() -> None:
-    refused = replace(read(), is_refused=True, refusals=1)
-    retried = replace(read(text(0, 1, 2), DONE), refusals=4, retried_s=10.9)
-    values = results(refused, retried)
+def test_a_refused_turn_is_counted_and_is_no_failure() -> None:
+    values = results(replace(read(), is_refused=True), read(text(0, 1, 2), DONE))
     assert [values["turns", each] for each in ("accepted", "refused", "failed")] == [1, 1, 0]
-    assert values["refusals", None] == 5
-    assert values["first_token_ms", "p99"] == pytest.approx(150)
-    assert values["first_token_with_retries_ms", "p99"] == pytest.approx(1_050)
+    assert values["first_token_ms", "p99"] == pytest.approx(1_050)

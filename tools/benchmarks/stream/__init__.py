@@ -1,1 +1,1 @@
-"""`tools/bench stream`: the cost and the delay of streamed turns, up to overload."""
+"""`tools/bench stream`: the cost and the delay of streamed turns."""

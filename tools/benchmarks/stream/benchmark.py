@@ -1,15 +1,13 @@
 """Measure the README's turn over HTTPS, on one worker and on plain aiohttp with Pydantic AI.
 
 A reply has 200 tokens, at 50 a second. Each user sends a turn every 5 s, even if the last still runs. The cluster has
-the settings of `clusterctl serve`, and the app sets none. Ordinary users, P0 and a flooding user are reported apart.
+the settings of `clusterctl serve`, and the app sets none. Ordinary users and P0 are reported apart.
 
 - `cpu_ms_per_turn`: the CPU time of all of the system's processes, for each accepted turn below P0, if none failed.
-- `first_token_ms`: of the turns that were not refused, from when a turn was due, or from its last retry.
-- `first_token_with_retries_ms`: the same, always from when it was due.
+- `first_token_ms`: of the turns that were not refused, from when a turn was due.
 - `token_delay_ms`: from when the provider was due to send a token until its reader has it, in a sample of turns.
 - `turns`: how many were `refused` (429 or 503 with Retry-After) and `accepted`. Of the latter, how many had a first
   token `within 2 s`, and how many `failed` to bring every token once and in order. The reasons go to standard error.
-- `refusals`: the refused requests, where clients retry.
 - `harness_cores`: the CPU time that the clients and the provider have used, for each second of arrivals.
 - `process_ready_ms`: from when a further handler process appears until the first token of its first turn.
 """
@@ -23,8 +21,7 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, replace
-from uuid import uuid4
+from dataclasses import dataclass
 
 import aiohttp
 import psutil
@@ -43,8 +40,6 @@ WARM_UP_USERS = 4
 CALLERS = 20
 """Together they send four turns of P0 a second."""
 CALLER_TOKENS = 25
-FLOOD_THREADS = 500
-"""The flooding user sends as much as all of the others."""
 COST_DRAIN_S = 90.0
 """A turn's cost is known only if all turns end. On a slow machine, the peer's one core falls far behind."""
 PROMPT_MS = 2_000
@@ -60,8 +55,6 @@ class Scenario:
     has_peer: bool = False
     has_long_history: bool = False
     has_callers: bool = False
-    has_flood: bool = False
-    retries_at_once: bool = False
     replaces_process: bool = False
     """Instead of sending a load, time the start of a handler process."""
 
@@ -73,10 +66,6 @@ SCENARIOS = {
     "50-p0": Scenario(users=50, has_callers=True),
     "100": Scenario(users=100, has_peer=True, drain_s=COST_DRAIN_S),
     "50-long": Scenario(users=50, has_peer=True, has_long_history=True, drain_s=COST_DRAIN_S),
-    "250": Scenario(users=250, has_peer=True, has_callers=True),
-    "500": Scenario(users=500, has_peer=True, has_callers=True),
-    "500-retry": Scenario(users=500, has_callers=True, retries_at_once=True),
-    "500-flood": Scenario(users=500, has_callers=True, has_flood=True),
 }
 
 
@@ -86,7 +75,7 @@ def run(emit: Emit, systems: Sequence[str] = SYSTEMS, scenarios: Sequence[str] =
 
 
 def run_default(emit: Emit, systems: Sequence[str] = SYSTEMS, scenarios: Sequence[str] = tuple(SCENARIOS)) -> None:
-    """Send turns for 12 s in each scenario. In less time, a queue would absorb an overload."""
+    """Send turns for 12 s in each scenario."""
     run_scenarios(emit, systems, scenarios, duration_s=12)
 
 
@@ -152,21 +141,13 @@ async def prepare(
     """Sign everybody in, and return the turns of each group of users. The first is due in a moment."""
     users = await system.sign_in(http, "user", scenario.users)
     callers = await system.sign_in(http, "caller", CALLERS)
-    [flooder] = await system.sign_in(http, "flooder", 1)
     if scenario.has_long_history:
         await load.fill_histories(http, users)
 
     begun_s = time.monotonic() + 0.2  # Planning and reading the CPU times must not make the first turns late.
     groups = {"users": load.plan(users, begun_s=begun_s, duration_s=duration_s)}
-    if scenario.retries_at_once:
-        for turn in groups["users"]:
-            # By then, the user's next turn takes over.
-            turn.retry_until_s = min(turn.due_s + load.PERIOD_S, begun_s + duration_s)
     if scenario.has_callers:
         groups["P0"] = load.plan(callers, begun_s=begun_s, duration_s=duration_s, task="urgent", tokens=CALLER_TOKENS)
-    if scenario.has_flood:
-        threads = [replace(flooder, thread=uuid4().hex) for _ in range(FLOOD_THREADS)]
-        groups["flooder"] = load.plan(threads, begun_s=begun_s, duration_s=duration_s)
     return groups
 
 
@@ -187,7 +168,6 @@ def report(emit: Emit, system: str, turns: Sequence[Turn], *, params: Params, en
     """Emit the results of turns whose readers stopped at `ended_s`, and return the counts of `turns`."""
     accepted = [turn for turn in turns if not turn.is_refused]
     first_token_ms = []
-    with_retries_ms = []
     token_delay_ms = []
     failures = Counter[str]()
     for turn in accepted:
@@ -195,15 +175,11 @@ def report(emit: Emit, system: str, turns: Sequence[Turn], *, params: Params, en
         if turn.times_every_token:
             token_delay_ms += reply.delays_ms
         if reply.first_token_s is not None:
-            first_token_ms.append(1_000 * (reply.first_token_s - (turn.retried_s or turn.due_s)))
-            with_retries_ms.append(1_000 * (reply.first_token_s - turn.due_s))
+            first_token_ms.append(1_000 * (reply.first_token_s - turn.due_s))
         if reply.failure:
             failures[reply.failure] += 1
 
     delays_ms = {"first_token_ms": first_token_ms, "token_delay_ms": token_delay_ms}
-    if any(turn.retried_s for turn in turns):
-        delays_ms["first_token_with_retries_ms"] = with_retries_ms
-        emit(system, "refusals", sum(turn.refusals for turn in turns), "requests", params)
     for metric, samples in delays_ms.items():
         if samples:
             emit_quantiles(emit, system, metric, "ms", params, samples)

@@ -1,6 +1,6 @@
 """A chat endpoint that streams `max_tokens` paced tokens, one in each event. Usage: --port PORT.
 
-It takes its CPU time from the system under test, and 500 users ask it for 20,000 tokens a second. A token therefore
+It takes its CPU time from the system under test, and 100 users ask it for 4,000 tokens a second. A token therefore
 costs little more than a write of prepared bytes. The replies share a timer for each 4 ms. With one for each token
 interval, a server would be woken far less often than by a real provider.
 """

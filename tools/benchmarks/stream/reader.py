@@ -61,9 +61,6 @@ class Turn:
     """Otherwise only the first token's delay is meaningful."""
     retry_until_s: float = 0.0
     """Until then, a refused request is sent again at once."""
-    retried_s: float | None = None
-    """When it was last sent again."""
-    refusals: int = 0
     is_refused: bool = False
     """Whether its last request was refused."""
     pieces: list[tuple[float, bytes]] = field(default_factory=list)
@@ -78,7 +75,6 @@ class Turn:
             await self._request(http, headers)
             while self.is_refused and time.monotonic() < self.retry_until_s:
                 self.is_refused = False
-                self.retried_s = time.monotonic()
                 await self._request(http, headers)
         except aiohttp.ClientError as error:
             self.ending = repr(error)
@@ -90,7 +86,6 @@ class Turn:
                 text = await response.text()
                 if response.status in _REFUSALS and "Retry-After" in response.headers:
                     self.is_refused = True
-                    self.refusals += 1
                 else:
                     self.ending = f"status {response.status}: {text.strip()}"
                 return
