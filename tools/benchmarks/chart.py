@@ -75,13 +75,15 @@ def update(row: Row, results: Sequence[Result]) -> bool:
     return True
 
 
+def text(x: float, y: float, anchor: str, content: str, color: str = "#222") -> str:
+    """Return a label as SVG."""
+    return f'<text x="{x:.0f}" y="{y:.0f}" text-anchor="{anchor}" fill="{color}">{escape(content)}</text>'
+
+
 def draw(rows: Sequence[Row]) -> str:
     """Return a bar for each measured row, on a logarithmic axis on which losses point left."""
     bars = [(row, ratio) for row in rows if (ratio := row.advantage) is not None]
     bottom = TOP + ROW_HEIGHT * len(bars)
-
-    def text(x: float, y: float, anchor: str, content: str, color: str = "#222") -> str:
-        return f'<text x="{x:.0f}" y="{y:.0f}" text-anchor="{anchor}" fill="{color}">{escape(content)}</text>'
 
     def position(ratio: float) -> float:
         return EVEN_X + DECADE_WIDTH * max(-1.75, min(1.45, math.log10(ratio)))

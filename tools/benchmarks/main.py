@@ -39,8 +39,13 @@ def main(arguments: list[str]) -> int:
     length.add_argument("--full", action="store_true", help="the full size, which can take more than five minutes")
     parser.add_argument("--record", action="store_true", help="put the results into the README's chart")
     parser.add_argument("--trace", type=Path, metavar="PATH", help="a CSV trace of the load (tasks, quota, scaling)")
-    parser.add_argument("--systems", metavar="A,B", help="measure only these systems (scaling, stream, turn, waits)")
-    parser.add_argument("--scenarios", metavar="A,B", help="measure only these scenarios (scaling, stream)")
+    parser.add_argument("--systems", metavar="A,B", help="only these systems (overload, scaling, stream, turn, waits)")
+    parser.add_argument("--scenarios", metavar="A,B", help="only these scenarios (overload, scaling, stream)")
+    overload = parser.add_argument_group("options of overload")
+    overload.add_argument("--topology", help="one-worker (default), three-workers, one-instance or two-instances")
+    overload.add_argument("--capacity", type=float, metavar="C", help="turns a second; skips the search and the peer")
+    overload.add_argument("--seconds", type=float, help="how long turns arrive in each scenario")
+    overload.add_argument("--src", type=Path, metavar="CHECKOUT", help="run the server from another checkout")
     options = parser.parse_args(arguments)
     if options.name is None:
         print("\n".join(modules))
@@ -70,6 +75,12 @@ def main(arguments: list[str]) -> int:
             parser.error(f"the {options.name} benchmark does not take --{option}")
         if not set(selection[option]) <= set(offered):
             parser.error(f"--{option} takes some of: {','.join(offered)}")
+    for option in ("topology", "capacity", "seconds", "src"):
+        if getattr(options, option) is None:
+            continue
+        if option not in getattr(module, "OPTIONS", ()):
+            parser.error(f"the {options.name} benchmark does not take --{option}")
+        selection[option] = getattr(options, option)
     if options.trace:
         if not hasattr(module, "run_trace"):
             parser.error(f"the {options.name} benchmark does not take --trace")
@@ -78,7 +89,9 @@ def main(arguments: list[str]) -> int:
         # `run` is the full size. A benchmark for which that takes over five minutes also has `run_default`.
         entry = "run" if options.full else "run_quick" if options.quick else "run_default"
         getattr(module, entry, module.run)(emit, **selection)
-    if options.record:
+    if options.record and hasattr(module, "record"):  # It has a chart of its own.
+        module.record(results)
+    elif options.record:
         rows = chart.load()
         for row in rows:
             if row.benchmark == options.name and not chart.update(row, results):

@@ -29,7 +29,7 @@ from pydantic_ai.providers.openai import OpenAIProvider
 from pydantic_ai.settings import ModelSettings
 
 from tools.benchmarks.stream.provider import MODEL, list_models
-from tools.benchmarks.stream.tokens import HISTORY_REPLY
+from tools.benchmarks.stream.tokens import HISTORY_REPLY, REPLY_TOKENS
 
 
 class Chat:
@@ -51,7 +51,7 @@ class Chat:
 
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
         await response.prepare(request)
-        settings = ModelSettings(max_tokens=body["max_tokens"])
+        settings = ModelSettings(max_tokens=body.get("max_tokens", REPLY_TOKENS))
         async with model_request_stream(self._model, [*history, prompt], model_settings=settings) as stream:
             async for event in stream:
                 match event:

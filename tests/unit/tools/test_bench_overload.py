@@ -1,0 +1,97 @@
+"""The overload benchmark counts only whole and prompt replies, and hides no loss."""
+
+from xml.etree import ElementTree
+
+import pytest
+
+from tools.benchmarks.overload import curve
+from tools.benchmarks.overload.capacity import find_capacity
+from tools.benchmarks.overload.clients import Exchange, Response
+from tools.benchmarks.overload.report import Quantity, Report
+from tools.benchmarks.overload.turn import Turn, User, arrival_times
+from tools.benchmarks.result import OURS, Params, Result
+from tools.benchmarks.turn.systems import TurnError
+
+ANN = User("ann", "secret")
+PROMPT = Turn(ANN, sent_s=10, first_token_s=10.5, ended_s=15)
+LATE = Turn(ANN, sent_s=10, first_token_s=13, ended_s=17)
+REFUSED = Turn(ANN, sent_s=11, refusals=1, is_refused=True, ended_s=11)
+BROKEN = Turn(ANN, sent_s=12, first_token_s=12.1, failure="connection lost", ended_s=13)
+
+
+def report_of(*turns: Turn) -> Report:
+    return Report(begun_s=10, duration_s=4, spin_ms=50, turns=list(turns))
+
+
+def test_arrivals_are_spread_over_the_whole_time() -> None:
+    times_s = arrival_times(2, begun_s=10, duration_s=3)
+    assert [int(each) for each in times_s] == [10, 10, 11, 11, 12, 12]
+
+
+def test_goodput_counts_whole_replies_that_began_in_time() -> None:
+    """The model's thinking is no delay."""
+    thoughtful = Turn(ANN, sent_s=10, think_s=5, first_token_s=16, ended_s=20)
+    report = report_of(PROMPT, thoughtful, LATE, REFUSED, BROKEN)
+    assert report.goodput_per_s == 2 / 4
+    assert report.accepted_each_second() == [3, 0, 1, 0]
+
+
+def test_an_unfinished_turn_and_a_refused_call_are_lost() -> None:
+    report = report_of(PROMPT, REFUSED, Turn(ANN, sent_s=10, failure="unfinished", ended_s=40), PROMPT)
+    report.p0_turns.append(REFUSED)
+    assert "refusals=1 lost=2 | first_token=500/30000" in report.describe()
+
+
+@pytest.mark.parametrize("turn", [LATE, REFUSED, BROKEN])
+def test_a_late_refused_or_lost_turn_is_beyond_the_capacity(turn: Turn) -> None:
+    assert report_of(PROMPT).is_within_capacity
+    assert not report_of(PROMPT, turn).is_within_capacity
+
+
+@pytest.mark.parametrize("capacity_per_s", [2, 9.9, 10, 75])
+async def test_the_search_ends_just_below_the_capacity(capacity_per_s: float) -> None:
+    async def sustains(rate_per_s: float) -> bool:
+        return rate_per_s <= capacity_per_s
+
+    assert capacity_per_s / 1.1 <= await find_capacity(sustains, tolerance=0.1) <= capacity_per_s
+
+
+async def test_the_search_gives_up_on_a_server_that_sustains_nothing() -> None:
+    async def sustains(rate_per_s: float) -> bool:
+        return False
+
+    with pytest.raises(TurnError, match="not even"):
+        await find_capacity(sustains, tolerance=0.1)
+
+
+@pytest.mark.parametrize(
+    ("header", "expected"),
+    [
+        (b"Transfer-Encoding: chunked", Response(200, b"1\r\n~\r\n0\r\n\r\n")),
+        (b"Content-Length: 2", Response(429, b"{}")),
+        (b"Server: ~", Response(204, b"")),
+    ],
+)
+def test_a_response_ends_with_its_last_byte(header: bytes, expected: Response) -> None:
+    turn = Turn(ANN, sent_s=0)
+    exchange = Exchange(turn)
+    data = b"HTTP/1.1 %d Reason\r\n%s\r\n\r\n%s" % (expected.status, header, expected.body)
+    *earlier, last = [exchange.feed(bytes([byte])) for byte in data]
+    assert not any(earlier)
+    assert last == expected
+    assert (turn.first_token_s is not None) == (expected.status == 200)
+
+
+def test_each_panel_shows_what_the_scenarios_of_the_curve_emit() -> None:
+    results: list[Result] = []
+
+    def emit(system: str, metric: str, value: float, unit: str, params: Params, samples: object = ()) -> None:
+        results.append(Result("overload", system, metric, value, unit, params))
+
+    report = report_of(PROMPT, PROMPT, LATE)
+    report.p0_turns.append(PROMPT)
+    report.own_values["goodput"] = Quantity(0, "C")
+    for scenario in ("0.7", "5", "retry"):
+        report.emit(emit, OURS, {"scenario": scenario})
+    assert curve.points(results, OURS, "first_token_ms") == {0.7: 3_000, 5: 3_000}
+    assert len(ElementTree.fromstring(curve.draw(results)).findall("{*}circle")) == 2 * len(curve.PANELS)

@@ -1,0 +1,1 @@
+"""`tools/bench overload`: goodput and latency at multiples of the capacity."""

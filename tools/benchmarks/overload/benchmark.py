@@ -1,0 +1,195 @@
+"""Offer multiples of our capacity to `clusterctl serve` on one core, and the same rates to the peer of `stream`.
+
+The clients and the model have another core. The turn is the README's, over HTTPS: 200 tokens at 50 a second, in a new
+thread of one of 1,500 users. Three P0 turns a second, of 5 tokens, run beside all but `burst` and `short`.
+
+- `capacity_per_s`, or C: the highest rate with nothing refused or lost, and a first token within 1 s at p99.
+- `goodput`: whole replies whose first token came within 2 s, per second, over our C.
+- `offered`, `accepted`, `refusals`: the ordinary users' turns, those that were not refused, and the refused requests.
+- `lost`: any work that failed, turns that were unfinished 30 s after the last arrival, and refused P0 turns.
+- `first_token_ms`, `p0_ms`: of accepted turns, from when they were due or last retried, less the model's thinking.
+  With up to 100 samples, p99 is the maximum.
+- `last_token_ms`: how much later a reply ended than it would have with the model alone.
+- `harness_lag_ms`: how late the clients sent their turns. If it is high, the run has measured the harness.
+- `cores`: the CPU time of each kind of process, for each second of arrivals. The master and the peer are `other`.
+- `spin_ms`: the CPU time of a fixed piece of work on the server's core, just before. It shows the machine's speed.
+- `turns_per_s`, `background_per_s`: the short turns, or the tasks of a backlog, that ended during the arrivals.
+- `messages`, `replies`, `ack_ms`: what was sent to a channel, what came back whole, and how long the webhook took.
+- `reply_rate`: those replies per second, from the first message to the last reply, over C.
+
+As each scenario ends, a line on standard error has its results, with delays as p50/p99 in milliseconds. Its last part
+is the accepted turns of each second, which shows whether they are admitted in waves.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import uvloop
+
+from coordinator.common.runtime.open_files import raise_open_file_limit
+from tools.benchmarks.overload import background, channel, curve
+from tools.benchmarks.overload.capacity import find_capacity
+from tools.benchmarks.overload.cores import pinned, usable_cores
+from tools.benchmarks.overload.load import Load, Trial, burst, offer, short_turns
+from tools.benchmarks.overload.report import Report
+from tools.benchmarks.overload.servers import TOPOLOGIES, Server, Setup, our_server, peer_server
+from tools.benchmarks.result import OURS, Emit, Result
+from tools.benchmarks.stream.systems import PEER
+from tools.dev.environment import ROOT
+from tools.dev.models import api_server
+
+MODEL = (sys.executable, "-m", "tools.benchmarks.overload.model")
+SYSTEMS = (OURS, PEER)
+OPTIONS = ("topology", "capacity", "seconds", "src")
+SCENARIOS: dict[str, Callable[[Trial], Awaitable[Report]]] = {
+    **{name: partial(offer, Load(multiple)) for name, multiple in curve.MULTIPLES.items()},
+    "retry": partial(offer, Load(5, retries_at_once=True)),
+    "fresh": partial(offer, Load(5, keeps_connections=False)),
+    "flood": partial(offer, Load(0.5, flood_multiple=4.5)),
+    "think": partial(offer, Load(5, think_s=5)),
+    "grpc": partial(offer, Load(5, uses_grpc=True)),
+    "burst": burst,
+    "short": short_turns,
+    "chores": partial(background.backlog, task="chore", count=250),
+    "greetings": partial(background.backlog, task="greet", count=3_000),
+    "channel": channel.flood,
+    # These come last, because a cluster keeps the handler processes that it adds for a blocked loop.
+    "stall": background.stall,
+    "blocking": partial(offer, Load(5, task="blocking")),
+}
+
+IdleServer = Callable[[], AbstractAsyncContextManager[Server]]
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """What a run measures. The fields up to `src` are the options of `tools/bench`."""
+
+    scenarios: Sequence[str]
+    systems: Sequence[str] = ()
+    """By default both, or only ours if the capacity is given."""
+    topology: str = "one-worker"
+    capacity: float = 0
+    """C in turns a second; 0 to measure it."""
+    seconds: float = 16
+    src: Path = ROOT
+    search_trial_s: float = 12
+    """In less time, a queue absorbs more of an excess, and C comes out higher."""
+    search_tolerance: float = 0.11
+    searches_peer: bool = True
+
+
+def run(emit: Emit, **options: Any) -> None:
+    """Measure every scenario, in about a quarter of an hour."""
+    _run(emit, replace(Plan(tuple(SCENARIOS)), **options))
+
+
+def run_default(emit: Emit, **options: Any) -> None:
+    """Measure the curve, in about eight minutes."""
+    _run(emit, replace(Plan(tuple(curve.MULTIPLES)), **options))
+
+
+def run_quick(emit: Emit, **options: Any) -> None:
+    """Measure two points of the curve with a rough C, in about two minutes."""
+    plan = Plan(("0.7", "5"), seconds=6, search_trial_s=6, search_tolerance=0.25, searches_peer=False)
+    _run(emit, replace(plan, **options))
+
+
+def record(results: Sequence[Result]) -> None:
+    """Draw the chart, if the run has all of its points."""
+    if all(len(curve.points(results, system, "goodput")) == len(curve.MULTIPLES) for system in SYSTEMS):
+        curve.CHART.write_text(curve.draw(results))
+    else:
+        print("tools/bench: this run lacks some points of the curve; keeping the old chart", file=sys.stderr)
+
+
+def _run(emit: Emit, plan: Plan) -> None:
+    if not plan.systems:
+        plan = replace(plan, systems=[OURS] if plan.capacity else SYSTEMS)
+    _check(plan)
+    topology = TOPOLOGIES[plan.topology]
+    cores = usable_cores()
+    harness_cores = cores[:1] if topology.is_pinned else cores
+    server_cores = cores[-1:] if topology.is_pinned else cores
+    raise_open_file_limit()
+    gc.disable()  # A collection would pause every client at once. There is one before each scenario.
+    with pinned(harness_cores), api_server(MODEL) as model_url:
+        setup = Setup(topology=topology, cores=server_cores, model_url=model_url, source=plan.src.resolve())
+        uvloop.run(_Run(emit, plan, setup).measure())
+
+
+def _check(plan: Plan) -> None:
+    if len(usable_cores()) < 2:
+        sys.exit("tools/bench: the overload benchmark needs Linux and two cores")
+    if plan.topology not in TOPOLOGIES:
+        sys.exit(f"tools/bench: there is no topology {plan.topology!r}; there are: {', '.join(TOPOLOGIES)}")
+    if not (plan.src / "worker_agent").is_dir():  # Python would silently import the installed code.
+        sys.exit(f"tools/bench: --src {plan.src} has no worker_agent; name the root of a checkout")
+    if plan.seconds <= 0 or plan.capacity < 0:
+        sys.exit("tools/bench: --seconds and --capacity must be positive")
+    if OURS not in plan.systems and not plan.capacity:
+        sys.exit("tools/bench: the peer is offered multiples of our capacity; give --capacity, or measure ours too")
+
+
+class _Run:
+    def __init__(self, emit: Emit, plan: Plan, setup: Setup) -> None:
+        self._emit = emit
+        self._plan = plan
+        self._setup = setup
+        self._capacity_per_s = plan.capacity
+
+    async def measure(self) -> None:
+        if OURS in self._plan.systems:
+            await self._measure_ours()
+        if PEER in self._plan.systems:
+            await self._measure_peer()
+
+    async def _measure_ours(self) -> None:
+        @asynccontextmanager
+        async def idle_server() -> AsyncIterator[Server]:
+            await server.wait_until_idle()
+            yield server
+
+        async with our_server(self._setup) as server:
+            warm_up = Trial(server, capacity_per_s=4, duration_s=3)
+            await offer(Load(1, tokens=20), warm_up)
+            if not self._plan.capacity:
+                self._capacity_per_s = await self._search(OURS, idle_server)
+            await self._run_scenarios(OURS, idle_server, self._plan.scenarios)
+
+    async def _measure_peer(self) -> None:
+        # The peer cannot say when it has worked off an overload, so each trial gets a new one.
+        idle_server = partial(peer_server, self._setup)
+        names = [name for name in self._plan.scenarios if name in curve.MULTIPLES]
+        if names and self._plan.searches_peer and not self._plan.capacity:
+            await self._search(PEER, idle_server)
+        await self._run_scenarios(PEER, idle_server, names)
+
+    async def _search(self, system: str, idle_server: IdleServer) -> float:
+        async def sustains(rate_per_s: float) -> bool:
+            async with idle_server() as server:
+                trial = Trial(server, capacity_per_s=rate_per_s, duration_s=self._plan.search_trial_s)
+                report = await offer(Load(1), trial)
+            print(f"{system} search at {rate_per_s:.1f}/s: {report.describe()}", file=sys.stderr)
+            return report.is_within_capacity
+
+        capacity_per_s = round(await find_capacity(sustains, tolerance=self._plan.search_tolerance), 1)
+        print(f"{system} capacity: {capacity_per_s}", file=sys.stderr)
+        self._emit(system, "capacity_per_s", capacity_per_s, "1/s", {"topology": self._plan.topology})
+        return capacity_per_s
+
+    async def _run_scenarios(self, system: str, idle_server: IdleServer, names: Sequence[str]) -> None:
+        for name in names:
+            async with idle_server() as server:
+                trial = Trial(server, capacity_per_s=self._capacity_per_s, duration_s=self._plan.seconds)
+                report = await SCENARIOS[name](trial)
+            print(f"{system} {name}: {report.describe()}", file=sys.stderr)
+            report.emit(self._emit, system, {"topology": self._plan.topology, "scenario": name})

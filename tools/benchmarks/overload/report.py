@@ -1,0 +1,117 @@
+"""Turn what the clients saw into results, and into one line for a person."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from tools.benchmarks.overload.turn import Turn
+from tools.benchmarks.result import Emit, Params, emit_quantiles
+
+SLA_S = 2.0
+"""That of P2, the class of a chat turn."""
+CAPACITY_DELAY_S_MAX = 1.0
+
+
+class Quantity(NamedTuple):
+    """A value and its unit."""
+
+    value: float
+    unit: str
+
+
+@dataclass(slots=True)
+class Report:
+    """The observations of one scenario."""
+
+    begun_s: float
+    duration_s: float
+    spin_ms: float
+    turns: list[Turn] = field(default_factory=list)
+    """Those of the ordinary users, which the results are about."""
+    p0_turns: list[Turn] = field(default_factory=list)
+    flood_turns: list[Turn] = field(default_factory=list)
+    harness_lags_s: list[float] = field(default_factory=list)
+    cores: dict[str, float] = field(default_factory=dict)
+    own_values: dict[str, Quantity] = field(default_factory=dict)
+    """The metrics that only this scenario has. So are the next two."""
+    own_delays_s: dict[str, list[float]] = field(default_factory=dict)
+    own_failures: list[str] = field(default_factory=list)
+
+    @property
+    def goodput_per_s(self) -> float:
+        """The rate of whole replies that began in time."""
+        return sum(turn.is_answered and turn.first_token_delay_s < SLA_S for turn in self.turns) / self.duration_s
+
+    @property
+    def is_within_capacity(self) -> bool:
+        """Whether nothing was refused or lost, and replies began promptly."""
+        if self.failures() or any(turn.refusals for turn in self.turns):
+            return False
+        return _quantile(_first_token_delays_s(self.turns), 0.99) < CAPACITY_DELAY_S_MAX
+
+    def failures(self) -> Counter[str]:
+        """Count the lost work by its reason."""
+        reasons = [turn.failure for turn in (*self.turns, *self.p0_turns, *self.flood_turns) if turn.failure]
+        reasons += ["P0 was refused" for turn in self.p0_turns if turn.is_refused]
+        return Counter(reasons + self.own_failures)
+
+    def accepted_each_second(self) -> list[int]:
+        """Count the turns that were not refused, by the second in which they were sent."""
+        counts = Counter(int(turn.sent_s - self.begun_s) for turn in self.turns if not turn.is_refused)
+        return [counts[second] for second in range(math.ceil(self.duration_s))]
+
+    def emit(self, emit: Emit, system: str, params: Params) -> None:
+        """Emit the results."""
+        for metric, quantity in self._values().items():
+            emit(system, metric, quantity.value, quantity.unit, params)
+        for metric, samples in self._delays_ms().items():
+            emit_quantiles(emit, system, f"{metric}_ms", "ms", params, samples)
+        for kind, share in self.cores.items():
+            emit(system, "cores", share, "cores", {**params, "of": kind})
+        emit(system, "spin_ms", self.spin_ms, "ms", params)
+
+    def describe(self) -> str:
+        """Return the results in one line, and below it the commonest reasons for lost work."""
+        values = [f"{metric}={round(quantity.value, 2):g}" for metric, quantity in self._values().items()]
+        delays = [
+            f"{metric}={_quantile(samples, 0.5):.0f}/{_quantile(samples, 0.99):.0f}"
+            for metric, samples in self._delays_ms().items()
+        ]
+        cores = [f"{kind}={share:.2f}" for kind, share in self.cores.items()]
+        machine = [*cores, f"spin_ms={self.spin_ms:.0f}"]
+        seconds = [str(count) for count in self.accepted_each_second()]
+        line = " | ".join(" ".join(part) for part in (values, delays, machine, seconds))
+        losses = [f"    LOST {count}: {reason:.300}" for reason, count in self.failures().most_common(3)]
+        return "\n".join([line, *losses])
+
+    def _values(self) -> dict[str, Quantity]:
+        return {
+            **self.own_values,
+            "offered": Quantity(len(self.turns), "turns"),
+            "accepted": Quantity(sum(not turn.is_refused for turn in self.turns), "turns"),
+            "refusals": Quantity(sum(turn.refusals for turn in self.turns), "requests"),
+            "lost": Quantity(self.failures().total(), "tasks"),
+        }
+
+    def _delays_ms(self) -> dict[str, list[float]]:
+        delays_s = {
+            "first_token": _first_token_delays_s(self.turns),
+            "p0": _first_token_delays_s(self.p0_turns),
+            "last_token": [turn.last_token_delay_s for turn in self.turns if turn.is_answered],
+            **self.own_delays_s,
+            "harness_lag": self.harness_lags_s,
+        }
+        return {metric: [1_000 * each for each in samples] for metric, samples in delays_s.items() if samples}
+
+
+def _first_token_delays_s(turns: Sequence[Turn]) -> list[float]:
+    # Leaving out the unfinished turns would hide a stall.
+    return [turn.first_token_delay_s for turn in turns if not turn.is_refused]
+
+
+def _quantile(samples: Sequence[float], share: float) -> float:
+    return sorted(samples)[int(share * len(samples))]

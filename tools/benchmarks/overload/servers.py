@@ -1,0 +1,241 @@
+"""Start `clusterctl serve` or the peer on the server's cores, and sign the users in."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import os
+import random
+import re
+import shutil
+import subprocess
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import ExitStack, asynccontextmanager, closing, contextmanager, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import psutil
+
+from coordinator.client import AsyncClusterClient, connect_async
+from coordinator.common.tls.certificates import ca_files
+from coordinator.dev.daemons import program
+from coordinator.dev.machine import WORKER_PORTS, Machine, new_cluster, save_config
+from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingSettings
+from tools.benchmarks.overload.clients import Endpoint, HttpClient
+from tools.benchmarks.overload.cores import family, pinned
+from tools.benchmarks.overload.turn import Turn, User
+from tools.benchmarks.stream.systems import running_peer
+from tools.benchmarks.turn.benchmark import scratch
+from tools.benchmarks.turn.systems import TurnError
+from tools.dev.environment import ROOT
+
+USERS = 1_500
+CALLERS = 20
+LOG = ROOT / "build" / "overload.log"
+"""What the latest `clusterctl serve` has printed."""
+WAIT_S = 120.0
+POLL_S = 0.25
+_PERSONAL_VARIABLE = re.compile("XDG_|CLUSTER_|ANTHROPIC|.*_proxy", re.IGNORECASE)
+
+
+@dataclass(frozen=True, slots=True)
+class Topology:
+    """The processes of our cluster."""
+
+    workers: int = 1
+    instances: int = 0
+    """With stateless instances, the worker has the shards and the gateway, and runs only the channel's own tasks."""
+    is_pinned: bool = True
+    """Otherwise the server and the harness share all cores."""
+
+
+TOPOLOGIES = {
+    "one-worker": Topology(),
+    "three-workers": Topology(workers=3, is_pinned=False),
+    "one-instance": Topology(instances=1),
+    "two-instances": Topology(instances=2),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Setup:
+    """How to start the servers of a run."""
+
+    topology: Topology
+    cores: Sequence[int]
+    model_url: str
+    source: Path
+    """The checkout whose code our cluster runs."""
+
+
+@dataclass(frozen=True, slots=True)
+class Server:
+    """A running server, and its users."""
+
+    endpoint: Endpoint
+    process: psutil.Process
+    cores: Sequence[int]
+    users: Iterator[User]
+    callers: Iterator[User]
+    """They send the P0 turns."""
+    flooder: User
+    client: AsyncClusterClient | None = None
+
+    @property
+    def cluster(self) -> AsyncClusterClient:
+        """The client, which the peer lacks."""
+        assert self.client is not None
+        return self.client
+
+    async def wait_until_idle(self) -> None:
+        """Wait until our cluster has no work left from a scenario. Raises TurnError."""
+
+        async def is_idle() -> bool:
+            return not any(queue.ready or queue.running for queue in await self.cluster.queues.list())
+
+        await _wait_until(is_idle, "the cluster is idle")
+
+
+@asynccontextmanager
+async def our_server(setup: Setup) -> AsyncIterator[Server]:
+    """Yield our cluster once it answers turns. Raises TurnError."""
+    # The ports are fixed, so an address of its own keeps it apart from any other cluster.
+    host = f"127.{random.randint(1, 254)}.{random.randint(1, 254)}.1"
+    topology = setup.topology
+    with scratch() as directory, _serving(setup, directory, host) as process:
+
+        async def is_serving() -> bool:
+            if process.status() == psutil.STATUS_ZOMBIE:
+                raise TurnError(f"clusterctl serve has exited; see {LOG}")
+            return "Serving agent:app" in LOG.read_text()
+
+        async def has_instances() -> bool:
+            pools = await client.pools.list(pool="default")
+            ready = [each for pool in pools for each in pool.instances if each.slots]
+            return len(ready) == (topology.instances or topology.workers)
+
+        await _wait_until(is_serving, "the cluster serves")
+        endpoint = Endpoint(host, WORKER_PORTS["gateway"], ca=ca_files(directory / "serve/certificates")[0])
+        flooder, *users = await _sign_in(endpoint, (directory / "serve/token").read_text().strip())
+        async with connect_async(config=directory / "serve/cluster.toml", timeout_s=WAIT_S) as client:
+            await _wait_until(has_instances, "every instance takes tasks")
+            server = Server(
+                endpoint=endpoint,
+                process=process,
+                cores=setup.cores,
+                users=itertools.cycle(users[CALLERS:]),
+                callers=itertools.cycle(users[:CALLERS]),
+                flooder=flooder,
+                client=client,
+            )
+            await _wait_for_answers(server, count=3 * (topology.instances or topology.workers))
+            yield server
+
+
+@asynccontextmanager
+async def peer_server(setup: Setup) -> AsyncIterator[Server]:
+    """Yield the peer once it answers turns. Raises TurnError."""
+    with ExitStack() as stack:
+        with pinned(setup.cores):
+            peer = stack.enter_context(running_peer(setup.model_url))
+        port = urlsplit(peer.urls[0]).port
+        assert port is not None
+        anyone = User("anyone", secret="unused")
+        server = Server(
+            endpoint=Endpoint("127.0.0.1", port, ca=peer.ca),
+            process=peer.roots[0],
+            cores=setup.cores,
+            users=itertools.repeat(anyone),
+            callers=itertools.repeat(anyone),
+            flooder=anyone,
+        )
+        await _wait_for_answers(server, count=3)
+        yield server
+
+
+@contextmanager
+def _serving(setup: Setup, directory: Path, host: str) -> Iterator[psutil.Process]:
+    """Run `clusterctl serve`. It is killed at the end, so that no backlog delays the stop."""
+    for name in ("app", "home", "t"):
+        (directory / name).mkdir()
+    shutil.copy(Path(__file__).with_name("app.py"), directory / "app/agent.py")
+    if setup.topology.instances:
+        _configure_instances(directory / "serve", host, setup.topology.instances)
+    variables = {name: value for name, value in os.environ.items() if not _PERSONAL_VARIABLE.match(name)}
+    variables |= {
+        "HOME": str(directory / "home"),
+        "TMPDIR": str(directory / "t"),
+        "PYTHONPATH": str(setup.source),
+        "OPENAI_BASE_URL": setup.model_url,
+        "OPENAI_API_KEY": "unused",
+    }
+    command = [str(program("clusterctl")), "serve", "--app", "agent:app", "--dir", str(directory / "serve")]
+    command += ["--host", host, "--workers", str(setup.topology.workers)]
+    LOG.parent.mkdir(exist_ok=True)
+    with LOG.open("w") as log, pinned(setup.cores):
+        child = subprocess.Popen(
+            command,
+            cwd=directory / "app",
+            env=variables,
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            start_new_session=True,
+        )
+    root = psutil.Process(child.pid)
+    try:
+        yield root
+    finally:
+        processes = family(root)
+        for process in processes:
+            with suppress(psutil.NoSuchProcess):
+                process.kill()
+        child.wait()
+        psutil.wait_procs(processes, timeout=1)
+
+
+def _configure_instances(directory: Path, host: str, count: int) -> None:
+    machine = Machine(directory, "1")
+    machine.create()
+    config = machine.at_host(new_cluster(), host)
+    workers = tuple(replace(each, pools=("channels",)) for each in config.workers)
+    pool = PoolScalingSettings("default", instances_min=count, instances_max=count)
+    save_config(directory, replace(config, workers=workers, scaling=ScalingSettings((pool,))))
+
+
+async def _sign_in(endpoint: Endpoint, service_token: str) -> list[User]:
+    users = []
+    with closing(HttpClient(endpoint)) as http:
+        for number in range(1 + CALLERS + USERS):
+            name = f"u{number}"
+            response = await http.post(f"/v1/tokens?user={name}&ttl_s=86400", secret=service_token)
+            minted = json.loads(response.body)
+            if "token" not in minted:
+                raise TurnError(f"cannot sign {name} in: {minted}; see {LOG}")
+            users.append(User(name, minted["token"]))
+    return users
+
+
+async def _wait_for_answers(server: Server, *, count: int) -> None:
+    """Have the handler processes of both classes load what their first model call needs."""
+    http = HttpClient(server.endpoint, keeps_connections=False)
+
+    async def answers() -> bool:
+        tasks = ["ask", "urgent"] * count
+        turns = [Turn(next(server.callers), time.monotonic(), task=task, tokens=5) for task in tasks]
+        await asyncio.gather(*map(http.run, turns))
+        return all(turn.is_answered for turn in turns)
+
+    await _wait_until(answers, "the server answers turns")
+
+
+async def _wait_until(condition: Callable[[], Awaitable[bool]], what: str) -> None:
+    try:
+        async with asyncio.timeout(WAIT_S):
+            while not await condition():  # noqa: ASYNC110
+                await asyncio.sleep(POLL_S)
+    except TimeoutError:
+        raise TurnError(f"timed out after {WAIT_S:g} s waiting until {what}; see {LOG}") from None
