@@ -411,6 +411,8 @@ class TaskNotices(Record, proto="catalog.TaskNotices"):
     """It is paused, or its user is suspended."""
     over_budget: str = ""
     """It has ended, because a budget is used up. "{renews}" stands for the time at which that renews."""
+    busy: str = ""
+    """It waits for its user's other model calls, such as stopped ones."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

@@ -23,7 +23,7 @@ from coordinator.features.quotas.usage import add_model_call
 from coordinator.features.tasks.model import CLASSES
 from coordinator.features.tasks.model_calls import ModelCall
 from worker_agent.protocol.requests import ReserveTokens, SettleTokens
-from worker_agent.quotas.holds import HeldBack, SettlementTimeout, WaitingAttempts
+from worker_agent.quotas.holds import UNREPORTED_WAIT_S, HeldBack, SettlementTimeout, WaitingAttempts
 from worker_agent.quotas.rates import Rates
 
 T = TypeVar("T")
@@ -81,9 +81,14 @@ class AttemptQuotas:
         grant: Callable[[], bytes],
         on_call: Callable[[JournalEntry], None],
         on_delay: Callable[[float], None],
+        report_held_back: Callable[[bool], None],
         may_wait: Callable[[], bool],
     ) -> None:
-        """`on_delay` takes the seconds for which a call was held back. `may_wait` is false while the worker stops."""
+        """`on_delay` takes the seconds for which a call was held back. `may_wait` is false while the worker stops.
+
+        `report_held_back` takes whether the attempt waits for the calls of other attempts. A value may be repeated.
+        """
+        self._report_held_back = report_held_back
         self._on_delay = on_delay
         self._may_wait = may_wait
         self._on_call = on_call
@@ -171,7 +176,10 @@ class AttemptQuotas:
                 raise
         async with self._first_in_line:
             with self._instance.waiting.place(self._assignment.user) as has_place:
-                reservation_id = await self._keep_reserving(call, waits_for_user=has_place and call.is_model_call)
+                try:
+                    reservation_id = await self._keep_reserving(call, waits_for_user=has_place and call.is_model_call)
+                finally:
+                    self._report_held_back(False)
         self._timeout.reset()
         return reservation_id
 
@@ -181,6 +189,7 @@ class AttemptQuotas:
         Throttling the task earlier would abandon those calls, and one that fans out beyond a limit would never finish.
         """
         loop = asyncio.get_running_loop()
+        report_due_s = loop.time() + UNREPORTED_WAIT_S
         while True:
             had_calls = bool(self._calls)
             asked_s = loop.time()
@@ -192,6 +201,8 @@ class AttemptQuotas:
                 may_wait_for_holds = bool(self._calls) or (waits_for_user and self._may_wait())
                 if isinstance(error, HeldBack) and may_wait_for_holds:
                     self._timeout.check(error, asked_s)
+                    # An attempt with open calls of its own is making progress.
+                    self._report_held_back(not self._calls and asked_s >= report_due_s)
                     await self._wait_for_settlement(error.retry_after_s)
                     self._on_delay(loop.time() - asked_s)
                 elif self._calls:

@@ -12,6 +12,8 @@ from contextlib import contextmanager
 from coordinator.common.model.errors import QuotaExceeded, QuotaTooSmall
 
 UNSETTLED_S_MAX = 600.0
+UNREPORTED_WAIT_S = 2.0
+"""A shorter wait is not worth a notice, which a chat shows and a phone call speaks at once."""
 WAITING_ATTEMPTS_MAX = 8
 """Of one user on one instance. Each keeps its slot, so further ones go back to their queue."""
 STOPPED_CALLS_MAX = 16

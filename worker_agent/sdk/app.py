@@ -55,8 +55,8 @@ class TaskOptions(TypedDict, total=False):
     """Offer it as a tool at /mcp. A call returns an MCP task if the client supports those. With "quick", the call waits
     for the result instead. With "task", clients without MCP tasks are refused."""
     notices: Mapping[NoticeKind, str]
-    """Your own texts for a user whose turn waits for a "provider", is "paused", or ends "over_budget". In the last,
-    "{renews}" stands for the time at which the budget renews."""
+    """Your own texts for a user whose turn waits for a "provider", waits for their other model calls ("busy"), is
+    "paused", or ends "over_budget". In the last, "{renews}" stands for the time at which the budget renews."""
     guarded: bool
     """Its handler checks each message before it emits anything, and calls `ctx.thread.accept_message` or
     `refuse_message`. Until then, other turns do not read the message."""

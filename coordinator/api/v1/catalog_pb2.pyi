@@ -897,22 +897,26 @@ class TaskNotices(_message.Message):
     PROVIDER_FIELD_NUMBER: _builtins.int
     PAUSED_FIELD_NUMBER: _builtins.int
     OVER_BUDGET_FIELD_NUMBER: _builtins.int
+    BUSY_FIELD_NUMBER: _builtins.int
     provider: _builtins.str
     """It waits for a provider."""
     paused: _builtins.str
     """It is paused, or its user is suspended."""
     over_budget: _builtins.str
     """It has ended, because a budget is used up. "{renews}" stands for the time at which that renews."""
+    busy: _builtins.str
+    """It waits for its user's other model calls, such as stopped ones."""
     def __init__(
         self,
         *,
         provider: _builtins.str = ...,
         paused: _builtins.str = ...,
         over_budget: _builtins.str = ...,
+        busy: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["over_budget", b"over_budget", "paused", b"paused", "provider", b"provider"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["busy", b"busy", "over_budget", b"over_budget", "paused", b"paused", "provider", b"provider"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -842,6 +842,7 @@ class AttemptReport(_message.Message):
     PROVIDER_FAULT_FIELD_NUMBER: _builtins.int
     PROVIDER_WAIT_MS_FIELD_NUMBER: _builtins.int
     HAS_REPLAYED_FIELD_NUMBER: _builtins.int
+    IS_HELD_BACK_FIELD_NUMBER: _builtins.int
     started_unix_ms: _builtins.int
     """When the handler was called; 0 if that is not known to have happened."""
     idle_ms: _builtins.int
@@ -858,6 +859,8 @@ class AttemptReport(_message.Message):
     """The length of its earlier waits for a provider."""
     has_replayed: _builtins.bool
     """Set only for a task that was paused: this attempt has matched its whole journal, and goes on."""
+    is_held_back: _builtins.bool
+    """Set while a model call waits for the calls of its user's other attempts, unless that takes only a moment."""
     @_builtins.property
     def wait(self) -> _task_pb2.WakeCondition:
         """Unset if it has no wait."""
@@ -879,10 +882,11 @@ class AttemptReport(_message.Message):
         provider_fault: _builtins.str = ...,
         provider_wait_ms: _builtins.int = ...,
         has_replayed: _builtins.bool = ...,
+        is_held_back: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["resident", b"resident", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_version", b"app_version", "has_replayed", b"has_replayed", "idle_ms", b"idle_ms", "idle_since_unix_ms", b"idle_since_unix_ms", "progressed_unix_ms", b"progressed_unix_ms", "provider_fault", b"provider_fault", "provider_wait_ms", b"provider_wait_ms", "resident", b"resident", "started_unix_ms", b"started_unix_ms", "wait", b"wait"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_version", b"app_version", "has_replayed", b"has_replayed", "idle_ms", b"idle_ms", "idle_since_unix_ms", b"idle_since_unix_ms", "is_held_back", b"is_held_back", "progressed_unix_ms", b"progressed_unix_ms", "provider_fault", b"provider_fault", "provider_wait_ms", b"provider_wait_ms", "resident", b"resident", "started_unix_ms", b"started_unix_ms", "wait", b"wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

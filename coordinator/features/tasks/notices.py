@@ -11,7 +11,7 @@ from typing import Literal, TypeAlias
 
 from coordinator.api.v1.catalog_pb2 import Catalog, TaskNotices
 
-NoticeKind: TypeAlias = Literal["provider", "paused", "over_budget"]
+NoticeKind: TypeAlias = Literal["provider", "paused", "over_budget", "busy"]
 
 TEXT_CHARS_MAX = 500
 DEFAULTS: dict[NoticeKind, str] = {
@@ -21,6 +21,7 @@ DEFAULTS: dict[NoticeKind, str] = {
     ),
     "paused": "I cannot continue right now. Your message is saved, and I will answer when I can.",
     "over_budget": "The usage limit has been reached. It renews on {renews}. Please write again then.",
+    "busy": "I am still finishing some earlier work, and will answer as soon as that is done.",
 }
 STOP_ADVICE = "To cancel, send /stop."
 """Follows the default text for "provider" in a channel. An author's own text may be in another language."""
@@ -39,7 +40,10 @@ def parse_notices(texts: Mapping[NoticeKind, str]) -> TaskNotices:
         if not isinstance(text, str) or not text.strip() or len(text) > TEXT_CHARS_MAX:
             raise ValueError(f"notice {kind!r} is {text!r:.100}; use a text of 1 to {TEXT_CHARS_MAX} characters")
     return TaskNotices(
-        provider=texts.get("provider", ""), paused=texts.get("paused", ""), over_budget=texts.get("over_budget", "")
+        provider=texts.get("provider", ""),
+        paused=texts.get("paused", ""),
+        over_budget=texts.get("over_budget", ""),
+        busy=texts.get("busy", ""),
     )
 
 

@@ -7,6 +7,7 @@ import math
 import os
 from collections import defaultdict
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import dataclass, replace
 from pathlib import Path
 from random import Random
@@ -22,6 +23,7 @@ from coordinator.dev.dashboard import running_dashboard
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.quotas.model import LEDGER_KEY
 from coordinator.features.quotas.policy import DEFAULT_USD_PER_DAY
+from coordinator.features.tasks.notices import DEFAULTS
 from tests.support.access import clusterctl
 from tests.support.app_cluster import app_cluster
 from tests.support.dashboard import Visitor
@@ -32,7 +34,7 @@ from tests.support.servers.messaging import TwilioApi
 from tests.support.waiting import WAIT_S, wait_until
 from tests.support.webhooks import twilio_request
 from tools.dev.telephone import Caller, Exchange, Network
-from worker_agent.testing import ModelReply, ModelRequest, StandInModel
+from worker_agent.testing import Hold, ModelReply, ModelRequest, StandInModel
 
 pytestmark = pytest.mark.full
 
@@ -283,3 +285,23 @@ def test_holds_do_not_fail_or_repeat_ordinary_work(cluster: LocalCluster) -> Non
     for task in tasks:
         task.result(WAIT_S)
         assert not any(attempt.is_over_quota for attempt in task.get().attempts)
+
+
+def test_the_turn_after_a_stop_says_why_it_waits(cluster: LocalCluster, providers: Providers) -> None:
+    """The stopped call has a document, and so holds the whole budget until the provider has finished."""
+    client = cluster.client(timeout_s=WAIT_S)
+    client.quotas.set("user", "bob", limits={"usd_per_day": 1})
+    wait_until(lambda: client.quotas.usage("bob").accounts[0].limits["usd_per_day"] == 1, "the limit applies")
+    hold = Hold()
+    providers.model.script.append(ModelReply("One two three four.", hold=hold))
+    client.threads.post("read", "1", user="bob", thread="web")
+    wait_until(hold.reached.is_set, "the reply has begun")
+    client.threads.stop("web", user="bob")
+
+    turn = client.threads.post("read", "0", user="bob", thread="web")
+    with closing(client.threads.follow("web", user="bob")) as events:
+        notice = next(each for each in events if each.type == "waiting")
+    assert notice.text == DEFAULTS["busy"]
+    assert "other model calls" in clusterctl(cluster, f"tasks show {turn.id}")
+    hold.release()
+    assert turn.result(WAIT_S)

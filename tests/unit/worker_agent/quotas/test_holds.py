@@ -44,6 +44,7 @@ class Instance:
         self.ledger = Driver(**scopes)
         self.is_stopping = False
         self.delays_s: list[float] = []
+        self.held_back_reports: list[bool] = []
         self._numbers = count(1)
         self._quotas = InstanceQuotas(MagicMock(router=self), "w1", ManualClock(), lease_s=5, on_change=lambda: None)
 
@@ -62,6 +63,7 @@ class Instance:
             grant=bytes,
             on_call=lambda _: None,
             on_delay=self.delays_s.append,
+            report_held_back=self.held_back_reports.append,
             may_wait=lambda: not self.is_stopping,
         )
 
@@ -205,3 +207,27 @@ async def test_stopped_calls_cannot_pile_up() -> None:
     await instance.attempt("bob").reserve_tokens(call(1))
     readings[0].set_result(usage(0.1))
     await waiting
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_a_wait_for_a_stopped_call_is_reported_until_it_ends(is_cancelled: bool) -> None:
+    instance = Instance()
+    reading = await instance.stop_a_call(most_usd=30)
+    waiting = await instance.waiting_call()
+    assert instance.held_back_reports[-1]
+    if is_cancelled:
+        waiting.cancel()
+    else:
+        reading.set_result(usage(0.1))
+    await asyncio.wait([waiting])
+    assert not instance.held_back_reports[-1]
+
+
+@pytest.mark.parametrize(("is_same_attempt", "duration_s"), [(False, 1), (True, 60)])
+async def test_a_short_wait_or_one_for_own_calls_is_not_reported(is_same_attempt: bool, duration_s: float) -> None:
+    instance = Instance()
+    first = instance.attempt()
+    second = first if is_same_attempt else instance.attempt()
+    await asyncio.gather(*(spend(each, most_usd=30, cost_usd=0.1, duration_s=duration_s) for each in (first, second)))
+    assert instance.delays_s
+    assert not any(instance.held_back_reports)

@@ -82,6 +82,12 @@ class Reporter:
         report.provider_fault = fault
         self.send()
 
+    def send_held_back(self, is_held_back: bool) -> None:
+        """Report whether a model call waits for its user's other calls, if that has changed."""
+        if is_held_back != self._report.is_held_back:
+            self._report.is_held_back = is_held_back
+            self.send()
+
     def send_wait(self, wait: WakeCondition | None) -> None:
         """Report what the handler waits for."""
         self._report.ClearField("wait")

@@ -61,10 +61,13 @@ class Receiver:
             attempt.pool.counts.set_idle(attempt.entry, not was_idle)
             attempt.pool.needs_fill = True
         has_new_fault = report.provider_fault != attempt.report.provider_fault
+        is_newly_held_back = report.is_held_back and not attempt.report.is_held_back
         # Copy the report, because a reference to it would keep the whole received frame in memory.
         attempt.report = AttemptReport.FromString(report.SerializeToString())
         if has_new_fault:
             self._on_provider_fault(attempt, now_ms)
+        if is_newly_held_back:
+            self._leases.tell_of_obstacle(attempt)
         if attempt.entry.is_resident:
             self._residents.on_report(attempt.entry)
         if report.app_version:

@@ -1,7 +1,8 @@
 """Explain why a task is not making progress. Pure.
 
-An *obstacle* is a reason that a waiting caller is told without asking: an outage, a pause or a suspended user. One
-cause always has one text, so a follower can compare texts to see whether it has news.
+An *obstacle* is a reason that a waiting caller is told without asking: an outage, a pause, a suspended user, or a wait
+for the user's other model calls. One cause always has one text, so a follower can compare texts to see whether it has
+news.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ RELATIVES_DEPTH_MAX = 3
 """A caller learns of the outages and pauses of descendants down to this level."""
 SUSPENDED_REASON = "its user is suspended; see `clusterctl users resume`"
 _AWAITS_PROVIDER = "it waits for a provider, and is retried for up to an hour"
+_AWAITS_CALLS = f"waits for its user's other model calls{CAUSE}they hold quota until they end, even after a stop"
 
 
 class Obstacle(NamedTuple):
@@ -52,7 +54,7 @@ class Reasons:
         self._residents = residents
 
     def obstacle(self, task: Task, depth: int = 0) -> Obstacle | None:
-        """Return the outage, pause or suspension that blocks a task or one that it awaits."""
+        """Return the obstacle that blocks a task or one that it awaits."""
         home = self._homes.find(task.user) if task.user else None
         if home and home.is_suspended:
             return Obstacle("paused", SUSPENDED_REASON)
@@ -63,8 +65,7 @@ class Reasons:
         if entry.attempt and entry.attempt.is_paused:
             return _pause(task)
         if entry.attempt:
-            fault = entry.attempt.report.provider_fault
-            return Obstacle("provider", f"{_AWAITS_PROVIDER}{CAUSE}{fault}") if fault else None
+            return _reported_obstacle(entry.attempt)
         return self._queued_obstacle(task, entry, depth)
 
     def notice(self, task: Task, obstacle: Obstacle) -> str:
@@ -87,6 +88,8 @@ class Reasons:
         if cause:
             reason = f"task {head.id} of the same user must finish first, and waits for a provider{CAUSE}{cause}"
             return Obstacle("provider", reason)
+        if head.attempt and head.attempt.report.is_held_back:
+            return Obstacle("busy", f"task {head.id} of the same user must finish first, and {_AWAITS_CALLS}")
         if head is not entry and (head.has_wait or (head.attempt and head.attempt.awaited)):
             found = self._awaited_obstacle(self._table.row_of(head).task, head, depth)
             if found:
@@ -136,6 +139,20 @@ class Reasons:
                 return "back pressure: the next stage has a long line of this user's items"
             return "throttled with the user's other tasks of this kind; see `clusterctl quota show USER`"
         return why_not_started(self._dispatcher.pool(entry.pool), entry)
+
+
+def may_have_obstacle(attempt: OwnerAttempt) -> bool:
+    """Return False for an attempt that simply runs, without reading any row."""
+    return bool(_reported_obstacle(attempt) or attempt.awaited or attempt.task.pauses)
+
+
+def _reported_obstacle(attempt: OwnerAttempt) -> Obstacle | None:
+    report = attempt.report
+    if report.provider_fault:
+        return Obstacle("provider", f"{_AWAITS_PROVIDER}{CAUSE}{report.provider_fault}")
+    if report.is_held_back:
+        return Obstacle("busy", f"it {_AWAITS_CALLS}")
+    return None
 
 
 def _pause(task: Task) -> Obstacle:

@@ -17,7 +17,7 @@ from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.features.threads import model
 from worker_agent.tasks.owner.drafts import Draft, Piece
 from worker_agent.tasks.owner.followers import Followers, Subscriber
-from worker_agent.tasks.owner.reading.reasons import Reasons
+from worker_agent.tasks.owner.reading.reasons import Reasons, may_have_obstacle
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.table import TaskTable
 from worker_agent.tasks.owner.threads import rows
@@ -95,7 +95,7 @@ class ThreadFollower(Subscriber):
         for turn in head.turns:
             entry = self._table.entries.get(turn.id)
             attempt = entry.attempt if entry else None
-            if attempt and not (attempt.report.provider_fault or attempt.awaited or attempt.task.pauses):
+            if attempt and not may_have_obstacle(attempt):
                 continue
             # A turn that awaits a child may have left memory.
             row = self._table.row_of(entry) if entry else self._table.row(self.home, turn.id)

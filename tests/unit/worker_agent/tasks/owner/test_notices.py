@@ -99,6 +99,32 @@ def test_everybody_gets_the_authors_text_once_for_a_wait_inside_a_step(fleet: Fl
     assert told + notices_sent(fleet) == ["Einen Moment."] * 3
 
 
+@pytest.mark.parametrize("held", ["turn", "child", "task ahead"])
+@pytest.mark.parametrize(("wait_s", "messages"), [(1, 0), (30, 1)])
+def test_a_user_is_told_of_a_wait_for_their_other_calls(fleet: Fleet, held: str, wait_s: int, messages: int) -> None:
+    """A reader is told at once, and a channel only if the wait lasts."""
+    if held == "task ahead":
+        fleet.submit("chat", user="ann", thread="web", message={"text": "hi"})
+    post(fleet, "chat")
+    if held == "child":
+        fleet.assigned[0].suspend(children=[fleet.assigned[0].child()])
+    owner = fleet.worker.owner
+    cursor = ThreadCursor(thread="sms", after=1)
+    follower = owner.follow_thread(owner.home("ann"), cursor, scope=Scope("ann"), wake=lambda _: None)
+    follower.on_change()
+    fleet.wait(1)
+
+    fleet.assigned[0].report(is_held_back=True)
+    fleet.wait(wait_s)
+    update = TaskUpdate()
+    follower.pull(update)
+    assert [each.text for each in update.events if each.type == "waiting"] == [DEFAULTS["busy"]]
+
+    fleet.assigned[0].report(is_held_back=False)
+    fleet.wait(10)
+    assert notices_sent(fleet) == [DEFAULTS["busy"]] * messages
+
+
 def test_a_used_up_budget_ends_a_turn_and_delays_other_tasks(fleet: Fleet) -> None:
     fleet.catalog.tasks["work"].notices.over_budget = "Wait until {renews}."
     fleet.deploy()
