@@ -44,7 +44,7 @@ async def answer(ctx: Context, messages: list[dict[str, Any]]) -> None:
     """Stream a reply through the client that the message names."""
     order = json.loads(messages[-1]["content"])
     question = prompt(ctx.user, order["pages"], order["reasoning_tokens"])
-    body = {"model": "gpt-6.1-terra", "messages": question, "stream": True, "stream_options": {"include_usage": True}}
+    body = {"model": "gpt-6.1-terra", "messages": question, "stream": True}
 
     async def show(chunks: AsyncIterable[bytes]) -> None:
         async for chunk in chunks:

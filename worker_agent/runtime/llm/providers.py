@@ -34,12 +34,23 @@ class KeyOwner:
     """Whether the keys are the operator's. A user's own key must not raise the operator's alerts."""
 
 
+@dataclass(frozen=True)
+class RequestShape:
+    """What decides whether a server accepts an option. Azure refuses some only beside certain other fields."""
+
+    url: str
+    model: str
+    field_names: frozenset[str]
+
+
 class Providers:
     """What a process knows about model providers. Use it on the event loop."""
 
     def __init__(self) -> None:
         self._sole_users: LRUCache[int, str] = LRUCache(KEYS_MAX)
         """The only user of each host and key, by their hash, or "" if there are several."""
+        self.refusing_usage: set[RequestShape] = set()
+        """The requests in which `include_usage` is refused. Any thread may look one up, or add one."""
 
     def note_user(self, request: ModelRequest, account: KeyOwner, user: str) -> bool:
         """Record who uses an account, and return whether its failures concern the operator.
@@ -76,7 +87,7 @@ class Providers:
             if request.operation == "chat" and request.parameters.get("stream") and not reading.counted:
                 _log.warning(
                     "the stream of %s had no usage, so the call is charged an estimate; set `include_usage` in its "
-                    "`stream_options`, or `stream_usage=True` in LangChain",
+                    "`stream_options` if the request is signed, and otherwise call this server without streaming",
                     request.model,
                 )
 

@@ -74,6 +74,11 @@ def keys_of(request: Any) -> frozenset[str]:
     return frozenset(_key_in(value) for value in values if value)
 
 
+def is_signed_for_aws(request: Any) -> bool:
+    """Return whether an HTTP request has an AWS signature, which covers its body and its time."""
+    return bool(request.headers.get("authorization", "").startswith("AWS4-"))
+
+
 def _key_in(header: str) -> str:
     aws = _AWS_KEY.search(header)
     return aws[1] if aws else header.split(" ")[-1]  # After a scheme such as "Bearer".

@@ -93,7 +93,7 @@ class _MeteredClient(httpx2.AsyncClient):
             # The step records the reply.
             call.exchange = Exchange(call.meter, request, described, owner, is_recorded=False)
             with already_metered():
-                response: httpx2.Response = await call.exchange.send(partial(super().send, request, **options))
+                response: httpx2.Response = await call.exchange.send(partial(super().send, **options))
         except CoordinatorError as error:
             call.refusal = error
             raise

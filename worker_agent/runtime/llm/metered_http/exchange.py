@@ -1,8 +1,9 @@
 """Meter one request of an httpx, httpx2 or requests client.
 
-The caller gets the provider's response unchanged, with five exceptions:
+The caller gets the provider's response unchanged, with six exceptions:
 
-- An async client's stream is decompressed. While the attempt emits it, the text events of each tick are joined.
+- A stream is decompressed. While the attempt emits an async client's, the text events of each tick are joined.
+- A stream's usage is left out if only the meter has asked for it (stream_usage.py).
 - Inside a step that an earlier attempt left unfinished, the reply may be recorded. Nothing is sent then.
 - Half an answer is an error (ending.py). A stream without its final event raises the library's connection error. A tool
   call that is cut off becomes the status 400, which no client retries, or in a stream raises ModelRefusal.
@@ -38,11 +39,13 @@ from worker_agent.runtime.llm.errors import (
 )
 from worker_agent.runtime.llm.metered_http.charge import Charge, Failure, call_soon
 from worker_agent.runtime.llm.metered_http.closing import current_charge
-from worker_agent.runtime.llm.metered_http.libraries import connection_error, make_response
+from worker_agent.runtime.llm.metered_http.libraries import connection_error, make_response, without_body_headers
 from worker_agent.runtime.llm.metered_http.receiver import Receiver
 from worker_agent.runtime.llm.metered_http.recording import Recording
 from worker_agent.runtime.llm.metered_http.relay import Relay
+from worker_agent.runtime.llm.metered_http.stream_usage import UsageFilter, UsageOption
 from worker_agent.runtime.llm.providers import KeyOwner, record_rate_limit
+from worker_agent.runtime.llm.recognition import is_signed_for_aws
 from worker_agent.runtime.metering.call import ModelRequest
 from worker_agent.runtime.metering.meter import Meter
 from worker_agent.runtime.pacing import Pace
@@ -68,10 +71,11 @@ class Exchange:
         is_recorded: bool = True,
         hides_errors: bool = False,
         is_client_closed: Callable[[], bool] = lambda: False,
+        usage_option: UsageOption | None = None,
     ) -> None:
         """`http` is the library's request. `is_trusted` is false if the caller might cancel it to pay less.
 
-        `hides_errors` (see `Receiver.hides_error`) and `is_client_closed` are for an app's own client.
+        `hides_errors` (see `Receiver.hides_error`), `is_client_closed` and `usage_option` are for an app's own client.
         """
         self._meter = meter
         self._http = http
@@ -80,9 +84,9 @@ class Exchange:
         self._is_trusted = is_trusted
         self._hides_errors = hides_errors
         self._is_client_closed = is_client_closed
+        self._usage_option = usage_option
         self._recording = Recording(meter.replay, http, is_enabled=is_recorded)
-        is_signed = http.headers.get("authorization", "").startswith("AWS4-")
-        self._wait = meter.replay.provider_wait(SIGNED_WAIT_S_MAX if is_signed else WAIT_S_MAX)
+        self._wait = meter.replay.provider_wait(SIGNED_WAIT_S_MAX if is_signed_for_aws(http) else WAIT_S_MAX)
         self.is_wanted: Callable[[], bool] = lambda: True
         """Asked before each try. Replace it if the caller can go away without cancelling `send`."""
         self._is_streamed = False
@@ -97,16 +101,18 @@ class Exchange:
         self._charge = Charge(self._meter, self._receiver, self._recording, is_trusted=self._is_trusted)
         self._charge.is_client_closed = self._is_client_closed
 
-    async def send(self, send: Callable[[], Awaitable[Any]]) -> Any:
-        """Return the response of `send`, which makes the HTTP request.
+    async def send(self, send: Callable[[Any], Awaitable[Any]]) -> Any:
+        """Return the response of `send`, which takes the library's request and sends it.
 
         Raises:
             Throttled: The quota requires a wait. See also `Meter.call`.
         """
+        option = self._usage_option
+        send_request = partial(option.send, send) if option else partial(send, self._http)
         try:
             while True:
                 try:
-                    response = await self._send_once(send)
+                    response = await self._send_once(send_request)
                 except Exception:
                     if not await self._await_next_try():
                         raise
@@ -117,12 +123,14 @@ class Exchange:
         finally:
             self._end_wait()
 
-    def send_blocking(self, send: Callable[[], Any]) -> Any:
+    def send_blocking(self, send: Callable[[Any], Any]) -> Any:
         """Do what `send` does, for a blocking client. It never waits for a provider on the attempt's loop."""
+        option = self._usage_option
+        send_request = partial(option.send_blocking, send) if option else partial(send, self._http)
         try:
             while True:
                 try:
-                    response = self._send_once_blocking(send)
+                    response = self._send_once_blocking(send_request)
                 except Exception:
                     if not self._await_next_try_blocking():
                         raise
@@ -184,7 +192,7 @@ class Exchange:
         try:
             recorded = await self._charge.admit()
             if recorded is not None:
-                return recorded
+                return self._hide_usage(recorded, recorded.read())
             if not self.is_wanted():
                 raise ConnectionAbortedError("the caller has gone while the request waited for its quota")
             self._receiver.reading.is_billable = True
@@ -202,7 +210,7 @@ class Exchange:
         try:
             recorded = self._charge.admit_blocking()
             if recorded is not None:
-                return recorded
+                return self._hide_usage(recorded, recorded.read())
             self._receiver.reading.is_billable = True
             transfer = self._transfer_in_thread if self._charge.is_read_to_end else self._transfer_blocking
             response = transfer(send)
@@ -220,7 +228,7 @@ class Exchange:
             response = await send()
             self._read_headers(response)
             if self._is_relayed:
-                Relay(self._http, response, self._receiver, self._charge).start(self._pace())
+                self._relay(response).start(self._pace())
                 return response
             try:
                 body = await response.aread() if self._needs_body(response) else b""
@@ -237,7 +245,7 @@ class Exchange:
             response = send()
             self._read_headers(response)
             if self._is_relayed:
-                Relay(self._http, response, self._receiver, self._charge).start_blocking()
+                self._relay(response).start_blocking()
                 return response
             try:
                 body = response.read() if self._needs_body(response) else b""
@@ -278,6 +286,9 @@ class Exchange:
         threading.Thread(target=copy_context().run, args=(transfer,), name="model call", daemon=True).start()
         return outcome.future.result()
 
+    def _relay(self, response: Any) -> Relay:
+        return Relay(self._http, response, self._receiver, self._charge, hides_usage=self._usage_option is not None)
+
     def _pace(self) -> Pace | None:
         """Return the attempt's pace, unless the caller is on another event loop than its tick."""
         if asyncio.get_running_loop() is not self._meter.loop:
@@ -314,10 +325,19 @@ class Exchange:
         self._charge.end(failure)
         shows_error = bool(receiver.reading.error) and not receiver.hides_error()
         if failure is None or shows_error:
-            return response
+            return self._hide_usage(response, body)
         if isinstance(failure, ModelRefusal):
             return make_response(self._http, status=400, content_type="application/json", body=refusal_json(failure))
         raise connection_error(self._http, failure)
+
+    def _hide_usage(self, response: Any, body: bytes) -> Any:
+        """Return a whole response without the usage that only the meter has asked for."""
+        shown = UsageFilter().feed(body, is_last=True) if self._usage_option else body
+        if shown == body:
+            return response
+        copy = make_response(self._http, status=response.status_code, content_type="text/event-stream", body=shown)
+        copy.headers.update(without_body_headers(response.headers))
+        return copy
 
     def _fail(self, error: BaseException) -> None:
         if isinstance(error, Exception):

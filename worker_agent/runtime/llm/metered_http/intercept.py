@@ -19,6 +19,7 @@ from worker_agent.runtime.llm.formats import describe, without_invalid_counts
 from worker_agent.runtime.llm.metered_http import requests_adapter
 from worker_agent.runtime.llm.metered_http.closing import defer_closing
 from worker_agent.runtime.llm.metered_http.exchange import Exchange
+from worker_agent.runtime.llm.metered_http.stream_usage import UsageOption, needs_usage_option
 from worker_agent.runtime.llm.recognition import billed_api, meterable
 from worker_agent.runtime.metering.attribution import already_metered, current_owner, is_metered
 from worker_agent.runtime.metering.call import CallRefused
@@ -55,7 +56,7 @@ def _patch_httpx(library: Any) -> None:
         if not exchange:
             return await send(self, request, **options)
         with already_metered():  # A transport may pass it to another client.
-            return await exchange.send(partial(send, self, request, **options))
+            return await exchange.send(partial(send, self, **options))
 
     @wraps(send_blocking)
     def metered_blocking(self: Any, request: Any, **options: Any) -> Any:
@@ -63,7 +64,7 @@ def _patch_httpx(library: Any) -> None:
         if not exchange:
             return send_blocking(self, request, **options)
         with already_metered():
-            return exchange.send_blocking(partial(send_blocking, self, request, **options))
+            return exchange.send_blocking(partial(send_blocking, self, **options))
 
     library.AsyncClient.send = metered
     library.Client.send = metered_blocking
@@ -75,12 +76,14 @@ def _patch_requests(module: Any) -> None:
 
     @wraps(send)
     def metered(self: Any, request: Any, *arguments: Any, **options: Any) -> Any:
+        def send_adapted(adapted: requests_adapter.Request) -> requests_adapter.Response:
+            return requests_adapter.Response(send(self, adapted.original, *arguments, **options))
+
         exchange = _exchange(requests_adapter.Request(request))
-        call = partial(send, self, request, *arguments, **options)
         with already_metered():  # It goes on to http.client.
             if not exchange:
-                return call()
-            return exchange.send_blocking(lambda: requests_adapter.Response(call())).original
+                return send(self, request, *arguments, **options)
+            return exchange.send_blocking(send_adapted).original
 
     module.HTTPAdapter.send = metered
 
@@ -160,7 +163,18 @@ def _exchange(request: Any, is_client_closed: Callable[[], bool] = lambda: False
     limit = reply_tokens(endpoint.settings, body)  # Only reserved. Any excess is charged afterwards.
     described = describe(api, address, without_invalid_counts(body), limit, size)
     account = endpoint.account_of(request)
-    return Exchange(meter, request, described, account, hides_errors=True, is_client_closed=is_client_closed)
+    usage_option = None
+    if needs_usage_option(request, described):
+        usage_option = UsageOption(request, described, endpoint.providers.refusing_usage)
+    return Exchange(
+        meter,
+        request,
+        described,
+        account,
+        hides_errors=True,
+        is_client_closed=is_client_closed,
+        usage_option=usage_option,
+    )
 
 
 def _may_be_call(method: str, host: str, port: int | None) -> bool:

@@ -8,6 +8,8 @@ from typing import Any
 
 from worker_agent.runtime.llm.metered_http import requests_adapter
 
+_BODY_HEADERS = ("content-length", "content-encoding", "transfer-encoding")
+
 
 def library_of(value: object) -> Any:
     """Return httpx or httpx2, for one of its requests or responses."""
@@ -24,6 +26,23 @@ def make_response(request: Any, *, status: int, content_type: str, body: bytes) 
     response = library_of(request).Response(status, headers=headers, content=body, request=request)
     response.elapsed = timedelta()
     return response
+
+
+def with_body(request: Any, body: bytes) -> Any:
+    """Return a copy of a request with another body."""
+    if isinstance(request, requests_adapter.Request):
+        return request.with_body(body)
+    headers = without_body_headers(request.headers)
+    library = library_of(request)
+    return library.Request(request.method, request.url, headers=headers, content=body, extensions=request.extensions)
+
+
+def without_body_headers(headers: Any) -> Any:
+    """Return a copy of any library's headers, without those that would be wrong for another body."""
+    kept = headers.copy()
+    for name in _BODY_HEADERS:
+        kept.pop(name, None)
+    return kept
 
 
 def connection_error(request: Any, cause: Exception) -> Exception:

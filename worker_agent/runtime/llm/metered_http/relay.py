@@ -27,6 +27,7 @@ from worker_agent.runtime.llm.metered_http.charge import Charge, Failure, call_s
 from worker_agent.runtime.llm.metered_http.libraries import connection_error, library_of
 from worker_agent.runtime.llm.metered_http.merging import count_events, merge_text
 from worker_agent.runtime.llm.metered_http.receiver import Receiver
+from worker_agent.runtime.llm.metered_http.stream_usage import UsageFilter
 from worker_agent.runtime.pacing import Pace
 
 DRAIN_S = 5.0
@@ -36,14 +37,17 @@ DRAIN_S = 5.0
 class Relay:
     """Replaces the body of one streamed response. Call `start` or `start_blocking` once."""
 
-    def __init__(self, request: Any, response: Any, receiver: Receiver, charge: Charge) -> None:
+    def __init__(
+        self, request: Any, response: Any, receiver: Receiver, charge: Charge, *, hides_usage: bool = False
+    ) -> None:
         self._request = request
         self._response = response
         self._receiver = receiver
         self._charge = charge
         self._buffer = _Buffer()
+        self._usage_filter = UsageFilter() if hides_usage else None
         self._unsent: list[bytes] = []
-        """What has arrived but is not in the buffer yet. For a blocking client, it may be compressed."""
+        """What has arrived but is not in the buffer yet."""
         self._pace: Pace | None = None
         self._texts_before = 0
         """How many texts the attempt had emitted before this reply had any."""
@@ -58,13 +62,17 @@ class Relay:
     def _pass_on(self, decoded: bytes) -> None:
         """Meter some bytes before the caller sees them."""
         self._receiver.feed(decoded)
-        if self._unsent and not self._receiver.hides_end():
+        self._unsent.append(decoded)
+        if not self._receiver.hides_end():
             self._flush()
 
-    def _flush(self) -> None:
-        if not self._charge.is_detached:
-            self._buffer.put(b"".join(self._unsent))
+    def _flush(self, *, is_last: bool = False) -> None:
+        data = b"".join(self._unsent)
         self._unsent.clear()
+        if self._usage_filter:
+            data = self._usage_filter.feed(data, is_last=is_last)
+        if data and not self._charge.is_detached:
+            self._buffer.put(data)
 
     def _complete(self) -> Failure:
         """Settle a stream that has ended, and return what its reader is to raise."""
@@ -72,8 +80,7 @@ class Relay:
         failure = self._receiver.failure()
         self._charge.end(failure)
         if failure is None:
-            if self._unsent:
-                self._flush()
+            self._flush(is_last=True)
             return None
         # A connection error would invite a retry, which cannot help here.
         return failure if isinstance(failure, ModelRefusal) else connection_error(self._request, failure)
@@ -83,8 +90,12 @@ class Relay:
         self._charge.end(transport_error(self._receiver.host, error))
 
     def _decoder(self, chunks: Iterable[bytes] | AsyncIterator[bytes]) -> Any:
-        """Return a response of httpx that decompresses these chunks."""
-        return type(self._response)(200, headers=self._response.headers, content=chunks)
+        """Return a response of httpx that decompresses these chunks, and make the caller's expect plain ones."""
+        headers = self._response.headers
+        decoder = type(self._response)(200, headers=headers, content=chunks)
+        if headers.pop("content-encoding", None):
+            headers.pop("content-length", None)
+        return decoder
 
     @property
     def _awaits_usage(self) -> bool:
@@ -105,14 +116,10 @@ class Relay:
         self._response.stream = stream_type(source, self._buffer, partial(self._aclose, pump))
 
     def _decompressed(self, source: Any) -> Any:
-        """Return the plain chunks of a body, and make the response's headers describe those."""
-        headers = self._response.headers
-        if "content-encoding" not in headers:
+        """Return the plain chunks of a body."""
+        if "content-encoding" not in self._response.headers:
             return source
-        chunks = self._decoder(aiter(source)).aiter_bytes()
-        del headers["content-encoding"]
-        headers.pop("content-length", None)
-        return chunks
+        return self._decoder(aiter(source)).aiter_bytes()
 
     async def _pump(self, source: Any, chunks: AsyncIterable[bytes]) -> None:
         last: Failure = None
@@ -146,7 +153,6 @@ class Relay:
                     if _reads_backlog_at_once(self._response):
                         await pace.ticker.wait_to_read()  # Meanwhile the reply collects in the socket, at no cost.
                 else:
-                    self._unsent.append(chunk)
                     self._pass_on(chunk)
         finally:
             self._release_held()
@@ -171,7 +177,6 @@ class Relay:
         # Each of the provider's events is at least one token, so that a call's charge does not depend on the tick.
         self._receiver.reading.pieces += count_events(arrived) - count_events(merged)
         self._held.clear()
-        self._unsent.append(merged)
         self._pass_on(merged)
 
     async def _aclose(self, pump: asyncio.Task[None]) -> None:
@@ -208,7 +213,6 @@ class Relay:
         for chunk in chunks:
             if self._charge.is_over:  # Only the pump's thread can safely close the connection.
                 raise TaskCancelled("the attempt has ended")
-            self._unsent.append(chunk)
             yield chunk
 
     def _pump_blocking(self, source: Any, decoded_chunks: Iterator[bytes]) -> None:

@@ -35,7 +35,7 @@ class Request:
     stream = None
 
     def __init__(self, prepared: Any) -> None:
-        self._prepared = prepared
+        self.original = prepared
         self.method = prepared.method
         self.url = Url(prepared.url)
         self.headers = {
@@ -45,19 +45,26 @@ class Request:
         }
         self.content = prepared.body if isinstance(prepared.body, bytes | str) else b""
 
+    def with_body(self, body: bytes) -> Request:
+        """Return a copy with another body."""
+        prepared = self.original.copy()
+        prepared.body = body
+        prepared.headers["Content-Length"] = str(len(body))
+        return Request(prepared)
+
     def respond(self, status: int, headers: dict[str, str], body: bytes) -> Response:
         """Return a response that no server has sent."""
         from requests.adapters import HTTPAdapter
         from urllib3 import HTTPResponse
 
         raw = HTTPResponse(io.BytesIO(body), headers, status, preload_content=False)
-        return Response(HTTPAdapter().build_response(self._prepared, raw))
+        return Response(HTTPAdapter().build_response(self.original, raw))
 
     def connection_error(self, message: str) -> Exception:
         """Return the library's error for a broken connection."""
         import requests
 
-        return requests.ConnectionError(message, request=self._prepared)
+        return requests.ConnectionError(message, request=self.original)
 
 
 class Response:

@@ -15,10 +15,10 @@ from worker_agent.runtime.llm.defaults import is_openai_reasoning_model, reply_t
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.errors import ModelOutage, ModelRefusal, refusal_json
 from worker_agent.runtime.llm.metered_http.exchange import Exchange
+from worker_agent.runtime.llm.metered_http.stream_usage import UsageFilter
 from worker_agent.runtime.llm.providers import KeyOwner
 from worker_agent.runtime.llm.proxy import rules
 from worker_agent.runtime.llm.proxy.routes import BETA_QUERY, Models, Route, error_body
-from worker_agent.runtime.llm.reading import MALFORMED
 from worker_agent.runtime.metering.attribution import already_metered
 from worker_agent.runtime.metering.call import CallRefused, ModelRequest
 from worker_agent.runtime.metering.meter import Meter
@@ -87,11 +87,11 @@ class Upstream:
         url = _url(call.account, route, is_beta=bool(request.query_string))
         outgoing = http.build_request("POST", url, content=call.content, headers=_headers(call.account, route, request))
 
-        async def send() -> Any:
+        async def send(prepared: Any) -> Any:
             # A resident's program may call out only while its task holds the lease.
             if self._programs and self._programs.gate:
                 await self._programs.gate()
-            return await http.send(outgoing, stream=True)
+            return await http.send(prepared, stream=True)
 
         async with AsyncExitStack() as stack:
             if call.metered:
@@ -104,7 +104,7 @@ class Upstream:
                 self.quota_wait_s = QUOTA_WAIT_S
             else:
                 with already_metered():
-                    response = await send()
+                    response = await send(outgoing)
             stack.push_async_callback(response.aclose)
             return await _relay(call, response, request)
 
@@ -200,23 +200,14 @@ async def _relay(call: _Call, upstream: Any, request: web.BaseRequest) -> web.St
 
 async def _copy_stream(upstream: Any, response: web.StreamResponse, *, hides_usage: bool) -> None:
     """Copy a stream to the program. Read it to the end even if the program has gone, because the usage comes last."""
+    usage_filter = UsageFilter()
     unfinished_line = b""
     async for chunk in upstream.aiter_bytes():
         *lines, unfinished_line = (unfinished_line + chunk).split(b"\n")
+        data = b"".join(line + b"\n" for line in lines)
         if hides_usage:
-            lines = [line for line in lines if not _is_usage(line)]
+            data = usage_filter.feed(data)
         with suppress(ConnectionError):
-            await response.write(b"".join(line + b"\n" for line in lines))
+            await response.write(data)
     with suppress(ConnectionError):
         await response.write(unfinished_line)
-
-
-def _is_usage(line: bytes) -> bool:
-    """Return whether a line of a Chat Completions stream is the event that has only the usage."""
-    if b'"usage"' not in line:
-        return False
-    try:
-        event = json.loads(line.removeprefix(b"data:"))
-        return bool(event.get("usage")) and not event.get("choices")
-    except MALFORMED:
-        return False

@@ -204,7 +204,7 @@ async def test_a_compressed_stream_without_usage_is_estimated_and_decompressed(
     provider.script.append(
         web.Response(body=body, content_type="text/event-stream", headers={"Content-Encoding": "gzip"})
     )
-    assert (await tasks.call(handler), provider.requests) == (sse(WORD), [CHAT | {"stream": True}])
+    assert (await tasks.call(handler), provider.requests) == (sse(WORD), [CHAT | STREAM])
     assert [(call.usage.output_tokens, call.usage.is_estimate) for call in tasks.model_calls] == [(100, True)]
     assert "is charged an estimate" in caplog.text
 

@@ -37,7 +37,7 @@ QUESTION: dict[str, Any] = {
     "messages": [{"role": "user", "content": "Why?"}],
     "max_completion_tokens": LIMIT_TOKENS,
 }
-STREAMED: dict[str, Any] = QUESTION | {"stream": True, "stream_options": {"include_usage": True}}
+STREAMED: dict[str, Any] = QUESTION | {"stream": True}
 KEY = {"Authorization": "Bearer own"}
 
 
