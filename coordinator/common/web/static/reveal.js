@@ -4,7 +4,7 @@
 // The result depends on the time and not on a count of frames, so a slow or hidden page does not fall behind.
 
 /** Workers send text at least this often (`TICK_S_MAX`). A longer gap is a pause of the model. */
-const GAP_MS_MAX = 500;
+const GAP_MS_MAX = 1000;
 /** Keeps the text moving if the next piece is a little late. */
 const GAP_MARGIN = 1.2;
 

@@ -5,7 +5,7 @@ import json
 import zlib
 from collections.abc import AsyncIterator, Sequence
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import httpx2
 import pytest
@@ -15,7 +15,7 @@ from worker_agent.runtime.llm.formats import describe
 from worker_agent.runtime.llm.metered_http.receiver import Receiver
 from worker_agent.runtime.llm.metered_http.relay import Relay
 from worker_agent.runtime.llm.providers import KeyOwner
-from worker_agent.runtime.pacing import TICK_S, TICK_S_MAX, start_pacing
+from worker_agent.runtime.pacing import TICK_S, TICK_S_MAX, Ticker, start_pacing
 from worker_agent.runtime.replay.calls import Replay
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -83,11 +83,21 @@ async def test_streams_share_their_ticks() -> None:
     assert len({each.sent_s[token] for each in attempts for token in TOKENS[1:]}) <= 12
 
 
-async def test_a_crowd_gets_longer_ticks_and_p0_waits_for_none() -> None:
-    urgent, *crowd = await asyncio.gather(speak(task_class="P0"), *(speak() for _ in range(150)))
+async def test_p0_waits_for_no_tick() -> None:
+    urgent, *_ = await asyncio.gather(speak(task_class="P0"), *(speak() for _ in range(150)))
     assert max(urgent.delays_s) == 0
-    assert max(each.updates for each in crowd) <= 5
-    assert max(max(each.delays_s) for each in crowd) <= TICK_S_MAX
+
+
+@pytest.mark.parametrize(("sending_s", "interval_s"), [(0.001, TICK_S), (0.06, 0.3), (1, TICK_S_MAX)])
+async def test_the_tick_lengthens_until_sending_takes_a_fifth_of_the_time(sending_s: float, interval_s: float) -> None:
+    loop = asyncio.get_running_loop()
+    idle_time = loop.time
+    computed_s: list[float] = []
+    ticker = Ticker()
+    with patch.object(loop, "time", lambda: idle_time() + sum(computed_s)):
+        ticker.send_at_tick(lambda: computed_s.append(sending_s))
+        await asyncio.sleep(2)
+    assert ticker.interval_s == pytest.approx(interval_s)
 
 
 async def test_a_value_after_a_silence_does_not_wait() -> None:
