@@ -43,6 +43,9 @@ SUSPECTS_S = 5.0
 """How long the leader's list of suspected workers stays valid without being repeated."""
 CLOCK_CHECK_S = 10.0
 """Bounds a timer's delay after the cluster's time has jumped."""
+TIMERS_SLICE_S = 0.01
+TIMERS_PAUSE_S = 0.04
+"""Thousands of tasks can be due at the same moment. Waking them in slices, with pauses, leaves time for turns."""
 
 
 class TaskNode:
@@ -61,6 +64,7 @@ class TaskNode:
         self._suspects: Collection[str] = ()
         self._suspected_at_s = -math.inf
         self._check_at_s = math.inf
+        self._timers_paused_until_s = -math.inf
         self._probed: set[AttachedInstance] = set()
 
     # Owners
@@ -216,8 +220,7 @@ class TaskNode:
         self._clock_steps.follow(self.owners, now_ms=now_ms, monotonic_s=now_s)
         if now_s >= self._check_at_s:
             self._check(now_s)
-        for owner in owners_with_work(self.owners, now_ms):
-            owner.wakeups.fire()
+        self._fire_timers(now_s, now_ms)
         self.dispatcher.advance()
         batches: list[RowBatch] = []
         for owner in owners_with_work(self.owners, -math.inf):
@@ -229,8 +232,22 @@ class TaskNode:
         timer_ms = first_timer_ms(self.owners)
         if timer_ms < math.inf:
             delay_s = min((timer_ms - now_ms) / 1000, CLOCK_CHECK_S)
-            self.wake_at_s = min(self.wake_at_s, now_s + delay_s)
+            self.wake_at_s = min(self.wake_at_s, max(now_s + delay_s, self._timers_paused_until_s))
         return batches
+
+    def _fire_timers(self, now_s: float, now_ms: int) -> None:
+        owners = owners_with_work(self.owners, now_ms)
+        if not owners:
+            return
+        if len(owners) > 1:  # The slice may not last for all.
+            owners.sort(key=lambda owner: first_timer_ms([owner]))
+        is_paused = now_s < self._timers_paused_until_s
+        until_s = now_s if is_paused else now_s + TIMERS_SLICE_S
+        for owner in owners:
+            owner.wakeups.fire(until_s=until_s)
+        ended_s = self._clock.monotonic()
+        if not is_paused and ended_s >= until_s:
+            self._timers_paused_until_s = ended_s + TIMERS_PAUSE_S
 
     def _has_attempts(self) -> bool:
         return any(each.leases.running for each in self.owners)

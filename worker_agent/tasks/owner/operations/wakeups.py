@@ -78,8 +78,8 @@ class Wakeups:
         self._thread_deletion = thread_deletion
         self._notices = notices
 
-    def fire(self) -> None:
-        """Tell the relatives of the tasks that have just ended, and act on the due timers."""
+    def fire(self, *, until_s: float) -> None:
+        """Tell the relatives of the tasks that have just ended, and act on the due timers until a monotonic time."""
         now_ms = self._context.clock.wall_ms()
         room = PAGE_ROWS
         if self._propagation.started:
@@ -88,6 +88,8 @@ class Wakeups:
             return
         heap = self._timers.heap
         while room > 0 and self._shard.is_loaded and heap and heap[0].at_ms <= now_ms:
+            if self._context.clock.monotonic() >= until_s:
+                return
             alarm = heapq.heappop(heap)
             room -= 1
             if isinstance(alarm.target, LiveTask):

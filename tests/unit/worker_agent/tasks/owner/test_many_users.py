@@ -19,6 +19,7 @@ from coordinator.common.model.keys import GENERATION_KEY, SECRET_PREFIX
 from tests.support.drivers.owner import DAY_S, POOL, Fleet, run
 from tests.unit.worker_agent.tasks.owner.test_retention import listed
 from worker_agent.data.state.writes import Accept, encode_record
+from worker_agent.tasks.dispatcher.entries import QueueEntry
 from worker_agent.tasks.owner import resident_admin, scheduler
 from worker_agent.tasks.owner.driver import Driver
 from worker_agent.tasks.owner.lifecycle import SUCCEEDED, WAITING
@@ -233,3 +234,24 @@ def test_a_loop_reads_its_users_once_for_each_version_of_its_job(crowd: Crowd) -
 async def _call_here(timing: ScheduleTiming, function: Callable[..., object], *arguments: object) -> object:
     """Evaluate a cron expression without a thread, which would need an event loop."""
     return function(*arguments)
+
+
+def test_tasks_that_are_due_together_wake_in_slices(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Waking each takes a millisecond. No tick takes long, and the loop is free between them."""
+    fleet = Fleet()
+    for number in range(100):
+        fleet.submit(user=f"user{number}", delay_s=600)
+    node = fleet.worker.node
+    pool = node.dispatcher.pool("default")
+    release = pool.release
+
+    def release_slowly(entry: QueueEntry) -> None:
+        fleet.clock.advance(0.001)
+        release(entry)
+
+    monkeypatch.setattr(pool, "release", release_slowly)
+    fleet.wait(600)
+    assert 0 < fleet.metrics()["queue_depth"] < 20
+    for _ in range(20):
+        fleet.wait(node.wake_at_s - fleet.clock.monotonic())
+    assert fleet.metrics()["queue_depth"] == 100
