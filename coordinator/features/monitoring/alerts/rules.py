@@ -158,7 +158,7 @@ _SYMPTOMS = (
     # A pool that refuses turns keeps its queue short, so no rule about waiting notices it.
     _rule(
         "tasks_refused",
-        "refusal_rate > request_rate * 0.01 and pending_instances == 0",
+        "refusal_rate > request_rate * 0.01 and (pending_instances == 0 or refusal_rate > request_rate * 0.25)",
         "pool",
         2,
         "Turns are refused because of overload. Add machines, or raise instances_max; "

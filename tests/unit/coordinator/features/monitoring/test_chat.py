@@ -68,10 +68,18 @@ def test_one_slow_call_is_no_throttling() -> None:
         ({"gpt_latency": 30_000, "gpt_calls_waiting": 60}, {"gpt_throttling", "gpt_52_latency_high"}),
         ({"gpt_throttled_per_min": 100}, {"gpt_throttling"}),
         ({"refusal_rate": 2}, {"tasks_refused"}),
+        ({"refusal_rate": 8, "pending_instances": 1}, {"tasks_refused"}),
         ({"loop_utilization": 99, "context_switches": 900}, {"cpu_saturation", "high_loop_usage"}),
         ({"memory_percent": 96, "gc_frequency": 0}, {"memory_pressure", "high_memory_usage", "critical_memory_usage"}),
     ],
-    ids=["slow provider", "rate limit", "overload", "one core of sixteen", "full container"],
+    ids=[
+        "slow provider",
+        "rate limit",
+        "overload",
+        "overload while an instance starts",
+        "one core of sixteen",
+        "full container",
+    ],
 )
 def test_trouble_is_named(trouble: dict[str, float], expected: set[str]) -> None:
     assert matching(BUSY | trouble) == expected
