@@ -58,6 +58,7 @@ LINK_METHODS = (
     OPEN_METHOD,
     RELAY_METHOD,
     "/coordinator.api.v1.TaskService/SubmitTasks",
+    "/coordinator.api.v1.TaskService/ScreenTurns",
     "/coordinator.api.v1.TaskService/FollowTasks",
     "/coordinator.api.v1.TaskService/SignalTask",
     "/coordinator.api.v1.TaskService/ReadThread",

@@ -8,21 +8,16 @@ from collections.abc import Callable
 
 import psutil
 
-from worker_agent.load.lag import HANDLER_LAG_S, Lag
 from worker_agent.load.loops import LoopUse, read_loop_times
-
-STALL_S = 1.0
-"""A ping counts as one sample if it is answered within this time. After that, it counts again at every sample."""
 
 
 class HandlerLoop:
-    """The use and the lag of one process's loop. `send_ping` makes a round trip through it."""
+    """The use of one process's loop. `send_ping` makes a round trip through it."""
 
     def __init__(self, process_id: int, send_ping: Callable[[], asyncio.Future[None]]) -> None:
         """Start to measure. Raises psutil.Error if the process is gone."""
         self._process = psutil.Process(process_id)
         self._send_ping = send_ping
-        self._lag = Lag()
         self._ping: asyncio.Future[None] | None = None
         """The unanswered ping, if there is one."""
         self._pinged_s = 0.0
@@ -42,13 +37,6 @@ class HandlerLoop:
         times = read_loop_times(self._process, unanswered_s=self._answered_waits_s + self._waiting_s)
         self.use.observe(times, time.monotonic())
 
-    def sample_pressure(self) -> float:
-        """Return `Lag.pressure`, and start the next sample."""
-        if self._waiting_s > STALL_S:
-            self._lag.observe(self._waiting_s, tolerated_s=HANDLER_LAG_S)
-        self.ping()
-        return self._lag.pressure
-
     @property
     def _waiting_s(self) -> float:
         return time.monotonic() - self._pinged_s if self._ping else 0.0
@@ -56,7 +44,5 @@ class HandlerLoop:
     def _on_answer(self, ping: asyncio.Future[None]) -> None:
         if not ping.cancelled():
             ping.exception()  # The process has ended, which its owner reports.
-        waited_s = self._waiting_s
+        self._answered_waits_s += self._waiting_s
         self._ping = None
-        self._answered_waits_s += waited_s
-        self._lag.observe(waited_s, tolerated_s=HANDLER_LAG_S)

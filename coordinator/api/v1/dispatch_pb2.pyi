@@ -3,11 +3,13 @@
 isort:skip_file
 The protocols between instances and the owners of tasks, and among owners.
 
-Each instance keeps one stream to each shard worker. It carries two protocols:
+Each instance keeps one stream to each shard worker. It carries three protocols:
 
 - Slots. The instance reports its free slots, and a dispatcher offers it tasks. When the pool is full, dispatchers
   announce their demand, and the instance allots each freed slot to one of them. See
   worker_agent/tasks/executor/owners/slots.py.
+- Credit. It limits how fast the tasks of an elastic pool start. A dispatcher that has used its credit asks for more,
+  and the instance answers once its event loops have caught up. See worker_agent/load/README.md.
 - Attempts. The instance numbers an attempt's writes, and keeps them until they are acked. After a broken stream or a
   change of owner, the owner reclaims the attempt, and the instance resends what is not stored. See
   worker_agent/tasks/executor/owners/holder.py.
@@ -95,6 +97,7 @@ class InstanceFrame(_message.Message):
     IS_HEARTBEAT_FIELD_NUMBER: _builtins.int
     HELD_FIELD_NUMBER: _builtins.int
     STRAYS_FIELD_NUMBER: _builtins.int
+    CREDITS_FIELD_NUMBER: _builtins.int
     sent_s: _builtins.float
     """The instance's monotonic clock."""
     is_heartbeat: _builtins.bool
@@ -123,6 +126,10 @@ class InstanceFrame(_message.Message):
     def strays(self) -> _containers.ScalarMap[_builtins.int, _builtins.str]:
         """In a heartbeat: the task ids, by attempt id, of attempts that are unconfirmed. Their owner reclaims or revokes them."""
 
+    @_builtins.property
+    def credits(self) -> _containers.RepeatedCompositeFieldContainer[Global___CreditRequest]:
+        """The requests that it answers."""
+
     def __init__(
         self,
         *,
@@ -134,10 +141,11 @@ class InstanceFrame(_message.Message):
         is_heartbeat: _builtins.bool = ...,
         held: _abc.Iterable[_builtins.int] | None = ...,
         strays: _abc.Mapping[_builtins.int, _builtins.str] | None = ...,
+        credits: _abc.Iterable[Global___CreditRequest] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["held", b"held", "hello", b"hello", "is_heartbeat", b"is_heartbeat", "loads", b"loads", "messages", b"messages", "offers", b"offers", "sent_s", b"sent_s", "strays", b"strays"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credits", b"credits", "held", b"held", "hello", b"hello", "is_heartbeat", b"is_heartbeat", "loads", b"loads", "messages", b"messages", "offers", b"offers", "sent_s", b"sent_s", "strays", b"strays"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -231,6 +239,7 @@ class InstanceStatus(_message.Message):
     NEXT_RELEASE_FIELD_NUMBER: _builtins.int
     UTILIZATION_PERCENT_FIELD_NUMBER: _builtins.int
     IS_ELASTIC_FIELD_NUMBER: _builtins.int
+    UNPACED_SLOTS_FIELD_NUMBER: _builtins.int
     slots: _builtins.int
     """Its slots in the pool."""
     is_draining: _builtins.bool
@@ -267,6 +276,8 @@ class InstanceStatus(_message.Message):
     """See `Utilization`. Averaged over about 15 s, and rounded."""
     is_elastic: _builtins.bool
     """The app has not sized this pool, so the instance is overloaded when it has no free slot."""
+    unpaced_slots: _builtins.int
+    """While this many slots are in use, a start needs credit. 0 if none ever does."""
     def __init__(
         self,
         *,
@@ -288,10 +299,11 @@ class InstanceStatus(_message.Message):
         next_release: _builtins.int = ...,
         utilization_percent: _builtins.float = ...,
         is_elastic: _builtins.bool = ...,
+        unpaced_slots: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "app_version", b"app_version", "health", b"health", "health_reason", b"health_reason", "is_dedicated", b"is_dedicated", "is_draining", b"is_draining", "is_elastic", b"is_elastic", "is_stateless", b"is_stateless", "next_release", b"next_release", "release", b"release", "reloads", b"reloads", "resident_free_mb", b"resident_free_mb", "resident_room_mb", b"resident_room_mb", "resident_total_mb", b"resident_total_mb", "slots", b"slots", "thinking_ms", b"thinking_ms", "utilization_percent", b"utilization_percent", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "app_version", b"app_version", "health", b"health", "health_reason", b"health_reason", "is_dedicated", b"is_dedicated", "is_draining", b"is_draining", "is_elastic", b"is_elastic", "is_stateless", b"is_stateless", "next_release", b"next_release", "release", b"release", "reloads", b"reloads", "resident_free_mb", b"resident_free_mb", "resident_room_mb", b"resident_room_mb", "resident_total_mb", b"resident_total_mb", "slots", b"slots", "thinking_ms", b"thinking_ms", "unpaced_slots", b"unpaced_slots", "utilization_percent", b"utilization_percent", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1138,6 +1150,7 @@ class DispatcherFrame(_message.Message):
     CONFIRMATIONS_FIELD_NUMBER: _builtins.int
     DEMANDS_FIELD_NUMBER: _builtins.int
     HEARD_S_FIELD_NUMBER: _builtins.int
+    CREDIT_REQUESTS_FIELD_NUMBER: _builtins.int
     heard_s: _builtins.float
     """The `sent_s` of a frame that it had received before it claimed any of these assignments."""
     @_builtins.property
@@ -1152,6 +1165,10 @@ class DispatcherFrame(_message.Message):
     def demands(self) -> _containers.RepeatedCompositeFieldContainer[Global___PoolDemand]:
         """The pools whose demand has changed or is renewed. Applied after the messages."""
 
+    @_builtins.property
+    def credit_requests(self) -> _containers.RepeatedCompositeFieldContainer[Global___CreditRequest]:
+        """The pools that have used up their credit."""
+
     def __init__(
         self,
         *,
@@ -1159,14 +1176,41 @@ class DispatcherFrame(_message.Message):
         confirmations: _abc.Iterable[Global___Confirmation] | None = ...,
         demands: _abc.Iterable[Global___PoolDemand] | None = ...,
         heard_s: _builtins.float = ...,
+        credit_requests: _abc.Iterable[Global___CreditRequest] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["confirmations", b"confirmations", "demands", b"demands", "heard_s", b"heard_s", "messages", b"messages"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["confirmations", b"confirmations", "credit_requests", b"credit_requests", "demands", b"demands", "heard_s", b"heard_s", "messages", b"messages"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DispatcherFrame: _TypeAlias = DispatcherFrame  # noqa: Y015
+
+@_typing.final
+class CreditRequest(_message.Message):
+    """Asks an instance to answer once it can start more tasks."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    POOL_FIELD_NUMBER: _builtins.int
+    IS_BACKGROUND_FIELD_NUMBER: _builtins.int
+    pool: _builtins.str
+    """The pool."""
+    is_background: _builtins.bool
+    """Background tasks have credit of their own, which comes more slowly."""
+    def __init__(
+        self,
+        *,
+        pool: _builtins.str = ...,
+        is_background: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_background", b"is_background", "pool", b"pool"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CreditRequest: _TypeAlias = CreditRequest  # noqa: Y015
 
 @_typing.final
 class Confirmation(_message.Message):

@@ -3,11 +3,13 @@
 isort:skip_file
 The protocols between instances and the owners of tasks, and among owners.
 
-Each instance keeps one stream to each shard worker. It carries two protocols:
+Each instance keeps one stream to each shard worker. It carries three protocols:
 
 - Slots. The instance reports its free slots, and a dispatcher offers it tasks. When the pool is full, dispatchers
   announce their demand, and the instance allots each freed slot to one of them. See
   worker_agent/tasks/executor/owners/slots.py.
+- Credit. It limits how fast the tasks of an elastic pool start. A dispatcher that has used its credit asks for more,
+  and the instance answers once its event loops have caught up. See worker_agent/load/README.md.
 - Attempts. The instance numbers an attempt's writes, and keeps them until they are acked. After a broken stream or a
   change of owner, the owner reclaims the attempt, and the instance resends what is not stored. See
   worker_agent/tasks/executor/owners/holder.py.

@@ -279,7 +279,9 @@ class TaskSubmission(_message.Message):
     thread: _builtins.str
     """The thread in which the task is a turn. It needs a user and a message."""
     is_interactive: _builtins.bool
-    """A person waits for it. Under overload it fails with TooBusy, unless it could start within the SLA of its class."""
+    """A person waits for it. It is stored only once it can start, and otherwise fails with TooBusy. The rest of its
+    request waits with it, so send it alone, or with later messages of its thread.
+    """
     @_builtins.property
     def trace_context(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """W3C trace context: traceparent, tracestate and baggage."""
@@ -1511,6 +1513,54 @@ class SubmitTasksResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SubmitTasksResponse: _TypeAlias = SubmitTasksResponse  # noqa: Y015
+
+@_typing.final
+class ScreenTurnsRequest(_message.Message):
+    """Asks which turns are worth submitting."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TURNS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def turns(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskSubmission]:
+        """Without their arguments."""
+
+    def __init__(
+        self,
+        *,
+        turns: _abc.Iterable[Global___TaskSubmission] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["turns", b"turns"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ScreenTurnsRequest: _TypeAlias = ScreenTurnsRequest  # noqa: Y015
+
+@_typing.final
+class ScreenTurnsResponse(_message.Message):
+    """The verdicts."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RETRY_AFTER_S_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def retry_after_s(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
+        """For each turn: 0 if it should be submitted. Otherwise it is refused with TooBusy, and this time to retry."""
+
+    def __init__(
+        self,
+        *,
+        retry_after_s: _abc.Iterable[_builtins.float] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["retry_after_s", b"retry_after_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ScreenTurnsResponse: _TypeAlias = ScreenTurnsResponse  # noqa: Y015
 
 @_typing.final
 class GetTaskRequest(_message.Message):

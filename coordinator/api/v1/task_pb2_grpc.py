@@ -47,6 +47,11 @@ class TaskServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.SubmitTasksRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.SubmitTasksResponse.FromString,
                 _registered_method=True)
+        self.ScreenTurns = channel.unary_unary(
+                '/coordinator.api.v1.TaskService/ScreenTurns',
+                request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.ScreenTurnsRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.ScreenTurnsResponse.FromString,
+                _registered_method=True)
         self.GetTask = channel.unary_unary(
                 '/coordinator.api.v1.TaskService/GetTask',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.GetTaskRequest.SerializeToString,
@@ -187,6 +192,13 @@ class TaskServiceServicer:
 
     def SubmitTasks(self, request, context):
         """Submits independent tasks, in order. An accepted task is durable.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ScreenTurns(self, request, context):
+        """Refuses those of some interactive turns that this worker would refuse anyway, at less cost. It stores nothing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -377,6 +389,11 @@ def add_TaskServiceServicer_to_server(servicer, server):
                     request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.SubmitTasksRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.SubmitTasksResponse.SerializeToString,
             ),
+            'ScreenTurns': grpc.unary_unary_rpc_method_handler(
+                    servicer.ScreenTurns,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.ScreenTurnsRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.ScreenTurnsResponse.SerializeToString,
+            ),
             'GetTask': grpc.unary_unary_rpc_method_handler(
                     servicer.GetTask,
                     request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.GetTaskRequest.FromString,
@@ -538,6 +555,33 @@ class TaskService:
             '/coordinator.api.v1.TaskService/SubmitTasks',
             coordinator_dot_api_dot_v1_dot_task__pb2.SubmitTasksRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.SubmitTasksResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ScreenTurns(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.TaskService/ScreenTurns',
+            coordinator_dot_api_dot_v1_dot_task__pb2.ScreenTurnsRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_task__pb2.ScreenTurnsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -43,6 +43,8 @@ class TaskServiceStub:
     def __new__(cls, channel: _aio.Channel) -> TaskServiceAsyncStub: ...
     SubmitTasks: _grpc.UnaryUnaryMultiCallable[_task_pb2.SubmitTasksRequest, _task_pb2.SubmitTasksResponse]
     """Submits independent tasks, in order. An accepted task is durable."""
+    ScreenTurns: _grpc.UnaryUnaryMultiCallable[_task_pb2.ScreenTurnsRequest, _task_pb2.ScreenTurnsResponse]
+    """Refuses those of some interactive turns that this worker would refuse anyway, at less cost. It stores nothing."""
     GetTask: _grpc.UnaryUnaryMultiCallable[_task_pb2.GetTaskRequest, _task_pb2.GetTaskResponse]
     """Returns a task with its attempts, and why it is waiting."""
     ReadJournal: _grpc.UnaryUnaryMultiCallable[_task_pb2.ReadJournalRequest, _task_pb2.ReadJournalResponse]
@@ -113,6 +115,8 @@ class TaskServiceAsyncStub(TaskServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     SubmitTasks: _aio.UnaryUnaryMultiCallable[_task_pb2.SubmitTasksRequest, _task_pb2.SubmitTasksResponse]  # type: ignore[assignment]
     """Submits independent tasks, in order. An accepted task is durable."""
+    ScreenTurns: _aio.UnaryUnaryMultiCallable[_task_pb2.ScreenTurnsRequest, _task_pb2.ScreenTurnsResponse]  # type: ignore[assignment]
+    """Refuses those of some interactive turns that this worker would refuse anyway, at less cost. It stores nothing."""
     GetTask: _aio.UnaryUnaryMultiCallable[_task_pb2.GetTaskRequest, _task_pb2.GetTaskResponse]  # type: ignore[assignment]
     """Returns a task with its attempts, and why it is waiting."""
     ReadJournal: _aio.UnaryUnaryMultiCallable[_task_pb2.ReadJournalRequest, _task_pb2.ReadJournalResponse]  # type: ignore[assignment]
@@ -186,6 +190,14 @@ class TaskServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_task_pb2.SubmitTasksResponse, _abc.Awaitable[_task_pb2.SubmitTasksResponse]]:
         """Submits independent tasks, in order. An accepted task is durable."""
+
+    @_abc_1.abstractmethod
+    def ScreenTurns(
+        self,
+        request: _task_pb2.ScreenTurnsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_task_pb2.ScreenTurnsResponse, _abc.Awaitable[_task_pb2.ScreenTurnsResponse]]:
+        """Refuses those of some interactive turns that this worker would refuse anyway, at less cost. It stores nothing."""
 
     @_abc_1.abstractmethod
     def GetTask(

@@ -22,6 +22,10 @@ DEFAULT_POOL = "default"
 DEFAULT_PRIORITY = catalog_pb2.TASK_PRIORITY_P2
 RECURRING_PRIORITY = catalog_pb2.TASK_PRIORITY_P5
 """The default for the runs of a recurring schedule, for which nobody is waiting."""
+BUSY_MESSAGE = "The service is busy right now. Please try again in a few seconds."
+RETRY_AFTER_S_MIN = 1.0
+RETRY_AFTER_S_MAX = 3.0
+"""The pause that TooBusy asks for."""
 DEFAULT_SLOTS = 10
 """Concurrent tasks per instance and pool."""
 DEFAULT_STAGE_BUFFER = 100

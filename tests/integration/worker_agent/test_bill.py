@@ -23,6 +23,7 @@ from coordinator.dev.dashboard import running_dashboard
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.quotas.model import LEDGER_KEY
 from coordinator.features.quotas.policy import DEFAULT_USD_PER_DAY
+from coordinator.features.tasks.model import BUSY_MESSAGE
 from coordinator.features.tasks.notices import DEFAULTS
 from tests.support.access import clusterctl
 from tests.support.app_cluster import app_cluster
@@ -127,12 +128,19 @@ def cluster(providers: Providers, tmp_path: Path) -> Iterator[LocalCluster]:
 async def send_burst(burst: Burst, http: aiohttp.ClientSession, *, headers: dict[str, str], random: Random) -> None:
     places = asyncio.Semaphore(burst.at_once)
 
+    async def post_until_admitted(body: object) -> aiohttp.ClientResponse:
+        while True:
+            response = await http.post("/v1/chat/completions", json=body, headers=headers)
+            if response.status != 429 or BUSY_MESSAGE not in await response.text():
+                return response
+            await asyncio.sleep(int(response.headers["Retry-After"]))
+
     async def send(client: str) -> None:
         order = json.dumps({"client": client, "pages": burst.pages, "reasoning_tokens": burst.reasoning_tokens})
         body = {"model": "answer", "stream": True, "messages": [{"role": "user", "content": order}]}
-        async with places, http.post("/v1/chat/completions", json=body, headers=headers) as response:
+        async with places, await post_until_admitted(body) as response:
             async for line in response.content:
-                if burst.is_stopped and b"and " in line:
+                if burst.is_stopped and b'"and ' in line:  # A notice has that word too, but does not begin with it.
                     response.close()
                     return
 

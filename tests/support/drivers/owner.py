@@ -25,6 +25,7 @@ from coordinator.features.tasks.waits import new_signal
 from tests.support.fakes.grants import KEYS, make_grants
 from tests.support.fakes.state import Rows
 from worker_agent.data.state.writes import encode_record
+from worker_agent.tasks.dispatcher.context import CreditSource
 from worker_agent.tasks.dispatcher.machine import Dispatcher
 from worker_agent.tasks.dispatcher.reports import pool_samples, pool_stats
 from worker_agent.tasks.executor.owners.holder import Held, Holder, Stream
@@ -171,7 +172,15 @@ class Worker:
     def start(self) -> None:
         """Forget all but the durable rows, and take them over."""
         fleet = self.fleet
-        dispatcher = Dispatcher(self.id, fleet.settings, fleet.clock, fleet.rng, fleet.weight, fleet.observe)
+        dispatcher = Dispatcher(
+            self.id,
+            fleet.settings,
+            fleet.clock,
+            fleet.rng,
+            fleet.weight,
+            fleet.observe,
+            request_own_credit=fleet.request_own_credit,
+        )
         self.node = TaskNode(OwnerContext(dispatcher, make_grants(fleet.clock), fleet.state_settings), SUSPECT_S)
         self.node.set_catalog(fleet.catalog)
         self.owner = Owner(self.node.context, *self.hashes, lambda: self.rows)
@@ -220,7 +229,15 @@ class Worker:
 class Fleet:
     """Shard workers and the instances of one pool. Each call returns once its consequences have played out."""
 
-    def __init__(self, settings: TaskSettings | None = None, *, workers: int = 1, **pool: Any) -> None:
+    def __init__(
+        self,
+        settings: TaskSettings | None = None,
+        *,
+        workers: int = 1,
+        request_own_credit: CreditSource = lambda _, answer: answer(),
+        **pool: Any,
+    ) -> None:
+        self.request_own_credit = request_own_credit
         self.settings = settings or TaskSettings(pools=(PoolSettings(POOL, **pool),))
         self.state_settings = StateSettings(user_keys_max=2, user_bytes_max=2000)
         self.clock, self.rng, self.catalog = ManualClock(), Random(1), copy(CATALOG)

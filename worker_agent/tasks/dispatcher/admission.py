@@ -1,140 +1,246 @@
-"""Decide whether a pool has room for a new task. Pure.
+"""Admission control: store a turn that somebody waits for only when it can start. Pure. See ../../load/README.md.
 
-Invariant: one user cannot fill a queue or a buffer, and a worker without queued tasks always has room for one. The
-totals of the other dispatchers are a heartbeat old, so a limit can be exceeded a little.
+Until then the turn waits in memory (waiting_turns.py), and if that takes too long, it is refused. An admitted turn has
+a start set aside for it, and goes first in its class, so it does not wait for the pacer a second time.
+
+Invariant: a turn is refused only if it has waited in vain, or others just have and its queue is still full.
 """
 
 from __future__ import annotations
 
-from typing import NamedTuple
+import math
+from collections import Counter, defaultdict
 
-from coordinator.common.model.errors import QueueFull, WouldMissDeadline
-from coordinator.features.tasks.settings import PoolSettings
-from worker_agent.tasks.dispatcher import usage
+from cachetools import TTLCache
+from msgspec import Struct
+
+from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0 as P0
+from coordinator.common.model.errors import TooBusy
+from coordinator.features.tasks.model import BUSY_MESSAGE, RETRY_AFTER_S_MAX, RETRY_AFTER_S_MIN, Priority
 from worker_agent.tasks.dispatcher.context import PoolContext
-from worker_agent.tasks.dispatcher.counts import TaskCounts
-from worker_agent.tasks.dispatcher.deadlines import MARGIN, Forecast
 from worker_agent.tasks.dispatcher.entries import QueueEntry
+from worker_agent.tasks.dispatcher.limits import SlotLimits
 from worker_agent.tasks.dispatcher.load import LoadMeter
-from worker_agent.tasks.dispatcher.queues import ReadyQueues
-from worker_agent.tasks.dispatcher.routing import Routing, count_free_slots
+from worker_agent.tasks.dispatcher.pacing import StartPacer
+from worker_agent.tasks.dispatcher.queues import Lane, ReadyQueues, Tier
+from worker_agent.tasks.dispatcher.waiting_turns import Ticket, WaitingTurns
 
-ROOM_FACTOR = 9
-"""A user may hold this many times the free space left in a queue or buffer. One user alone can thus fill 90 %."""
+RETRIES_S = 5.0
+"""A user's refusals within this time count as one turn of demand."""
+REFUSED_USERS_MAX = 10_000
+FLOOD_PAUSE_S = 1.0
+"""For how long a flood gets no start after another user's turn has been delayed."""
+CHILDREN_FIRST_MAX = 20
+"""A turn with more queued children has started a batch job, which must not shut new turns out."""
+TURNS_PER_STORED_TASK = 3
+"""Within a class, a stored task starts after this many new turns. It can wait, whereas they would be refused."""
 
 
-class _Refusal(NamedTuple):
-    """Why a queue or a buffer takes no more from a user."""
+class _QueueKey(Struct, frozen=True):
+    """What the turns of one queue have in common."""
 
-    size: int
-    has_room_for_others: bool
-    is_users_fault: bool
+    name: str
+    priority: Priority
+    is_extra: bool
+    """See `Ticket.is_extra`."""
 
 
-class Admission:
-    """Checks the submissions to one pool. It changes nothing but the metrics."""
+class AdmissionControl:
+    """Decides when the turns of one pool may be stored. Call `leave` for every ticket that `enter` returns.
+
+    A new turn is described by the entry that it will have once it is admitted and stored.
+    """
 
     def __init__(
-        self,
-        pool: str,
-        settings: PoolSettings,
-        context: PoolContext,
-        *,
-        counts: TaskCounts,
-        ready: ReadyQueues,
-        routing: Routing,
-        forecast: Forecast,
-        meter: LoadMeter,
+        self, context: PoolContext, *, pacer: StartPacer, ready: ReadyQueues, limits: SlotLimits, meter: LoadMeter
     ) -> None:
-        self._pool = pool
-        self._settings = settings
-        self._context = context
-        self._counts = counts
+        self._clock = context.clock
+        self._rng = context.rng
+        self._pacer = pacer
         self._ready = ready
-        self._routing = routing
-        self._forecast = forecast
+        self._limits = limits
         self._meter = meter
+        self.waiting_count = 0
+        self._waiting = defaultdict[_QueueKey, WaitingTurns](WaitingTurns)
+        self._unstored: set[Ticket] = set()
+        """The admitted turns that are not in a lane yet."""
+        self._turns_since_stored_task = 0
+        self._counted_users = TTLCache[str, bool](REFUSED_USERS_MAX, RETRIES_S, timer=self._clock.monotonic)
 
-    def check(self, entry: QueueEntry, buffer: int, line_wait_s: float | None) -> None:
-        """Raise QueueFull or WouldMissDeadline unless a new task can be accepted.
+    # For the turn's owner
 
-        Args:
-            buffer: The buffer size of the task's pipeline stage, or 0 to skip that check.
-            line_wait_s: Its predicted wait for its user's earlier tasks, or None if its deadline is not checked.
-        """
-        refusal = _refusal(
-            limit=self._settings.waiting_max,
-            here=self._counts.by_queue[entry.queue],
-            elsewhere=self._context.others.use(usage.queue_size(self._pool, entry.queue)),
-            of_user=self._counts.by_queue_and_user[entry.queue, entry.user],
-        )
-        if refusal:
-            subject = f"queue {entry.queue} of pool {self._pool}"
-            raise _queue_full(subject, refusal, unit="tasks", advice="try again later or add instances")
-        if buffer:
-            use = self._context.pipelines.buffer_use(entry)
-            refusal = _refusal(limit=buffer, here=use.here, elsewhere=use.elsewhere, of_user=use.of_user)
-            if refusal:
-                subject = f"the buffer of pipeline stage {entry.name}"
-                raise _queue_full(subject, refusal, unit="items", advice="try again later")
-        if line_wait_s is not None:
-            self._check_deadline(entry, line_wait_s)
+    def is_idle(self) -> bool:
+        """Return whether a new turn would start at once, so that it needs no ticket."""
+        has_rivals = self.waiting_count or self._unstored or self._ready.lanes
+        return not has_rivals and self._pacer.is_idle()
 
-    def _check_deadline(self, entry: QueueEntry, line_wait_s: float) -> None:
-        clock = self._context.clock
-        now_s = clock.monotonic()
-        left_s = (entry.expires_ms - clock.wall_ms()) / 1000
-        slot_wait_s = 0.0 if entry.continues else self._slot_wait_s(entry, now_s)  # A continuation goes first.
-        wait_s = slot_wait_s + line_wait_s
-        if not wait_s:  # A task that would not wait is never refused.
-            return
-        run_s = self._forecast.needed_s(entry, now_s)
-        if (1 + MARGIN) * wait_s + run_s <= left_s:
-            return
-        if slot_wait_s > line_wait_s:
+    def enter(self, entry: QueueEntry) -> Ticket | None:
+        """Admit a new turn at once, or let it wait. Return None if load does not decide when it starts."""
+        starts = self._pacer.count_starts(entry)
+        if starts == math.inf or self._limits.hold_reason(entry):
+            return None
+        ticket = Ticket(entry=entry, arrived_s=self._clock.monotonic())
+        has_rivals = self.waiting_count or not all(key.is_admitted for key in self._ready.lanes)
+        if not has_rivals and self._count_ahead(entry) < starts:
+            self._queue_of(entry, is_extra=False).count_passing(ticket.arrived_s)
+            self._admit(ticket)
+        else:
+            ticket.is_extra = self._has_waiting_turn(entry)
+            self._queue_of(entry, is_extra=ticket.is_extra).add(ticket)
+            self.waiting_count += 1
+        return ticket
+
+    def screen(self, entries: list[QueueEntry]) -> dict[QueueEntry, TooBusy]:
+        """Refuse those of some new turns that would wait in vain. The others are expected to enter."""
+        now_s = self._clock.monotonic()
+        refusals = {}
+        expected = Counter[WaitingTurns]()
+        expected_users = set()
+        spare_starts: dict[WaitingTurns, float] = {}
+        for entry in entries:
+            is_extra = entry.user in expected_users or self._has_waiting_turn(entry)
+            queue = self._queue_of(entry, is_extra=is_extra)
+            if queue not in spare_starts:
+                spare_starts[queue] = self._count_spare_starts(entry)
+            if expected[queue] < spare_starts[queue] + queue.count_room(now_s):
+                expected[queue] += 1
+                if entry.user:
+                    expected_users.add(entry.user)
+                continue
+            refusals[entry] = self._record_refusal(entry)
+            # A large batch alone is no overload. Screening would otherwise keep itself going.
+            if queue.tickets or not spare_starts[queue]:
+                queue.note_overload(now_s)
+        return refusals
+
+    def refuse(self, ticket: Ticket) -> None:
+        """Refuse a waiting turn."""
+        self._queue_of(ticket.entry, is_extra=ticket.is_extra).remove(ticket)
+        self.waiting_count -= 1
+        ticket.refusal = self._record_refusal(ticket.entry)
+        ticket.on_decided()
+
+    def leave(self, ticket: Ticket) -> None:
+        """Forget a turn, because it is stored now, its caller is being refused, or its caller has gone."""
+        if ticket.is_admitted:
+            self._unstored.remove(ticket)
+        elif ticket.refusal is None:
+            self._queue_of(ticket.entry, is_extra=ticket.is_extra).remove(ticket)
+            self.waiting_count -= 1
+
+    # For the pool
+
+    def may_start(self, entry: QueueEntry) -> bool:
+        """Return whether the pacer has a start for a stored task that is not set aside for a turn."""
+        if not self._unstored and self._pacer.is_idle():
+            return True
+        set_aside = 0 if entry.is_admitted else len(self._unstored)
+        return self._pacer.count_starts(entry, set_aside=set_aside) > 0
+
+    def on_start(self, entry: QueueEntry) -> None:
+        """Note that a task has been claimed."""
+        if not entry.is_admitted and entry.priority != P0:
+            self._turns_since_stored_task = 0
+        entry.is_admitted = False  # Any later attempt is stored work like the rest.
+
+    def admit_turns(self, now_s: float, *, before: Lane | None = None) -> None:
+        """Admit as many turns as can start. With `before`, only those that go before the head of that lane."""
+        queues = {key: queue for key, queue in self._waiting.items() if queue.tickets}
+        while queues:
+            key = min(queues, key=lambda each: (each.priority, each.is_extra, queues[each].admitted_s))
+            if before and not self._goes_before(key.priority, before):
+                return
+            ticket = None if self._must_yield(key, now_s) else self._next_of(queues[key], now_s)
+            if ticket is None:
+                del queues[key]
+                continue
+            queues[key].remove_admitted(ticket, now_s)
+            self.waiting_count -= 1
+            self._admit(ticket)
+
+    def refuse_expired(self, now_s: float) -> None:
+        """Refuse the turns that have waited for too long."""
+        for queue in self._waiting.values():
+            while queue.expires_s <= now_s:
+                queue.note_overload(now_s)
+                self.refuse(queue.oldest)
+
+    @property
+    def expires_s(self) -> float:
+        """When `refuse_expired` is due."""
+        return min((queue.expires_s for queue in self._waiting.values()), default=math.inf)
+
+    # Decisions
+
+    def _queue_of(self, entry: QueueEntry, *, is_extra: bool) -> WaitingTurns:
+        return self._waiting[_QueueKey(entry.name, entry.priority, is_extra)]
+
+    def _has_waiting_turn(self, entry: QueueEntry) -> bool:
+        """Return whether the user of a new turn has another one waiting."""
+        first_turns = self._queue_of(entry, is_extra=False)
+        extra_turns = self._queue_of(entry, is_extra=True)
+        return first_turns.has_user(entry.user) or extra_turns.has_user(entry.user)
+
+    def _goes_before(self, priority: Priority, lane: Lane) -> bool:
+        """Return whether a new turn goes before the head of a lane."""
+        rank = lane.rank()
+        if priority != rank.priority:
+            return priority < rank.priority
+        if rank.tier is not Tier.ORDINARY:
+            return False
+        # Turns that have been accepted could otherwise wait for their children for as long as new turns arrive.
+        if lane.head.serves_turn and len(lane.first_user.lanes[lane]) <= CHILDREN_FIRST_MAX:
+            return False
+        return self._turns_since_stored_task < TURNS_PER_STORED_TASK
+
+    def _must_yield(self, key: _QueueKey, now_s: float) -> bool:
+        """Return whether a queue holds a flood, whose running turns are delaying the other users."""
+        if not key.is_extra or not self._waiting[key].is_overloaded(now_s):
+            return False
+        first_turns = self._waiting[_QueueKey(key.name, key.priority, is_extra=False)]
+        return now_s < first_turns.delayed_s + FLOOD_PAUSE_S
+
+    def _next_of(self, queue: WaitingTurns, now_s: float) -> Ticket | None:
+        """Return the first turn of a queue for which a start is left."""
+        if not queue.tickets:
+            return None
+        starts = self._pacer.count_starts(queue.oldest.entry)
+        for ticket in queue.in_order(now_s):
+            if self._count_ahead(ticket.entry) < starts:
+                return ticket
+            if not self._limits.is_additional(ticket.entry):  # No other user has fewer turns ahead.
+                break
+        return None
+
+    def _count_spare_starts(self, entry: QueueEntry) -> float:
+        return max(0, self._pacer.count_starts(entry) - self._count_ahead(entry))
+
+    def _count_ahead(self, entry: QueueEntry) -> int:
+        """Return how many admitted turns must start before a new one. In a full pool, they wait for slots."""
+        count = len(self._unstored)
+        lane = self._ready.lanes.get(entry.lane_key)
+        if lane is None:
+            return count
+        if self._limits.is_additional(entry):
+            return count + lane.size
+        # Slots are kept for users who have nothing running, so such a user does not wait behind the others.
+        for user in lane.users.values():
+            tasks = user.lanes[lane]
+            if not self._limits.is_additional(next(iter(tasks))):
+                count += len(tasks)
+        return count
+
+    def _admit(self, ticket: Ticket) -> None:
+        self._unstored.add(ticket)
+        self._turns_since_stored_task += 1
+        ticket.is_admitted = True
+        ticket.on_decided()
+
+    def _record_refusal(self, entry: QueueEntry) -> TooBusy:
+        """Count a refused turn as demand, and return its error."""
+        if entry.user not in self._counted_users:
             self._meter.on_refused(entry)
-        raise WouldMissDeadline(
-            f"task {entry.name} would probably miss its deadline of {left_s:.3g} s: it would wait about "
-            f"{wait_s:.3g} s in pool {self._pool} and run for {run_s:.3g} s; "
-            "try again later, allow more time or add instances"
-        )
-
-    def _slot_wait_s(self, entry: QueueEntry, now_s: float) -> float:
-        """Predict a new task's wait for a slot."""
-        usable = self._routing.usable_for(entry)
-        if not usable:  # Nothing is known, and the pool may be about to scale up from zero.
-            return 0.0
-        # The instances divide their slots among the dispatchers in proportion to the users who wait.
-        weight = self._context.user_weight(entry.user)
-        users_here = weight + sum(lane.weight for lane in self._ready.lanes.values() if lane.priority <= entry.priority)
-        users_elsewhere = sum(
-            self._context.others.use(usage.waiting_users(self._pool, priority))
-            for priority in range(entry.priority + 1)
-        )
-        all_slots = sum(offer.status.slots for offer in usable)
-        return self._forecast.queue_wait_s(
-            entry,
-            rivals=frozenset.intersection(*{offer.names for offer in usable}),
-            slots=all_slots * users_here / (users_here + users_elsewhere),
-            free=count_free_slots(usable),
-            weight=weight,
-            now_s=now_s,
-        )
-
-
-def _refusal(*, limit: int, here: int, elsewhere: float, of_user: int) -> _Refusal | None:
-    """Return None if a user may add a task, given the tasks on this worker, on the others, and of this user."""
-    if not here:
-        return None
-    size = here + round(elsewhere)
-    room = limit - size
-    if room > 0 and of_user < ROOM_FACTOR * room:
-        return None
-    # A queue that many users have nearly filled also refuses small users, so blame only one with over half of it.
-    return _Refusal(size=size, has_room_for_others=room > 0, is_users_fault=room > 0 and 2 * of_user > limit)
-
-
-def _queue_full(subject: str, refusal: _Refusal, *, unit: str, advice: str) -> QueueFull:
-    for_whom = " for this user" if refusal.has_room_for_others else ""
-    message = f"{subject} is full{for_whom} ({refusal.size} {unit}); {advice}"
-    return QueueFull(message, is_user_limit=refusal.is_users_fault)
+            if entry.user:  # Callers without a user cannot be told apart.
+                self._counted_users[entry.user] = True
+        # The jitter is added here, so that clients which only obey Retry-After do not return together either.
+        return TooBusy(BUSY_MESSAGE, retry_after_s=self._rng.uniform(RETRY_AFTER_S_MIN, RETRY_AFTER_S_MAX))

@@ -207,10 +207,6 @@ class Forecast:
         # Of the tasks ahead and this one, `free` start at once. The others wait for the work to drain.
         return work_s * (ahead + 1 - free) / (ahead + 1) / slots
 
-    def count_ahead(self, entry: QueueEntry, *, rivals: Collection[str], weight: float) -> int:
-        """Return how many ready tasks would start before a new one. See `queue_wait_s` for the arguments."""
-        return sum(each.own + each.others for each in self._ahead_of(entry, rivals, weight))
-
     def _ahead_of(self, entry: QueueEntry, rivals: Collection[str], weight: float) -> Iterator[_Ahead]:
         own_backlog = self._backlogs[entry.priority, entry.name].sizes[entry.user]
         rounds = math.ceil((own_backlog + 1) / weight)

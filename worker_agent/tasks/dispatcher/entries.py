@@ -82,6 +82,7 @@ class LaneKey(Struct, frozen=True):
     priority: Priority
     name: str
     stage: str
+    is_admitted: bool
     is_continuation: bool
     is_in_outage: bool
     version: str
@@ -92,9 +93,32 @@ class QueueEntry:
     """The fields of a queued or running task that scheduling needs."""
 
     __slots__ = (
-        "avoid", "continues", "due_ms", "expires_ms", "has_deadline", "has_run", "id", "instance_id", "is_in_outage",
-        "is_resident", "memory_mb", "name", "next_buffer", "next_stage", "owner", "phase", "pool", "priority", "queue",
-        "run", "sequence", "stage", "user", "version",
+        "avoid",
+        "continues",
+        "due_ms",
+        "expires_ms",
+        "has_deadline",
+        "has_run",
+        "id",
+        "instance_id",
+        "is_admitted",
+        "is_in_outage",
+        "is_resident",
+        "memory_mb",
+        "name",
+        "next_buffer",
+        "next_stage",
+        "owner",
+        "phase",
+        "pool",
+        "priority",
+        "queue",
+        "run",
+        "sequence",
+        "serves_turn",
+        "stage",
+        "user",
+        "version",
     )  # fmt: skip
 
     def __init__(self, task: Task, owner: Source) -> None:
@@ -142,11 +166,22 @@ class QueueEntry:
                 self.next_stage = sys.intern(f"{pipeline.name}/{index + 1}")
                 self.next_buffer = pipeline.stages[index + 1].buffer or DEFAULT_STAGE_BUFFER
 
+        # For admission.py.
+        self.is_admitted = False
+        """Whether it is a turn that has waited for admission, and has not started yet."""
+        self.serves_turn = False
+        """Whether it is such a turn, started or not, or a descendant of one with the same user."""
+
         # For deadlines.py.
         self.run: RunTiming | None = None
         self.continues: RunTiming | None = None
         """The run that this task continues, which lets it go first in its class: an ancestor's run, or its own after a
         wait."""
+
+    def mark_admitted(self) -> None:
+        """Make it a turn that has passed admission control."""
+        self.is_admitted = True
+        self.serves_turn = True
 
     @property
     def lane_key(self) -> LaneKey:
@@ -155,6 +190,7 @@ class QueueEntry:
             priority=self.priority,
             name=self.name,
             stage=self.stage,
+            is_admitted=self.is_admitted,
             is_continuation=self.continues is not None,
             is_in_outage=self.is_in_outage,
             version=self.version,

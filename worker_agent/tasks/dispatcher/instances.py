@@ -16,6 +16,7 @@ from msgspec import Struct
 from coordinator.api.v1.dispatch_pb2 import (
     AttemptReport,
     Confirmation,
+    CreditRequest,
     DispatcherFrame,
     InstanceStatus,
     OwnerMessage,
@@ -24,6 +25,7 @@ from coordinator.api.v1.dispatch_pb2 import (
 )
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.features.tasks.model import BATCH_BYTES
+from worker_agent.tasks.dispatcher.credit import Credits
 from worker_agent.tasks.dispatcher.entries import QueueEntry
 
 NO_REPORT = AttemptReport()
@@ -61,6 +63,7 @@ class AttachedInstance:
         self._messages: deque[_Queued] = deque()
         self._confirmations: list[Confirmation] = []
         self._demands: dict[str, PoolDemand] = {}
+        self._credit_requests: list[CreditRequest] = []
 
     def set_stream(self, wake: Callable[[], None] | None) -> None:
         """Start or end a stream. What the previous one has not sent is lost."""
@@ -72,6 +75,7 @@ class AttachedInstance:
         self._messages = deque()
         self._confirmations = []
         self._demands = {}
+        self._credit_requests = []
 
     def send(self, message: OwnerMessage) -> None:
         """Queue a message, unless the instance is disconnected."""
@@ -94,13 +98,22 @@ class AttachedInstance:
             self._demands[demand.pool] = demand
             self.wake()
 
+    def request_credit(self, request: CreditRequest) -> None:
+        """Queue a request for credit."""
+        if self.wake:
+            self._credit_requests.append(request)
+            self.wake()
+
     def take_frame(self) -> DispatcherFrame | None:
         """Return the next frame to send, if there is anything."""
-        if not (self._messages or self._confirmations or self._demands):
+        if not (self._messages or self._confirmations or self._demands or self._credit_requests):
             return None
         frame = DispatcherFrame(heard_s=min(self.heard_sent_s, self.claimed_s), confirmations=self._confirmations)
         self.unsent_bytes -= sum(each.ByteSize() for each in self._confirmations)
         self._confirmations = []
+        if self._credit_requests:
+            frame.credit_requests.extend(self._credit_requests)
+            self._credit_requests = []
         frame_bytes = 0
         while self._messages and frame_bytes < BATCH_BYTES:
             queued = self._messages.popleft()
@@ -134,6 +147,7 @@ class Offer:
     announced_s: float = -math.inf
     reserved_slots: int = 0
     """Its part of the slots that the pool keeps for P0."""
+    credits: Credits = field(default_factory=Credits)
 
     @property
     def on_their_way(self) -> int:

@@ -24,8 +24,6 @@ from worker_agent.tasks.dispatcher.routing import Routing
 
 BACKGROUND_BURST_S = 0.1
 """Background tasks may catch up on this much of their rate, so that a late timer does not lower it."""
-TASKS_PER_USER = 5
-"""Users who average more running tasks than this cannot shut the others out of a lagging worker."""
 FIRST_TASKS_COUNTED_MAX = 8
 """Bounds the search through a lane's users. A demand is announced again as its tasks start."""
 
@@ -56,33 +54,11 @@ class SlotLimits:
         self._claims = claims
         self.background_at_s = -math.inf
         """When the next background task may start."""
-        self.running_limit: int | None = None
-        """How many tasks may hold a slot while this worker's own loop lags. P0 may exceed it."""
-        self.running_peak = 0
-        """The most that have done so since that was set."""
-
-    @property
-    def running(self) -> int:
-        """The number of this dispatcher's tasks that hold a slot."""
-        return len(self._claims) - self._counts.idle
-
-    def is_at_running_limit(self, entry: QueueEntry) -> bool:
-        """Return whether a task must wait, because this worker owns as many running tasks as it can serve."""
-        if self.running_limit is None or self.running < self.running_limit or entry.priority == P0:
-            return False
-        return not self.has_room_for_first_tasks or not entry.user or self.is_additional(entry)
-
-    @property
-    def has_room_for_first_tasks(self) -> bool:
-        """Whether so few users have reached `running_limit` that others may exceed it, as with an instance's slots."""
-        return self.running_limit is not None and len(self._counts.busy_by_user) * TASKS_PER_USER < self.running_limit
 
     def hold_reason(self, entry: QueueEntry) -> str:
         """Return why a ready task may not take a free slot, or ""."""
         if self._hold.is_on:
             return ON_HOLD
-        if self.is_at_running_limit(entry):
-            return "the worker that holds its shard is overloaded"
         if entry.is_in_outage and self._has_enough_retries():
             return "half of the slots are already trying a provider again"
         if entry.next_stage and self._pipelines.is_backed_up(entry):

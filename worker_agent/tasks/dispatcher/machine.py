@@ -17,8 +17,7 @@ from random import Random
 from coordinator.api.v1.dispatch_pb2 import InstanceFrame
 from coordinator.common.model import Clock
 from coordinator.features.tasks.settings import TaskSettings
-from worker_agent.load.lag import blame_attempts
-from worker_agent.tasks.dispatcher.context import Hold, Observer, PoolContext
+from worker_agent.tasks.dispatcher.context import CreditSource, Foreground, Hold, Observer, PoolContext
 from worker_agent.tasks.dispatcher.counts import RestingKey
 from worker_agent.tasks.dispatcher.instances import AttachedInstance
 from worker_agent.tasks.dispatcher.pipelines import PipelineBuffers
@@ -37,6 +36,8 @@ class Dispatcher:
         rng: Random,
         user_weight: Callable[[str], float] = lambda _: 1,
         observer: Observer = lambda *_: None,
+        *,
+        request_own_credit: CreditSource = lambda _, answer: answer(),
     ) -> None:
         self.worker_id = worker_id
         self.settings = settings
@@ -59,9 +60,11 @@ class Dispatcher:
             rng=rng,
             user_weight=user_weight,
             observer=observer,
+            request_own_credit=request_own_credit,
             others=self.others,
             pipelines=self.pipelines,
             hold=self.hold,
+            foreground=Foreground(),
         )
 
     # Pools
@@ -87,13 +90,6 @@ class Dispatcher:
     def wake_at_s(self) -> float:
         """When `advance` is due if nothing happens."""
         return min([pool.wake_at_s for pool in self.pools.values()], default=math.inf)
-
-    def follow_lag(self, pressure: float) -> bool:
-        """Call `Pool.follow_lag` on every pool, and return whether any needs further samples."""
-        running = sum(pool.limits.running_peak for pool in self.pools.values())
-        pressure = blame_attempts(pressure, running=running)
-        are_crowded = [pool.follow_lag(pressure) for pool in self.pools.values()]
-        return any(are_crowded)
 
     def count_resting(self, counted_as: str, user: str, change: int) -> None:
         """Change the count of a user's tasks that are not in memory. `counted_as` is an encoded `RestingKey`."""
@@ -127,7 +123,7 @@ class Dispatcher:
         return self.instances[instance_id]
 
     def on_frame(self, instance: AttachedInstance, frame: InstanceFrame) -> None:
-        """Apply the part of a frame that concerns slots."""
+        """Apply the part of a frame that concerns slots and credit."""
         instance.heard_at_s = self.clock.monotonic()
         instance.heard_sent_s = frame.sent_s
         if instance.is_silent:
@@ -139,6 +135,10 @@ class Dispatcher:
             if pool and instance.id in pool.routing.offers:
                 pool.routing.offers[instance.id].load.CopyFrom(load)
                 pool.needs_fill = True
+        for request in frame.credits:
+            pool = self.pools.get(request.pool)
+            if pool and instance.id in pool.routing.offers:
+                pool.pacer.on_instance_round(pool.routing.offers[instance.id], is_background=request.is_background)
 
     def set_silent(self, instance: AttachedInstance, is_silent: bool) -> None:
         """Stop or resume offering tasks to an instance that is still connected."""

@@ -15,11 +15,10 @@ from coordinator.api.v1 import dispatch_pb2, task_pb2
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P6 as BACKGROUND
 from coordinator.api.v1.dispatch_pb2 import AttemptResult, PoolOffer
 from coordinator.api.v1.task_pb2 import Task
-from coordinator.features.tasks.model import DEFAULT_SLOTS, RETRIED_OUTCOMES, Priority
+from coordinator.features.tasks.model import RETRIED_OUTCOMES, Priority
 from coordinator.features.tasks.settings import PoolSettings
-from worker_agent.load.lag import RunningLimit
 from worker_agent.tasks.dispatcher import demand, usage
-from worker_agent.tasks.dispatcher.admission import Admission
+from worker_agent.tasks.dispatcher.admission import AdmissionControl
 from worker_agent.tasks.dispatcher.context import PoolContext
 from worker_agent.tasks.dispatcher.counts import TaskCounts
 from worker_agent.tasks.dispatcher.deadlines import Forecast
@@ -28,10 +27,12 @@ from worker_agent.tasks.dispatcher.instances import VERSION_CHARS_MAX, AttachedI
 from worker_agent.tasks.dispatcher.limits import SlotLimits
 from worker_agent.tasks.dispatcher.load import LoadMeter
 from worker_agent.tasks.dispatcher.obstacles import Obstacles, ended_attempts
+from worker_agent.tasks.dispatcher.pacing import StartPacer
+from worker_agent.tasks.dispatcher.queue_limits import QueueLimits
 from worker_agent.tasks.dispatcher.queues import Lane, ReadyQueues
 from worker_agent.tasks.dispatcher.routing import Routing, count_free_slots, is_fit
-from worker_agent.tasks.dispatcher.shedding import Shedding
 from worker_agent.tasks.dispatcher.throttles import FlowGates
+from worker_agent.tasks.dispatcher.waiting_turns import Ticket
 
 RECHECK_S = demand.RENEW_S
 """How soon to look again at tasks that cannot start. That also renews the demand."""
@@ -67,7 +68,7 @@ class Pool:
             obstacles=self.obstacles,
             claims=self.claims,
         )
-        self.admission = Admission(
+        self.queue_limits = QueueLimits(
             name,
             settings,
             context,
@@ -77,16 +78,28 @@ class Pool:
             forecast=self.forecast,
             meter=self.meter,
         )
-        self.shedding = Shedding(
-            context, routing=self.routing, limits=self.limits, forecast=self.forecast, meter=self.meter
+        self.pacer = StartPacer(
+            name, context, routing=self.routing, count_running=self._count_running, on_credit=self._on_credit
+        )
+        self.admission = AdmissionControl(
+            context, pacer=self.pacer, ready=self.ready, limits=self.limits, meter=self.meter
         )
         self._gates = FlowGates()
-        self._running_limit = RunningLimit()
         self._clock = context.clock
         self._has_demand = False
         """Whether some instance has been told of a demand, which must then be renewed or withdrawn."""
 
     # Tasks
+
+    def request_admission(self, entry: QueueEntry) -> Ticket | None:
+        """See `AdmissionControl.enter`."""
+        self.needs_fill = True
+        return self.admission.enter(entry)
+
+    def end_admission(self, ticket: Ticket) -> None:
+        """See `AdmissionControl.leave`."""
+        self.needs_fill = True
+        self.admission.leave(ticket)
 
     def on_submitted(self, entry: QueueEntry) -> None:
         """Count a task that has been accepted."""
@@ -233,34 +246,30 @@ class Pool:
 
     # Filling slots
 
-    def follow_lag(self, pressure: float) -> bool:
-        """Limit the running tasks by the lag of this worker's loop. Return whether further samples are needed."""
-        limits = self.limits
-        running = limits.running_peak
-        limits.running_peak = limits.running
-        is_elastic = any(offer.status.is_elastic for offer in self.routing.offers.values())
-        is_crowded = is_elastic and running >= DEFAULT_SLOTS
-        limit = self._running_limit.update(pressure if is_crowded else 0, running=running, running_min=DEFAULT_SLOTS)
-        if limit != limits.running_limit:
-            limits.running_limit = limit
-            self.needs_fill = True
-        return is_crowded
+    def _count_running(self) -> int:
+        return len(self.claims) - self.counts.idle
+
+    def _on_credit(self) -> None:
+        self.needs_fill = True
 
     def fill(self) -> None:
-        """Claim tasks for the free slots, announce the demand that remains, and set `wake_at_s`."""
+        """Claim tasks for the free slots, admit turns, announce the demand that remains, and set `wake_at_s`."""
         now_s = self._clock.monotonic()
         now_ms = self._clock.wall_ms()
         for entry in self._gates.release_due(now_ms):
             self.move(entry, Phase.READY)
 
+        if self.admission.waiting_count:
+            self.admission.refuse_expired(now_s)
         is_done = True
         if self.ready.lanes or self._has_demand or self.settings.reserved_slots:
             usable = self.routing.usable()
             if self.settings.reserved_slots:
                 demand.divide_reserve(usable, self.settings.reserved_slots)
             is_done = self._claim_slots(usable, now_s, now_ms)
-            self.limits.running_peak = max(self.limits.running_peak, self.limits.running)
             self._announce(usable, now_s, now_ms)
+        if self.admission.waiting_count:
+            self.admission.admit_turns(now_s, before=self._find_rival_for_slot())
 
         self.needs_fill = False  # What has changed meanwhile is the result of this call.
         self.wake_at_s = now_s + (self._gates.next_timer_ms - now_ms) / 1000
@@ -270,6 +279,8 @@ class Pool:
             self.wake_at_s = min(self.wake_at_s, now_s + RECHECK_S)
             if self.limits.background_at_s > now_s:
                 self.wake_at_s = min(self.wake_at_s, self.limits.background_at_s)
+        if self.ready.lanes or self.admission.waiting_count:
+            self.wake_at_s = min(self.wake_at_s, self.pacer.wake_at_s(now_s), self.admission.expires_s)
 
     def _claim_slots(self, usable: list[Offer], now_s: float, now_ms: int) -> bool:
         """Start tasks in order until no slot or no task is left. Return False if CLAIMS_PER_TICK came first."""
@@ -283,35 +294,48 @@ class Pool:
                 return True
             lane = lanes[0] if len(lanes) == 1 else min(lanes, key=Lane.rank)
             entry = lane.head
+            if self.admission.waiting_count:
+                self.admission.admit_turns(now_s, before=lane)
 
             # Each branch takes the task out of its lane, lets another user go first, or blocks the lane.
             if self._set_aside(entry, now_ms):
                 continue
-            if self.limits.hold_reason(entry):
-                may_be_passed = self.limits.has_room_for_first_tasks and self.limits.is_additional(entry)
-                if not (may_be_passed and self._skip_to_first_task(lane)):
-                    blocked.add(lane)
+            if self._is_held_back(entry):
+                blocked.add(lane)
                 continue
             if self._expire_if_late(entry, lane, now_ms):
                 continue
             is_additional = self.limits.is_additional(entry)
-            if is_additional and self.routing.has_only_kept_slots(entry, free):
+            current = self.pacer.select_current(entry, free, now_s)
+            if is_additional and self.routing.has_only_kept_slots(entry, current):
                 if not self._skip_to_first_task(lane):
                     blocked.add(lane)
                 continue
-            offer = self.routing.pick(entry, free, now_s, is_additional=is_additional)
+            offer = self.routing.pick(entry, current, now_s, is_additional=is_additional)
             if offer is None:
                 blocked.add(lane)
                 continue
             self.ready.record_claim(lane, now_ms)
-            self.shedding.on_claim(entry, now_s)
+            self.pacer.on_start(entry, offer, now_s)
             if entry.priority == BACKGROUND:
                 self.limits.on_background_claim(now_s)
             entry.run = entry.run or RunTiming(started_ms=now_ms)
             entry.owner.start(entry, offer.instance.id)
+            self.admission.on_start(entry)
             if offer.free_slots(is_urgent=True) <= 0:
                 free.remove(offer)
         return False
+
+    def _find_rival_for_slot(self) -> Lane | None:
+        """In a full pool, return the stored tasks that would get the next slot unless another turn is admitted."""
+        lanes = [lane for lane in self.ready.lanes.values() if not lane.key.is_admitted]
+        if not lanes or any(offer.free_slots(is_urgent=False) > 0 for offer in self.routing.usable()):
+            return None
+        return min((lane for lane in lanes if not self._is_held_back(lane.head)), key=Lane.rank, default=None)
+
+    def _is_held_back(self, entry: QueueEntry) -> bool:
+        """Return whether a ready task must wait even if a slot is free."""
+        return bool(self.limits.hold_reason(entry)) or not self.admission.may_start(entry)
 
     def _skip_to_first_task(self, lane: Lane) -> bool:
         """Let a lane's next user who has nothing running go first. Return False if it has no such user."""
@@ -345,14 +369,15 @@ class Pool:
         # The prediction can be wrong, so it never leaves a slot unused.
         if not entry.owner.has_tasks_behind(entry):
             free_slots = count_free_slots(self.routing.usable_for(entry))
-            if not 0 < free_slots < lane.size:
+            starts = min(free_slots, self.pacer.count_starts(entry))
+            if not 0 < starts < lane.size:
                 return False
         left_s = (entry.expires_ms - now_ms) / 1000
         entry.owner.expire(entry, f"it was not started, because only {left_s:.3g} s were left until its deadline")
         return True
 
     def _announce(self, usable: list[Offer], now_s: float, now_ms: int) -> None:
-        lanes = [lane for lane in self.ready.lanes.values() if not self.limits.hold_reason(lane.head)]
+        lanes = [lane for lane in self.ready.lanes.values() if not self._is_held_back(lane.head)]
         first_tasks = {lane: self.limits.count_first_tasks(lane) for lane in lanes}
         self._has_demand = False
         for offer in self.routing.offers.values():

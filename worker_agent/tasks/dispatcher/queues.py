@@ -5,8 +5,8 @@ differ by class, handler and pipeline stage. Tasks in an outage, paused tasks th
 tasks that need one instance have their own lanes too.
 
 The more urgent class goes first. Within a class, tasks that continue work with a deadline go first; see deadlines.py.
-Then users are served in proportion to their weight (deficit round robin), and each starts its oldest task that can run.
-Tasks without a user count as one user.
+Turns that have waited for admission are next; see admission.py. Then users are served in proportion to their weight
+(deficit round robin), and each starts its oldest task that can run. Tasks without a user count as one user.
 
 Ageing: once a lane is past its SLA and has been passed over `AGEING_CLAIMS` times, it starts one task ahead of the
 class that passed it. Nothing overtakes P0. A starved class thus gets a fixed share, and an old backlog never outranks
@@ -47,6 +47,7 @@ class Tier(enum.IntEnum):
     AGED = enum.auto()
     """A lane of a less urgent class that this class has passed over too often."""
     CONTINUATION = enum.auto()
+    ADMITTED = enum.auto()
     ORDINARY = enum.auto()
 
 
@@ -126,7 +127,11 @@ class Lane:
             # Among aged lanes, the one that has started nothing for longest goes first.
             place = Place(claims=self.last_claim, had_turn=False, tick=0)
             return Rank(priority=self.passed_by, tier=Tier.AGED, place=place, sequence=0)
-        tier = Tier.CONTINUATION if self.key.is_continuation else Tier.ORDINARY
+        tier = Tier.ORDINARY
+        if self.key.is_continuation:
+            tier = Tier.CONTINUATION
+        elif self.key.is_admitted:
+            tier = Tier.ADMITTED
         return Rank(priority=self.priority, tier=tier, place=self.first_user.place, sequence=self.head.sequence)
 
     def add_user(self, user: _User) -> None:

@@ -19,6 +19,8 @@ def why_not_started(pool: Pool, entry: QueueEntry) -> str:
     reason = pool.limits.hold_reason(entry) or _why_no_instance(pool, entry)
     if reason:
         return reason
+    if not pool.admission.may_start(entry):
+        return f"pool {pool.name} is starting tasks as fast as its workers can"
     if pool.limits.is_additional(entry) and pool.routing.has_only_kept_slots(entry, pool.routing.usable()):
         return "the remaining slots are kept for users who have nothing running"
     if entry.priority != P0 and pool.settings.reserved_slots and count_free_slots(pool.routing.usable_for(entry)):

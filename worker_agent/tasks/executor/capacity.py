@@ -6,7 +6,7 @@ a pool is *elastic*. Its slots protect nothing, so what is scarce has a bound of
     memory      permits, which grow in steps while there is room; slots are withdrawn while the machine is nearly full
     threads     permits for plain handlers
     sandboxes   permits, by the machine's memory; residents.py has the rule for residents
-    CPU         processes/growth.py starts more processes, and overload.py fewer attempts
+    CPU         processes/growth.py starts more processes, and credit.py limits how fast attempts start
     isolation   processes, by the machine's memory
 """
 

@@ -53,10 +53,7 @@ def admit(
             timeout_s=submission.timeout_s,
         )
     pipeline_priority = position.definition.priority if position else None
-    wanted_priority = submission.priority or pipeline_priority or definition.priority or model.DEFAULT_PRIORITY
-    priority = max(wanted_priority, submission.priority_max)  # A higher number is less urgent.
-    if priority not in model.CLASSES:
-        raise InvalidRequest(f"invalid priority {priority}; use P0 to P6")
+    priority = priority_of(submission, pipeline_priority or definition.priority)
     lifetime_s = submission.deadline_s or submission.delay_s + model.CLASSES[priority].ttl_s
     is_serial = bool(definition.serial and submission.thread) if definition.is_serial_in_thread else definition.serial
     task = task_pb2.Task(
@@ -87,6 +84,15 @@ def admit(
         is_listener=definition.traits.is_listener,
     )
     return TaskRow(task=task, traits=definition.traits if definition.HasField("traits") else None)
+
+
+def priority_of(submission: task_pb2.TaskSubmission, declared: model.Priority) -> model.Priority:
+    """Return a submission's class, given the one that its task or pipeline declares. Raises InvalidRequest."""
+    wanted_priority = submission.priority or declared or model.DEFAULT_PRIORITY
+    priority = max(wanted_priority, submission.priority_max)  # A higher number is less urgent.
+    if priority not in model.CLASSES:
+        raise InvalidRequest(f"invalid priority {priority}; use P0 to P6")
+    return priority
 
 
 def submitted_definition(

@@ -8,11 +8,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from coordinator.api.v1.dispatch_pb2 import CreditRequest
 from coordinator.api.v1.metrics_pb2 import DispatcherSamples
 from coordinator.api.v1.session_pb2 import LeaseGrant
 from coordinator.api.v1.task_pb2 import HashRange, PoolStats
@@ -33,7 +34,7 @@ from worker_agent.data.state.interface import HostedShard, ShardHost
 from worker_agent.data.state.routing import Reroute
 from worker_agent.data.state.writes import PendingWrite
 from worker_agent.data.storage.interface import Reader
-from worker_agent.load.lag import OWNER_LAG_S, Lag, sample_own_lag_s
+from worker_agent.load.rounds import make_round, pass_own_loop
 from worker_agent.session.cluster_clock import ClusterClock
 from worker_agent.tasks.dispatcher.machine import Dispatcher
 from worker_agent.tasks.dispatcher.metrics import TaskMetrics
@@ -107,6 +108,7 @@ class Owners:
             random.Random(),
             lambda user: quotas.latest().weight(user),
             self.metrics.observe,
+            request_own_credit=self._request_own_credit,
         )
         context = OwnerContext(
             dispatcher, grants, config.state, overlay=core.overlay, refusals=core.refusals, operations=core.operations
@@ -114,8 +116,6 @@ class Owners:
         self.node = TaskNode(context, config.session.suspect_s)
         self.driver = Driver(self.node)
         self.closed = asyncio.Event()
-        self.has_new_tasks = asyncio.Event()
-        """Set it when callers submit tasks."""
         self._shards = shards
         self._core = core
         self._quotas = quotas
@@ -154,7 +154,6 @@ class Owners:
             self._serving[shard] = self._tasks.spawn(self._own(shard))
             if len(self._tasks) == 1:  # The first shard. A worker without any does not follow the catalog.
                 self._tasks.spawn(self._follow_catalog())
-                self._tasks.spawn(self._follow_lag())
         elif shard in self._serving:
             self._serving.pop(shard).cancel()
             if shard in self._owners:
@@ -170,15 +169,14 @@ class Owners:
             if shard.lo <= key_hash(name) < shard.hi:
                 del corrupt[name]
 
-    async def _follow_lag(self) -> None:
-        """Start fewer tasks while this worker lags. Their instances may be idle, but their writes all come here."""
-        while await self.has_new_tasks.wait():
-            lag = Lag()
-            is_crowded = True
-            while is_crowded:
-                lag.observe(await sample_own_lag_s(), tolerated_s=OWNER_LAG_S)
-                is_crowded = self.driver.apply(self.node.dispatcher.follow_lag, lag.pressure)
-            self.has_new_tasks.clear()
+    def _request_own_credit(self, request: CreditRequest, answer: Callable[[], None]) -> None:
+        """Pace a pool by this worker's loop too. Its instances may be idle, but their writes all come here."""
+
+        async def answer_after_round() -> None:
+            await make_round(pass_own_loop, is_background=request.is_background)
+            self.driver.apply(answer)
+
+        self._tasks.spawn(answer_after_round())
 
     async def _own(self, shard: HostedShard) -> None:
         """Give a shard an owner, and a new one whenever that is discarded."""

@@ -1,10 +1,11 @@
-"""Take submissions to their owners: authorize each, give it an id, validate it and charge its quota."""
+"""Take submissions to their owners: authorize each, give it an id, validate it, admit it and charge its quota."""
 
 from __future__ import annotations
 
 import asyncio
 import math
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from coordinator.api.v1.catalog_pb2 import Catalog
@@ -28,6 +29,8 @@ from coordinator.features.quotas.policy import QuotaRules
 from coordinator.features.tasks import model
 from coordinator.features.tasks.router import TaskRouter
 from coordinator.features.tasks.settings import TaskSettings
+from worker_agent.tasks.dispatcher.pool import Pool
+from worker_agent.tasks.dispatcher.waiting_turns import Ticket
 from worker_agent.tasks.owner.host import Owners
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.store.home import Home
@@ -59,6 +62,9 @@ class _Item:
     """The instance whose submission quota it also counts against, if any."""
     refusal_if_new: CoordinatorError | None = None
     """It becomes the outcome unless the owner finds that the task exists already."""
+    is_new_turn: bool = False
+    waited_s: float | None = None
+    """How long it has waited, if admission control has admitted it."""
 
 
 class Intake:
@@ -80,6 +86,8 @@ class Intake:
         self._quotas = quotas
         self._deliveries = deliveries
         self._settings = settings
+        self.waiting_turns: dict[str, asyncio.Event] = {}
+        """By task id, the turns that have a ticket. The event is set once the turn is stored or given up."""
         self.arguments = ArgumentChecker(router.blobs)
 
     async def submit(
@@ -153,7 +161,7 @@ class Intake:
     async def _process(
         self, items: list[_Item], *, owner: Owner, catalog: Catalog, may_defer: bool, refuse_at_s: float
     ) -> None:
-        """Give every item an outcome: look up webhook events, validate, charge, store, and record the events."""
+        """Give every item an outcome: look up webhook events, validate, admit, charge, store, and record the events."""
         events = [item for item in items if item.is_webhook_event]
         if events:
             await asyncio.gather(*map(self._look_up_event, events))
@@ -162,18 +170,66 @@ class Intake:
         unchecked = [item for item in items if item.outcome is None]
         refusals = await self.arguments.screen([item.task for item in unchecked], catalog, may_defer)
         valid = []
-        charges = []
         for item, refusal in zip(unchecked, refusals, strict=True):
             item.outcome = refusal
             if refusal is None:
                 valid.append(item)
-                if item.needs_charge:
-                    charges.append(self._charge_item(item, owner))
-        if charges:
-            await asyncio.gather(*charges)
         if not valid:
             return
 
+        # A repeat through another gateway must not be told that nothing was stored, and its original be stored later.
+        while valid[0].task.id in self.waiting_turns:
+            await self.waiting_turns[valid[0].task.id].wait()
+        ticket = self._driver.apply(_request_admission, owner, valid)
+        if ticket:
+            changed_homes = await self._accept_if_admitted(valid, ticket, owner=owner, refuse_at_s=refuse_at_s)
+        else:
+            changed_homes = await self._charge_and_accept(valid, owner, refuse_at_s)
+        await self._driver.settle_all(changed_homes)
+
+        if events:
+            await asyncio.gather(*(self._record_event(item) for item in valid if item.is_webhook_event))
+
+    async def _accept_if_admitted(
+        self, items: list[_Item], ticket: Ticket, *, owner: Owner, refuse_at_s: float
+    ) -> set[Home]:
+        """Wait for the decision on a ticket, apply it to the new turns of its batch, and give the ticket back."""
+        has_left = self.waiting_turns.setdefault(ticket.entry.id, asyncio.Event())
+        try:
+            if not ticket.is_admitted and not ticket.refusal:
+                await self._wait_for_admission(ticket, refuse_at_s)
+            waited_s = owner.context.clock.monotonic() - ticket.arrived_s
+            for item in items:
+                if item.is_new_turn:
+                    item.refusal_if_new = ticket.refusal
+                    item.waited_s = waited_s
+            if ticket.refusal:  # That needs no time for a commit.
+                refuse_at_s = math.inf
+            return await self._charge_and_accept(items, owner, refuse_at_s)
+        finally:
+            self.waiting_turns.pop(ticket.entry.id, None)
+            has_left.set()
+            self._driver.apply(self._pool_of(ticket).end_admission, ticket)
+
+    async def _wait_for_admission(self, ticket: Ticket, refuse_at_s: float) -> None:
+        """Return once a turn is admitted or refused."""
+        decided = asyncio.Event()
+        ticket.on_decided = decided.set
+        try:
+            async with asyncio.timeout_at(refuse_at_s if refuse_at_s < math.inf else None):
+                await decided.wait()
+        except TimeoutError:
+            if not decided.is_set():
+                self._driver.apply(self._pool_of(ticket).admission.refuse, ticket)
+
+    def _pool_of(self, ticket: Ticket) -> Pool:
+        return self._owners.node.dispatcher.pool(ticket.entry.pool)
+
+    async def _charge_and_accept(self, valid: list[_Item], owner: Owner, refuse_at_s: float) -> set[Home]:
+        # A refused turn is free, or a user would use up the quota by trying again.
+        charges = [self._charge_item(item) for item in valid if item.needs_charge and not item.refusal_if_new]
+        if charges:
+            await asyncio.gather(*charges)
         try:
             if asyncio.get_running_loop().time() > refuse_at_s:
                 raise Overloaded(f"worker {self._owners.worker_id} is overloaded; try again later", 1.0)
@@ -182,12 +238,7 @@ class Intake:
             # The caller may have given up on a slow commit. Refusing its retry would leave the outcome unknown.
             if not self._driver.apply(_are_stored, owner, valid):
                 raise
-        self._owners.has_new_tasks.set()
-        changed_homes = self._driver.apply(_accept, owner, valid)
-        await self._driver.settle_all(changed_homes)
-
-        if events:
-            await asyncio.gather(*(self._record_event(item) for item in valid if item.is_webhook_event))
+        return self._driver.apply(_accept, owner, valid)
 
     async def _look_up_event(self, item: _Item) -> None:
         """Answer a webhook event as a duplicate if it has been delivered before."""
@@ -208,13 +259,7 @@ class Intake:
         except (CoordinatorError, TimeoutError) as error:
             item.outcome = _deliveries_unavailable(error)
 
-    async def _charge_item(self, item: _Item, owner: Owner) -> None:
-        if item.task.is_interactive and not owner.is_closed:
-            try:  # Otherwise a user would use up the quota by trying again.
-                self._driver.apply(owner.acceptance.check_load, item.task)
-            except CoordinatorError as error:
-                item.refusal_if_new = error
-                return
+    async def _charge_item(self, item: _Item) -> None:
         item.refusal_if_new = await self._charge(item.task, item.gateway)
 
     async def _charge(self, task: TaskSubmission, gateway: str) -> CoordinatorError | None:
@@ -291,6 +336,19 @@ def _identify(owner: Owner, task: TaskSubmission, caller: Caller) -> None:
     task.id = model.new_task_id(task, owner.context.grants.keys().task_id_key, task.generation)
 
 
+def _request_admission(owner: Owner, items: Iterable[_Item]) -> Ticket | None:
+    """Mark a batch's new turns, and get a ticket for the first. Any later ones are of the same thread, and share it."""
+    first = None
+    for item in items:
+        if item.task.is_interactive and not owner.is_closed:
+            with suppress(CoordinatorError):  # Accepting it fails in the same way.
+                entry = owner.acceptance.describe_new_turn(item.task)
+                first = first or entry
+                if first and entry:
+                    item.is_new_turn = entry.priority >= first.priority  # A more urgent one is not refused with it.
+    return owner.context.dispatcher.pool(first.pool).request_admission(first) if first else None
+
+
 def _are_stored(owner: Owner, items: Iterable[_Item]) -> bool:
     task_ids = [item.task.id for item in items]
     return not owner.is_closed and all(owner.table.row(owner.table.gate_of(task_id), task_id) for task_id in task_ids)
@@ -311,9 +369,10 @@ def _accept(owner: Owner, items: Iterable[_Item]) -> set[Home]:
             home.cut()
             # A refusal would tell the caller that no task exists, which is untrue for a repeat of an accepted one.
             if item.refusal_if_new and not owner.table.row(home, task.id):
-                raise item.refusal_if_new
+                item.outcome = SubmitOutcome(error=encode_error(item.refusal_if_new))
+                continue
             is_in_order = not task.after_nonce or task.after_nonce in new_nonces
-            is_new = owner.accept(task, is_in_order=is_in_order, now_ms=now_ms)
+            is_new = owner.acceptance.accept(task, is_in_order=is_in_order, now_ms=now_ms, waited_s=item.waited_s)
             if is_new:
                 new_nonces.add(task.nonce)
             item.outcome = SubmitOutcome(id=task.id, is_duplicate=not is_new)

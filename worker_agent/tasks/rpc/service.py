@@ -47,6 +47,7 @@ from worker_agent.tasks.rpc.dead_letters import Resolution
 from worker_agent.tasks.rpc.descendants import total_tokens
 from worker_agent.tasks.rpc.following import FollowStream
 from worker_agent.tasks.rpc.intake import Intake
+from worker_agent.tasks.rpc.screening import screen_turns
 from worker_agent.telemetry.unserved import Unserved
 
 T = TypeVar("T")
@@ -137,6 +138,16 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
                 for each in await self._router.submit_many(tasks)
             ]
         )
+
+    async def ScreenTurns(self, request: task_pb2.ScreenTurnsRequest, context: Context) -> task_pb2.ScreenTurnsResponse:
+        _check_count(request.turns)
+        credentials = [each.credential for each in request.turns]
+        constraints = constraints_of_caller(context)
+        callers = await self._callers.identify_each(caller_of(context), credentials, "SubmitTasks", constraints)
+        retry_after_s = self._driver.apply(
+            screen_turns, self._driver, request.turns, callers, self._intake.waiting_turns
+        )
+        return task_pb2.ScreenTurnsResponse(retry_after_s=retry_after_s)
 
     async def GetTask(self, request: task_pb2.GetTaskRequest, context: Context) -> task_pb2.GetTaskResponse:
         caller = await self._caller(request, context, "GetTask")

@@ -1,9 +1,8 @@
-"""Utilization, and the limit on attempts while a loop lags."""
+"""A worker's utilization."""
 
 import pytest
 
 from coordinator.api.v1.session_pb2 import Utilization
-from worker_agent.load.lag import SAMPLE_S, Lag, RunningLimit, blame_attempts
 from worker_agent.load.loops import LoopTimes, LoopUse
 from worker_agent.load.utilization import AppLoad, HandlerGroup, compute_utilization
 
@@ -30,52 +29,6 @@ def loop(*, cpu: float = 0, runnable: float = 0, unanswered: float = 0) -> LoopU
 def test_utilization_is_the_scarcest_share(worker: LoopUse, app: AppLoad, cores: float, percent: float) -> None:
     """Whatever runs out first decides."""
     assert compute_utilization(worker, app, cores=cores, memory_share=0.1).percent == pytest.approx(percent)
-
-
-def test_one_long_stall_takes_no_slot() -> None:
-    """A garbage collection or a paused virtual machine is not overload."""
-    lag = Lag()
-    lag.observe(30, tolerated_s=0.04)
-    limit = RunningLimit().update(lag.pressure, running=100, running_min=10)
-    assert limit is not None
-    assert limit > 100
-
-
-def test_the_limit_has_a_floor_and_ends_with_the_lag() -> None:
-    """It cannot get stuck: a second after any overload it is gone, although no task has finished."""
-    lag = Lag()
-    limit = RunningLimit()
-    for _ in range(1_000):
-        lag.observe(5, tolerated_s=0.04)
-    assert limit.update(lag.pressure, running=10, running_min=10) == 10
-    for _ in range(round(1 / SAMPLE_S)):
-        lag.observe(0.001, tolerated_s=0.04)
-    assert limit.update(lag.pressure, running=10, running_min=10) is None
-
-
-@pytest.mark.parametrize("capacity", [30, 300])
-def test_the_limit_settles_at_the_capacity(capacity: int) -> None:
-    """Under endless demand, as many attempts run as the loop can serve with the tolerated lag."""
-    lag = Lag()
-    running = 0
-    controller = RunningLimit()
-    history = []
-    for _ in range(500):
-        lag.observe(0.04 * (running / capacity) ** 3, tolerated_s=0.04)
-        limit = controller.update(lag.pressure, running=running, running_min=10)
-        running = min(running + 5, limit or 500)
-        history.append(running)
-    assert all(0.85 * capacity <= each <= 1.15 * capacity for each in history[200:])
-
-
-def test_lag_from_elsewhere_leaves_some_users_served() -> None:
-    """However late handshakes make the worker's loop, more than the minimum of attempts run."""
-    lag = Lag()
-    for _ in range(100):
-        lag.observe(5, tolerated_s=0.04)
-    limit = RunningLimit().update(blame_attempts(lag.pressure, running=15), running=15, running_min=10)
-    assert limit is not None
-    assert limit > 15
 
 
 def test_more_instances_relieve_neither_shards_nor_a_deployment() -> None:

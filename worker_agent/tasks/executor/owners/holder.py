@@ -19,6 +19,7 @@ from __future__ import annotations
 import math
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
+from functools import partial
 from random import Random
 from typing import Protocol
 
@@ -31,6 +32,7 @@ from coordinator.api.v1.dispatch_pb2 import (
     AttemptReport,
     AttemptRequest,
     AttemptWrite,
+    CreditRequest,
     DispatcherFrame,
     InstanceFrame,
     OwnerMessage,
@@ -96,6 +98,8 @@ class Stream:
         self.due_offers: set[str] = set()
         self.due_loads: set[str] = set()
         """The pools whose offer or load may have changed since the last frame."""
+        self.due_credits: list[CreditRequest] = []
+        """The requests that the next frame answers."""
         self.sent_loads: dict[str, PoolLoad] = {}
         self.is_heartbeat_due = False
         self.heartbeat_s = -math.inf
@@ -144,6 +148,8 @@ class Holder:
         self.streams: dict[Stream, None] = {}
         """An ordered set, so that simulations are repeatable."""
         self.pools: dict[str, Slots[Stream]] = {}
+        self.on_credit_request: Callable[[CreditRequest, Callable[[], None]], None] = lambda _, answer: answer()
+        """Takes a request for credit, and the function that answers it."""
         self._offers: dict[str, PoolOffer] = {}
         self._clock = clock
         self._rng = rng
@@ -195,14 +201,6 @@ class Holder:
             pool.slots = slots
             pool.spare = spare
             self._on_slots_changed(offer.pool, tell=self.streams if has_grown else ())
-
-    def limit(self, pool: str, limit: int | None) -> None:
-        """Set `Slots.limit`."""
-        slots = self.pools[pool]
-        has_changed = limit != slots.limit
-        slots.set_limit(limit)
-        if has_changed:  # A dispatcher that did not know would pay two writes for each task that is declined.
-            self._on_slots_changed(pool, tell=[stream for stream in self.streams if stream.held])
 
     def set_has_slot(self, held: Held, has_slot: bool) -> None:
         """Free an attempt's slot, during a wait or at its end, or occupy one again."""
@@ -261,6 +259,8 @@ class Holder:
             size_bytes += outgoing.size_bytes
         while stream.due_offers:
             frame.offers.append(self._offers[stream.due_offers.pop()])
+        while stream.due_credits:
+            frame.credits.append(stream.due_credits.pop())
         while stream.due_loads:
             load = self._load(stream, stream.due_loads.pop())
             if load != stream.sent_loads.get(load.pool):
@@ -333,6 +333,9 @@ class Holder:
             if demand.pool in self.pools:
                 self.pools[demand.pool].set_demand(stream, demand, now_s)
                 self._on_slots_changed(demand.pool, tell=[stream])
+
+        for request in frame.credit_requests:
+            self.on_credit_request(request, partial(_give_credit, stream, request))
 
     def _on_assignment(self, stream: Stream, message: OwnerMessage, *, heard_s: float, now_s: float) -> None:
         """Start or decline an attempt. When its owner claimed it, that owner had what was sent until `heard_s`."""
@@ -469,6 +472,11 @@ def _send(stream: Stream | None, message: AttemptMessage) -> int:
         else:
             stream.wake()
     return size_bytes
+
+
+def _give_credit(stream: Stream, request: CreditRequest) -> None:
+    stream.due_credits.append(request)
+    stream.wake()
 
 
 def _confirm(held: Held, sent_s: float) -> None:

@@ -98,10 +98,6 @@ class Slots(Generic[Dispatcher]):
         self.busy = 0
         """The slots in use. It can exceed `slots`, because an attempt that ends a wait retakes its slot without
         asking."""
-        self.limit: int | None = None
-        """How many slots the classes below P0 may use while the instance lags."""
-        self.busy_peak = 0
-        """The most slots that those classes have used at once since `set_limit`."""
         self._rng = rng
         self._reserved = 0
         """The slots that only P0 may use. The dispatchers announce this number."""
@@ -122,9 +118,7 @@ class Slots(Generic[Dispatcher]):
         return bool(self._requests)
 
     def used_share(self) -> float:
-        """Return the share of the slots in use, or 1 while lag keeps the others from being used."""
-        if self.limit is not None and self._busy_below_p0 >= self.limit:
-            return 1.0
+        """Return the share of the slots in use."""
         return self.busy / self.slots if self.slots else 0.0
 
     def free_for(self, dispatcher: Dispatcher | None) -> FreeSlots:
@@ -133,11 +127,6 @@ class Slots(Generic[Dispatcher]):
         if self.spare is not None:
             free = min(free, self.spare)
         unreserved = self.slots - self._reserved - self._busy_below_p0
-        if self.limit is not None:
-            # The kept slots come on top of the limit, which the heavy users may have reached on their own.
-            busy_for_others = self._busy_below_p0 - self._busy_for_heavy_users
-            kept = self.limit // SLOTS_PER_KEPT_SLOT - busy_for_others
-            unreserved = min(unreserved, max(self.limit - self._busy_below_p0, kept))
         additional = self._room_for_additional()
         for other, request in self._requests.items():
             if other != dispatcher:
@@ -151,15 +140,7 @@ class Slots(Generic[Dispatcher]):
 
     def _room_for_additional(self) -> int:
         ordinary = self.slots - self._reserved
-        room = ordinary - ordinary // SLOTS_PER_KEPT_SLOT - self._busy_for_heavy_users
-        if self.limit is None:
-            return room
-        return min(room, self.limit - self._busy_below_p0)
-
-    def set_limit(self, limit: int | None) -> None:
-        """Set `limit`, and start a new `busy_peak`. No running attempt is affected."""
-        self.limit = limit
-        self.busy_peak = self._busy_below_p0
+        return ordinary - ordinary // SLOTS_PER_KEPT_SLOT - self._busy_for_heavy_users
 
     def accept(self, dispatcher: Dispatcher, task: TaskAssignment) -> bool:
         """Occupy a slot for an offered task, or return False."""
@@ -180,7 +161,6 @@ class Slots(Generic[Dispatcher]):
         if task.priority == P0:
             return
         self._busy_below_p0 += change
-        self.busy_peak = max(self.busy_peak, self._busy_below_p0)
 
         user = task.user
         held = self._busy_by_user.get(user, 0) + change

@@ -14,6 +14,8 @@ from typing import NamedTuple
 
 BUSY_SHARE = 0.7
 """The processes are busy while their event loops are in use for more than this share of the time, on average."""
+RESTING_BUSY_SHARE = 0.45
+"""The same while background tasks are held back, which keeps the loops at little more than half."""
 BUSY_S = 2.0
 CALM_SHARE = 0.4
 """The processes are calm if one fewer would each use less than this."""
@@ -39,11 +41,12 @@ class Growth:
         self._busy_since_s = math.inf
         self._calm_since_s = math.inf
 
-    def observe(self, loads: Sequence[ProcessLoad], now_s: float) -> None:
-        """Take the load of each process."""
+    def observe(self, loads: Sequence[ProcessLoad], now_s: float, *, has_backlog: bool = False) -> None:
+        """Take the load of each process, and whether background tasks are waiting for them."""
+        busy_share = RESTING_BUSY_SHARE if has_backlog else BUSY_SHARE
         busy_loops = sum(each.busy_share for each in loads)
         attempts = sum(each.attempts for each in loads)
-        is_busy = busy_loops > BUSY_SHARE * len(loads) and attempts > len(loads)
+        is_busy = busy_loops > busy_share * len(loads) and attempts > len(loads)
         is_calm = busy_loops < CALM_SHARE * (len(loads) - 1)
         self._busy_since_s = min(self._busy_since_s, now_s) if is_busy else math.inf
         self._calm_since_s = min(self._calm_since_s, now_s) if is_calm else math.inf

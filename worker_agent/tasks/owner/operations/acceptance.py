@@ -5,12 +5,12 @@ from __future__ import annotations
 from itertools import islice
 
 from coordinator.api.v1.journal_pb2 import TaskRow
-from coordinator.api.v1.task_pb2 import TaskSubmission
+from coordinator.api.v1.task_pb2 import Task, TaskSubmission
 from coordinator.common.model.errors import RefusalReason, Refused, UserErased, UserSuspended
 from coordinator.features.tasks import model
-from coordinator.features.threads.codes import find_code
 from worker_agent.data.state.generation import being_erased
 from worker_agent.tasks.dispatcher import deadlines
+from worker_agent.tasks.dispatcher.entries import QueueEntry
 from worker_agent.tasks.owner import admission
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.operations.codes import Codes
@@ -61,12 +61,14 @@ class Acceptance:
         self._codes = codes
         self._notices = notices
 
-    def accept(self, submission: TaskSubmission, *, is_in_order: bool = True, now_ms: int = 0) -> bool:
+    def accept(
+        self, submission: TaskSubmission, *, is_in_order: bool = True, now_ms: int = 0, waited_s: float | None = None
+    ) -> bool:
         """Store a submission that has an id. Return False if the task already exists.
 
         A submission with `is_check` is only validated. One with `is_committed` comes from a task that has already
         committed, so the checks of storage, queue size and deadline are skipped. The submissions of one batch pass the
-        same `now_ms` as their submission time.
+        same `now_ms` as their submission time. `waited_s` is how long a turn has waited for admission.
 
         A message that is the code which a turn waits for starts no task. The submission then gets that turn's id.
 
@@ -99,8 +101,9 @@ class Acceptance:
         if task.has_deadline and caller and caller.attempt:
             entry.continues = deadlines.continue_run(caller)
         interrupts = admission.interrupts(submission, context.catalog)
-        if submission.is_interactive:
-            self._check_load(submission, entry, row)
+        entry.serves_turn = caller is not None and caller.serves_turn and caller.user == task.user
+        if waited_s is not None:
+            _note_admission(entry, row, waited_s=waited_s)
         if not submission.is_committed:
             self._check_room(entry, row, is_delayed=submission.delay_s > 0, interrupts=interrupts)
         if not is_in_order:  # Last, so that a repeat still succeeds and an invalid one gets its own error.
@@ -118,25 +121,41 @@ class Acceptance:
             self._notices.on_accepted(entry, task)
         return True
 
-    def check_load(self, submission: TaskSubmission) -> None:
-        """Raise TooBusy or InvalidRequest if `accept` would now, for a new interactive submission. Change nothing."""
+    def describe_new_turn(self, submission: TaskSubmission) -> QueueEntry | None:
+        """Describe an interactive submission for admission control, and change nothing. Raises InvalidRequest.
+
+        Returns:
+            None if it needs no admission: its pool is idle, it is a repeat or an answer, or it stops a turn.
+        """
         context = self._context
-        if find_code(submission.message.text):  # It may be an answer, which only `accept` can tell.
-            return
+        definition = model.find_definition(context.catalog, submission.name)
+        if context.dispatcher.pool(definition.pool).admission.is_idle():
+            return None
+        home = self._homes.get(model.home_of(submission))
+        if submission.is_check or submission.delay_s > 0 or self._table.row(home, submission.id):
+            return None
+        if self._codes.find_approval(home, submission) or self._stops_a_turn(home, submission):
+            return None
+        # Under overload most turns get no further, so this builds no more of the task than its queue needs.
+        priority = admission.priority_of(submission, model.declared_priority(context.catalog, submission.name))
+        task = Task(
+            id=submission.id, name=definition.name, user=submission.user, pool=definition.pool, priority=priority
+        )
+        if submission.name in context.catalog.pipelines:
+            task.pipeline.definition.CopyFrom(context.catalog.pipelines[submission.name])
+        entry = QueueEntry(task, self._table.source)
+        entry.mark_admitted()
+        return entry
+
+    def _stops_a_turn(self, home: Home, submission: TaskSubmission) -> bool:
+        """Return whether a message interrupts a turn that no earlier message has interrupted."""
+        context = self._context
+        if home not in self._lines.by_home or not admission.interrupts(submission, context.catalog):
+            return False
         now_ms = context.clock.wall_ms()
         row = admission.admit(submission, catalog=context.catalog, settings=context.settings, now_ms=now_ms)
-        entry = LiveTask(row.task, self._homes.get(model.home_of(submission)), self._table.source)
-        self._check_load(submission, entry, row)
-
-    def _check_load(self, submission: TaskSubmission, entry: LiveTask, row: TaskRow) -> None:
-        pool = self._context.dispatcher.pool(entry.pool)
-        if not pool.ready.lanes or submission.delay_s > 0:
-            return
-        line = self._lines.find(entry, row) if row.task.serial else None
-        in_line = len(line.tasks) if line else 0
-        if in_line == 1 and admission.interrupts(submission, self._context.catalog):  # It stops a turn.
-            return
-        pool.shedding.check(entry, in_line=in_line)
+        line = self._lines.find(LiveTask(row.task, home, self._table.source), row)
+        return line is not None and len(line.tasks) == 1
 
     def _prepare_thread(self, home: Home, submission: TaskSubmission) -> None:
         """Make the last checks of a turn. Then keep its attachments, and stop the turns that its message overrides."""
@@ -165,10 +184,21 @@ class Acceptance:
         # The queues as they are now say nothing of a delayed task, or of one that stops the task ahead of it.
         is_predictable = task.has_deadline and not is_delayed and not interrupts
         line_wait_s = self._line_wait_s(entry, row) if is_predictable else None
-        self._context.dispatcher.pool(task.pool).admission.check(entry, buffer, line_wait_s)
+        self._context.dispatcher.pool(task.pool).queue_limits.check(entry, buffer, line_wait_s)
 
     def _line_wait_s(self, entry: LiveTask, row: TaskRow) -> float:
         line = self._lines.find(entry, row) if row.task.serial else None
         ahead = islice(line.tasks, 1, deadlines.LINE_COUNTED_MAX) if line else ()  # The head may be about to end.
         forecast = self._context.dispatcher.pool(entry.pool).forecast
         return forecast.line_wait_s(ahead, entry.user, self._context.clock.monotonic())
+
+
+def _note_admission(entry: LiveTask, row: TaskRow, *, waited_s: float) -> None:
+    """Let an admitted turn go first. Its wait counts towards its latency and its deadline, like any queueing."""
+    task = row.task
+    waited_ms = round(1000 * waited_s)
+    entry.mark_admitted()
+    task.latency_origin_unix_ms = task.due_unix_ms - waited_ms
+    if task.has_deadline:
+        task.expires_unix_ms -= waited_ms
+        entry.expires_ms = task.expires_unix_ms

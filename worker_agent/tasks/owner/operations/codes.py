@@ -7,6 +7,7 @@ withdraws nothing. Its sender is told the id of the waiting turn, as if it had s
 from __future__ import annotations
 
 from coordinator.api.v1.task_pb2 import TaskSubmission
+from coordinator.api.v1.thread_pb2 import ThreadEvent
 from coordinator.features.tasks.waits import USER, new_answer, set_sender
 from coordinator.features.threads.codes import find_code
 from worker_agent.tasks.owner.operations.control import Control
@@ -24,19 +25,27 @@ class Codes:
 
     def answer(self, home: Home, submission: TaskSubmission) -> str:
         """Answer the thread's latest approval that takes a code, if the message is one. Return its turn's id, or ""."""
-        code = find_code(submission.message.text)
-        if not code or submission.HasField("rewind"):
+        approval = self.find_approval(home, submission)
+        if approval is None:
             return ""
+        row = self._table.row(home, approval.turn)
+        assert row is not None
+        signal = new_answer(approval.signal, find_code(submission.message.text), approval.id)
+        set_sender(signal, USER)
+        self._control.signal(home, row, signal)
+        return approval.turn
+
+    def find_approval(self, home: Home, submission: TaskSubmission) -> ThreadEvent | None:
+        """Return the approval that a message would answer, if any."""
+        if not find_code(submission.message.text) or submission.HasField("rewind"):
+            return None
         head = rows.read_head(home, submission.thread)
         if head is None:
-            return ""
+            return None
         positions = [position for turn in head.turns for position in turn.approvals.values()]
         for position in sorted(positions, reverse=True):
             approval = rows.read_event(home, submission.thread, position)
             row = self._table.row(home, approval.turn)
             if approval.takes_code and row and not row.task.cancel_requested:
-                signal = new_answer(approval.signal, code, approval.id)
-                set_sender(signal, USER)
-                self._control.signal(home, row, signal)
-                return approval.turn
-        return ""
+                return approval
+        return None

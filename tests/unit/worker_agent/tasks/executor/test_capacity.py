@@ -185,6 +185,14 @@ def test_a_process_is_added_only_if_it_helps(
     assert growth.wants_more(loads, BUSY_S, available_bytes) == grows
 
 
+@pytest.mark.parametrize("has_backlog", [False, True])
+def test_background_tasks_that_are_held_back_get_another_process(has_backlog: bool) -> None:
+    growth = Growth(4)
+    loads = [BUSY._replace(busy_share=0.55)]
+    growth.observe(loads, now_s=0, has_backlog=has_backlog)
+    assert growth.wants_more(loads, BUSY_S, available_bytes=1 << 40) == has_backlog
+
+
 @pytest.mark.parametrize(("processes", "shrinks"), [(1, False), (2, True)])
 def test_a_lasting_calm_gives_up_a_process_but_never_the_last(processes: int, shrinks: bool) -> None:
     growth = Growth(4)

@@ -1,0 +1,118 @@
+"""Keep refusals cheap, so that an overloaded cluster has time left for the turns that it accepts.
+
+Once an owner has refused a turn, the router *screens* the next ones of that task: it asks each worker about many at a
+time, and submits only those that have a chance. That takes a third of the CPU time of a refused submission. Before the
+first refusal, the turns of a crowd are at least submitted together, so that they share the worker's wake-ups.
+
+Invariant: only a turn's owner refuses it. If the owner does not answer, the turn is submitted as usual.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from typing import NamedTuple
+
+from cachetools import TTLCache
+
+from coordinator.api.v1.task_pb2 import TaskSubmission
+from coordinator.common.model.errors import TooBusy
+from coordinator.common.runtime.background import BackgroundTasks
+from coordinator.features.tasks.model import BATCH_TASKS_MAX, RETRY_AFTER_S_MIN
+
+SCREENING_S = 3.0
+"""For how long after a refusal the turns of its task are screened."""
+CROWD_TURNS = 16
+"""More unanswered turns of one task are a crowd."""
+BATCH_S = 0.1
+EARLY_RETRY_HOLD_S = 5.0
+"""A user who does not pause gets the next refusal this much later, and so cannot fill the worker's time with them."""
+REMEMBERED_MAX = 10_000
+
+Ask = Callable[[list[TaskSubmission]], Awaitable[list[TooBusy | None]]]
+"""Returns the refusal, if any, of each of some turns whose owners are on one worker."""
+
+
+class _Kind(NamedTuple):
+    """A refusal does not delay other tasks or classes, such as phone calls."""
+
+    task: str
+    priority: int
+
+
+class _Question(NamedTuple):
+    turn: TaskSubmission
+    refusal: asyncio.Future[TooBusy | None]
+
+
+class Screening:
+    """What one router knows of recent refusals."""
+
+    def __init__(self, ask: Ask, background: BackgroundTasks) -> None:
+        self._ask = ask
+        self._background = background
+        self._refused_kinds = TTLCache[_Kind, bool](REMEMBERED_MAX, SCREENING_S, timer=_now_s)
+        self._refused_users = TTLCache[str, bool](REMEMBERED_MAX, RETRY_AFTER_S_MIN, timer=_now_s)
+        self._unanswered = Counter[_Kind]()
+        self._batches: dict[str, list[_Question]] = {}
+        """By the worker's address."""
+
+    @contextmanager
+    def unanswered(self, turn: TaskSubmission) -> Iterator[None]:
+        """Count a turn while the block runs."""
+        kind = _kind_of(turn)
+        self._unanswered[kind] += 1
+        try:
+            yield
+        finally:
+            self._unanswered[kind] -= 1
+            if not self._unanswered[kind]:
+                del self._unanswered[kind]
+
+    def applies_to(self, turn: TaskSubmission) -> bool:
+        """Return whether a turn should be screened."""
+        kind = _kind_of(turn)
+        return self._unanswered[kind] > CROWD_TURNS or kind in self._refused_kinds
+
+    async def screen(self, turn: TaskSubmission, address: str) -> TooBusy | None:
+        """Return a turn's refusal, or None if it should be submitted to the worker at `address`."""
+        if address not in self._batches:
+            self._batches[address] = []
+            self._background.spawn(self._send_batch(address))
+        if len(self._batches[address]) == BATCH_TASKS_MAX:
+            return None
+        question = _Question(turn, asyncio.get_running_loop().create_future())
+        self._batches[address].append(question)
+        return await question.refusal
+
+    async def _send_batch(self, address: str) -> None:
+        await asyncio.sleep(BATCH_S)
+        questions = self._batches.pop(address)
+        refusals: list[TooBusy | None] = [None] * len(questions)
+        if self._refused_kinds:
+            refusals = await self._ask([each.turn for each in questions])
+        for question, refusal in zip(questions, refusals, strict=True):
+            if not question.refusal.cancelled():
+                question.refusal.set_result(refusal)
+
+    def is_early_retry(self, turn: TaskSubmission) -> bool:
+        """Return whether a turn's user has just been refused."""
+        return turn.user in self._refused_users
+
+    async def on_refused(self, turn: TaskSubmission, *, is_early_retry: bool, left_s: float) -> None:
+        """Note a refusal, and return when the caller, who waits for another `left_s`, may learn of it."""
+        self._refused_kinds[_kind_of(turn)] = True
+        if is_early_retry:
+            await asyncio.sleep(min(EARLY_RETRY_HOLD_S, left_s))
+        if turn.user:  # Callers without a user cannot be told apart.
+            self._refused_users[turn.user] = True
+
+
+def _kind_of(turn: TaskSubmission) -> _Kind:
+    return _Kind(turn.name, turn.priority)
+
+
+def _now_s() -> float:
+    return asyncio.get_running_loop().time()

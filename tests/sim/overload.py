@@ -1,0 +1,199 @@
+"""Real owners, dispatchers and rounds in virtual time, with instances whose event loops are modelled.
+
+A loop serves its work in the order of arrival. A turn passes through it several times until its first token, and then
+once for each piece of its reply.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from functools import partial
+
+from coordinator.api.v1.dispatch_pb2 import CreditRequest
+from coordinator.api.v1.task_pb2 import TaskSubmission
+from coordinator.common.runtime.background import BackgroundTasks
+from coordinator.features.tasks import model
+from coordinator.features.tasks.screening import BATCH_S
+from tests.support.drivers.owner import POOL, Attempt, Fleet
+from tests.support.fakes.grants import KEYS
+from tests.support.virtual_time import skipping_waits
+from worker_agent.load.rounds import make_round
+from worker_agent.tasks.dispatcher.entries import QueueEntry
+from worker_agent.tasks.dispatcher.pool import Pool
+
+STEP_S = 0.01
+START_PASSES = 10
+PIECES = 8
+PIECE_S = 0.5
+PASS_CPU_S = 0.005
+PING_CPU_S = 0.0002
+CAPACITY_PER_S = 1 / ((START_PASSES + PIECES) * PASS_CPU_S)
+"""Of one instance."""
+
+
+@dataclass(kw_only=True)
+class Turn:
+    """What a caller has seen."""
+
+    sent_s: float
+    first_token_s: float | None = None
+    """After it was sent."""
+    is_refused: bool = False
+
+
+class Loop:
+    """The event loop of one instance."""
+
+    def __init__(self) -> None:
+        self._free_s = 0.0
+        self._rounds = {False: asyncio.Lock(), True: asyncio.Lock()}
+
+    async def compute(self, cpu_s: float) -> None:
+        now_s = asyncio.get_running_loop().time()
+        self._free_s = max(self._free_s, now_s) + cpu_s
+        await asyncio.sleep(self._free_s - now_s)
+
+    async def give_credit(self, request: CreditRequest, answer: Callable[[], None]) -> None:
+        async with self._rounds[request.is_background]:
+            await make_round(partial(self.compute, PING_CPU_S), is_background=request.is_background)
+        answer()
+
+
+class World:
+    """A fleet whose attempts run by themselves. A task whose arguments are "parent" first waits for three children."""
+
+    def __init__(self, *, workers: int, instances: int, slots: int) -> None:
+        self.fleet = Fleet(workers=workers)
+        self.tasks = BackgroundTasks()
+        self.loops = {f"w{number}": Loop() for number in range(instances)}
+        self.started_s: list[float] = []
+        self.now_s = 0.0
+        self.screens = False
+        """Whether turns are screened first, as a router does under overload."""
+        self._first_tokens: dict[str, asyncio.Event] = {}
+        self._batches: dict[Pool, dict[QueueEntry, asyncio.Future[bool]]] = {}
+        self._running: set[Attempt] = set()
+        self._numbers = itertools.count()
+        for name, loop in self.loops.items():
+            instance = self.fleet.attach(name, slots=slots, is_elastic=True, unpaced_slots=model.DEFAULT_SLOTS)
+            instance.holder.on_credit_request = partial(self._on_credit_request, loop)
+
+    def _on_credit_request(self, loop: Loop, request: CreditRequest, answer: Callable[[], None]) -> None:
+        self.tasks.spawn(loop.give_credit(request, answer))
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.sleep(STEP_S)
+            self.now_s += STEP_S
+            self.fleet.wait(STEP_S)
+            for attempt in self.fleet.assigned:
+                if attempt not in self._running:
+                    self._running.add(attempt)
+                    self.started_s.append(self.now_s)
+                    self.tasks.spawn(self._run_attempt(attempt))
+
+    def first_token(self, task_id: str) -> asyncio.Event:
+        return self._first_tokens.setdefault(task_id, asyncio.Event())
+
+    async def _run_attempt(self, attempt: Attempt) -> None:
+        loop = self.loops[attempt.instance.hello.instance_id]
+        if attempt.assignment.arguments == '"parent"':
+            children = [attempt.child() for _ in range(3)]
+            attempt.idle()
+            for child in children:
+                await self.first_token(child).wait()
+        for _ in range(START_PASSES):
+            await loop.compute(PASS_CPU_S)
+        self.first_token(attempt.task_id).set()
+        for _ in range(PIECES):
+            await asyncio.sleep(PIECE_S)
+            await loop.compute(PASS_CPU_S)
+        attempt.finish()
+
+    async def post(self, user: str = "", *, priority: str = "", arguments: str = "") -> Turn:
+        """Submit a turn as the intake does, and wait for its first token or its refusal. By default its user is new."""
+        number = next(self._numbers)
+        submission = TaskSubmission(
+            name="work",
+            user=user or f"user{number}",
+            priority=model.parse_priority(priority),
+            arguments=arguments,
+            nonce=str(number),
+        )
+        submission.id = model.new_task_id(submission, KEYS.task_id_key)
+        turn = Turn(sent_s=self.now_s)
+        if await self._admit(submission):
+            await self.first_token(submission.id).wait()
+            turn.first_token_s = self.now_s - turn.sent_s
+        else:
+            turn.is_refused = True
+        return turn
+
+    async def _admit(self, submission: TaskSubmission) -> bool:
+        worker = self.fleet.worker_at(model.task_hash(submission.id))
+        acceptance = worker.owner.acceptance
+        pool = worker.node.dispatcher.pool(POOL)
+        entry = acceptance.describe_new_turn(submission)
+        if entry is None:
+            return acceptance.accept(submission)
+        if self.screens and await self._screen(pool, entry):
+            return False
+        ticket = pool.request_admission(entry)
+        if ticket is None:
+            return acceptance.accept(submission)
+        try:
+            if not ticket.is_admitted:
+                decided = asyncio.Event()
+                ticket.on_decided = decided.set
+                await decided.wait()
+            waited_s = self.fleet.clock.monotonic() - ticket.arrived_s
+            return ticket.is_admitted and acceptance.accept(submission, waited_s=waited_s)
+        finally:
+            pool.end_admission(ticket)
+
+    async def _screen(self, pool: Pool, entry: QueueEntry) -> bool:
+        """Return whether a turn is refused, in a batch with the others of its time."""
+        if pool not in self._batches:
+            self._batches[pool] = {}
+            asyncio.get_running_loop().call_later(BATCH_S, self._screen_batch, pool)
+        self._batches[pool][entry] = asyncio.get_running_loop().create_future()
+        return await asyncio.shield(self._batches[pool][entry])
+
+    def _screen_batch(self, pool: Pool) -> None:
+        batch = self._batches.pop(pool)
+        refusals = pool.admission.screen(list(batch))
+        for entry, is_refused in batch.items():
+            is_refused.set_result(entry in refusals)
+
+    async def offer(self, multiple: float, duration_s: float, **options: str) -> list[Turn]:
+        """Post turns at a multiple of the capacity, whatever becomes of them."""
+        per_s = multiple * CAPACITY_PER_S * len(self.loops)
+        posts = []
+        for _ in range(round(per_s * duration_s)):
+            posts.append(self.tasks.spawn(self.post(**options)))
+            await asyncio.sleep(1 / per_s)
+        return await asyncio.wait_for(asyncio.gather(*posts), 60)
+
+
+@asynccontextmanager
+async def running_world(*, workers: int = 1, instances: int = 1, slots: int = 500) -> AsyncIterator[World]:
+    world = World(workers=workers, instances=instances, slots=slots)
+    with skipping_waits():
+        world.tasks.spawn(world.run())
+        try:
+            yield world
+        finally:
+            await world.tasks.close()
+
+
+def count_refused(turns: Iterable[Turn]) -> int:
+    return sum(each.is_refused for each in turns)
+
+
+def first_token_p99_s(turns: Iterable[Turn]) -> float:
+    delays_s = sorted(each.first_token_s for each in turns if each.first_token_s is not None)
+    return delays_s[int(0.99 * len(delays_s))]

@@ -1,0 +1,73 @@
+"""Give the dispatchers credit for new attempts, as fast as this instance's loops make rounds. See ../../load/README.md.
+
+Invariant: a group of processes answers one request in each round, in their order, however many pools and dispatchers
+use it. Background tasks have rounds of their own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections import defaultdict
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import NamedTuple
+
+from coordinator.api.v1.dispatch_pb2 import CreditRequest
+from coordinator.common.model.errors import ConfigError
+from coordinator.common.runtime.background import BackgroundTasks
+from worker_agent.load.rounds import make_round
+from worker_agent.protocol.channel import ChannelClosed
+from worker_agent.protocol.commands import Ping
+from worker_agent.tasks.executor.processes.monitor import UNRESPONSIVE_S
+from worker_agent.tasks.executor.processes.supervisor import Supervisor
+
+BACKLOG_S = 1.0
+
+
+class _Line(NamedTuple):
+    """Identifies the requests that wait for each other."""
+
+    group: str
+    is_background: bool
+
+
+class Creditor:
+    """Answers the requests for credit of one instance."""
+
+    def __init__(self, supervisor: Supervisor) -> None:
+        self._supervisor = supervisor
+        self._locks = defaultdict[_Line, asyncio.Lock](asyncio.Lock)
+        self._requested_s: dict[_Line, float] = {}
+        self._tasks = BackgroundTasks()
+
+    def on_request(self, request: CreditRequest, answer: Callable[[], None]) -> None:
+        """Call `answer` after a round."""
+        line = _Line(self._supervisor.group_of(request.pool), request.is_background)
+        self._requested_s[line] = time.monotonic()
+        self._tasks.spawn(self._serve(line, answer))
+
+    def has_backlog(self, group: str) -> bool:
+        """Return whether background tasks have just had to wait for a group of processes."""
+        return time.monotonic() < self._requested_s.get(_Line(group, is_background=True), -math.inf) + BACKLOG_S
+
+    async def close(self) -> None:
+        """End the rounds."""
+        await self._tasks.close()
+
+    async def _serve(self, line: _Line, answer: Callable[[], None]) -> None:
+        try:
+            async with self._locks[line]:
+                await make_round(partial(self._ping, line.group), is_background=line.is_background)
+        finally:  # The dispatcher does not ask twice.
+            answer()
+
+    async def _ping(self, group: str) -> None:
+        """Make a round trip to the process that would get the next attempt."""
+        # If that one is blocked or gone, another may take its place. If none can start, the instance offers no slots.
+        with suppress(TimeoutError, ChannelClosed, ConfigError):
+            process = await self._supervisor.pick(group)
+            async with asyncio.timeout(UNRESPONSIVE_S):
+                await process.call(Ping())
