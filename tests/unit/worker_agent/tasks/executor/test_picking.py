@@ -26,7 +26,15 @@ async def supervisor(monkeypatch: pytest.MonkeyPatch, hooks: AsyncMock) -> Async
     def spawn(*_: object, **__: object) -> AsyncMock:
         retired = asyncio.Event()
         usage = Mock(busy_share=0)
-        return AsyncMock(attempts={}, retired=retired, retire=retired.set, confine=Mock(), start=hooks, usage=usage)
+        return AsyncMock(
+            attempts={},
+            retired=retired,
+            retire=retired.set,
+            confine=Mock(),
+            lower_priority=Mock(),
+            start=hooks,
+            usage=usage,
+        )
 
     monkeypatch.setattr(Supervisor, "_spawn", spawn)
     monkeypatch.setattr(f"{Supervisor.__module__}.Watchdog", lambda **_: Mock(stop=AsyncMock()))

@@ -38,7 +38,14 @@ async def test_a_replacement_already_has_the_limits_of_the_instance(monkeypatch:
     def spawn(**_: object) -> AsyncMock:
         retired = asyncio.Event()
         ended = asyncio.create_task(retired.wait())
-        return AsyncMock(attempts={}, retired=retired, ended=ended, confine=Mock(), retire=lambda *_: retired.set())
+        return AsyncMock(
+            attempts={},
+            retired=retired,
+            ended=ended,
+            confine=Mock(),
+            lower_priority=Mock(),
+            retire=lambda *_: retired.set(),
+        )
 
     monkeypatch.setattr(supervisor, "HandlerProcess", spawn)
     monkeypatch.setattr(supervisor, "Watchdog", lambda **_: Mock(stop=AsyncMock()))
@@ -63,7 +70,15 @@ async def test_shared_processes_come_and_go(monkeypatch: pytest.MonkeyPatch) -> 
     def spawn(**_: object) -> AsyncMock:
         retired = asyncio.Event()
         ended = asyncio.create_task(retired.wait())
-        return AsyncMock(attempts={}, retired=retired, ended=ended, confine=Mock(), retire=retired.set, start=start)
+        return AsyncMock(
+            attempts={},
+            retired=retired,
+            ended=ended,
+            confine=Mock(),
+            lower_priority=Mock(),
+            retire=retired.set,
+            start=start,
+        )
 
     async def count_settled() -> int:
         await asyncio.sleep(60)
