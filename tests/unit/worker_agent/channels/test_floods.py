@@ -232,6 +232,7 @@ async def test_signed_mail_does_not_wait_for_unsigned_mail_in_its_senders_name()
     """Their checks run as different users, and so in different lines."""
     inbox = Mock()
     inbox.search.return_value = ["1", "2"], "2"
-    inbox.read.side_effect = [b"From: ann@a.test\r\n\r\n", b"DKIM-Signature: a\r\nFrom: ann@a.test\r\n\r\n"]
+    mails = {"1": b"From: ann@a.test\r\n\r\n", "2": b"DKIM-Signature: a\r\nFrom: ann@a.test\r\n\r\n"}
+    inbox.read.side_effect = lambda mail_id, *_, **__: mails[mail_id]  # The schedule may poll a second time.
     async with polled(inbox) as (_, checked):
         assert checked["1"] != checked["2"]
