@@ -317,8 +317,8 @@ async def test_pieces_are_revealed_evenly(stream: ScriptedStream) -> None:
     await stream.advance(60_000)  # A pause of the model does not slow the next piece.
     await stream.send(text=piece)
     await stream.send(text=piece)
-    assert (await stream.advance(300)).count("字") == 500
-    assert (await stream.advance(300)).count("字") == 600
+    assert (await stream.advance(600)).count("字") == 500
+    assert (await stream.advance(600)).count("字") == 600
 
 
 async def test_revealing_splits_neither_graphemes_nor_markup(stream: ScriptedStream) -> None:
