@@ -83,6 +83,14 @@ async def test_streams_share_their_ticks() -> None:
     assert len({each.sent_s[token] for each in attempts for token in TOKENS[1:]}) <= 12
 
 
+@pytest.mark.parametrize(("streams", "tick_s"), [(2, 0.1), (5, 0.25), (50, 0.25)])
+async def test_many_streams_send_four_times_a_second(streams: int, tick_s: float) -> None:
+    attempts = await asyncio.gather(*(speak() for _ in range(streams)))
+    for attempt in attempts:
+        assert attempt.delays_s[0] == 0
+        assert tick_s - TOKEN_S <= max(attempt.delays_s) <= tick_s
+
+
 async def test_p0_waits_for_no_tick() -> None:
     urgent, *_ = await asyncio.gather(speak(task_class="P0"), *(speak() for _ in range(150)))
     assert max(urgent.delays_s) == 0

@@ -20,8 +20,9 @@ from worker_agent.tasks.owner.drafts import Draft
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.journal import UnsavedJournal
 
-STORE_S = 0.75
-"""How long a lazy write may stay in memory. Adding `node.CHECK_S`, it is stored within a second."""
+STORE_S = 4.75
+"""How long a lazy write may stay in memory. Adding `node.CHECK_S`, it is stored within five seconds. Most replies end
+sooner, so their output needs no commit of its own."""
 
 
 class LiveTask(QueueEntry):

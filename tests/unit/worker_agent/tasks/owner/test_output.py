@@ -49,13 +49,15 @@ def task(fleet: Fleet) -> str:
     return fleet.submit("chat", user="ann")
 
 
-def test_output_is_shown_at_once_and_stored_within_a_second(fleet: Fleet, task: str) -> None:
+def test_output_is_shown_at_once_and_stored_within_five_seconds(fleet: Fleet, task: str) -> None:
     """All of it shares one write."""
     reader, writes = Reader(fleet, task), fleet.worker.rows.sequence
     for value in "abc":
         emit(fleet, value)
-        assert (reader.read(), fleet.worker.rows.sequence) == ([value], writes)
-    fleet.wait(1)
+        assert reader.read() == [value]
+        fleet.wait(1.5)
+        assert fleet.worker.rows.sequence == writes
+    fleet.wait(0.5)
     assert (fleet.task(task).outputs, fleet.worker.rows.sequence) == (3, writes + 1)
 
 
@@ -85,7 +87,7 @@ def test_a_reader_resumes_after_a_failover_with_unstored_output(fleet: Fleet, ta
     """The instance sends it again. If the instance has died too, it is retracted."""
     reader = Reader(fleet, task)
     emit(fleet, "stored")
-    fleet.wait(1)
+    fleet.wait(5)
     emit(fleet, "seen")
     assert reader.read() == ["stored", "seen"]
     if is_lost:
@@ -120,7 +122,7 @@ def test_a_taken_message_shows_its_takers_output_until_it_is_given_back(fleet: F
 
 @pytest.mark.parametrize("words_per_s", [5, 50])
 def test_a_streamed_reply_takes_little_more_space_than_its_text(fleet: Fleet, task: str, words_per_s: int) -> None:
-    """It is stored once a second. A new owner reads all of it, from any index."""
+    """It is stored in several parts. A new owner reads all of it, from any index."""
     words = [f"w{number * 7919 % 1009} " for number in range(500)]
     for start in range(0, len(words), words_per_s):
         emit(fleet, *words[start : start + words_per_s])
