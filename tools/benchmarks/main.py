@@ -40,12 +40,17 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--record", action="store_true", help="put the results into the README's chart")
     parser.add_argument("--trace", type=Path, metavar="PATH", help="a CSV trace of the load (tasks, quota, scaling)")
     parser.add_argument("--systems", metavar="A,B", help="only these systems (overload, scaling, stream, turn, waits)")
-    parser.add_argument("--scenarios", metavar="A,B", help="only these scenarios (overload, scaling, stream)")
+    parser.add_argument("--scenarios", metavar="A,B", help="only these scenarios (growth, overload, scaling, stream)")
     overload = parser.add_argument_group("options of overload")
     overload.add_argument("--topology", help="one-worker (default), three-workers, one-instance or two-instances")
     overload.add_argument("--capacity", type=float, metavar="C", help="turns a second; skips the search and the peer")
-    overload.add_argument("--seconds", type=float, help="how long turns arrive in each scenario")
-    overload.add_argument("--src", type=Path, metavar="CHECKOUT", help="run the server from another checkout")
+    growth = parser.add_argument_group("options of growth")
+    growth.add_argument("--shapes", metavar="A,B", help="only these clusters, such as 3x4")
+    growth.add_argument("--runs", type=int, help="how often each shape is measured (default: 3)")
+    growth.add_argument("--rate", type=float, help="turns a second in the scenario cost (default: 2)")
+    both = parser.add_argument_group("options of growth and overload")
+    both.add_argument("--seconds", type=float, help="how long turns arrive in each scenario")
+    both.add_argument("--src", type=Path, metavar="CHECKOUT", help="run the server from another checkout")
     options = parser.parse_args(arguments)
     if options.name is None:
         print("\n".join(modules))
@@ -66,7 +71,8 @@ def main(arguments: list[str]) -> int:
     begun_s = time.perf_counter()
     module = importlib.import_module(modules[options.name])
     selection = {}
-    for option, chosen in {"systems": options.systems, "scenarios": options.scenarios}.items():
+    for option in ("systems", "scenarios", "shapes"):
+        chosen = getattr(options, option)
         if not chosen:
             continue
         selection[option] = chosen.split(",")
@@ -75,7 +81,7 @@ def main(arguments: list[str]) -> int:
             parser.error(f"the {options.name} benchmark does not take --{option}")
         if not set(selection[option]) <= set(offered):
             parser.error(f"--{option} takes some of: {','.join(offered)}")
-    for option in ("topology", "capacity", "seconds", "src"):
+    for option in ("topology", "capacity", "runs", "rate", "seconds", "src"):
         if getattr(options, option) is None:
             continue
         if option not in getattr(module, "OPTIONS", ()):

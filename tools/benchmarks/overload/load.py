@@ -103,7 +103,7 @@ async def short_turns(trial: Trial) -> Report:
         while time.monotonic() < end_s:
             turn = Turn(user, time.monotonic(), task="short", tokens=1)
             report.turns.append(turn)
-            await _run(http.run, turn, until_s=end_s + DRAIN_S)
+            await run_turn(http.run, turn, until_s=end_s + DRAIN_S)
 
     with closing(HttpClient(trial.server.endpoint)) as http:
         async with _observing(trial.server, trial.duration_s) as report:
@@ -152,10 +152,11 @@ async def _send_when_due(send: Send, turns: Sequence[Turn], report: Report) -> N
         for turn in turns:
             await sleep_until(turn.sent_s)
             report.harness_lags_s.append(max(0, time.monotonic() - turn.sent_s))
-            group.create_task(_run(send, turn, until_s=until_s))
+            group.create_task(run_turn(send, turn, until_s=until_s))
 
 
-async def _run(send: Send, turn: Turn, *, until_s: float) -> None:
+async def run_turn(send: Send, turn: Turn, *, until_s: float) -> None:
+    """Send a turn and note when it ends. At `until_s`, it fails as unfinished."""
     try:
         async with asyncio.timeout(until_s - time.monotonic()):
             await send(turn)

@@ -96,7 +96,7 @@ class Server:
         async def is_idle() -> bool:
             return not any(queue.ready or queue.running for queue in await self.cluster.queues.list())
 
-        await _wait_until(is_idle, "the cluster is idle")
+        await wait_until(is_idle, "the cluster is idle")
 
 
 @asynccontextmanager
@@ -117,11 +117,11 @@ async def our_server(setup: Setup) -> AsyncIterator[Server]:
             ready = [each for pool in pools for each in pool.instances if each.slots]
             return len(ready) == (topology.instances or topology.workers)
 
-        await _wait_until(is_serving, "the cluster serves")
+        await wait_until(is_serving, "the cluster serves")
         endpoint = Endpoint(host, WORKER_PORTS["gateway"], ca=ca_files(directory / "serve/certificates")[0])
-        flooder, *users = await _sign_in(endpoint, (directory / "serve/token").read_text().strip())
+        flooder, *users = await _sign_all_in(endpoint, (directory / "serve/token").read_text().strip())
         async with connect_async(config=directory / "serve/cluster.toml", timeout_s=WAIT_S) as client:
-            await _wait_until(has_instances, "every instance takes tasks")
+            await wait_until(has_instances, "every instance takes tasks")
             server = Server(
                 endpoint=endpoint,
                 process=process,
@@ -156,22 +156,27 @@ async def peer_server(setup: Setup) -> AsyncIterator[Server]:
         yield server
 
 
-@contextmanager
-def _serving(setup: Setup, directory: Path, host: str) -> Iterator[psutil.Process]:
-    """Run `clusterctl serve`. It is killed at the end, so that no backlog delays the stop."""
+def prepare_app(directory: Path, *, source: Path, model_url: str) -> dict[str, str]:
+    """Copy the app to app/agent.py in a directory, and return the variables for the daemons that run it."""
     for name in ("app", "home", "t"):
         (directory / name).mkdir()
     shutil.copy(Path(__file__).with_name("app.py"), directory / "app/agent.py")
-    if setup.topology.instances:
-        _configure_instances(directory / "serve", host, setup.topology.instances)
     variables = {name: value for name, value in os.environ.items() if not _PERSONAL_VARIABLE.match(name)}
-    variables |= {
+    return variables | {
         "HOME": str(directory / "home"),
         "TMPDIR": str(directory / "t"),
-        "PYTHONPATH": str(setup.source),
-        "OPENAI_BASE_URL": setup.model_url,
+        "PYTHONPATH": str(source),
+        "OPENAI_BASE_URL": model_url,
         "OPENAI_API_KEY": "unused",
     }
+
+
+@contextmanager
+def _serving(setup: Setup, directory: Path, host: str) -> Iterator[psutil.Process]:
+    """Run `clusterctl serve`. It is killed at the end, so that no backlog delays the stop."""
+    variables = prepare_app(directory, source=setup.source, model_url=setup.model_url)
+    if setup.topology.instances:
+        _configure_instances(directory / "serve", host, setup.topology.instances)
     command = [str(program("clusterctl")), "serve", "--app", "agent:app", "--dir", str(directory / "serve")]
     command += ["--host", host, "--workers", str(setup.topology.workers)]
     LOG.parent.mkdir(exist_ok=True)
@@ -206,17 +211,18 @@ def _configure_instances(directory: Path, host: str, count: int) -> None:
     save_config(directory, replace(config, workers=workers, scaling=ScalingSettings((pool,))))
 
 
-async def _sign_in(endpoint: Endpoint, service_token: str) -> list[User]:
-    users = []
+async def _sign_all_in(endpoint: Endpoint, service_token: str) -> list[User]:
     with closing(HttpClient(endpoint)) as http:
-        for number in range(1 + CALLERS + USERS):
-            name = f"u{number}"
-            response = await http.post(f"/v1/tokens?user={name}&ttl_s=86400", secret=service_token)
-            minted = json.loads(response.body)
-            if "token" not in minted:
-                raise TurnError(f"cannot sign {name} in: {minted}; see {LOG}")
-            users.append(User(name, minted["token"]))
-    return users
+        return [await sign_in(http, f"u{number}", service_token) for number in range(1 + CALLERS + USERS)]
+
+
+async def sign_in(http: HttpClient, name: str, service_token: str) -> User:
+    """Create a user's token. Raises TurnError."""
+    response = await http.post(f"/v1/tokens?user={name}&ttl_s=86400", secret=service_token)
+    minted = json.loads(response.body)
+    if "token" not in minted:
+        raise TurnError(f"cannot sign {name} in: {minted}")
+    return User(name, minted["token"])
 
 
 async def _wait_for_answers(server: Server, *, count: int) -> None:
@@ -229,13 +235,14 @@ async def _wait_for_answers(server: Server, *, count: int) -> None:
         await asyncio.gather(*map(http.run, turns))
         return all(turn.is_answered for turn in turns)
 
-    await _wait_until(answers, "the server answers turns")
+    await wait_until(answers, "the server answers turns")
 
 
-async def _wait_until(condition: Callable[[], Awaitable[bool]], what: str) -> None:
+async def wait_until(condition: Callable[[], Awaitable[bool]], what: str, *, log: Path = LOG) -> None:
+    """Poll a condition. Raises TurnError, which points to `log`."""
     try:
         async with asyncio.timeout(WAIT_S):
             while not await condition():  # noqa: ASYNC110
                 await asyncio.sleep(POLL_S)
     except TimeoutError:
-        raise TurnError(f"timed out after {WAIT_S:g} s waiting until {what}; see {LOG}") from None
+        raise TurnError(f"timed out after {WAIT_S:g} s waiting until {what}; see {log}") from None
