@@ -45,7 +45,7 @@ def main(arguments: list[str]) -> int:
     overload.add_argument("--topology", help="one-worker (default), three-workers, one-instance or two-instances")
     overload.add_argument("--capacity", type=float, metavar="C", help="turns a second; skips the search and the peer")
     growth = parser.add_argument_group("options of growth")
-    growth.add_argument("--shapes", metavar="A,B", help="only these clusters, such as 3x4")
+    growth.add_argument("--shapes", metavar="A,B", help="only these clusters, such as 3x4 or one-copy-2")
     growth.add_argument("--runs", type=int, help="how often each shape is measured (default: 3)")
     growth.add_argument("--rate", type=float, help="turns a second in the scenario cost (default: 2)")
     both = parser.add_argument_group("options of growth and overload")

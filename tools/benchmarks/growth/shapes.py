@@ -11,6 +11,8 @@ from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.features.tasks.settings import PoolSettings
 
 APP = "agent:app"
+CORES_MAX = 1.3
+"""Of all workers together. On two cores, that leaves enough for the master, the model and the clients."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,6 +24,8 @@ class Shape:
     copies: int
     instances: int = 0
     """If there are stateless instances, only they run the turns."""
+    quota_cores: float | None = None
+    """What each worker may use, with its handler processes."""
 
     @property
     def worker_ids(self) -> list[str]:
@@ -40,6 +44,8 @@ class Shape:
         instance = WorkerSettings(app=APP, pools=("default",), stateless=True, gateway_address="")
         workers = [replace(worker, id=each) for each in self.worker_ids]
         instances = [replace(instance, id=each) for each in self.instance_ids]
+        if self.quota_cores:
+            config = _tolerate(config, slowdown=max(1, 1 / self.quota_cores))
         return replace(
             config,
             workers=(*workers, *instances),
@@ -62,6 +68,20 @@ class Shape:
         return all(abs(counts[each] - mean) <= max(1, 0.1 * mean) for each in self.worker_ids)
 
 
+def _tolerate(config: ClusterConfig, *, slowdown: float) -> ClusterConfig:
+    """Keep throttling from looking like a fault. Leases and heartbeats stay, because they set the rate of messages."""
+    return replace(
+        config,
+        session=replace(config.session, suspect_s=slowdown * config.session.suspect_s),
+        health=replace(config.health, application_timeout_s=slowdown * config.health.application_timeout_s),
+        state=replace(
+            config.state,
+            lag_timeout_s=slowdown * config.state.lag_timeout_s,
+            slow_replica_s=slowdown * config.state.slow_replica_s,
+        ),
+    )
+
+
 COST_SHAPES = {
     "1x0": Shape(workers=1, copies=1),
     "1x4": Shape(workers=1, copies=1, instances=4),
@@ -70,3 +90,21 @@ COST_SHAPES = {
     "6x4": Shape(workers=6, copies=4, instances=4),
 }
 """The copies are those that `clusterctl serve` keeps on so many machines."""
+CAPACITY_SHAPES = {
+    "one-copy-1": Shape(workers=1, copies=1, quota_cores=CORES_MAX / 4),
+    "one-copy-2": Shape(workers=2, copies=1, quota_cores=CORES_MAX / 4),
+    "one-copy-4": Shape(workers=4, copies=1, quota_cores=CORES_MAX / 4),
+    "three-copies-3": Shape(workers=3, copies=3, quota_cores=CORES_MAX / 6),
+    "three-copies-6": Shape(workers=6, copies=3, quota_cores=CORES_MAX / 6),
+    "control-half": Shape(workers=1, copies=1, quota_cores=CORES_MAX / 2),
+    "control-full": Shape(workers=1, copies=1, quota_cores=CORES_MAX),
+}
+"""The controls have the summed quota of two or three workers, and of four or six."""
+BASELINES = {
+    "one-copy-2": "one-copy-1",
+    "one-copy-4": "one-copy-1",
+    "three-copies-6": "three-copies-3",
+    "control-half": "one-copy-1",
+    "control-full": "one-copy-1",
+}
+"""The shape with which each is compared."""
