@@ -2,6 +2,9 @@
 
 A task that some limit on task resources applies to holds an *allocation* while its handler runs. Other tasks reach the
 ledger only through `ctx.quota`. The instance renews all of its reservations, so they expire only if it dies.
+
+A renewal also reports what a model call has used so far, which is charged if the reservation expires. No limit depends
+on that report, because the call's hold counts until then. Most calls end before their first renewal.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ import asyncio
 import math
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from cachetools import LRUCache
 
@@ -27,18 +31,27 @@ from worker_agent.quotas.holds import STOPPED_CALLS_MAX, HeldBack, WaitingAttemp
 from worker_agent.quotas.rates import USERS_MAX, UserRates
 
 TTL_LEASES = 3
-"""A reservation lives for this many task leases, and is renewed once per lease."""
+"""A reservation lives for this many task leases, and is renewed at least once per lease."""
 TTL_S_MIN = 5.0
 RECHECK_S_MAX = 10.0
 """A throttled task tries again after at most this long, so that it notices a raised limit."""
-REPORT_DELAY_S = 2.0
-"""A stream's usage is reported to the ledger after this delay. Most calls have ended by then, and need no report."""
+RENEWAL_S_MAX = 10.0
+"""Even with long leases, the death of an instance leaves only this much of a stream unreported."""
+ROUNDS_PER_RENEWAL = 4
+"""Renewals are sent in rounds, so that they share a commit. Each reservation is in every fourth one after it opened."""
 CROWDED_S = 5.0
 """After being full, an instance takes one new task at a time for this long."""
 
 
 class InstanceFull(QuotaExceeded):
     """This instance has no room for an allocation. Another one may have."""
+
+
+@dataclass(slots=True)
+class _OpenReservation:
+    rounds: int = 0
+    usage: Usage | None = None
+    """Every renewal repeats it, because the router drops renewals during an outage."""
 
 
 class InstanceQuotas:
@@ -56,8 +69,7 @@ class InstanceQuotas:
         self._clock = clock
         self._ttl_s = min(max(TTL_LEASES * lease_s, TTL_S_MIN), TTL_S_MAX)
         self._on_change = on_change
-        self._open: set[str] = set()
-        self._unreported: dict[str, Usage] = {}
+        self._open: dict[str, _OpenReservation] = {}
         self._stopped_users: dict[str, str] = {}
         """By reservation, the user of each stopped call that is still being read."""
         self._stopped_counts: Counter[str] = Counter()
@@ -79,10 +91,13 @@ class InstanceQuotas:
     async def keep_renewing(self) -> None:
         """Renew the open reservations until cancelled."""
         self._client.policy_cache.latest()  # Start loading it before the first task arrives.
+        renewal_s = min(self._ttl_s / TTL_LEASES, RENEWAL_S_MAX)
         while True:
-            await asyncio.sleep(self._ttl_s / TTL_LEASES)
-            for reservation_id in self._open:
-                self._client.router.apply_soon(QuotaOperation(reservation_id=reservation_id, renew=RenewQuota()))
+            await asyncio.sleep(renewal_s / ROUNDS_PER_RENEWAL)
+            for reservation_id, reservation in self._open.items():
+                reservation.rounds += 1
+                if reservation.rounds % ROUNDS_PER_RENEWAL == 0:
+                    self._renew(reservation_id)
 
     async def reserve(self, request: ReserveQuota) -> str:
         """Reserve one paid call and return the id. Raises QuotaExceeded, also while the ledger is unavailable."""
@@ -101,23 +116,19 @@ class InstanceQuotas:
             raise QuotaExceeded(f"the quota ledger is unavailable: {error}") from None
 
     def report(self, reservation_id: str, usage: Usage) -> None:
-        """Tell the ledger soon what to charge for a model call if this instance dies."""
-        if reservation_id not in self._unreported:
-            asyncio.get_running_loop().call_later(REPORT_DELAY_S, self._send_report, reservation_id)
-        self._unreported[reservation_id] = usage
+        """Note what to charge for an open model call if this instance dies. The next renewal tells the ledger."""
+        self._open[reservation_id].usage = usage
 
     def detach(self, reservation_id: str, user: str, usage: Usage) -> None:
         """Keep a stopped call's reservation beyond its attempt, until `settle`."""
         self._stopped_users[reservation_id] = user
         self._stopped_counts[user] += 1
-        self._unreported.pop(reservation_id, None)
-        renew = RenewQuota(usage=usage.to_proto(), is_detached=True)
-        self._client.router.apply_soon(QuotaOperation(reservation_id=reservation_id, renew=renew))
+        self.report(reservation_id, usage)
+        self._renew(reservation_id)
 
     def settle(self, reservation_id: str, usage: Usage) -> None:
         """Close a model call in the background, ahead of any later reservation from this instance."""
-        self._open.discard(reservation_id)
-        self._unreported.pop(reservation_id, None)
+        self._open.pop(reservation_id, None)
         if reservation_id in self._stopped_users:
             self._stopped_counts -= Counter([self._stopped_users.pop(reservation_id)])  # This also drops a zero.
         settle = SettleQuota(usage=usage.to_proto())
@@ -149,17 +160,17 @@ class InstanceQuotas:
 
     def release(self, allocation_id: str) -> None:
         """Return a task's allocation."""
-        self._open.discard(allocation_id)
+        self._open.pop(allocation_id, None)
         self._client.router.settle_soon(allocation_id, {})
         if self.spare_slots is not None:
             self._full_until_s = min(self._full_until_s, self._clock.monotonic())
             self._on_change()
 
-    def _send_report(self, reservation_id: str) -> None:
-        usage = self._unreported.pop(reservation_id, None)
-        if usage:
-            renew = RenewQuota(usage=usage.to_proto())
-            self._client.router.apply_soon(QuotaOperation(reservation_id=reservation_id, renew=renew))
+    def _renew(self, reservation_id: str) -> None:
+        usage = self._open[reservation_id].usage
+        is_detached = reservation_id in self._stopped_users
+        renew = RenewQuota(usage=usage.to_proto() if usage else None, is_detached=is_detached)
+        self._client.router.apply_soon(QuotaOperation(reservation_id=reservation_id, renew=renew))
 
     def _accept(self, decision: QuotaDecision) -> str:
         if not decision.allowed:
@@ -170,5 +181,5 @@ class InstanceQuotas:
             if decision.limit_name in BUDGETS and decision.scope == "user":
                 raise HeldBack(decision.reason, delay_s, usage=decision.current_usage)
             raise QuotaExceeded(decision.reason, min(delay_s, RECHECK_S_MAX))
-        self._open.add(decision.reservation_id)
+        self._open[decision.reservation_id] = _OpenReservation()
         return decision.reservation_id

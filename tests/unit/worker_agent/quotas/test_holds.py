@@ -40,13 +40,13 @@ def call(most_usd: float) -> ReserveTokens:
 class Instance:
     """The real quotas of an instance, and their router to a real ledger. By default, a user has $10."""
 
-    def __init__(self, **scopes: dict[str, float]) -> None:
+    def __init__(self, lease_s: float = 5, **scopes: dict[str, float]) -> None:
         self.ledger = Driver(**scopes)
         self.is_stopping = False
         self.delays_s: list[float] = []
         self.held_back_reports: list[bool] = []
         self._numbers = count(1)
-        self._quotas = InstanceQuotas(MagicMock(router=self), "w1", ManualClock(), lease_s=5, on_change=lambda: None)
+        self.quotas = InstanceQuotas(MagicMock(router=self), "w1", ManualClock(), lease_s, on_change=lambda: None)
 
     async def reserve(self, request: ReserveQuota) -> QuotaDecision:
         return self.ledger.apply(str(next(self._numbers)), reserve=request)
@@ -58,7 +58,7 @@ class Instance:
 
     def attempt(self, user: str = "ann", task_id: str = "") -> AttemptQuotas:
         return AttemptQuotas(
-            self._quotas,
+            self.quotas,
             TaskAssignment(user=user, name="chat", task_id=task_id, claimed_unix_ms=next(self._numbers)),
             grant=bytes,
             on_call=lambda _: None,
