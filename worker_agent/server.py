@@ -65,6 +65,7 @@ LINK_METHODS = (
     "/coordinator.api.v1.DispatchService/GetTaskStatuses",
     "/coordinator.api.v1.DispatchService/Deliver",
     "/coordinator.api.v1.DispatchService/Attach",
+    "/coordinator.api.v1.QuotaService/ApplyQuota",
 )
 """What every task passes through. Workers call these on their links."""
 

@@ -119,7 +119,7 @@ class WorkerLinks:
         self.local: InProcessWorker | None = None
         """Set by a worker, before its first call to itself."""
         self.reroute: Callable[[str, aio.Channel], aio.Channel] = lambda _, channel: channel
-        """Returns the channel for the task calls to an address. A worker sends most of them over its own links."""
+        """Returns the channel for the task and quota calls to an address. A worker sends most over its own links."""
         self.dial_address: Callable[[str], str] = lambda address: address
         """Returns where a worker's address is reached. Call `retire` when that changes."""
         self._detours: Detours | None = None
@@ -228,7 +228,7 @@ class WorkerLinks:
                 launch_pb2_grpc.LaunchServiceStub(channel),
                 task_pb2_grpc.TaskServiceStub(direct),
                 dispatch_pb2_grpc.DispatchServiceStub(direct),
-                quota_pb2_grpc.QuotaServiceStub(channel),
+                quota_pb2_grpc.QuotaServiceStub(direct),
                 schedule_pb2_grpc.ScheduleServiceStub(channel),
                 now_s,
                 local,

@@ -261,6 +261,14 @@ async def test_the_peer_port_checks_the_role_for_each_call(cluster: LocalCluster
         with pytest.raises(Forbidden, match="its role is instance"):
             await links.call(address, f"/coordinator.api.v1.{method}", bytes, InstanceFrame())
     await links.call(address, "/coordinator.api.v1.TaskService/SubmitTasks", bytes, SubmitTasksRequest(is_routed=True))
+    charge = quota_pb2.QuotaOperation(reservation_id=f"{instance.id}/1", reserve=quota_pb2.ReserveQuota(user="bob"))
+    charged = await links.call(
+        address,
+        "/coordinator.api.v1.QuotaService/ApplyQuota",
+        quota_pb2.ApplyQuotaResponse.FromString,
+        quota_pb2.ApplyQuotaRequest(operations=[charge]),
+    )
+    assert "no valid grant" in str(charged.decisions[0].error)
     with pytest.raises(InvalidRequest, match="not a shard worker's gRPC address"):
         await links.call(
             address, RELAY_METHOD, bytes, RelayRequest(grpc_address=cluster.config.masters[0].peer_address)
