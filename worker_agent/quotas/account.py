@@ -9,12 +9,13 @@ few calls with documents would stop everybody.
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from functools import lru_cache
 from typing import NamedTuple
+
+from msgspec import json
 
 from coordinator.common.model.clock import CLOCK_STEP_MS_MIN
 from coordinator.features.quotas.model import (
@@ -44,7 +45,7 @@ _COUNTERS[UNPRICED_TOKENS] = (UNPRICED_PER_DAY,)
 _COUNTERS[OTHER_USD] = (OTHER_USD_PER_DAY,)
 _RATES = {f"{name}_burst": f"{name}_per_min" for name in CONSUMABLES}
 """For each burst, the limit that says how fast its counter drains."""
-_encode = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
+_MONEY = frozenset({"usd", OTHER_USD, MARGINS["usd"]})
 
 
 class Shortage(NamedTuple):
@@ -61,7 +62,9 @@ class Shortage(NamedTuple):
 
 def rounded(resource: str, amount: float) -> float:
     """Round a sum, so that holding and releasing fractions returns to zero."""
-    return round(amount, USD_DIGITS if resource in ("usd", OTHER_USD, MARGINS["usd"]) else 6)
+    if amount % 1 == 0:  # Most are whole, and `round` is slow because it converts to decimal digits.
+        return amount
+    return round(amount, USD_DIGITS if resource in _MONEY else 6)
 
 
 @lru_cache(64)
@@ -87,13 +90,13 @@ class Account:
     def __init__(self, subject: Subject, limits: Amounts, row: bytes | None) -> None:
         self.subject = subject
         self.limits = limits
-        self.time_ms, self.charged, self.held = json.loads(row) if row else (0, {}, {})
+        self.time_ms, self.charged, self.held = json.decode(row) if row else (0, {}, {})
 
     def encode(self) -> bytes | None:
         """Return the row to store, or None if all counters are zero."""
         if not self.charged and not self.held:
             return None
-        return _encode((self.time_ms, self.charged, self.held)).encode()
+        return json.encode((self.time_ms, self.charged, self.held))
 
     def follow_step_back(self, now_ms: int) -> bool:
         """Count from `now_ms` if the clock was set back, and return whether it was. Otherwise no rate would drain."""
@@ -107,10 +110,11 @@ class Account:
         if now_ms <= self.time_ms:
             return
         elapsed_ms = now_ms - self.time_ms
+        is_new_day = now_ms // DAY_MS > self.time_ms // DAY_MS
         for name, value in list(self.charged.items()):
             if name in _RATES:
                 value -= self.limits.get(_RATES[name], math.inf) * elapsed_ms / 60_000
-            elif now_ms >= self._period_end_ms(name):
+            elif is_new_day and now_ms >= self._period_end_ms(name):
                 value = 0
             if value > 0:
                 self.charged[name] = value
@@ -130,7 +134,8 @@ class Account:
                 if name in UNCACHED_BUDGETS:
                     change -= amounts.get(CACHED_TOKENS, 0)
                 if change:
-                    self.charged[name] = max(0, self.charged.get(name, 0) + change)
+                    total = self.charged.get(name, 0) + change
+                    self.charged[name] = total if total > 0 else 0
 
     def hold(self, amounts: Amounts) -> None:
         """Add a reservation's amounts."""
@@ -156,6 +161,8 @@ class Account:
                 limit = self._capacity(name)
                 held = self._held(resource, name) if counts_margins else self.held.get(resource, 0)
                 usage = self.charged.get(name, 0) + held
+                if usage + amount <= limit:
+                    continue
                 excess = rounded(resource, usage + amount - limit)
                 if excess > 0:
                     delay_ms = math.inf if amount > limit else self._delay_ms(resource, name, excess, held=held)

@@ -12,11 +12,13 @@ A value is a JSON array of the fields of ModelUsage. The current month and the t
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable, Sequence
 from datetime import date, timedelta
 from itertools import groupby
+from operator import add, attrgetter
 from typing import NamedTuple
+
+from msgspec import json
 
 from coordinator.api.v1.quota_pb2 import GetUsageHistoryRequest, ModelUsage, UsageGroup
 from coordinator.common.model import check_key
@@ -44,7 +46,8 @@ class Counts(NamedTuple):
 
     def plus(self, other: Sequence[float]) -> Counts:
         """Return the sum. It is rounded, so that taking a call back leaves zero."""
-        return Counts(*[round(own + added, USD_DIGITS) for own, added in zip(self, other, strict=True)])
+        totals = map(add, self, other)
+        return Counts._make([round(total, USD_DIGITS) if total % 1 else total for total in totals])
 
     def negated(self) -> Counts:
         """Return what takes these counts back."""
@@ -52,6 +55,7 @@ class Counts(NamedTuple):
 
 
 NOTHING = Counts()
+_get_counters = attrgetter(*COUNTERS)
 
 
 class Labels(NamedTuple):
@@ -75,9 +79,10 @@ def first_kept_day(today: date) -> date:
 
 def read_counts(usage: ModelUsage) -> Counts:
     """Return the fields of a message. Raises InvalidRequest."""
-    counts = [getattr(usage, name) for name in COUNTERS]
+    counts = _get_counters(usage)
     for name, count in zip(COUNTERS, counts, strict=True):
-        check_amount(name, count)
+        if count:
+            check_amount(name, count)
     return Counts(*counts)
 
 
@@ -90,18 +95,20 @@ class Changes:
     def add(self, labels: Labels, counts: Counts) -> None:
         """Count calls."""
         day, user, task, model = labels
+        rounded = NOTHING.plus(counts)
         for key in (
             f"{_prefix(DAYS, day, '')}{task}/{model}",
             f"{_prefix(USERS, day, user)}{task}/{model}",
             f"{_prefix(MONTHS, day[:7], user)}/",
         ):
-            self.added[key] = self.added.get(key, NOTHING).plus(counts)
+            earlier = self.added.get(key)
+            self.added[key] = earlier.plus(rounded) if earlier else rounded
 
     def anonymize(self, rows: Iterable[tuple[str, bytes]]) -> None:
         """Move stored rows from under USERS to ERASED_USER."""
         for key, row in rows:
             labels = _parse_key(key)
-            counts = Counts(*json.loads(row))
+            counts = Counts(*json.decode(row))
             self.add(labels, counts.negated())
             self.add(labels._replace(user=ERASED_USER), counts)
 
@@ -109,8 +116,8 @@ class Changes:
         """Return the rows to write, given the stored ones for the keys of `added`. None deletes one without calls."""
         rows: dict[str, bytes | None] = {}
         for (key, added), row in zip(self.added.items(), stored, strict=True):
-            counts = added.plus(json.loads(row)) if row else added
-            rows[key] = json.dumps(counts, separators=(",", ":")).encode() if counts.calls > 0 else None
+            counts = added.plus(json.decode(row)) if row else added
+            rows[key] = json.encode(counts) if counts.calls > 0 else None
         return rows
 
 
@@ -159,7 +166,7 @@ class Sums:
         for key, row in rows:
             labels = _parse_key(key)
             group = tuple(getattr(labels, name) for name in self._by)
-            self._sums[group] = self._sums.get(group, NOTHING).plus(json.loads(row))
+            self._sums[group] = self._sums.get(group, NOTHING).plus(json.decode(row))
 
     def groups(self) -> list[UsageGroup]:
         """Return the sums."""

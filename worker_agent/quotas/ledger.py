@@ -80,6 +80,7 @@ class Ledger:
         self.history = Changes()
         self._policy = QuotaRules()
         self._now_ms = 0
+        self._day = ""
         self._needed: list[Subject] = []
         self._overdue_ids: list[str] = []
         self._accounts: dict[Subject, Account] = {}
@@ -102,6 +103,7 @@ class Ledger:
         """Start a tick, and return the keys of the rows that it needs."""
         self._policy = policy
         self._now_ms = now_ms
+        self._day = day_of(now_ms).isoformat()
         self.history = Changes()
         self._overdue_ids = self._find_overdue()
 
@@ -303,8 +305,7 @@ class Ledger:
         check_model(request.model)
         if len(request.task) > NAME_CHARS_MAX or "/" in request.task or not request.task.isprintable():
             raise InvalidRequest(f"invalid task name {request.task[:60]!r}; use the name of a handler")
-        day = day_of(self._now_ms).isoformat()
-        return Labels(day=day, user=request.user, task=request.task, model=request.model)
+        return Labels(day=self._day, user=request.user, task=request.task, model=request.model)
 
     def _refuse(self, shortage: Shortage) -> QuotaDecision:
         limit = f"{shortage.limit_name} of {shortage.subject} is {format_amount(shortage.limit)}"
@@ -411,5 +412,6 @@ def _refuse_unpriced(accounts: Iterable[Account], model_name: str) -> None:
 
 
 def _read_amounts(amounts: Amounts, resources: Sequence[str]) -> dict[str, float]:
-    model.check_amounts(amounts, resources)
-    return {name: rounded(name, amounts[name]) for name in amounts}
+    copied = {name: amounts[name] for name in amounts}  # Each access to a protobuf map converts its key and value.
+    model.check_amounts(copied, resources)
+    return {name: rounded(name, amount) for name, amount in copied.items()}

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import json
 from typing import NamedTuple
+
+from msgspec import json
 
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.features.quotas.policy import Amounts, Subject
@@ -41,7 +42,7 @@ class OpenReservations:
 
     def recover(self, key: str, row: bytes) -> None:
         """Load a stored row from under `OPEN`."""
-        stored = Reservation(*json.loads(row))
+        stored = Reservation(*json.decode(row))
         reservation = stored._replace(
             subjects=[Subject(*each) for each in stored.subjects],
             labels=Labels(*stored.labels) if stored.labels else None,
@@ -68,7 +69,7 @@ class OpenReservations:
     def put(self, reservation_id: str, reservation: Reservation) -> None:
         """Add or replace a reservation."""
         self._index(reservation_id, reservation)
-        self._rows[OPEN + reservation_id] = json.dumps(reservation).encode()
+        self._rows[OPEN + reservation_id] = json.encode(reservation)
 
     def remove(self, reservation_id: str) -> Reservation:
         """Delete a reservation, and return it."""
