@@ -6,6 +6,7 @@
   Leases help only users who are checked several times per second, so there is also a case with many users.
 - `overshoot`: admissions beyond a budget that 64 callers exhaust.
 - `memory_mib`: the larger of the ledger's two replicas, as distinct users accumulate.
+- `calls_per_s`, `primary_cpu_ms`, `reserve_ms_p50`: model calls of 100 instances, with three copies; see ceiling.py.
 - With `--trace`, only `sla_share` and `throttled_attempts`; see simulation.py.
 """
 
@@ -27,6 +28,7 @@ import uvloop
 from coordinator.api.v1.quota_pb2 import ApplyQuotaRequest, ReserveQuota, SettleQuota
 from coordinator.features.quotas.client import AsyncQuotasClient
 from coordinator.features.quotas.model import OPERATIONS_MAX
+from tools.benchmarks.quota.ceiling import measure_ceiling
 from tools.benchmarks.quota.simulation import QuotaSimulation, Request
 from tools.benchmarks.result import OURS, Emit, Params
 from tools.benchmarks.tasks.systems import Testbed, our_system
@@ -49,6 +51,7 @@ def run(emit: Emit, load_s: float = 3, users: int = 1_000_000) -> None:
     except InstallError as error:
         print(f"tools/bench: skipped limits: {error}", file=sys.stderr)
     uvloop.run(_measure_ours(emit, load_s, users))
+    uvloop.run(measure_ceiling(emit, load_s))
 
 
 def run_default(emit: Emit) -> None:
