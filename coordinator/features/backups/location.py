@@ -18,8 +18,10 @@ from coordinator.common.model.errors import CoordinatorError
 from coordinator.features.blobs.bucket import describe_failure, open_bucket
 
 TIMEOUT_S = 120.0
-"""For one request, which carries at most PART_BYTES."""
+"""For one request, which carries one part."""
 PART_BYTES = 16 << 20
+PARTS_MAX = 10_000
+"""S3's limit for one upload. A file of over 168 GB needs larger parts."""
 PARTIAL_SUFFIX = ".partial"
 """Comes before the extension of a backup that lacks corrupt data."""
 _TIME_FORMAT = "%Y%m%dT%H%M%SZ"
@@ -91,7 +93,8 @@ class Location:
     def upload(self, path: Path) -> None:
         """Copy a file into the bucket, where it appears once it is complete."""
         with self._reporting("upload"):
-            self._bucket.put(path.name, path, chunk_size=PART_BYTES, max_concurrency=2)
+            part_bytes = max(PART_BYTES, path.stat().st_size // PARTS_MAX + 1)
+            self._bucket.put(path.name, path, chunk_size=part_bytes, max_concurrency=2)
 
     def fetch(self, name: str, scratch: Path) -> Path:
         """Return the file of a backup. One in a bucket is downloaded into the directory `scratch`."""
