@@ -16,7 +16,7 @@ from coordinator.api.v1.quota_pb2 import (
     ReserveQuota,
     SettleQuota,
 )
-from coordinator.common.model.errors import CoordinatorError, Forbidden, IndefiniteError, Unreachable
+from coordinator.common.model.errors import CoordinatorError, Forbidden, IndefiniteError, InvalidRequest, Unreachable
 from coordinator.features.quotas.model import DEFAULT_TTL_S
 from coordinator.features.quotas.router import LedgerRouter
 
@@ -29,6 +29,7 @@ class Ledger:
     def __init__(self) -> None:
         self.error: CoordinatorError | None = Unreachable("the ledger is down")
         self.failures = 0
+        self.link = Mock(quotas=Mock(ApplyQuota=self._apply), channel=Mock(unary_unary=Mock(return_value=self._apply)))
         self.applied: list[QuotaOperation] = []
         self.router = LedgerRouter(Mock(call_primary=self._call_primary), TIMEOUT_S)
 
@@ -42,10 +43,9 @@ class Ledger:
             await asyncio.sleep(timeout_s)
             self.failures += 1
             raise error
-        link = Mock(quotas=Mock(ApplyQuota=self._apply))
-        return attempt(link, timeout_s)
+        return await attempt(self.link, timeout_s)
 
-    def _apply(self, request: ApplyQuotaRequest, timeout: float) -> ApplyQuotaResponse:
+    async def _apply(self, request: ApplyQuotaRequest, timeout: float) -> ApplyQuotaResponse:
         self.applied.extend(request.operations)
         return ApplyQuotaResponse(decisions=[QuotaDecision(allowed=True) for _ in request.operations])
 
@@ -80,6 +80,13 @@ async def test_settlements_are_retried_through_an_outage(ledger: Ledger, outage_
     await asyncio.sleep(outage_s)
     await ledger.recover()
     assert [each.reservation_id for each in ledger.applied] == settled
+
+
+async def test_a_ledger_on_an_older_worker_is_reached_over_grpc(ledger: Ledger) -> None:
+    ledger.link.quotas.ApplyQuota = Mock(side_effect=InvalidRequest("the peer port does not serve it"))
+    await ledger.recover()
+    assert (await ledger.router.reserve(ReserveQuota())).allowed
+    assert len(ledger.applied) == 1
 
 
 async def test_a_refused_settlement_is_not_retried(ledger: Ledger) -> None:
