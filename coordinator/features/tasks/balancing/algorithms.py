@@ -48,6 +48,8 @@ class Candidate:
     """Expected time to an attempt's first output, or to its end if it has none."""
     needs_sample: bool = False
     """The response time is unknown or out of date."""
+    is_overlooked: bool = False
+    """It has not been chosen for as long as a response time stays valid."""
     last_pick: int = 0
     """Sequence number of its latest task. Ties go to the instance that has waited longest."""
     credit: float = 0.0
@@ -122,10 +124,11 @@ def random_with_retry(candidates: Sequence[Candidate], request: RouteRequest, rn
 
 
 def least_response_time(candidates: Sequence[Candidate], request: RouteRequest, rng: Random) -> Candidate:
-    """Minimize response time times load. An idle instance without a recent sample gets one trial task."""
+    """Minimize response time times load. An instance without a recent sample gets one trial task."""
 
     def score(each: Candidate) -> tuple[float, int]:
-        is_trial = each.needs_sample and not each.running
+        # The tasks of other dispatchers may keep it from ever being idle.
+        is_trial = each.needs_sample and (each.is_overlooked or not each.running)
         return 0.0 if is_trial else each.response_ms * (each.running + 1), each.last_pick
 
     return min(candidates, key=score)
@@ -145,6 +148,8 @@ def dynamic_weighted(candidates: Sequence[Candidate], request: RouteRequest, rng
 
 
 def _prefer_primary(chosen: Candidate, primary: Candidate, weights: dict[Candidate, float]) -> Candidate:
+    if chosen.needs_sample:  # Its weight is a guess, which would never be corrected.
+        return chosen
     # Never override the choice of a stateless instance, or the shard workers would run everything.
     is_equal = not chosen.status.is_stateless and primary.capacity == chosen.capacity
     return primary if is_equal and weights[primary] >= INDIFFERENCE * weights[chosen] else chosen

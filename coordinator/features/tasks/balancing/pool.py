@@ -179,12 +179,14 @@ class PoolBalancer:
     def _routable(self, running_by_id: Mapping[str, int], now_s: float) -> list[_Instance]:
         """Return those of some instances that may receive tasks, brought up to date for an algorithm."""
         self._refresh(now_s)
+        overlooked_before = self._picks - STALE_ROUNDS * len(self._instances)
         candidates = []
         for instance_id, running in running_by_id.items():
             instance = self._instances.get(instance_id)
             if instance is not None and not instance.excluded_reason:
                 instance.running = running
                 instance.needs_sample = self._is_stale(instance)
+                instance.is_overlooked = instance.last_pick < overlooked_before
                 if not instance.last_result:
                     instance.response_ms = self._mean_ms
                 candidates.append(instance)

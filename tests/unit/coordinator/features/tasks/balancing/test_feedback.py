@@ -122,3 +122,26 @@ def test_an_occasional_long_task_starves_no_instance() -> None:
     pool.instances = {name: Instance(is_stateless=True) for name in "abc"}
     for _ in range(10):
         assert min(pool.run(30).values()) > 0.15
+
+
+@pytest.mark.parametrize("algorithm", ["dynamic_weighted", "least_response_time", "priority_queue"])
+@pytest.mark.parametrize("running_for_others", [0, 2])
+def test_a_balancer_keeps_measuring(algorithm: str, running_for_others: int) -> None:
+    """Tasks run one at a time. The primary is slow from the start, and later a peer that was slower still recovers."""
+    balancer = PoolBalancer(Random(1))
+    running = dict.fromkeys(("primary", "peer"), running_for_others)
+    for name in running:
+        balancer.update(name, InstanceStatus(slots=500, health="healthy"), 0)
+
+    def share_of_primary(**latencies_ms: float) -> float:
+        picks = []
+        for _ in range(1_000):
+            chosen = balancer.pick(algorithm, running, RouteRequest("ann", primary="primary"), 100)
+            assert chosen
+            balancer.record(chosen, latencies_ms[chosen], succeeded=True, now_s=100)
+            picks.append(chosen)
+        return picks.count("primary") / len(picks)
+
+    assert share_of_primary(primary=1_000, peer=100) < 0.25
+    assert share_of_primary(primary=1_000, peer=10_000) > 0.9
+    assert share_of_primary(primary=1_000, peer=100) < 0.25
