@@ -321,6 +321,8 @@ class PoolLoad(_message.Message):
     BUSY_FIELD_NUMBER: _builtins.int
     ASSIGNMENTS_FIELD_NUMBER: _builtins.int
     KEPT_FIELD_NUMBER: _builtins.int
+    ALLOTTED_FIELD_NUMBER: _builtins.int
+    ALLOTTED_PRIORITY_FIELD_NUMBER: _builtins.int
     pool: _builtins.str
     """The pool."""
     free: _builtins.int
@@ -333,6 +335,10 @@ class PoolLoad(_message.Message):
     """The assignments in this pool that it has received on this stream. Later ones are not counted above."""
     kept: _builtins.int
     """Those of the unreserved slots that are kept for users who have nothing running."""
+    allotted: _builtins.int
+    """Those of the free slots that are allotted to this dispatcher."""
+    allotted_priority: _catalog_pb2.TaskPriority.ValueType
+    """The class for which they are allotted."""
     def __init__(
         self,
         *,
@@ -342,10 +348,12 @@ class PoolLoad(_message.Message):
         busy: _builtins.int = ...,
         assignments: _builtins.int = ...,
         kept: _builtins.int = ...,
+        allotted: _builtins.int = ...,
+        allotted_priority: _catalog_pb2.TaskPriority.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignments", b"assignments", "busy", b"busy", "free", b"free", "kept", b"kept", "pool", b"pool", "unreserved", b"unreserved"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allotted", b"allotted", "allotted_priority", b"allotted_priority", "assignments", b"assignments", "busy", b"busy", "free", b"free", "kept", b"kept", "pool", b"pool", "unreserved", b"unreserved"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1261,7 +1269,7 @@ class PoolDemand(_message.Message):
     users: _builtins.float
     """The users who wait in that class, each counted with its weight."""
     tasks: _builtins.int
-    """How many slots it could use. It includes assignments that are on their way."""
+    """How many slots may be allotted to it. It includes assignments that are on their way."""
     is_overdue: _builtins.bool
     """Some of the waiting tasks are past their SLA."""
     reserved_slots: _builtins.int

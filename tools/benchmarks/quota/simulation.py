@@ -87,7 +87,6 @@ class QuotaSimulation:
         status = dispatch_pb2.InstanceStatus(slots=self.slots, health="healthy")
         offer = dispatch_pb2.PoolOffer(pool="gpt", task_names=["chat"], status=status)
         self._pool.set_offer(self._dispatcher.instance("w1"), offer)
-        self._load = self._pool.routing.offers["w1"].load
         self._instance = Slots[str](rng)
         self._instance.slots = self.slots
         self._assignments: dict[str, dispatch_pb2.TaskAssignment] = {}
@@ -124,10 +123,13 @@ class QuotaSimulation:
 
     def _report_load(self) -> None:
         free = self._instance.free_for(None)
-        self._load.busy = self._instance.busy
-        self._load.free = free.total
-        self._load.unreserved = free.unreserved
-        self._load.kept = free.unreserved - free.additional
+        load = dispatch_pb2.PoolLoad(
+            busy=self._instance.busy,
+            free=free.total,
+            unreserved=free.unreserved,
+            kept=free.unreserved - free.additional,
+        )
+        self._pool.set_load("w1", load)
 
     def start(self, entry: QueueEntry, instance_id: str) -> None:
         """Run an attempt, which first asks the ledger."""

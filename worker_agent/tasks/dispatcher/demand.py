@@ -1,29 +1,156 @@
 """Tell instances which tasks wait for their slots, and how many slots they must keep for P0. Pure.
 
-Invariant: an instance hears only of tasks that it may run, and that would take a slot if it allotted one.
+Invariant: each instance that may run a waiting task has heard of a demand that is at least as urgent.
+
+Nothing else is worth a frame to every instance. One that allots a slot or gets a task hears the exact demand at once,
+and so takes back a slot that is no longer needed. The others hear it at the next renewal. A queue that fills and
+empties many times a second thus costs no more than one that stays full.
+
 ../executor/owners/slots.py decides who gets the next slot. A lower priority number is more urgent, and 0
 stands for no demand.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import math
+from collections.abc import Collection, Mapping
 
+from msgspec import Struct
+
+from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0 as P0
 from coordinator.api.v1.dispatch_pb2 import PoolDemand
+from worker_agent.tasks.dispatcher.groups import OfferGroup
 from worker_agent.tasks.dispatcher.instances import Offer
 from worker_agent.tasks.dispatcher.queues import Lane
+from worker_agent.tasks.dispatcher.routing import Routing
 
 RENEW_S = 0.5
-"""How often an unchanged demand is announced again, so that it does not expire."""
+"""How often a demand is announced again, with its current counts, so that it does not expire."""
 
 
-def announce(
-    offer: Offer, pool: str, waiting: list[Lane], *, first_tasks: Mapping[Lane, int], now_s: float, now_ms: int
-) -> None:
-    """Send an instance the demand of the lanes that wait for it, if that has changed or must be renewed.
+class _Need(Struct, frozen=True):
+    """What some instances must hear of a lane at once."""
 
-    `first_tasks` has the number of each lane's tasks that may use the slots kept for users who have nothing running.
-    """
+    group: OfferGroup
+    priority: int
+    has_first_tasks: bool
+
+
+class Announcer:
+    """Announces the demand of one pool."""
+
+    def __init__(self, pool: str, routing: Routing, *, reserved_slots: int) -> None:
+        self._pool = pool
+        self._routing = routing
+        self._reserved_slots = reserved_slots
+        self.renew_at_s = math.inf
+        """When `announce` is due. It is infinite if no instance knows of a demand."""
+        self._reserve_group: OfferGroup | None = None
+        """The instances among which the reserve has been divided."""
+        self._needs: list[_Need] = []
+        """Those of the previous call."""
+        self._uninformed: dict[_Need, dict[Offer, None]] = {}
+        """For each need since the last renewal, the instances that have since been sent a less urgent demand."""
+
+    def announce(self, first_tasks: Mapping[Lane, int], *, now_s: float, now_ms: int) -> None:
+        """Send the demand to the instances that must hear it now.
+
+        `first_tasks` has the lanes that would take a slot, each with the number of its tasks that may use a kept one.
+        """
+        groups = {lane: self._routing.usable_for(lane.head) for lane in first_tasks}
+        needs = [_Need(groups[lane], lane.priority, has_first_tasks=count > 0) for lane, count in first_tasks.items()]
+        is_renewal = now_s >= self.renew_at_s
+        if is_renewal or self.renew_at_s == math.inf:
+            self.renew_at_s = math.inf
+            self._uninformed = {}
+        if is_renewal:
+            for offer in self._routing.offers.values():
+                offer.note_change()
+        involved = self._take_involved(needs)
+
+        for offer in involved | self._take_uninformed(needs):
+            waiting = [lane for lane, group in groups.items() if offer in group.offers]
+            demand = _demand_for(offer, self._pool, waiting, first_tasks=first_tasks, now_ms=now_ms)
+            if is_renewal:
+                is_due = bool(demand.priority) or demand != offer.demand
+            elif offer in involved and not _can_wait_for_assignment(offer):
+                is_due = demand != offer.demand
+            else:
+                is_due = _asks_for_more(demand, offer.demand)
+            if is_due:
+                self._send(offer, demand, now_s, is_renewal=is_renewal)
+
+    def _take_involved(self, needs: list[_Need]) -> dict[Offer, None]:
+        """Return the instances that must hear the exact demand."""
+        if self._reserved_slots:
+            self._follow_reserve()
+        involved = self._routing.changed.copy()
+        self._routing.changed.clear()
+        if needs != self._needs:
+            self._needs = needs
+            involved.update(dict.fromkeys(self._routing.connected().tally(Offer.has_unused_allotment).positive))
+        return involved
+
+    def _follow_reserve(self) -> None:
+        usable = self._routing.usable()
+        if usable is self._reserve_group:
+            return
+        self._reserve_group = usable
+        _divide_reserve(usable.offers, self._reserved_slots)
+        for offer in usable.offers:
+            if offer.reserved_slots != offer.demand.reserved_slots:
+                offer.note_change()
+
+    def _take_uninformed(self, needs: list[_Need]) -> dict[Offer, None]:
+        """Return the instances that may not know of some need."""
+        uninformed: dict[Offer, None] = {}
+        for need in needs:
+            uninformed.update(self._uninformed.get(need, need.group.offers))
+            self._uninformed[need] = {}
+        return uninformed
+
+    def _send(self, offer: Offer, demand: PoolDemand, now_s: float, *, is_renewal: bool) -> None:
+        if _asks_for_more(offer.demand, demand):
+            for need, uninformed in self._uninformed.items():
+                if offer in need.group.offers:
+                    uninformed[offer] = None
+        if is_renewal and _is_routine(offer, demand):
+            offer.instance.renew(demand)
+        else:
+            offer.instance.announce(demand)
+        offer.demand = demand
+        if demand.priority:
+            self.renew_at_s = min(self.renew_at_s, now_s + RENEW_S)
+
+
+def _is_routine(offer: Offer, demand: PoolDemand) -> bool:
+    """Return whether a renewal asks for the same classes as before, and gives no slot back."""
+    old = offer.demand
+    has_same_classes = demand.priority == old.priority and demand.first_priority == old.first_priority
+    return has_same_classes and demand.reserved_slots == old.reserved_slots and not offer.has_unused_allotment()
+
+
+def _can_wait_for_assignment(offer: Offer) -> bool:
+    """Return whether an instance has no slot to take back, and is about to get a frame that can carry the demand."""
+    is_reserve_known = offer.reserved_slots == offer.demand.reserved_slots
+    return bool(offer.unsent) and is_reserve_known and offer.free_slots(is_urgent=True) <= 0
+
+
+def _asks_for_more(demand: PoolDemand, other: PoolDemand) -> bool:
+    """Return whether a demand is more urgent than another, for the ordinary slots or for the kept ones."""
+    return _is_more_urgent(demand.priority, other.priority) or _is_more_urgent(
+        demand.first_priority, other.first_priority
+    )
+
+
+def _is_more_urgent(priority: int, other: int) -> bool:
+    return priority > 0 and (not other or priority < other)
+
+
+def _demand_for(
+    offer: Offer, pool: str, waiting: list[Lane], *, first_tasks: Mapping[Lane, int], now_ms: int
+) -> PoolDemand:
+    """Return the demand of the lanes that wait for an instance."""
     demand = PoolDemand(pool=pool, reserved_slots=offer.reserved_slots)
     if waiting:
         demand.priority = min(lane.priority for lane in waiting)
@@ -32,8 +159,14 @@ def announce(
         # of a long backlog.
         weight = sum(lane.weight for lane in most_urgent)
         demand.users = float(f"{weight:.2g}")
-        tasks = sum(lane.size for lane in most_urgent) + len(offer.unsent)
-        demand.tasks = min(tasks, offer.status.slots)
+        is_urgent = demand.priority == P0
+        if offer.free_slots(is_urgent=is_urgent, is_additional=not is_urgent) > 0:
+            tasks = sum(lane.size for lane in most_urgent) + len(offer.unsent)
+            demand.tasks = min(tasks, offer.status.slots)
+        else:
+            # A full instance does not hear of each further task. If several of its slots become free together, they
+            # must still not go to a less urgent class. So ask for all, and give back what is left over.
+            demand.tasks = offer.status.slots
         demand.is_overdue = any(lane.is_overdue(now_ms) for lane in waiting)
         with_first = [lane for lane in waiting if first_tasks[lane]]
         if with_first:
@@ -42,12 +175,7 @@ def announce(
     if offer.demand.priority and offer.unsent:
         _keep_allotments(offer, demand)
         _keep_allotments_for_first_tasks(offer, demand)
-
-    is_renewal_due = demand.priority and now_s >= offer.announced_s + RENEW_S
-    if demand != offer.demand or is_renewal_due:
-        offer.demand = demand
-        offer.announced_s = now_s
-        offer.instance.announce(demand)
+    return demand
 
 
 def _keep_allotments(offer: Offer, demand: PoolDemand) -> None:
@@ -80,7 +208,7 @@ def _keep_allotments_for_first_tasks(offer: Offer, demand: PoolDemand) -> None:
     demand.first_tasks += unsent
 
 
-def divide_reserve(offers: list[Offer], reserved_slots: int) -> None:
+def _divide_reserve(offers: Collection[Offer], reserved_slots: int) -> None:
     """Spread a pool's slots for P0 evenly over its instances. Every dispatcher arrives at the same result."""
     dedicated = [offer for offer in offers if offer.status.is_dedicated]
     ordinary = [offer for offer in offers if not offer.status.is_dedicated]

@@ -25,7 +25,7 @@ from coordinator.api.v1.dispatch_pb2 import (
 )
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.features.tasks.model import BATCH_BYTES
-from worker_agent.tasks.dispatcher.credit import Credits
+from worker_agent.tasks.dispatcher.credit import Credit, Credits
 from worker_agent.tasks.dispatcher.entries import QueueEntry
 
 NO_REPORT = AttemptReport()
@@ -98,6 +98,14 @@ class AttachedInstance:
             self._demands[demand.pool] = demand
             self.wake()
 
+    def renew(self, demand: PoolDemand) -> None:
+        """Queue a demand that can wait for the answer to a heartbeat, but no longer than until the next renewal."""
+        sends_heartbeats = bool(self.claims)
+        if self.wake and sends_heartbeats and demand.pool not in self._demands:
+            self._demands[demand.pool] = demand
+        else:
+            self.announce(demand)
+
     def request_credit(self, request: CreditRequest) -> None:
         """Queue a request for credit."""
         if self.wake:
@@ -144,15 +152,42 @@ class Offer:
     """The claims whose assignments wait for their write to be durable, each with its start time."""
     demand: PoolDemand = field(default_factory=PoolDemand)
     """The demand that was last announced to the instance."""
-    announced_s: float = -math.inf
     reserved_slots: int = 0
     """Its part of the slots that the pool keeps for P0."""
     credits: Credits = field(default_factory=Credits)
+    late_credits: set[Credit] = field(default_factory=set)
+    """Those of its credits that have been used up for so long that the pacer passes it over."""
+    watchers: list[dict[Offer, None]] = field(default_factory=list, repr=False)
+    """The ordered sets to which `note_change` adds it."""
+
+    def note_change(self) -> None:
+        """Report a change of its load, its assignments or its credit. See groups.py."""
+        for changed in self.watchers:
+            changed[self] = None
+
+    def add_unsent(self, claim: Claim) -> None:
+        """Count a claim whose write is not durable yet."""
+        self.unsent[claim] = claim.heard_at_s
+        self.note_change()
+
+    def remove_unsent(self, claim: Claim) -> None:
+        """Stop counting a claim as unsent, if it still is."""
+        self.unsent.pop(claim, None)
+        self.note_change()
+
+    def count_assignment(self) -> None:
+        """Count an assignment that is being sent."""
+        self.assignments += 1
+        self.note_change()
 
     @property
     def on_their_way(self) -> int:
         """The number of assignments that are unsent or in transit, and so are not counted in `load` yet."""
         return len(self.unsent) + max(0, self.assignments - self.load.assignments)
+
+    def has_unused_allotment(self) -> bool:
+        """Return whether the instance keeps a slot for this dispatcher, for which no task has been claimed."""
+        return self.load.allotted > 0 and self.load.allotted > self.on_their_way
 
     def free_slots(self, *, is_urgent: bool, is_additional: bool = False) -> int:
         """Return how many more tasks the instance would probably accept.

@@ -108,7 +108,12 @@ class Dispatcher:
         if numbers != self._releases:
             self._releases.clear()
             self._releases.update(numbers)
-            self._refill_all()
+            self._regroup_all()
+
+    def _regroup_all(self) -> None:
+        for pool in self.pools.values():
+            pool.routing.forget_groups()
+            pool.needs_fill = True
 
     def _refill_all(self) -> None:
         for pool in self.pools.values():
@@ -133,8 +138,7 @@ class Dispatcher:
         for load in frame.loads:
             pool = self.pools.get(load.pool)
             if pool and instance.id in pool.routing.offers:
-                pool.routing.offers[instance.id].load.CopyFrom(load)
-                pool.needs_fill = True
+                pool.set_load(instance.id, load)
         for request in frame.credits:
             pool = self.pools.get(request.pool)
             if pool and instance.id in pool.routing.offers:
@@ -143,7 +147,7 @@ class Dispatcher:
     def set_silent(self, instance: AttachedInstance, is_silent: bool) -> None:
         """Stop or resume offering tasks to an instance that is still connected."""
         instance.is_silent = is_silent
-        self._refill_all()
+        self._regroup_all()
 
     def disconnect(self, instance: AttachedInstance) -> None:
         """Stop assigning to an instance. It keeps its attempts."""

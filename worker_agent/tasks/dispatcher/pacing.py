@@ -10,8 +10,11 @@ an instance's first few attempts.
 from __future__ import annotations
 
 import math
+from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
+
+from msgspec import Struct
 
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0 as P0
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P4 as P4
@@ -19,6 +22,7 @@ from coordinator.api.v1.dispatch_pb2 import CreditRequest
 from worker_agent.tasks.dispatcher.context import PoolContext
 from worker_agent.tasks.dispatcher.credit import Credit, Credits
 from worker_agent.tasks.dispatcher.entries import QueueEntry
+from worker_agent.tasks.dispatcher.groups import OfferGroup, Tally
 from worker_agent.tasks.dispatcher.instances import Offer
 from worker_agent.tasks.dispatcher.routing import Routing
 
@@ -26,6 +30,33 @@ BEHIND_S = 0.1
 """An instance that has given no credit for this long is passed over, and its debt no longer holds back the others."""
 FOREGROUND_S = 300.0
 """For how long after a more urgent task P4 to P6 count as background. Alone, they may fill the loops."""
+
+
+class _Starts(Struct, frozen=True):
+    """Measures how many starts an instance adds to those of its pool. A debt is negative."""
+
+    is_background: bool
+
+    def __call__(self, offer: Offer) -> int:
+        credit = offer.credits.of(is_background=self.is_background)
+        unpaced = _count_unpaced(offer)
+        if unpaced:
+            return unpaced + max(0, credit.balance)
+        return 0 if _is_behind(offer, credit) else credit.balance
+
+
+class _CurrentSlots(Struct, frozen=True):
+    """Measures an instance's free slots for one kind of task. It has none while it is too far behind."""
+
+    is_urgent: bool
+    is_additional: bool
+    is_exempt: bool
+    is_background: bool
+
+    def __call__(self, offer: Offer) -> int:
+        if not self.is_exempt and _is_behind(offer, offer.credits.of(is_background=self.is_background)):
+            return 0
+        return offer.free_slots(is_urgent=self.is_urgent, is_additional=self.is_additional)
 
 
 class StartPacer:
@@ -48,15 +79,15 @@ class StartPacer:
         self._count_running = count_running
         self._on_credit = on_credit
         self._own_credits = Credits()
+        self._exhausted = OrderedDict[Credit, Offer]()
+        """The instances' credits that are used up but not late yet, oldest first."""
 
     def is_idle(self) -> bool:
         """Return whether any one task may start without credit. It saves `count_starts` under light load."""
-        running = self._count_running()
-        for offer in self._routing.offers.values():
-            unpaced_slots = offer.status.unpaced_slots
-            if unpaced_slots and max(running, offer.load.busy + offer.on_their_way) >= unpaced_slots:
-                return False
-        return True
+        group = self._routing.connected()
+        if not group.unpaced_slots_max:
+            return True
+        return self._count_running() < group.unpaced_slots_min and not group.tally(_needs_credit).positive
 
     def count_starts(self, entry: QueueEntry, *, set_aside: int = 0) -> float:
         """Return how many tasks like this one may start now, given slots. It is infinite if they are not paced.
@@ -65,36 +96,33 @@ class StartPacer:
         """
         if _is_exempt(entry):
             return math.inf
-        offers = self._routing.usable_for(entry)
-        starts = self._count_starts(offers, is_background=False) - set_aside
+        group = self._routing.usable_for(entry)
+        starts = self._count_starts(group, is_background=False) - set_aside
         # Without ordinary credit, more urgent tasks may be waiting, so background tasks wait too.
         if starts > 0 and self._is_background(entry):
-            return self._count_starts(offers, is_background=True)
+            return self._count_starts(group, is_background=True)
         return starts
 
-    def _count_starts(self, offers: list[Offer], *, is_background: bool) -> float:
-        unpaced_slots = max([offer.status.unpaced_slots for offer in offers], default=0)
+    def _count_starts(self, group: OfferGroup, *, is_background: bool) -> float:
+        unpaced_slots = group.unpaced_slots_max
         if not unpaced_slots:  # The app has named its slots, or the pool is yet to scale up from zero.
             return math.inf
-        now_s = self._clock.monotonic()
-        of_instances = 0
-        for offer in offers:
-            credit = offer.credits.of(is_background=is_background)
-            unpaced = _count_unpaced(offer)
-            if unpaced:
-                of_instances += unpaced + max(0, credit.balance)
-            elif not _is_behind(offer, credit, now_s):
-                of_instances += credit.balance
+        self._mark_late_credits()
+        of_instances = group.tally(_Starts(is_background)).total
         own_credit = self._own_credits.of(is_background=is_background)
         of_worker = max(0, unpaced_slots - self._count_running()) + own_credit.balance
         return min(of_instances, of_worker)
 
-    def select_current(self, entry: QueueEntry, offers: list[Offer], now_s: float) -> list[Offer]:
-        """Return the instances that are not too far behind to get a task."""
-        if _is_exempt(entry):
-            return offers
-        is_background = self._is_background(entry)
-        return [each for each in offers if not _is_behind(each, each.credits.of(is_background=is_background), now_s)]
+    def select_current(self, entry: QueueEntry, *, is_additional: bool) -> Tally:
+        """Return the free slots for a task, on the instances that may run it and are not too far behind."""
+        self._mark_late_credits()
+        measure = _CurrentSlots(
+            is_urgent=entry.priority == P0,
+            is_additional=is_additional,
+            is_exempt=_is_exempt(entry),
+            is_background=self._is_background(entry),
+        )
+        return self._routing.usable_for(entry).tally(measure)
 
     def on_start(self, entry: QueueEntry, offer: Offer, now_s: float) -> None:
         """Take the credit for a task that is about to be claimed, and ask for more if it was the last."""
@@ -106,7 +134,9 @@ class StartPacer:
         if not _count_unpaced(offer):
             credit = offer.credits.of(is_background=is_background)
             credit.spend(now_s)
+            offer.note_change()
             if credit.balance == 0:
+                self._exhausted[credit] = offer
                 offer.instance.request_credit(self._request_for(credit))
         own_credit = self._own_credits.of(is_background=is_background)
         if self._count_running() >= offer.status.unpaced_slots and own_credit.balance > 0:
@@ -118,18 +148,29 @@ class StartPacer:
         """Apply an instance's answer to a request for credit."""
         credit = offer.credits.of(is_background=is_background)
         self._renew(credit)
+        offer.note_change()
         if credit.balance <= 0:  # It has only paid a debt.
             offer.instance.request_credit(self._request_for(credit))
+        else:
+            self._exhausted.pop(credit, None)
+            offer.late_credits.discard(credit)
 
     def wake_at_s(self, now_s: float) -> float:
         """Return when an instance's debt stops holding back the others, or infinity."""
-        wake_at_s = math.inf
-        for offer in self._routing.offers.values():
-            for credit in (offer.credits.ordinary, offer.credits.background):
-                behind_at_s = credit.exhausted_s + BEHIND_S
-                if credit.balance < 0 and now_s < behind_at_s:
-                    wake_at_s = min(wake_at_s, behind_at_s)
-        return wake_at_s
+        for credit in self._exhausted:
+            behind_at_s = credit.exhausted_s + BEHIND_S
+            if credit.balance < 0 and now_s < behind_at_s:
+                return behind_at_s
+        return math.inf
+
+    def _mark_late_credits(self) -> None:
+        while self._exhausted:
+            credit = next(iter(self._exhausted))
+            if self._clock.monotonic() < credit.exhausted_s + BEHIND_S:
+                return
+            offer = self._exhausted.pop(credit)
+            offer.late_credits.add(credit)
+            offer.note_change()
 
     def _is_background(self, entry: QueueEntry) -> bool:
         if entry.priority < P4 or entry.is_admitted:
@@ -154,8 +195,12 @@ def _count_unpaced(offer: Offer) -> int:
     return max(0, unpaced_slots - offer.load.busy - offer.on_their_way)
 
 
-def _is_behind(offer: Offer, credit: Credit, now_s: float) -> bool:
+def _needs_credit(offer: Offer) -> bool:
+    return 0 < offer.status.unpaced_slots <= offer.load.busy + offer.on_their_way
+
+
+def _is_behind(offer: Offer, credit: Credit) -> bool:
     if credit.balance > 0 or _count_unpaced(offer):
         return False
     is_deep_in_debt = -credit.balance >= offer.status.unpaced_slots
-    return is_deep_in_debt or now_s >= credit.exhausted_s + BEHIND_S
+    return is_deep_in_debt or credit in offer.late_credits

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 
 from coordinator.api.v1 import dispatch_pb2, task_pb2
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P6 as BACKGROUND
-from coordinator.api.v1.dispatch_pb2 import AttemptResult, PoolOffer
+from coordinator.api.v1.dispatch_pb2 import AttemptResult, PoolLoad, PoolOffer
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.features.tasks.model import RETRIED_OUTCOMES, Priority
 from coordinator.features.tasks.settings import PoolSettings
@@ -23,19 +23,19 @@ from worker_agent.tasks.dispatcher.context import PoolContext
 from worker_agent.tasks.dispatcher.counts import TaskCounts
 from worker_agent.tasks.dispatcher.deadlines import Forecast
 from worker_agent.tasks.dispatcher.entries import Phase, QueueEntry, RunTiming
-from worker_agent.tasks.dispatcher.instances import VERSION_CHARS_MAX, AttachedInstance, Claim, Offer
+from worker_agent.tasks.dispatcher.instances import VERSION_CHARS_MAX, AttachedInstance, Claim
 from worker_agent.tasks.dispatcher.limits import SlotLimits
 from worker_agent.tasks.dispatcher.load import LoadMeter
 from worker_agent.tasks.dispatcher.obstacles import Obstacles, ended_attempts
 from worker_agent.tasks.dispatcher.pacing import StartPacer
 from worker_agent.tasks.dispatcher.queue_limits import QueueLimits
 from worker_agent.tasks.dispatcher.queues import Lane, ReadyQueues
-from worker_agent.tasks.dispatcher.routing import Routing, count_free_slots, is_fit
+from worker_agent.tasks.dispatcher.routing import Routing, is_fit
 from worker_agent.tasks.dispatcher.throttles import FlowGates
 from worker_agent.tasks.dispatcher.waiting_turns import Ticket
 
 RECHECK_S = demand.RENEW_S
-"""How soon to look again at tasks that cannot start. That also renews the demand."""
+"""How soon to look again at tasks that cannot start."""
 CLAIMS_PER_TICK = 500
 """Bounds the time for which `fill` keeps the event loop from heartbeats and replication."""
 
@@ -86,8 +86,7 @@ class Pool:
         )
         self._gates = FlowGates()
         self._clock = context.clock
-        self._has_demand = False
-        """Whether some instance has been told of a demand, which must then be renewed or withdrawn."""
+        self._announcer = demand.Announcer(name, self.routing, reserved_slots=settings.reserved_slots)
 
     # Tasks
 
@@ -238,6 +237,14 @@ class Pool:
                     entry.owner.resume(entry, version)
         self.needs_fill = True
 
+    def set_load(self, instance_id: str, load: PoolLoad) -> None:
+        """Store the load of an instance that has an offer."""
+        offer = self.routing.offers[instance_id]
+        offer.load.CopyFrom(load)
+        offer.note_change()
+        if load.free or offer.status.unpaced_slots:  # Otherwise it lets no task start, and no turn be admitted.
+            self.needs_fill = True
+
     def remove_offer(self, instance_id: str) -> None:
         """Forget an instance that has disconnected."""
         if instance_id in self.routing.offers:
@@ -262,35 +269,30 @@ class Pool:
         if self.admission.waiting_count:
             self.admission.refuse_expired(now_s)
         is_done = True
-        if self.ready.lanes or self._has_demand or self.settings.reserved_slots:
-            usable = self.routing.usable()
-            if self.settings.reserved_slots:
-                demand.divide_reserve(usable, self.settings.reserved_slots)
-            is_done = self._claim_slots(usable, now_s, now_ms)
-            self._announce(usable, now_s, now_ms)
+        if self.ready.lanes:
+            is_done = self._claim_slots(now_s, now_ms)
+        if self.ready.lanes or self._announcer.renew_at_s < math.inf or self.settings.reserved_slots:
+            self._announce(now_s, now_ms)
         if self.admission.waiting_count:
             self.admission.admit_turns(now_s, before=self._find_rival_for_slot())
 
         self.needs_fill = False  # What has changed meanwhile is the result of this call.
-        self.wake_at_s = now_s + (self._gates.next_timer_ms - now_ms) / 1000
+        self.wake_at_s = min(now_s + (self._gates.next_timer_ms - now_ms) / 1000, self._announcer.renew_at_s)
         if not is_done:
             self.wake_at_s = min(self.wake_at_s, now_s)
-        if self.ready.lanes or self._has_demand:
+        if self.ready.lanes:
             self.wake_at_s = min(self.wake_at_s, now_s + RECHECK_S)
             if self.limits.background_at_s > now_s:
                 self.wake_at_s = min(self.wake_at_s, self.limits.background_at_s)
         if self.ready.lanes or self.admission.waiting_count:
             self.wake_at_s = min(self.wake_at_s, self.pacer.wake_at_s(now_s), self.admission.expires_s)
 
-    def _claim_slots(self, usable: list[Offer], now_s: float, now_ms: int) -> bool:
+    def _claim_slots(self, now_s: float, now_ms: int) -> bool:
         """Start tasks in order until no slot or no task is left. Return False if CLAIMS_PER_TICK came first."""
-        free = [offer for offer in usable if offer.free_slots(is_urgent=True) > 0]
         blocked: set[Lane] = set()
         for _ in range(CLAIMS_PER_TICK):
-            if not free:
-                return True
             lanes = [lane for lane in self.ready.lanes.values() if lane not in blocked]
-            if not lanes:
+            if not lanes or not self.routing.usable().count_free_slots():
                 return True
             lane = lanes[0] if len(lanes) == 1 else min(lanes, key=Lane.rank)
             entry = lane.head
@@ -306,12 +308,13 @@ class Pool:
             if self._expire_if_late(entry, lane, now_ms):
                 continue
             is_additional = self.limits.is_additional(entry)
-            current = self.pacer.select_current(entry, free, now_s)
-            if is_additional and self.routing.has_only_kept_slots(entry, current):
+            free = self.pacer.select_current(entry, is_additional=is_additional)
+            if is_additional and not free.positive and self.has_only_kept_slots(entry):
                 if not self._skip_to_first_task(lane):
                     blocked.add(lane)
                 continue
-            offer = self.routing.pick(entry, current, now_s, is_additional=is_additional)
+            most_urgent = min([each.priority for each in lanes])  # An aged lane takes the slot of a more urgent one.
+            offer = self.routing.pick(entry, free, now_s, most_urgent=most_urgent)
             if offer is None:
                 blocked.add(lane)
                 continue
@@ -322,14 +325,18 @@ class Pool:
             entry.run = entry.run or RunTiming(started_ms=now_ms)
             entry.owner.start(entry, offer.instance.id)
             self.admission.on_start(entry)
-            if offer.free_slots(is_urgent=True) <= 0:
-                free.remove(offer)
         return False
+
+    def has_only_kept_slots(self, entry: QueueEntry) -> bool:
+        """Return whether some instances have free slots for a task below P0, but all are kept for first tasks."""
+        if self.pacer.select_current(entry, is_additional=True).positive:
+            return False
+        return bool(self.pacer.select_current(entry, is_additional=False).positive)
 
     def _find_rival_for_slot(self) -> Lane | None:
         """In a full pool, return the stored tasks that would get the next slot unless another turn is admitted."""
         lanes = [lane for lane in self.ready.lanes.values() if not lane.key.is_admitted]
-        if not lanes or any(offer.free_slots(is_urgent=False) > 0 for offer in self.routing.usable()):
+        if not lanes or self.routing.usable().count_free_slots(is_urgent=False):
             return None
         return min((lane for lane in lanes if not self._is_held_back(lane.head)), key=Lane.rank, default=None)
 
@@ -368,7 +375,7 @@ class Pool:
             return False
         # The prediction can be wrong, so it never leaves a slot unused.
         if not entry.owner.has_tasks_behind(entry):
-            free_slots = count_free_slots(self.routing.usable_for(entry))
+            free_slots = self.routing.usable_for(entry).count_free_slots()
             starts = min(free_slots, self.pacer.count_starts(entry))
             if not 0 < starts < lane.size:
                 return False
@@ -376,17 +383,10 @@ class Pool:
         entry.owner.expire(entry, f"it was not started, because only {left_s:.3g} s were left until its deadline")
         return True
 
-    def _announce(self, usable: list[Offer], now_s: float, now_ms: int) -> None:
+    def _announce(self, now_s: float, now_ms: int) -> None:
         lanes = [lane for lane in self.ready.lanes.values() if not self._is_held_back(lane.head)]
         first_tasks = {lane: self.limits.count_first_tasks(lane) for lane in lanes}
-        self._has_demand = False
-        for offer in self.routing.offers.values():
-            waiting = []
-            if lanes and offer in usable:
-                waiting = [lane for lane in lanes if self.routing.may_run(offer, lane.head)]
-            demand.announce(offer, self.name, waiting, first_tasks=first_tasks, now_s=now_s, now_ms=now_ms)
-            if offer.demand.priority:
-                self._has_demand = True
+        self._announcer.announce(first_tasks, now_s=now_s, now_ms=now_ms)
 
     # The other dispatchers
 

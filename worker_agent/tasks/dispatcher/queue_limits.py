@@ -17,7 +17,7 @@ from worker_agent.tasks.dispatcher.deadlines import MARGIN, Forecast
 from worker_agent.tasks.dispatcher.entries import QueueEntry
 from worker_agent.tasks.dispatcher.load import LoadMeter
 from worker_agent.tasks.dispatcher.queues import ReadyQueues
-from worker_agent.tasks.dispatcher.routing import Routing, count_free_slots
+from worker_agent.tasks.dispatcher.routing import Routing
 
 ROOM_FACTOR = 9
 """A user may hold this many times the free space left in a queue or buffer. One user alone can thus fill 90 %."""
@@ -102,7 +102,7 @@ class QueueLimits:
     def _slot_wait_s(self, entry: QueueEntry, now_s: float) -> float:
         """Predict a new task's wait for a slot."""
         usable = self._routing.usable_for(entry)
-        if not usable:  # Nothing is known, and the pool may be about to scale up from zero.
+        if not usable.offers:  # Nothing is known, and the pool may be about to scale up from zero.
             return 0.0
         # The instances divide their slots among the dispatchers in proportion to the users who wait.
         weight = self._context.user_weight(entry.user)
@@ -111,12 +111,11 @@ class QueueLimits:
             self._context.others.use(usage.waiting_users(self._pool, priority))
             for priority in range(entry.priority + 1)
         )
-        all_slots = sum(offer.status.slots for offer in usable)
         return self._forecast.queue_wait_s(
             entry,
-            rivals=frozenset.intersection(*{offer.names for offer in usable}),
-            slots=all_slots * users_here / (users_here + users_elsewhere),
-            free=count_free_slots(usable),
+            rivals=usable.common_names,
+            slots=usable.slots * users_here / (users_here + users_elsewhere),
+            free=usable.count_free_slots(),
             weight=weight,
             now_s=now_s,
         )

@@ -9,7 +9,7 @@ from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0 as P0
 from coordinator.features.tasks.model import NO_INSTANCE_ADVICE
 from worker_agent.tasks.dispatcher.entries import QueueEntry
 from worker_agent.tasks.dispatcher.pool import Pool
-from worker_agent.tasks.dispatcher.routing import count_free_slots, unfit_reason
+from worker_agent.tasks.dispatcher.routing import unfit_reason
 
 INSTANCES_SHOWN_MAX = 5
 
@@ -21,9 +21,9 @@ def why_not_started(pool: Pool, entry: QueueEntry) -> str:
         return reason
     if not pool.admission.may_start(entry):
         return f"pool {pool.name} is starting tasks as fast as its workers can"
-    if pool.limits.is_additional(entry) and pool.routing.has_only_kept_slots(entry, pool.routing.usable()):
+    if pool.limits.is_additional(entry) and pool.has_only_kept_slots(entry):
         return "the remaining slots are kept for users who have nothing running"
-    if entry.priority != P0 and pool.settings.reserved_slots and count_free_slots(pool.routing.usable_for(entry)):
+    if entry.priority != P0 and pool.settings.reserved_slots and pool.routing.usable_for(entry).count_free_slots():
         return "the remaining slots are reserved for P0"
     others = sum(lane.size for lane in pool.ready.lanes.values() if lane.priority <= entry.priority) - 1
     return f"no free slot in pool {pool.name}; other tasks queued at this priority or higher on its worker: {others}"
@@ -31,6 +31,8 @@ def why_not_started(pool: Pool, entry: QueueEntry) -> str:
 
 def _why_no_instance(pool: Pool, entry: QueueEntry) -> str:
     """Return why no instance can take a task even with a free slot, or ""."""
+    if pool.routing.usable_for(entry).offers:
+        return ""
     candidates = [offer for offer in pool.routing.offers.values() if entry.name in offer.names]
     if entry.instance_id:
         candidates = [offer for offer in candidates if offer.instance.id == entry.instance_id]
@@ -40,10 +42,6 @@ def _why_no_instance(pool: Pool, entry: QueueEntry) -> str:
         return f"no instance in pool {pool.name} offers {entry.name}; {NO_INSTANCE_ADVICE}"
     reasons = []
     for offer in candidates:
-        reason = pool.routing.excluded_reason(offer) or unfit_reason(offer, entry)
-        if not reason and pool.routing.is_superseded(offer, entry):
-            reason = "without the current release"
-        if not reason:
-            return ""
+        reason = pool.routing.excluded_reason(offer) or unfit_reason(offer, entry) or "without the current release"
         reasons.append(f"{offer.instance.id}: {reason}")
     return "no instance can take it: " + "; ".join(reasons[:INSTANCES_SHOWN_MAX])

@@ -238,7 +238,7 @@ def _add_residents(sample: Sample, pool: Pool) -> None:
 
     sample.values["resident_instances"] = 0  # How many instances they need.
     for memory_mb, count in (awake_by_size + waiting_by_size).items():
-        totals_mb = [offer.status.resident_total_mb for offer in pool.routing.usable()]
+        totals_mb = [offer.status.resident_total_mb for offer in pool.routing.usable().offers]
         capacities = [total_mb // memory_mb for total_mb in totals_mb if total_mb >= memory_mb]
         if capacities:  # A resident that is too large for every instance asks for none, because more would not help.
             sample.add("resident_instances", count / fmean(capacities))

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from msgspec import Struct
+
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0 as P0
 from coordinator.api.v1.dispatch_pb2 import InstanceStatus, PoolOffer
 from coordinator.features.tasks.balancing.pool import PoolBalancer, RouteRequest
@@ -15,7 +17,21 @@ from coordinator.features.tasks.model import CLASSES, DEFAULT_PRIORITY
 from coordinator.features.tasks.settings import PoolSettings
 from worker_agent.tasks.dispatcher.context import PoolContext
 from worker_agent.tasks.dispatcher.entries import QueueEntry
+from worker_agent.tasks.dispatcher.groups import OfferGroup, Tally
 from worker_agent.tasks.dispatcher.instances import VERSION_CHARS_MAX, AttachedInstance, Offer
+
+CANDIDATES_MAX = 16
+"""If more instances have a free slot, the balancer chooses among a random sample of this size."""
+
+
+class _Requirements(Struct, frozen=True):
+    """All of a task that decides which instances may run it."""
+
+    name: str
+    is_urgent: bool
+    version: str
+    instance_id: str
+    memory_mb: int
 
 
 class Routing:
@@ -29,6 +45,16 @@ class Routing:
         self._worker_id = context.worker_id
         self._clock = context.clock
         self._releases = context.releases
+        self._rng = context.rng
+        self.changed: dict[Offer, None] = {}
+        """The offers that have noted a change since demand.py last emptied this ordered set."""
+        self._balancer_revision: int | None = None
+        """The one for which the groups below were made. None if they are out of date anyway."""
+        self._connected = OfferGroup(())
+        self._usable = OfferGroup(())
+        self._by_requirements: dict[_Requirements, OfferGroup] = {}
+        self._by_members: dict[tuple[Offer, ...], OfferGroup] = {}
+        """Most handlers run on the same instances, and so share a group."""
 
     def set_offer(self, instance: AttachedInstance, sent: PoolOffer) -> str:
         """Store an instance's offer. Return the app version that it has just begun to serve, or ""."""
@@ -36,7 +62,11 @@ class Routing:
         status = InstanceStatus.FromString(sent.status.SerializeToString())
         offer = self.offers.setdefault(instance.id, Offer(instance, frozenset(), status))
         old_version = self._served_version(offer)
-        offer.names = frozenset(sent.task_names)
+        names = frozenset(sent.task_names)
+        if names != offer.names or _without_measurements(status) != _without_measurements(offer.status):
+            self.forget_groups()
+            self.changed[offer] = None
+        offer.names = names
         offer.status = status
         self.balancer.update(instance.id, status, self._clock.monotonic())
         version = self._served_version(offer)
@@ -44,7 +74,9 @@ class Routing:
 
     def remove_offer(self, instance_id: str) -> None:
         """Forget an instance that has an offer."""
-        del self.offers[instance_id]
+        offer = self.offers.pop(instance_id)
+        offer.watchers = []
+        self.changed.pop(offer, None)
         self.balancer.remove(instance_id)
 
     # Which instances may run a task
@@ -55,48 +87,82 @@ class Routing:
             return "not answering"
         return self.balancer.excluded_reason(offer.instance.id, self._clock.monotonic())
 
-    def usable(self) -> list[Offer]:
+    def connected(self) -> OfferGroup:
+        """Return all instances, including those that are excluded."""
+        self._refresh_groups()
+        return self._connected
+
+    def usable(self) -> OfferGroup:
         """Return the instances that can receive tasks."""
-        return [offer for offer in self.offers.values() if not self.excluded_reason(offer)]
+        self._refresh_groups()
+        return self._usable
 
     def usable_slots(self) -> int:
         """Return the number of slots, free or not, of the instances that can receive tasks."""
-        return sum(offer.status.slots for offer in self.usable())
+        return self.usable().slots
 
-    def usable_for(self, entry: QueueEntry) -> list[Offer]:
+    def usable_for(self, entry: QueueEntry) -> OfferGroup:
         """Return the instances that can receive a task, whether or not they have a free slot."""
-        return [offer for offer in self.usable() if self.may_run(offer, entry)]
-
-    def may_run(self, offer: Offer, entry: QueueEntry) -> bool:
-        """Return whether a task suits an instance."""
-        if not is_fit(offer, entry):
-            return False
-        if self._releases and self.is_superseded(offer, entry):
-            return False
-        if entry.version and entry.version != self._served_version(offer):
-            # A paused task waits for the version that it is to try, but only while some instance serves that.
-            return entry.version not in self.versions_for(entry)
-        return True
-
-    def is_superseded(self, offer: Offer, entry: QueueEntry) -> bool:
-        """Return whether an instance is behind the current release, and one that has it could run a task."""
-        app = offer.status.app
-        current = self._releases.get(app, 0)
-        if offer.status.next_release >= current:
-            return False
-        up_to_date = (
-            each for each in self.offers.values() if each.status.app == app and each.status.release >= current
-        )
-        return any(self._served_version(each) and is_fit(each, entry) for each in up_to_date)
+        group = self._group_for(entry, version="")
+        # A paused task waits for the version that it is to try, but only while some instance serves that.
+        if entry.version and entry.version in group.versions:
+            return self._group_for(entry, version=entry.version)
+        return group
 
     def versions_for(self, entry: QueueEntry) -> set[str]:
         """Return the app versions on which a task could run."""
-        fit = [offer for offer in self.offers.values() if is_fit(offer, entry) and not self.is_superseded(offer, entry)]
-        return {self._served_version(offer) for offer in fit} - {""}
+        return set(self._group_for(entry, version="").versions)
 
     def served_versions(self) -> set[str]:
         """Return the app versions of the instances that take tasks."""
-        return {self._served_version(offer) for offer in self.offers.values()} - {""}
+        return set(self.usable().versions)
+
+    def forget_groups(self) -> None:
+        """Note a change in which instances may run which tasks."""
+        self._balancer_revision = None
+
+    def _refresh_groups(self) -> None:
+        revision = self.balancer.revision(self._clock.monotonic())
+        if revision == self._balancer_revision:
+            return
+        self._balancer_revision = revision
+        self._by_requirements = {}
+        self._by_members = {}
+        for offer in self.offers.values():
+            offer.watchers = [self.changed]
+        self._connected = self._group_of(self.offers.values())
+        self._usable = self._group_of(offer for offer in self.offers.values() if not self.excluded_reason(offer))
+
+    def _group_of(self, offers: Iterable[Offer]) -> OfferGroup:
+        members = tuple(offers)
+        if members not in self._by_members:
+            self._by_members[members] = OfferGroup(members)
+        return self._by_members[members]
+
+    def _group_for(self, entry: QueueEntry, *, version: str) -> OfferGroup:
+        self._refresh_groups()
+        key = _Requirements(
+            name=entry.name,
+            is_urgent=entry.priority == P0,
+            version=version,
+            instance_id=entry.instance_id,
+            memory_mb=entry.memory_mb,
+        )
+        if key not in self._by_requirements:
+            offers = self._without_superseded([offer for offer in self._usable.offers if is_fit(offer, entry)])
+            if version:
+                offers = [offer for offer in offers if self._served_version(offer) == version]
+            self._by_requirements[key] = self._group_of(offers)
+        return self._by_requirements[key]
+
+    def _without_superseded(self, offers: list[Offer]) -> list[Offer]:
+        """Leave out the instances that are behind their app's current release, if another of them serves it."""
+        served_releases = {}
+        for offer in offers:
+            current = self._releases.get(offer.status.app, 0)
+            if offer.status.release >= current and self._served_version(offer):
+                served_releases[offer.status.app] = current
+        return [offer for offer in offers if offer.status.next_release >= served_releases.get(offer.status.app, 0)]
 
     def _served_version(self, offer: Offer) -> str:
         """Return the version of an instance's app, or "" if it takes no tasks."""
@@ -104,23 +170,18 @@ class Routing:
             return ""
         return offer.status.app_version[:VERSION_CHARS_MAX]
 
-    def has_only_kept_slots(self, entry: QueueEntry, offers: list[Offer]) -> bool:
-        """Return whether some instances have free slots for a task below P0, but all are kept for first tasks."""
-        free = [offer for offer in offers if offer.free_slots(is_urgent=False) > 0 and self.may_run(offer, entry)]
-        return bool(free) and all(offer.free_slots(is_urgent=False, is_additional=True) <= 0 for offer in free)
-
     # Which one gets it
 
-    def pick(self, entry: QueueEntry, free: list[Offer], now_s: float, *, is_additional: bool) -> Offer | None:
-        """Choose one of the instances with a free slot for a task, if any may run it."""
-        is_urgent = entry.priority == P0
-        allowed = [
-            offer
-            for offer in free
-            if self.may_run(offer, entry) and offer.free_slots(is_urgent=is_urgent, is_additional=is_additional) > 0
-        ]
-        if is_urgent:  # Leave the ordinary slots to the classes that can use no others.
-            allowed = [offer for offer in allowed if offer.status.is_dedicated] or allowed
+    def pick(self, entry: QueueEntry, free: Tally, now_s: float, *, most_urgent: int) -> Offer | None:
+        """Choose an instance with a free slot for a task. `most_urgent` is the first class that could start."""
+        if entry.priority == P0:  # Leave the ordinary slots to the classes that can use no others.
+            dedicated = self.usable_for(entry).tally(_count_dedicated_slots)
+            if dedicated.positive:
+                free = dedicated
+        algorithm = self._settings.balancer or CLASSES[entry.priority].balancer
+        allowed = _without_outdated_allotments(self._sample(entry, free, algorithm), most_urgent)
+        if not allowed:
+            allowed = _without_outdated_allotments(free.positive, most_urgent)
         if not allowed:
             return None
         if entry.is_resident:
@@ -132,9 +193,24 @@ class Routing:
             primary=self._worker_id if entry.user else "",
         )
         running = {offer.instance.id: offer.load.busy + offer.on_their_way for offer in allowed}
-        algorithm = self._settings.balancer or CLASSES[entry.priority].balancer
         chosen = self.balancer.pick(algorithm, running, request=request, now_s=now_s)
         return self.offers[chosen] if chosen else None
+
+    def _sample(self, entry: QueueEntry, free: Tally, algorithm: str) -> list[Offer]:
+        """Return the instances among which a task's place is chosen."""
+        needs_all = entry.is_resident or algorithm == "consistent_hash"
+        if needs_all or len(free.positive) <= CANDIDATES_MAX:
+            return free.positive
+        sample = self._rng.sample(free.positive, CANDIDATES_MAX)
+        primary = self.offers.get(self._worker_id)
+        prefers_primary = bool(entry.user) and algorithm == "dynamic_weighted"
+        if prefers_primary and primary and primary not in sample and free.values.get(primary, 0) > 0:
+            # It replaces another shard worker, so that the stateless instances keep their share.
+            for index, offer in enumerate(sample):
+                if not offer.status.is_stateless:
+                    sample[index] = primary
+                    break
+        return sample
 
     def weight_shares(self, now_s: float) -> dict[str, float]:
         """Return each instance's share of the weights for a task of the default class, if its balancer has weights."""
@@ -160,9 +236,28 @@ def unfit_reason(offer: Offer, entry: QueueEntry) -> str:
     return ""
 
 
-def count_free_slots(offers: Iterable[Offer]) -> int:
-    """Return how many more tasks some instances would accept, including the slots that are reserved for P0."""
-    return sum(max(0, offer.free_slots(is_urgent=True)) for offer in offers)
+def _without_measurements(status: InstanceStatus) -> InstanceStatus:
+    """Return a status without the fields that change all the time, and on which no group depends."""
+    rest = InstanceStatus()
+    rest.CopyFrom(status)
+    rest.utilization_percent = 0
+    rest.thinking_ms = 0
+    rest.resident_free_mb = 0
+    return rest
+
+
+def _without_outdated_allotments(offers: list[Offer], most_urgent: int) -> list[Offer]:
+    """Leave out the instances that have allotted a slot for a more urgent task, which has since started elsewhere.
+
+    Another dispatcher may need that slot more. The instance decides again when it hears of the current demand.
+    """
+    return [
+        offer for offer in offers if not offer.has_unused_allotment() or offer.load.allotted_priority >= most_urgent
+    ]
+
+
+def _count_dedicated_slots(offer: Offer) -> int:
+    return offer.free_slots(is_urgent=True) if offer.status.is_dedicated else 0
 
 
 def _roomiest(offers: list[Offer], memory_mb: int) -> Offer | None:

@@ -88,15 +88,19 @@ class PoolBalancer:
         self._mean_ms = 0.0
         """Moving average of the pool's successful attempts."""
         self._refresh_at_s = -math.inf
+        self._revision = 0
         self._warm_at_s = -math.inf
 
     def update(self, instance_id: str, status: dispatch_pb2.InstanceStatus, now_s: float) -> None:
         """Add an instance or replace its status."""
+        is_new = instance_id not in self._instances
         instance = self._instances.setdefault(instance_id, _Instance(instance_id, dispatch_pb2.InstanceStatus()))
         if status.health in SERVING and instance.status.health not in SERVING:
             self._start_warming(instance, now_s)
+        has_other_health = _status_reason(status) != _status_reason(instance.status)
+        if is_new or has_other_health or status.is_dedicated != instance.status.is_dedicated:
+            self._refresh_at_s = -math.inf
         instance.status.CopyFrom(status)
-        self._refresh_at_s = -math.inf
 
     def remove(self, instance_id: str) -> None:
         """Forget an instance, if it is known."""
@@ -175,6 +179,11 @@ class PoolBalancer:
         self._refresh(now_s)
         instance = self._instances.get(instance_id)
         return "not connected" if instance is None else instance.excluded_reason
+
+    def revision(self, now_s: float) -> int:
+        """Return a number that changes whenever any `excluded_reason` does."""
+        self._refresh(now_s)
+        return self._revision
 
     def _routable(self, running_by_id: Mapping[str, int], now_s: float) -> list[_Instance]:
         """Return those of some instances that may receive tasks, brought up to date for an algorithm."""
@@ -260,6 +269,7 @@ class PoolBalancer:
         if now_s < self._refresh_at_s:
             return
         self._refresh_at_s = math.inf
+        self._revision += 1
         for instance in self._instances.values():
             instance.excluded_reason = _status_reason(instance.status)
         for group in (self._group(is_dedicated=False), self._group(is_dedicated=True)):

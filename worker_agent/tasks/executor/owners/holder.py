@@ -276,6 +276,7 @@ class Holder:
     def _load(self, stream: Stream, name: str) -> PoolLoad:
         pool = self.pools[name]
         free = pool.free_for(stream)
+        allotment = pool.allotment_of(stream)
         return PoolLoad(
             pool=name,
             free=free.total,
@@ -283,6 +284,8 @@ class Holder:
             busy=pool.busy,
             assignments=stream.assignments[name],
             kept=free.unreserved - free.additional,
+            allotted=allotment.slots,
+            allotted_priority=allotment.priority,
         )
 
     def _add_heartbeat(self, frame: InstanceFrame, stream: Stream, now_s: float) -> None:

@@ -26,7 +26,9 @@ from typing import Generic, TypeVar
 from msgspec import Struct
 
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0 as P0
+from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_UNSPECIFIED
 from coordinator.api.v1.dispatch_pb2 import PoolDemand, TaskAssignment
+from coordinator.features.tasks.model import Priority
 
 DEMAND_S = 1.5
 """A demand expires after this long, which is three times the period at which dispatchers renew it."""
@@ -53,6 +55,13 @@ class FreeSlots(Struct, frozen=True):
         if priority == P0:
             return self.total
         return self.additional if is_additional else self.unreserved
+
+
+class Allotment(Struct, frozen=True):
+    """The slots that are allotted to one dispatcher, and the class for which it has asked."""
+
+    slots: int = 0
+    priority: Priority = TASK_PRIORITY_UNSPECIFIED
 
 
 class _Bid(Struct, frozen=True):
@@ -137,6 +146,14 @@ class Slots(Generic[Dispatcher]):
                     additional -= request.allotted
         unreserved = max(0, min(free, unreserved))
         return FreeSlots(total=max(0, free), unreserved=unreserved, additional=max(0, min(unreserved, additional)))
+
+    def allotment_of(self, dispatcher: Dispatcher) -> Allotment:
+        """Return what is allotted to a dispatcher."""
+        request = self._requests.get(dispatcher)
+        if request is None or not (request.allotted or request.allotted_kept):
+            return Allotment()
+        priority = request.demand.priority if request.allotted else request.demand.first_priority
+        return Allotment(slots=request.allotted + request.allotted_kept, priority=priority)
 
     def _room_for_additional(self) -> int:
         ordinary = self.slots - self._reserved

@@ -86,7 +86,7 @@ class Leases:
         attempt = self._attach(entry, row, instance)
         attempt.is_additional = is_additional
         attempt.offer = offer
-        offer.unsent[attempt] = attempt.heard_at_s
+        offer.add_unsent(attempt)
         self._table.store(entry.home, row)
         message = build_assignment(attempt, self._context, now_ms)
         message.assignment.is_additional = is_additional
@@ -100,14 +100,14 @@ class Leases:
         if offer is None or not attempt.is_current:
             return
         instance = attempt.instance
-        offer.unsent.pop(attempt, None)
+        offer.remove_unsent(attempt)
         attempt.offer = None
         attempt.heard_at_s = self._clock.monotonic()
         is_still_offered = attempt.pool.routing.offers.get(instance.id) is offer and not offer.status.is_draining
         if not is_still_offered:
             self.withdraw(attempt)
             return
-        offer.assignments += 1
+        offer.count_assignment()
         instance.claimed_s = min(instance.claimed_s, claimed_s)
         instance.send(message)
         if offer.demand.priority:  # The demand that the instance was told of has shrunk.
@@ -164,7 +164,7 @@ class Leases:
         del attempt.pool.claims[attempt]
         del self.running[attempt]
         if attempt.offer:
-            attempt.offer.unsent.pop(attempt, None)
+            attempt.offer.remove_unsent(attempt)
 
     def withdraw(self, attempt: OwnerAttempt) -> None:
         """Undo an attempt that its instance has not started, and put the task back at the front of its queue."""

@@ -96,7 +96,9 @@ class Reasons:
                 return Obstacle(found.kind, f"task {head.id} of the same user must finish first, and {found.reason}")
         if task.outage_unix_ms:
             # If no instance could run the retry, the provider is not what the task waits for.
-            lacks_instance = entry.phase is Phase.READY and not self._dispatcher.pool(entry.pool).routing.usable()
+            lacks_instance = (
+                entry.phase is Phase.READY and not self._dispatcher.pool(entry.pool).routing.usable().offers
+            )
             if not lacks_instance:
                 return Obstacle("provider", f"{_AWAITS_PROVIDER}{CAUSE}{cause_of(task)}")
         if task.pauses and entry.has_wait:
