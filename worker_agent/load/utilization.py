@@ -14,6 +14,10 @@ STATUS_SMOOTHING = 0.15
 """The weight of each update, which makes an average over about 15 s."""
 STATUS_STEP_PERCENT = 5
 """Every change of a status is sent to every dispatcher, so small ones are rounded away."""
+STATUS_CHANGE_PERCENT_MIN = 4
+"""More than half a step, so that a steady load between two steps does not alternate between them."""
+STATUS_STEP_THINKING_MS = 500
+"""One step changes an instance's weight by at most a tenth."""
 
 
 class HandlerGroup(NamedTuple):
@@ -50,7 +54,8 @@ class ReportedUtilization:
     def observe(self, percent: float) -> None:
         """Take a measurement. Call it every `STATUS_S`."""
         self._mean_percent += STATUS_SMOOTHING * (percent - self._mean_percent)
-        self.percent = round(self._mean_percent / STATUS_STEP_PERCENT) * STATUS_STEP_PERCENT
+        if abs(self._mean_percent - self.percent) >= STATUS_CHANGE_PERCENT_MIN:
+            self.percent = round(self._mean_percent / STATUS_STEP_PERCENT) * STATUS_STEP_PERCENT
 
 
 def compute_utilization(worker_loop: LoopUse, app: AppLoad, *, cores: float, memory_share: float) -> Utilization:

@@ -65,3 +65,13 @@ async def test_a_handler_is_busy_while_a_ping_waits(monkeypatch: pytest.MonkeyPa
     await asyncio.sleep(50)
     handler.measure()
     assert handler.use.busy_share == pytest.approx(min(1, blocked_s / 50))
+
+
+def test_a_steady_load_between_two_steps_is_reported_once() -> None:
+    """Each change would cost a frame to every dispatcher."""
+    reported = ReportedUtilization()
+    percents = []
+    for percent in [5, 10] * 50:
+        reported.observe(percent)
+        percents.append(reported.percent)
+    assert len(set(percents[50:])) == 1

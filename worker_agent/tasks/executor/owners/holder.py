@@ -43,10 +43,11 @@ from coordinator.api.v1.dispatch_pb2 import (
 from coordinator.common.model import Clock
 from coordinator.common.model.clock import LEASE_MARGIN
 from coordinator.features.tasks.model import BATCH_BYTES, BATCH_TASKS_MAX
+from worker_agent.tasks.executor.owners.load_news import Urgency, urgency_of
 from worker_agent.tasks.executor.owners.slots import Slots
 
 CHECK_S = 0.25
-"""The period of `check`. A change of load that another dispatcher's tasks caused is reported within this time."""
+"""The period of `check`."""
 
 
 class Listener(Protocol):
@@ -101,6 +102,8 @@ class Stream:
         self.due_credits: list[CreditRequest] = []
         """The requests that the next frame answers."""
         self.sent_loads: dict[str, PoolLoad] = {}
+        self.outdated_since_s: dict[str, float] = {}
+        """The pools whose sent load a check has found to be wrong. Frames about attempts carry their loads along."""
         self.is_heartbeat_due = False
         self.heartbeat_s = -math.inf
         """When the last heartbeat was sent."""
@@ -157,7 +160,7 @@ class Holder:
         self._suspect_s = min(suspect_s, lease_s)
         self._start = start
         self._has_changed_loads = False
-        """Whether some dispatcher may not know the current loads. `check` then tells all of them."""
+        """Whether some dispatcher may not know the current loads."""
         self._denied_s = -math.inf
         """When it last told an owner that it does not hold an attempt. That attempt's assignment may still arrive, so
         an assignment that was claimed before this time starts unconfirmed."""
@@ -183,8 +186,30 @@ class Holder:
 
         if self._has_changed_loads or self._has_demand():  # A demand may have expired.
             for pool in self.pools:
-                self._on_slots_changed(pool, tell=self.streams)
-            self._has_changed_loads = False
+                self._on_slots_changed(pool)
+                self._spread_load(pool, now_s)
+            self._has_changed_loads = any(stream.outdated_since_s for stream in self.streams)
+
+    def _spread_load(self, pool: str, now_s: float) -> None:
+        """Send a pool's load to the dispatchers that need it. See load_news.py."""
+        in_turn = []
+        for stream in self.streams:
+            load = self._load(stream, pool)
+            sent = stream.sent_loads.get(pool)
+            if load == sent:
+                stream.outdated_since_s.pop(pool, None)
+                continue
+            if sent is None:
+                _send_load(stream, pool)
+                continue
+            since_s = stream.outdated_since_s.setdefault(pool, now_s)
+            urgency = urgency_of(load, sent=sent, slots=self.pools[pool].slots, outdated_s=now_s - since_s)
+            if urgency is Urgency.NOW:
+                _send_load(stream, pool)
+            elif urgency is Urgency.IN_TURN:
+                in_turn.append(stream)
+        if in_turn:
+            _send_load(min(in_turn, key=lambda each: each.outdated_since_s[pool]), pool)
 
     # Slots
 
@@ -211,12 +236,11 @@ class Holder:
             self._on_slots_changed(pool, tell=[held.stream] if held.stream else ())
 
     def _on_slots_changed(self, pool: str, tell: Iterable[Stream] = ()) -> None:
-        """Allot the free slots. Their winners and the streams in `tell` get the load now, and the others at `check`."""
+        """Allot the free slots. Their winners and the streams in `tell` get the load now, and the others later."""
         self._has_changed_loads = True
         winners = self.pools[pool].allot(self._clock.monotonic())
         for stream in (*tell, *winners):
-            stream.due_loads.add(pool)
-            stream.wake()
+            _send_load(stream, pool)
 
     def _has_demand(self) -> bool:
         return any(pool.has_demand for pool in self.pools.values())
@@ -261,8 +285,11 @@ class Holder:
             frame.offers.append(self._offers[stream.due_offers.pop()])
         while stream.due_credits:
             frame.credits.append(stream.due_credits.pop())
+        if stream.outdated_since_s and (size_bytes or stream.is_heartbeat_due or frame.credits):
+            stream.due_loads.update(stream.outdated_since_s)
         while stream.due_loads:
             load = self._load(stream, stream.due_loads.pop())
+            stream.outdated_since_s.pop(load.pool, None)
             if load != stream.sent_loads.get(load.pool):
                 stream.sent_loads[load.pool] = load
                 frame.loads.append(load)
@@ -362,6 +389,15 @@ class Holder:
         # The dispatcher has counted this slot itself, so its load can wait for the next frame.
         stream.due_loads.add(assignment.pool)
         self._on_slots_changed(assignment.pool)
+        if slots.busy >= slots.slots:
+            self._warn_of_full_pool(assignment.pool, filled_by=stream)
+
+    def _warn_of_full_pool(self, pool: str, *, filled_by: Stream) -> None:
+        """Tell the dispatchers that still count on a slot. By the next check, they might have sent tasks in vain."""
+        for stream in self.streams:
+            sent = stream.sent_loads.get(pool)
+            if stream is not filled_by and sent is not None and sent.free:
+                _send_load(stream, pool)
 
     def _on_reclaim(self, stream: Stream, held: Held, *, stored_writes: int) -> None:
         """Bind an attempt to a new owner's stream, and send it all that is unanswered."""
@@ -475,6 +511,11 @@ def _send(stream: Stream | None, message: AttemptMessage) -> int:
         else:
             stream.wake()
     return size_bytes
+
+
+def _send_load(stream: Stream, pool: str) -> None:
+    stream.due_loads.add(pool)
+    stream.wake()
 
 
 def _give_credit(stream: Stream, request: CreditRequest) -> None:
