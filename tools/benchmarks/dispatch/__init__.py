@@ -1,0 +1,1 @@
+"""The cost of dispatching in large pools."""
