@@ -59,6 +59,8 @@ class AttachedInstance:
         """Whether it is connected but silent, while an attempt's heartbeat is overdue or the leader suspects it."""
         self.claims: dict[int, Claim] = {}
         """By attempt id."""
+        self.has_listed_attempts = False
+        """Whether its last heartbeat named any of `claims`, whose owners then confirm them."""
         self.unsent_bytes = 0
         self._messages: deque[_Queued] = deque()
         self._confirmations: list[Confirmation] = []
@@ -86,10 +88,14 @@ class AttachedInstance:
             self.wake()
 
     def confirm(self, confirmation: Confirmation) -> None:
-        """Queue the answer to a heartbeat."""
-        if self.wake:
-            self._confirmations.append(confirmation)
-            self.unsent_bytes += confirmation.ByteSize()
+        """Queue an answer to a heartbeat."""
+        if not self.wake:
+            return
+        # The worker's own answer shares a frame with an owner's. If the shards are stalled, it goes with the next one.
+        can_wait = self.has_listed_attempts and not confirmation.attempt_ids and not self._confirmations
+        self._confirmations.append(confirmation)
+        self.unsent_bytes += confirmation.ByteSize()
+        if not can_wait:
             self.wake()
 
     def announce(self, demand: PoolDemand) -> None:

@@ -131,6 +131,8 @@ class Dispatcher:
         """Apply the part of a frame that concerns slots and credit."""
         instance.heard_at_s = self.clock.monotonic()
         instance.heard_sent_s = frame.sent_s
+        if frame.is_heartbeat:
+            instance.has_listed_attempts = not instance.claims.keys().isdisjoint(frame.held)
         if instance.is_silent:
             self.set_silent(instance, False)
         for sent in frame.offers:
