@@ -56,6 +56,7 @@ class AdmissionControl:
     ) -> None:
         self._clock = context.clock
         self._rng = context.rng
+        self._foreground = context.foreground
         self._pacer = pacer
         self._ready = ready
         self._limits = limits
@@ -88,6 +89,8 @@ class AdmissionControl:
             ticket.is_extra = self._has_waiting_turn(entry)
             self._queue_of(entry, is_extra=ticket.is_extra).add(ticket)
             self.waiting_count += 1
+            if starts <= 0:
+                self._foreground.delayed_s[entry.pool] = ticket.arrived_s
         return ticket
 
     def screen(self, entries: list[QueueEntry]) -> dict[QueueEntry, TooBusy]:

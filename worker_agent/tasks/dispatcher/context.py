@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from random import Random
 
 from coordinator.api.v1.dispatch_pb2 import CreditRequest
@@ -15,6 +15,9 @@ from coordinator.common.model import Clock
 from worker_agent.tasks.dispatcher.entries import QueueEntry
 from worker_agent.tasks.dispatcher.pipelines import PipelineBuffers
 from worker_agent.tasks.dispatcher.usage import OtherDispatchers
+
+YIELD_S = 2.0
+"""For how long other work slows down after a turn has had to wait."""
 
 Observer = Callable[[str, QueueEntry, float], None]
 """Takes a metric's name, a task and a value."""
@@ -34,6 +37,12 @@ class Foreground:
     """The tasks of P0 to P3, in all pools. Background tasks leave room for them."""
 
     last_start_s: float = -math.inf
+    delayed_s: dict[str, float] = field(default_factory=dict)
+    """By pool, when a turn last waited for the loops to admit it."""
+
+    def is_delayed(self, now_s: float, *, outside_pool: str = "") -> bool:
+        """Return whether turns have just had to wait, so that other work should slow down."""
+        return any(now_s < at_s + YIELD_S and pool != outside_pool for pool, at_s in self.delayed_s.items())
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -50,6 +50,7 @@ class Dispatcher:
         # The stage that an item's leaving unblocks may be in any pool.
         self.pipelines = PipelineBuffers(self.others, on_room=self._refill_all)
         self.hold = Hold()
+        self.foreground = Foreground()
         self.ttls_restarted_ms = 0
         """When every time to live last started again: at the end of a hold, or a forward step of the clock."""
         self._releases: dict[str, int] = {}
@@ -64,7 +65,7 @@ class Dispatcher:
             others=self.others,
             pipelines=self.pipelines,
             hold=self.hold,
-            foreground=Foreground(),
+            foreground=self.foreground,
         )
 
     # Pools

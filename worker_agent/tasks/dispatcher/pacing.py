@@ -4,7 +4,8 @@ A start needs credit (credit.py) from the instances, whose loops run the task, a
 its writes. The instances' credit is added up, so that the balancer still chooses among all that keep up.
 
 Invariant: every attempt is paced here, once, and before it has a slot. P0 and residents are not paced, and neither is
-an instance's first few attempts.
+an instance's first few attempts, unless the pool *yields*: it does while another pool's turns wait for admission.
+Even a few short tasks at a time could otherwise fill the loops that the pools share.
 """
 
 from __future__ import annotations
@@ -36,10 +37,11 @@ class _Starts(Struct, frozen=True):
     """Measures how many starts an instance adds to those of its pool. A debt is negative."""
 
     is_background: bool
+    is_yielding: bool
 
     def __call__(self, offer: Offer) -> int:
         credit = offer.credits.of(is_background=self.is_background)
-        unpaced = _count_unpaced(offer)
+        unpaced = _count_unpaced(offer, is_yielding=self.is_yielding)
         if unpaced:
             return unpaced + max(0, credit.balance)
         return 0 if _is_behind(offer, credit) else credit.balance
@@ -52,9 +54,11 @@ class _CurrentSlots(Struct, frozen=True):
     is_additional: bool
     is_exempt: bool
     is_background: bool
+    is_yielding: bool
 
     def __call__(self, offer: Offer) -> int:
-        if not self.is_exempt and _is_behind(offer, offer.credits.of(is_background=self.is_background)):
+        needs_credit = not self.is_exempt and not _count_unpaced(offer, is_yielding=self.is_yielding)
+        if needs_credit and _is_behind(offer, offer.credits.of(is_background=self.is_background)):
             return 0
         return offer.free_slots(is_urgent=self.is_urgent, is_additional=self.is_additional)
 
@@ -87,6 +91,8 @@ class StartPacer:
         group = self._routing.connected()
         if not group.unpaced_slots_max:
             return True
+        if self._is_yielding():
+            return False
         return self._count_running() < group.unpaced_slots_min and not group.tally(_needs_credit).positive
 
     def count_starts(self, entry: QueueEntry, *, set_aside: int = 0) -> float:
@@ -108,9 +114,11 @@ class StartPacer:
         if not unpaced_slots:  # The app has named its slots, or the pool is yet to scale up from zero.
             return math.inf
         self._mark_late_credits()
-        of_instances = group.tally(_Starts(is_background)).total
+        is_yielding = self._is_yielding()
+        of_instances = group.tally(_Starts(is_background=is_background, is_yielding=is_yielding)).total
         own_credit = self._own_credits.of(is_background=is_background)
-        of_worker = max(0, unpaced_slots - self._count_running()) + own_credit.balance
+        unpaced = 0 if is_yielding else max(0, unpaced_slots - self._count_running())
+        of_worker = unpaced + own_credit.balance
         return min(of_instances, of_worker)
 
     def select_current(self, entry: QueueEntry, *, is_additional: bool) -> Tally:
@@ -121,6 +129,7 @@ class StartPacer:
             is_additional=is_additional,
             is_exempt=_is_exempt(entry),
             is_background=self._is_background(entry),
+            is_yielding=self._is_yielding(),
         )
         return self._routing.usable_for(entry).tally(measure)
 
@@ -131,7 +140,8 @@ class StartPacer:
         if not offer.status.unpaced_slots or _is_exempt(entry):
             return
         is_background = self._is_background(entry)
-        if not _count_unpaced(offer):
+        is_yielding = self._is_yielding()
+        if not _count_unpaced(offer, is_yielding=is_yielding):
             credit = offer.credits.of(is_background=is_background)
             credit.spend(now_s)
             offer.note_change()
@@ -139,7 +149,8 @@ class StartPacer:
                 self._exhausted[credit] = offer
                 offer.instance.request_credit(self._request_for(credit))
         own_credit = self._own_credits.of(is_background=is_background)
-        if self._count_running() >= offer.status.unpaced_slots and own_credit.balance > 0:
+        needs_own_credit = is_yielding or self._count_running() >= offer.status.unpaced_slots
+        if needs_own_credit and own_credit.balance > 0:
             own_credit.spend(now_s)
             if own_credit.balance == 0:
                 self._request_own_credit(self._request_for(own_credit), partial(self._renew, own_credit))
@@ -172,6 +183,11 @@ class StartPacer:
             offer.late_credits.add(credit)
             offer.note_change()
 
+    def _is_yielding(self) -> bool:
+        if not self._foreground.delayed_s:
+            return False
+        return self._foreground.is_delayed(self._clock.monotonic(), outside_pool=self._pool)
+
     def _is_background(self, entry: QueueEntry) -> bool:
         if entry.priority < P4 or entry.is_admitted:
             return False
@@ -189,8 +205,10 @@ def _is_exempt(entry: QueueEntry) -> bool:
     return entry.priority == P0 or entry.is_resident
 
 
-def _count_unpaced(offer: Offer) -> int:
+def _count_unpaced(offer: Offer, *, is_yielding: bool) -> int:
     """Return how many more tasks an instance takes without credit."""
+    if is_yielding and offer.status.unpaced_slots:
+        return 0
     unpaced_slots = offer.status.unpaced_slots or offer.status.slots
     return max(0, unpaced_slots - offer.load.busy - offer.on_their_way)
 
@@ -200,7 +218,7 @@ def _needs_credit(offer: Offer) -> bool:
 
 
 def _is_behind(offer: Offer, credit: Credit) -> bool:
-    if credit.balance > 0 or _count_unpaced(offer):
+    if credit.balance > 0:
         return False
     is_deep_in_debt = -credit.balance >= offer.status.unpaced_slots
     return is_deep_in_debt or credit in offer.late_credits

@@ -46,6 +46,8 @@ CLOCK_CHECK_S = 10.0
 TIMERS_SLICE_S = 0.01
 TIMERS_PAUSE_S = 0.04
 """Thousands of tasks can be due at the same moment. Waking them in slices, with pauses, leaves time for turns."""
+TIMERS_LONG_PAUSE_S = 0.2
+"""The pause while turns wait for admission. Committing a slice takes longer than the slice itself."""
 
 
 class TaskNode:
@@ -247,7 +249,8 @@ class TaskNode:
             owner.wakeups.fire(until_s=until_s)
         ended_s = self._clock.monotonic()
         if not is_paused and ended_s >= until_s:
-            self._timers_paused_until_s = ended_s + TIMERS_PAUSE_S
+            pause_s = TIMERS_LONG_PAUSE_S if self.dispatcher.foreground.is_delayed(ended_s) else TIMERS_PAUSE_S
+            self._timers_paused_until_s = ended_s + pause_s
 
     def _has_attempts(self) -> bool:
         return any(each.leases.running for each in self.owners)
@@ -274,7 +277,7 @@ class TaskNode:
             if attempt.offer:  # Its claim is not durable yet.
                 if now_s >= attempt.heard_at_s + STALLED_S:
                     is_stalled = True
-                    attempt.offer.unsent.pop(attempt, None)  # Let another shard's task have the slot.
+                    attempt.offer.remove_unsent(attempt)  # Let another shard's task have the slot.
                     attempt.pool.needs_fill = True
                 continue
             if is_on_time and self._lose_if_gone(owner, attempt, now_s):

@@ -45,7 +45,7 @@ class Ledger:
             raise error
         return await attempt(self.link, timeout_s)
 
-    async def _apply(self, request: ApplyQuotaRequest, timeout: float) -> ApplyQuotaResponse:
+    async def _apply(self, request: ApplyQuotaRequest, **options: Any) -> ApplyQuotaResponse:
         self.applied.extend(request.operations)
         return ApplyQuotaResponse(decisions=[QuotaDecision(allowed=True) for _ in request.operations])
 

@@ -91,12 +91,12 @@ def test_a_new_dispatcher_observes_nothing_twice(fleet: Pool) -> None:
     fleet.wait(1)
     fleet.start()
     fleet.emit()
-    fleet.wait(1)
+    fleet.wait(5)  # The start is stored with the output.
     fleet.failover()
-    fleet.start(ago_ms=1_000)
+    fleet.start(ago_ms=5_000)
     fleet.emit()
     fleet.finish()
-    fleet.check(1_000, 1_000, 2_000)
+    fleet.check(1_000, 1_000, 6_000)
 
 
 def test_a_redrive_starts_a_new_clock(fleet: Pool) -> None:

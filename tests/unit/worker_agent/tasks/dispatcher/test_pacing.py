@@ -2,14 +2,16 @@
 
 from collections import Counter
 from collections.abc import Callable
+from copy import deepcopy
 from typing import Any
 
 import pytest
 
 from coordinator.api.v1.task_pb2 import TaskSubmission
 from coordinator.features.tasks import model
-from tests.support.drivers.owner import POOL, Fleet
+from tests.support.drivers.owner import CATALOG, POOL, Fleet
 from tests.support.fakes.grants import KEYS
+from worker_agent.tasks.dispatcher.context import YIELD_S
 from worker_agent.tasks.dispatcher.waiting_turns import BURST_WAIT_S, Ticket
 
 UNPACED = 10
@@ -57,6 +59,22 @@ def test_stored_tasks_wait_without_a_slot_and_start_by_class() -> None:
     answers.pop()()
     fleet.settle()
     assert [each.task_id for each in fleet.assigned[UNPACED + 1 :]] == [call, urgent]
+
+
+def test_another_pool_needs_credit_for_every_start_while_turns_wait() -> None:
+    """A channel's short tasks would otherwise fill the loops, ten at a time."""
+    fleet = Fleet()
+    catalog = deepcopy(CATALOG)
+    catalog.tasks["chat"].pool = "channels"
+    fleet.worker.node.set_catalog(catalog)
+    attach_paced(fleet)
+    attach_paced(fleet, pool="channels")
+    submit_many(fleet, 50)
+    request_admission(fleet, "ann")
+    messages = [fleet.submit("chat", user=f"sender{number}") for number in range(UNPACED)]
+    assert fleet.states(*messages).count("running") == 1
+    fleet.wait(YIELD_S + 1)
+    assert fleet.states(*messages).count("running") == UNPACED
 
 
 def test_credit_survives_a_lost_answer() -> None:

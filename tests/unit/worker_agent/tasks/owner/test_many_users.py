@@ -236,7 +236,10 @@ async def _call_here(timing: ScheduleTiming, function: Callable[..., object], *a
     return function(*arguments)
 
 
-def test_tasks_that_are_due_together_wake_in_slices(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("do_turns_wait", "pause_s"), [(False, 0.04), (True, 0.2)])
+def test_tasks_that_are_due_together_wake_in_slices(
+    monkeypatch: pytest.MonkeyPatch, do_turns_wait: bool, pause_s: float
+) -> None:
     """Waking each takes a millisecond. No tick takes long, and the loop is free between them."""
     fleet = Fleet()
     for number in range(100):
@@ -250,7 +253,10 @@ def test_tasks_that_are_due_together_wake_in_slices(monkeypatch: pytest.MonkeyPa
         release(entry)
 
     monkeypatch.setattr(pool, "release", release_slowly)
+    if do_turns_wait:
+        node.dispatcher.foreground.delayed_s[POOL] = fleet.clock.monotonic() + 600
     fleet.wait(600)
+    assert node.wake_at_s - fleet.clock.monotonic() == pytest.approx(pause_s, abs=0.005)
     assert 0 < fleet.metrics()["queue_depth"] < 20
     for _ in range(20):
         fleet.wait(node.wake_at_s - fleet.clock.monotonic())
