@@ -155,6 +155,7 @@ class LeaderControl:
         self._busy_shards = BusyShardControl(
             state,
             tokens,
+            moves_max=config.placement.moves_max,
             stats=self._stats,
             metrics_of=self._membership.metrics,
             usable=lambda now: self._membership.responsive(now) - memory_pressure.crowded() - stalls.avoided(now),

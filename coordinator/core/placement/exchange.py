@@ -1,12 +1,17 @@
-"""Move traffic between two workers by exchanging a busy primary for a quiet one.
+"""Move traffic between two workers by exchanging busy primaries for quiet ones.
 
 The planner only counts replicas and primaries. An exchange changes neither count, so the planner has nothing to undo,
 and no shard needs to be pinned.
+
+Whether to act depends on what all exchanges with a peer would gain together, and so not on the size of a shard. Only
+the first few start at once. Eight of 512 equal primaries are 1.5 points, so a threshold for the batch would never pass.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from coordinator.api.v1 import command_pb2
@@ -17,7 +22,10 @@ from coordinator.core.placement.plan import PlannedMove
 from coordinator.core.placement.projection import ring_member
 
 GAIN_PERCENT_MIN = 3.0
-"""By how many points an exchange must lower the busier of its two workers."""
+"""By how many points the exchanges with a peer must together lower the busier of the two workers."""
+BATCH_EXCHANGES_MAX = 8
+NEGLIGIBLE_SHARE = 0.1
+"""An exchange that moves less than this share of its batch's first is not worth two handoffs."""
 OPERATION_PERCENT_MAX = 0.5
 """The most of a loop's time that one operation a second explains: 5 ms. A loop also has work that no shard causes."""
 REST_MS = 300_000
@@ -32,8 +40,34 @@ class Exchange(NamedTuple):
 
     busy: Shard
     quiet: Shard
-    peak_percent: float
-    """The estimated use of the busier worker's loop afterwards."""
+
+
+class _Pair(NamedTuple):
+    """The load of a busy worker and of one peer."""
+
+    source_percent: float
+    peer_percent: float
+    source_cost_percent: float
+    """The share of the source's loop for one operation a second, if its shards cause all of its load."""
+    peer_cost_percent: float
+
+    @property
+    def even_rate(self) -> float:
+        """The operations per second that must move to make both equally busy."""
+        return (self.source_percent - self.peer_percent) / (self.source_cost_percent + self.peer_cost_percent)
+
+    def peak_percent(self, moved_rate: float) -> float:
+        """Estimate the use of the busier loop once this many operations per second have moved."""
+        source_after = self.source_percent - moved_rate * self.source_cost_percent
+        peer_after = self.peer_percent + moved_rate * self.peer_cost_percent
+        return max(source_after, peer_after)
+
+
+class _Relief(NamedTuple):
+    """What one peer can do for a busy worker."""
+
+    exchanges: list[Exchange]
+    gain_percent: float
 
 
 def primaries_of(state: State, node_id: str) -> list[Shard]:
@@ -41,37 +75,67 @@ def primaries_of(state: State, node_id: str) -> list[Shard]:
     return [shard for shard in shards_naming(state, node_id) if shard.primary == node_id]
 
 
-def choose_exchange(
+def choose_exchanges(
     state: State, source: str, *, loop_percents: Mapping[str, float], rate_of: RateOf, now_ms: WallMs
-) -> Exchange | None:
-    """Return the exchange with a worker of `loop_percents` that helps `source` most and copies no data, if any."""
-    source_percent = loop_percents[source]
+) -> list[Exchange]:
+    """Return the next batch with the worker of `loop_percents` that helps `source` most. It copies no data."""
     source_rate = sum(map(rate_of, primaries_of(state, source)))
     if not source_rate:
-        return None
+        return []
     held = [shard for shard in shards_naming(state, source) if source in shard.in_sync]
     movable = [shard for shard in held if _is_free(state, shard) and not is_resting(shard, now_ms)]
     movable.sort(key=lambda shard: (rate_of(shard), shard.id))
-    quietest_by_peer: dict[str, Shard] = {}
-    for shard in movable:
-        if shard.primary != source and shard.primary in loop_percents:
-            quietest_by_peer.setdefault(shard.primary, shard)
-
-    def estimate(busy: Shard, quiet: Shard) -> Exchange:
-        moved_rate = rate_of(busy) - rate_of(quiet)
-        moved_percent = source_percent * moved_rate / source_rate
-        # Both estimates are cautious: the peer gets the whole share, and the source loses only what the rate explains.
-        source_after = source_percent - min(moved_percent, moved_rate * OPERATION_PERCENT_MAX)
-        weight_ratio = state.nodes[source].weight / state.nodes[quiet.primary].weight
-        peer_after = loop_percents[quiet.primary] + moved_percent * max(1.0, weight_ratio)
-        return Exchange(busy, quiet, max(source_after, peer_after))
-
-    exchanges: list[Exchange] = []
+    outward = defaultdict[str, list[Shard]](list)
+    inward = defaultdict[str, list[Shard]](list)
     for shard in movable:
         if shard.primary == source:
-            exchanges += [estimate(shard, quietest_by_peer[peer]) for peer in shard.in_sync if peer in quietest_by_peer]
-    helpful = [each for each in exchanges if each.peak_percent <= source_percent - GAIN_PERCENT_MIN]
-    return min(helpful, key=lambda each: each.peak_percent, default=None)
+            for peer in shard.in_sync:
+                outward[peer].append(shard)
+        elif shard.primary in loop_percents:
+            inward[shard.primary].append(shard)
+
+    cost_percent = loop_percents[source] / source_rate
+    reliefs = []
+    for peer in sorted(inward, key=lambda name: (loop_percents[name], name)):  # Of equal gains, the idlest wins.
+        weight_ratio = state.nodes[source].weight / state.nodes[peer].weight
+        pair = _Pair(
+            source_percent=loop_percents[source],
+            peer_percent=loop_percents[peer],
+            source_cost_percent=cost_percent,
+            peer_cost_percent=cost_percent * max(1.0, weight_ratio),
+        )
+        reliefs.append(_even_out(pair, outward=outward[peer], inward=inward[peer], rate_of=rate_of))
+    best = max(reliefs, key=lambda each: each.gain_percent, default=None)
+    if best is None or best.gain_percent < GAIN_PERCENT_MIN:
+        return []
+    rate_min = NEGLIGIBLE_SHARE * _net_rate(best.exchanges[0], rate_of)
+    return [each for each in best.exchanges[:BATCH_EXCHANGES_MAX] if _net_rate(each, rate_of) >= rate_min]
+
+
+def _even_out(pair: _Pair, *, outward: Sequence[Shard], inward: Sequence[Shard], rate_of: RateOf) -> _Relief:
+    """Add the most helpful exchange until none helps. Both sequences have their quietest shard first."""
+    remaining = list(outward)
+    exchanges = []
+    moved_rate = 0.0
+    for quiet in inward[: len(outward)]:
+        base_rate = moved_rate - rate_of(quiet)
+        # The best shard is next to the rate that would make the workers even.
+        above = bisect_left(remaining, pair.even_rate - base_rate, key=rate_of)
+        nearest = [index for index in (above - 1, above) if 0 <= index < len(remaining)]
+        peaks = {index: pair.peak_percent(base_rate + rate_of(remaining[index])) for index in nearest}
+        best = min(peaks, key=peaks.__getitem__)
+        exchange = Exchange(remaining.pop(best), quiet)
+        if _net_rate(exchange, rate_of) <= 0 or peaks[best] >= pair.peak_percent(moved_rate):
+            break
+        exchanges.append(exchange)
+        moved_rate += _net_rate(exchange, rate_of)
+    # The peer is assumed to get the whole share, but the source is only sure to lose what the rate explains.
+    gain_percent = min(pair.source_percent - pair.peak_percent(moved_rate), moved_rate * OPERATION_PERCENT_MAX)
+    return _Relief(exchanges, gain_percent)
+
+
+def _net_rate(exchange: Exchange, rate_of: RateOf) -> float:
+    return rate_of(exchange.busy) - rate_of(exchange.quiet)
 
 
 def choose_return(state: State, shard: Shard, target: str, *, rate_of: RateOf, now_ms: WallMs) -> Shard | None:
@@ -113,11 +177,13 @@ def move_primary(shard: Shard, target: str, reason: str) -> PlannedMove:
     )
 
 
-def exchange_command(shard: Shard, other: Shard, reason: str) -> command_pb2.Command:
-    """Return the command that gives each of two shards the other's primary."""
-    outward = move_primary(shard, other.primary, reason)
-    inward = move_primary(other, shard.primary, f"in exchange for shard {shard.id}")
-    return start_together(outward, inward)
+def exchange_command(exchanges: Iterable[Exchange], reason: str) -> command_pb2.Command:
+    """Return the command that gives the two shards of each exchange each other's primary."""
+    moves = []
+    for busy, quiet in exchanges:
+        moves.append(move_primary(busy, quiet.primary, reason))
+        moves.append(move_primary(quiet, busy.primary, f"in exchange for shard {busy.id}"))
+    return start_together(*moves)
 
 
 def start_together(*moves: PlannedMove) -> command_pb2.Command:

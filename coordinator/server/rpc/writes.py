@@ -18,6 +18,7 @@ from coordinator.core.machine.moves import precondition
 from coordinator.core.machine.state import State
 from coordinator.core.placement import Planner
 from coordinator.core.placement.exchange import (
+    Exchange,
     choose_return,
     exchange_command,
     keeps_spread,
@@ -141,7 +142,7 @@ class ClusterWrites:
         if source.may_receive and not is_draining(source):
             other = choose_return(state, shard, target.id, rate_of=control.shard_rate, now_ms=now_ms)
             if other is not None:
-                return exchange_command(shard, other, reason)
+                return exchange_command([Exchange(shard, other)], reason)
         move = move_primary(shard, target.id, reason)
         if state.settings.rebalance_paused:
             return start_together(move)

@@ -1,11 +1,11 @@
 """Relieve a worker whose shards keep its event loop busy, or say why that is not possible.
 
-A worker that stays above `BUSY_PERCENT` for `SUSTAINED_S` exchanges a primary with a peer (placement/exchange.py).
-An exchange must have promised a gain at every check of that time. Otherwise noise would pass a shard back and forth
+A worker that stays above `BUSY_PERCENT` for `SUSTAINED_S` exchanges primaries with one peer (placement/exchange.py).
+Exchanges must have promised a gain at every check of that time. Otherwise noise would pass a shard back and forth
 between two workers that are both near the threshold.
 
 The cluster must also be settled: no shard has moved and no worker has come or gone for `SETTLED_MS`. So there is one
-exchange a minute at most. The times are those of the replicated state, and bind a new leader too.
+batch a minute at most. The times are those of the replicated state, and bind a new leader too.
 
 The workers' statistics reports drive this controller. It has no timer.
 """
@@ -27,7 +27,7 @@ from coordinator.core.machine.state import State
 from coordinator.core.placement.exchange import (
     OPERATION_PERCENT_MAX,
     Exchange,
-    choose_exchange,
+    choose_exchanges,
     exchange_command,
     primaries_of,
 )
@@ -63,12 +63,14 @@ class BusyShardControl:
         state: State,
         tokens: Tokens,
         *,
+        moves_max: int,
         stats: StatsTracker,
         metrics_of: MetricsOf,
         usable: Callable[[Monotonic], frozenset[str]],
         is_damped: Callable[[Monotonic], bool],
     ) -> None:
         self._state = state
+        self._exchanges_max = max(1, moves_max // 2)
         self._stats = stats
         self._metrics_of = metrics_of
         self._usable = usable
@@ -116,7 +118,7 @@ class BusyShardControl:
             loop.no_gain_at = now
 
     def _check(self, now: Monotonic, now_ms: WallMs) -> tuple[Action, ...]:
-        """Update the warnings, and propose an exchange for the busiest worker that one would help."""
+        """Update the warnings, and propose exchanges for the busiest worker that they would help."""
         self._problems = []
         # Forget the workers that have stopped reporting.
         self._loops = {name: loop for name, loop in self._loops.items() if now < loop.measured_at + SUSTAINED_S}
@@ -126,32 +128,32 @@ class BusyShardControl:
         busy.sort(key=lambda name: -self._loops[name].percent)
         usable = self._usable(now)
         peer_percents = {name: loop.percent for name, loop in self._loops.items() if name in usable}
-        exchanges: list[Exchange] = []
+        batches: list[list[Exchange]] = []
         for name in busy[:WORKERS_CHECKED_MAX]:
             loop = self._loops[name]
             percents = peer_percents | {name: loop.percent}
-            exchange = choose_exchange(
+            batch = choose_exchanges(
                 self._state, name, loop_percents=percents, rate_of=self._stats.rate_of, now_ms=now_ms
             )
-            if exchange is None or self._state.settings.rebalance_paused:
+            if not batch or self._state.settings.rebalance_paused:
                 loop.no_gain_at = now
                 advice = self._advise(name, percents)
                 if advice and now >= loop.quiet_at + SUSTAINED_S:
                     self._problems.append(f"worker {name} is {loop.percent:.0f} % busy, and {advice}")
             elif now >= loop.no_gain_at + SUSTAINED_S:
-                exchanges.append(exchange)
-        if not exchanges or self._is_damped(now) or not _is_settled(self._state, now_ms):
+                batches.append(batch[: self._exchanges_max])
+        if not batches or self._is_damped(now) or not _is_settled(self._state, now_ms):
             return ()
-        return self._propose(now, exchanges[0])
+        return self._propose(now, batches[0])
 
-    def _propose(self, now: Monotonic, exchange: Exchange) -> tuple[Action, ...]:
-        source = exchange.busy.primary
-        target = exchange.quiet.primary
-        # The exchange makes both measurements obsolete.
+    def _propose(self, now: Monotonic, batch: list[Exchange]) -> tuple[Action, ...]:
+        source = batch[0].busy.primary
+        target = batch[0].quiet.primary
+        # The batch makes both measurements obsolete.
         source_loop = self._loops.pop(source)
         target_loop = self._loops.pop(target)
         reason = f"{source} is {source_loop.percent:.0f} % busy, {target} {target_loop.percent:.0f} %"
-        command = exchange_command(exchange.busy, exchange.quiet, reason)
+        command = exchange_command(batch, reason)
         return self._proposals.propose(now, self._state.index, "exchange", command)
 
     def _advise(self, node_id: str, loop_percents: dict[str, float]) -> str:

@@ -12,12 +12,13 @@ import pytest
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.api.v1.session_pb2 import NodeMetrics, ShardStats, Utilization
 from coordinator.common.config.settings import PlacementSettings
-from coordinator.common.model import Monotonic, NodeState, WallMs
+from coordinator.common.model import Monotonic, Move, NodeState, WallMs
 from coordinator.core.control.interface import Applied, StatsReported
 from coordinator.core.control.shards.busy import BusyShardControl
 from coordinator.core.control.shards.stats import StatsTracker
 from coordinator.core.placement import Planner
 from coordinator.core.placement.exchange import (
+    Exchange,
     choose_return,
     exchange_command,
     keeps_spread,
@@ -35,20 +36,28 @@ REPORT_S = 2
 class Scene(ControlDriver):
     """A balanced cluster, in which the first shards of w1 have these rates. Ten operations a second cost one point."""
 
-    def __init__(self, *rates: float, workers: int = 3, replicas: int = 2) -> None:
+    def __init__(
+        self, *rates: float, workers: int = 3, replicas: int = 2, shards: int = 0, moves_max: int = 16
+    ) -> None:
         machine = MachineDriver()
-        machine.bootstrap(shards=8 * workers, replicas=replicas)
+        machine.bootstrap(shards=shards or 8 * workers, replicas=replicas)
         machine.accept(set_cluster_version=command_pb2.SetClusterVersion(version=6))
         self.names = [node.id for node in named(workers)]
         for name in self.names:
             machine.add_worker(name)
+        assign = command_pb2.AssignShards()
         for shard_id, holders in PLANNER.assign_initial(machine.state):
-            machine.assign(shard_id, *holders)
+            assign.assignments.add(shard_id=shard_id, replicas=holders)
+        machine.accept(assign_shards=assign)
+        machine.form(*machine.state.shards)
         super().__init__(machine)
         self.rates = {shard.id: rate for shard, rate in zip(primaries_of(machine.state, "w1"), rates, strict=False)}
         self.other_percent: dict[str, float] = {}
         self.users: dict[str, float] = {}
         self.exchanged_ms: list[WallMs] = []
+        self.moves_max = moves_max
+        self.batches: list[list[Move]] = []
+        self.operations_per_point = 10.0
         self.elect()
 
     def elect(self) -> None:
@@ -57,6 +66,7 @@ class Scene(ControlDriver):
         self.control = BusyShardControl(
             self.machine.state,
             self.tokens,
+            moves_max=self.moves_max,
             stats=self.stats,
             metrics_of=lambda name: NodeMetrics(utilization=Utilization(worker_loop_percent=self.percent(name))),
             usable=lambda now: frozenset(self.names),
@@ -64,12 +74,17 @@ class Scene(ControlDriver):
         )
         self.controller = self.control
 
+    def spread(self, name: str, percent: float) -> None:
+        """Make a worker this busy, with the same rate on each of its primaries."""
+        shards = primaries_of(self.machine.state, name)
+        self.rates |= {shard.id: (percent - 2) * self.operations_per_point / len(shards) for shard in shards}
+
     def percent(self, name: str) -> float:
         rate = sum(self.rates.get(shard.id, 0) for shard in primaries_of(self.machine.state, name))
-        return min(100, self.other_percent.get(name, 2) + rate / 10)
+        return min(100, self.other_percent.get(name, 2) + rate / self.operations_per_point)
 
     def wait(self, duration_s: int) -> int:
-        """Let the workers report and hand off, and return the number of exchanges."""
+        """Let the workers report and hand off, and return the number of batches."""
         before = len(self.exchanged_ms)
         self.tell(Applied(self.machine.state, ()))
         for _ in range(duration_s // REPORT_S):
@@ -91,6 +106,7 @@ class Scene(ControlDriver):
         self.stats.take(self.now, event)
         if self.settle(self.tell(event)):
             self.exchanged_ms.append(self.wall)
+            self.batches.append(list(self.machine.state.moves.values()))
 
 
 def test_a_busy_worker_is_relieved_and_the_planner_has_nothing_to_undo() -> None:
@@ -101,6 +117,63 @@ def test_a_busy_worker_is_relieved_and_the_planner_has_nothing_to_undo() -> None
     assert not PLANNER.plan(scene.machine.state, scene.wall).moves
     assert not scene.control.problems()
     assert scene.next_wake is None
+
+
+@pytest.mark.parametrize("shards", [16, 64, 256, pytest.param(1_024, marks=pytest.mark.full)])
+@pytest.mark.parametrize(("workers", "replicas"), [(2, 2), (3, 3), (6, 4)])
+def test_a_worker_is_relieved_however_small_its_shards_are(shards: int, workers: int, replicas: int) -> None:
+    """Each batch is small and has one peer, no shard moves twice, and then all stays still."""
+    scene = Scene(shards=shards, workers=workers, replicas=replicas)
+    scene.spread("w1", 95)
+    primaries = shards // workers
+    scene.wait(120 + 3 * primaries)
+    assert max(map(scene.percent, scene.names)) <= 70
+    assert scene.wait(400) == 0
+    for batch in scene.batches:
+        assert len(batch) <= 16
+        assert len({move.target for move in batch}) == 2
+    given = [move.shard_id for batch in scene.batches for move in batch]
+    assert len(given) == len(set(given))
+    assert not PLANNER.plan(scene.machine.state, scene.wall).moves
+
+
+@pytest.mark.parametrize("shards", [16, 64, 256, pytest.param(1_024, marks=pytest.mark.full)])
+def test_noise_between_equally_busy_workers_moves_nothing(shards: int) -> None:
+    """There are always busier and quieter shards to pair, but the workers would gain nothing."""
+    rng = random.Random(1)
+    scene = Scene(shards=shards, workers=2)
+    scene.spread("w1", 81)
+    scene.spread("w2", 79)
+    mean_rates = scene.rates
+    for _ in range(100):
+        scene.rates = {shard_id: rate * rng.uniform(0.7, 1.3) for shard_id, rate in mean_rates.items()}
+        assert scene.wait(4) == 0
+
+
+def test_costly_operations_do_not_make_a_batch_overshoot() -> None:
+    """The cautious estimate of the gain would hand over nearly all load, which would then come back."""
+    scene = Scene(workers=2)
+    scene.operations_per_point = 0.3
+    scene.spread("w1", 95)
+    assert scene.wait(900) == 1
+    assert scene.percent("w1") == pytest.approx(scene.percent("w2"))
+
+
+def test_several_busy_workers_do_not_overload_one_peer() -> None:
+    """Each batch goes to a peer that still has room."""
+    scene = Scene(shards=64, workers=4, replicas=3)
+    scene.spread("w1", 95)
+    scene.spread("w2", 95)
+    scene.wait(300)
+    assert max(map(scene.percent, scene.names)) <= 70
+    assert scene.wait(400) == 0
+
+
+def test_a_batch_is_not_filled_with_nearly_idle_shards() -> None:
+    """Each handoff delays requests."""
+    scene = Scene(300, 300, 300, *[1] * 5, workers=2)
+    scene.wait(200)
+    assert [len(batch) for batch in scene.batches] == [2]
 
 
 def test_bursts_move_nothing() -> None:
@@ -116,7 +189,7 @@ def test_bursts_move_nothing() -> None:
 
 def test_new_leaders_keep_the_interval() -> None:
     """Exchanges are a minute apart although no leader lasts that long."""
-    scene = Scene(*[130] * 8)
+    scene = Scene(*[130] * 8, moves_max=2)
     for _ in range(10):
         scene.wait(40)
         scene.elect()
@@ -207,7 +280,7 @@ def test_both_moves_start_or_neither() -> None:
     machine = Scene(workers=2).machine
     busy = primaries_of(machine.state, "w1")[0]
     stale = replace(primaries_of(machine.state, "w2")[0], epoch=99)
-    machine.refuse(start_moves=exchange_command(busy, stale, "test").start_moves)
+    machine.refuse(start_moves=exchange_command([Exchange(busy, stale)], "test").start_moves)
 
 
 def test_an_operators_second_move_does_not_undo_the_first() -> None:
