@@ -99,6 +99,7 @@ class Aggregator:
         self._hangs = defaultdict[str, HangDetector](HangDetector)
         self._hang_notes: dict[str, str] = {}
         self._published: dict[Subject, dict[str, float]] = {}
+        self._explanations: dict[tuple[Subject, str], str] = {}
         self._instances: list[_Instance] = []
         self._instance_sources: tuple[object, object] = None, None
         self._resources: dict[Subject, dict[str, float]] = {}
@@ -132,16 +133,25 @@ class Aggregator:
         if kept := {name: value for name, value in merged.items() if value is not None and math.isfinite(value)}:
             self._published[subject] = kept
 
+    def explain(self, subject: Subject, metric: str, text: str) -> None:
+        """Set the leader's own note on a metric. An empty text removes it."""
+        if text:
+            self._explanations[subject, metric] = text
+        else:
+            self._explanations.pop((subject, metric), None)
+
     def failing_apps(self) -> list[str]:
         """Return the ids of the workers whose app cannot start."""
         return sorted(name for name, worker in self._workers.items() if worker.is_app_failing)
 
     def note(self, subject: Subject, metric: str) -> str:
-        """Return the explanation that the largest contributor to a metric has attached to it, or ""."""
+        """Return the explanation that the leader or the largest contributor to a metric has attached to it, or ""."""
 
         def covers(*pools: str) -> bool:
             return subject == CLUSTER or (subject.scope == "pool" and subject.name in pools)
 
+        if (subject, metric) in self._explanations:
+            return self._explanations[subject, metric]
         reports = [each for one in self._dispatchers.values() for pool, each in one.pools.items() if covers(pool)]
         if metric == "tasks_stuck":
             return max((text for pool, text in self._hang_notes.items() if covers(pool)), default="")

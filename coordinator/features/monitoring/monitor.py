@@ -115,6 +115,10 @@ class Monitor:
         """Set gauges from the next refresh until they are replaced or the term ends. None removes one."""
         self._aggregator.publish(subject, values)
 
+    def explain(self, subject: Subject, metric: str, text: str) -> None:
+        """Set the cause that alerts on a metric give, until it is replaced or the term ends. "" removes it."""
+        self._aggregator.explain(subject, metric, text)
+
     # On any master
 
     async def read(self, scope: MetricScope) -> dict[Subject, Mapping[str, float]]:

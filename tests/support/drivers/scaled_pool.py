@@ -26,11 +26,11 @@ class ScaledPool:
         """The time in seconds, the new size and the rule of each change."""
         self._step_s = step_s
         self._now_s = 0
-        self._autoscaler = Autoscaler(self.settings)
+        self.autoscaler = Autoscaler(self.settings)
 
     def change_leader(self) -> None:
         """Keep only what is replicated."""
-        self._autoscaler = Autoscaler(self.settings)
+        self.autoscaler = Autoscaler(self.settings)
         self.scale = PoolScale.from_proto(self.scale.to_proto())
 
     def run(self, seconds: int, load: float | None, **extra: float) -> Decision:
@@ -44,8 +44,8 @@ class ScaledPool:
             seen = ScalingInputs(
                 self._now_s, START_MS + self._now_s * 1_000, metrics, fleet, self.forecast, around=self.around
             )
-            decision = self._autoscaler.decide(self.scale, seen)
-            if self._autoscaler.should_record(self.scale, decision, self._now_s):
+            decision = self.autoscaler.decide(self.scale, seen)
+            if self.autoscaler.should_record(self.scale, decision, self._now_s):
                 self.scale = self.scale.apply(decision)
             if decision.after != decision.before:
                 self.changes.append((self._now_s, decision.after, decision.rule))

@@ -78,11 +78,13 @@ class BusyShardControl:
         self._proposals = Proposals("busy_shards", tokens)
         self._loops: dict[str, _Loop] = {}
         self._check_at = -math.inf
-        self._problems: list[str] = []
+        self._problems: dict[str, str] = {}
+        """By worker."""
 
     def problems(self) -> tuple[str, ...]:
         """Return a warning for each busy worker that needs an operator. They may name users."""
-        return tuple(self._problems)
+        nodes = self._state.nodes
+        return tuple(text for name, text in self._problems.items() if name in nodes and nodes[name].is_serving)
 
     def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Reaction:
         """Handle an event."""
@@ -119,7 +121,7 @@ class BusyShardControl:
 
     def _check(self, now: Monotonic, now_ms: WallMs) -> tuple[Action, ...]:
         """Update the warnings, and propose exchanges for the busiest worker that they would help."""
-        self._problems = []
+        self._problems = {}
         # Forget the workers that have stopped reporting.
         self._loops = {name: loop for name, loop in self._loops.items() if now < loop.measured_at + SUSTAINED_S}
         busy = [name for name, loop in self._loops.items() if loop.percent > BUSY_PERCENT]
@@ -139,7 +141,7 @@ class BusyShardControl:
                 loop.no_gain_at = now
                 advice = self._advise(name, percents)
                 if advice and now >= loop.quiet_at + SUSTAINED_S:
-                    self._problems.append(f"worker {name} is {loop.percent:.0f} % busy, and {advice}")
+                    self._problems[name] = f"worker {name} is {loop.percent:.0f} % busy, and {advice}"
             elif now >= loop.no_gain_at + SUSTAINED_S:
                 batches.append(batch[: self._exchanges_max])
         if not batches or self._is_damped(now) or not _is_settled(self._state, now_ms):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from coordinator.api.v1.alert_types_pb2 import AlertRule
-from coordinator.common.model import WallMs
+from coordinator.common.model import NodeState, WallMs
 from coordinator.common.model.formatting import format_duration, format_names
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Problem
@@ -38,6 +38,8 @@ def alert_problems(state: State, monitor: Monitor, settings: AlertSettings, now_
     shown: dict[str, dict[str, ConditionResult]] = {name: {} for name in (*CAUSES, *SYMPTOMS, *rules) if name in rules}
     silenced = set()
     for alert in ALERTS.sorted_rows(state):
+        if _is_absent_worker(state, alert.subject):
+            continue  # The status says that it is gone. The alert keeps firing, since it may say why.
         has_lasted = now_ms - alert.since_unix_ms >= SYMPTOM_INTERVALS * settings.interval_s * 1_000
         if alert.rule in rules and (alert.fired_unix_ms or (alert.rule in SYMPTOMS and has_lasted)):
             age = format_duration(max(0, now_ms - alert.no_data_since_unix_ms) / 1_000)
@@ -63,6 +65,14 @@ def alert_problems(state: State, monitor: Monitor, settings: AlertSettings, now_
         for (cause, is_silenced), subjects in groups.items():
             is_critical = rules[name].severity == "critical" and not is_silenced
             yield Problem(_describe(rules[name], cause, subjects, is_silenced), is_critical)
+
+
+def _is_absent_worker(state: State, subject: str) -> bool:
+    scope, _, name = subject.partition("/")
+    if scope != "node":
+        return False
+    node = state.nodes.get(name)
+    return node is None or node.is_suspect or node.state in (NodeState.DOWN, NodeState.LEFT)
 
 
 def _describe(rule: AlertRule, cause: str, values_by_subject: Mapping[str, str], is_silenced: bool) -> str:

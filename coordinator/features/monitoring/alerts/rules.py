@@ -161,8 +161,8 @@ _SYMPTOMS = (
         "refusal_rate > request_rate * 0.01 and (pending_instances == 0 or refusal_rate > request_rate * 0.25)",
         "pool",
         2,
-        "Turns are refused because of overload. Add machines, or raise instances_max; "
-        "`clusterctl capacity plan --users N` says how many you need.",
+        "Turns are refused because of overload. Add capacity; "
+        "`clusterctl capacity plan --users N` says how many workers you need.",
         pages=True,
         inhibited_by=_POOL_CAUSES,
     ),

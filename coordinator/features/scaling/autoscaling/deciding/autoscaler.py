@@ -127,6 +127,17 @@ class Autoscaler:
         is_new_limit = last is None or last.limit != decision.limit
         return is_new_limit and decision.limit not in _ROUTINE_LIMITS
 
+    def describe_limit(self, decision: Decision) -> str:
+        """Say what keeps the pool from growing after its latest decision, and what would lift that limit."""
+        if self.obstacle:
+            return f"the pool is limited by a {self.obstacle.limit}: {self.obstacle.advice}"
+        is_held_back = decision.wanted >= decision.after and decision.limit not in ("", Limit.MAXIMUM)
+        if is_held_back:
+            return f'the autoscaler reports the limit "{decision.limit}"; see `clusterctl scale status`'
+        if decision.after >= self._settings.instances_max:
+            return f"the pool has its maximum size of {decision.after}; raise instances_max"
+        return "the pool is below its maximum size; see `clusterctl scale status`"
+
     def _sample(self, seen: ScalingInputs) -> Demand | None:
         """Update the averages and rule timers. Return None if demand is unknown."""
         if "busy_slots" not in seen.metrics or "queue_depth" not in seen.metrics:

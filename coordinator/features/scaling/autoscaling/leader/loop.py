@@ -139,6 +139,7 @@ class ScalingLeader:
     def _withdraw(self, pool: str) -> None:
         """Remove the decision and the metrics of a pool that is not being scaled."""
         self.decisions.pop(pool, None)
+        self._monitor.explain(Subject("pool", pool), "refusal_rate", "")
         self._monitor.publish(
             Subject("pool", pool),
             desired_instances=None,
@@ -173,6 +174,7 @@ class ScalingLeader:
         )
         decision = autoscaler.decide(scale, seen)
         self._monitor.publish(subject, scale_out_blocked=1 if autoscaler.obstacle else 0)
+        self._monitor.explain(subject, "refusal_rate", autoscaler.describe_limit(decision))
         if autoscaler.should_record(scale, decision, seen.now_s):
             await commit_decision(self._master, pool, scale.revision if scale else 0, decision)
         self.decisions[pool] = decision

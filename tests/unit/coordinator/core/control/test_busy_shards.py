@@ -211,6 +211,16 @@ def test_a_single_busy_shard_or_user_is_named_and_stays() -> None:
     assert not scene.control.problems()
 
 
+def test_a_dead_worker_is_not_called_busy() -> None:
+    """The warning ends although no further report arrives."""
+    scene = Scene(900, replicas=1)
+    scene.wait(60)
+    assert scene.control.problems()
+    dead = replace(scene.machine.state.nodes["w1"], state=NodeState.DOWN)
+    scene.tell(Applied(with_node(scene.machine.state, dead), ()))
+    assert not scene.control.problems()
+
+
 def test_shards_are_not_blamed_for_other_load() -> None:
     """A worker that is short of CPU and has little traffic keeps its shards, and no user is named."""
     scene = Scene(4, 2)

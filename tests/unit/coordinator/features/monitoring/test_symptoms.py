@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 from immutables import Map
@@ -11,7 +13,7 @@ from coordinator.api.v1.alert_types_pb2 import Alert
 from coordinator.api.v1.dispatch_pb2 import AttemptResult
 from coordinator.api.v1.metrics_pb2 import GetLatestFramesRequest
 from coordinator.api.v1.task_pb2 import ATTEMPT_OUTCOME_REJECTED, ATTEMPT_OUTCOME_SUCCEEDED
-from coordinator.common.model import WallMs
+from coordinator.common.model import NodeState, WallMs
 from coordinator.features.monitoring import capacity
 from coordinator.features.monitoring.alerts.machine import ALERTS
 from coordinator.features.monitoring.alerts.observation import observe
@@ -162,6 +164,29 @@ def test_an_idle_pool_differs_from_a_silent_one(pool: Pool) -> None:
     leader.clock.advance(60)
     leader.check(WORK, dispatchers_silent=1)
     assert not observe(leader.monitor, leader.state, rule)
+
+
+@pytest.mark.parametrize("rule", [name for name, each in BUILT_IN.items() if each.scope == "node"])
+@pytest.mark.parametrize("death", [{"state": NodeState.DOWN}, {"suspect_since_ms": 1}])
+def test_the_status_omits_the_last_load_of_a_dead_worker(pool: Pool, rule: str, death: dict[str, Any]) -> None:
+    """A worker that is alive and sends no samples keeps its problem."""
+    alert = Alert(rule=rule, subject="node/w1", fired_unix_ms=1)
+    state = ALERTS.with_rows(pool.leader.state, Map({(rule, alert.subject): alert}))
+    pool.leader.state = state
+    assert rule in str(pool.problems())
+    pool.leader.state = replace(state, nodes=state.nodes.set("w1", replace(state.nodes["w1"], **death)))
+    assert rule not in str(pool.problems())
+
+
+def test_refusals_are_shown_with_the_present_limit(pool: Pool) -> None:
+    """The limit has changed since the alert fired."""
+    alert = Alert(rule="tasks_refused", subject=f"pool/{POOL}", fired_unix_ms=1, cause="raise instances_max")
+    pool.leader.state = ALERTS.with_rows(pool.leader.state, Map({(alert.rule, alert.subject): alert}))
+    pool.leader.monitor.publish(WORK, refusal_rate=5, request_rate=10)
+    pool.leader.monitor.explain(WORK, "refusal_rate", "a busy machine")
+    (problem,) = pool.problems()
+    assert "a busy machine" in problem
+    assert "instances_max" not in problem
 
 
 def test_masters_that_are_silent_or_do_not_vote() -> None:

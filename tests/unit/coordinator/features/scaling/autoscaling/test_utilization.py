@@ -15,8 +15,8 @@ TURN_S = 15
 class ChatPool(ScaledPool):
     """Instances with 500 slots, which `fitting` turns fill. They refuse the rest."""
 
-    def __init__(self, size: int, *, fitting: int = 100, idle_percent: float = 3) -> None:
-        super().__init__(size, step_s=1)
+    def __init__(self, size: int, *, fitting: int = 100, idle_percent: float = 3, instances_max: int = 100) -> None:
+        super().__init__(size, step_s=1, instances_max=instances_max)
         self.percent = 0.0
         self._fitting = fitting
         self._idle_percent = idle_percent
@@ -166,6 +166,16 @@ def test_no_useless_instance_is_added(around: Surroundings, app_percent: int, li
     assert not pool.changes
     assert decision.limit == limit
     assert advice in decision.reason
+    assert limit in pool.autoscaler.describe_limit(decision)
     pool.around = Surroundings()
     pool.chat(30, 300)
     assert pool.scale.desired > 1
+
+
+@pytest.mark.parametrize(("cpu_percent", "is_advised"), [(10, True), (95, False)])
+def test_a_higher_maximum_is_advised_only_if_the_pool_would_then_grow(cpu_percent: int, is_advised: bool) -> None:
+    """On a busy machine, it would not."""
+    pool = ChatPool(1, instances_max=1)
+    pool.around = Surroundings(local_cpu_percent=cpu_percent)
+    decision = pool.chat(300, 300)
+    assert ("instances_max" in pool.autoscaler.describe_limit(decision)) == is_advised
