@@ -2092,7 +2092,9 @@ class ShardStats(Record, proto="session.ShardStats"):
     shard_id: int = 0
     """The shard."""
     users: int = 0
-    """Users with at least one key."""
+    """Users with at least one key, apart from the cluster's own."""
+    reserved_users: int = 0
+    """The cluster's own, such as those of the channels' directory. They also count towards a split."""
     bytes: int = 0
     """Bytes of keys and values."""
     median_hash: int = 0

@@ -1138,6 +1138,7 @@ class ShardStats(_message.Message):
 
     SHARD_ID_FIELD_NUMBER: _builtins.int
     USERS_FIELD_NUMBER: _builtins.int
+    RESERVED_USERS_FIELD_NUMBER: _builtins.int
     BYTES_FIELD_NUMBER: _builtins.int
     MEDIAN_HASH_FIELD_NUMBER: _builtins.int
     LAST_SEQUENCE_FIELD_NUMBER: _builtins.int
@@ -1155,7 +1156,9 @@ class ShardStats(_message.Message):
     shard_id: _builtins.int
     """The shard."""
     users: _builtins.int
-    """Users with at least one key."""
+    """Users with at least one key, apart from the cluster's own."""
+    reserved_users: _builtins.int
+    """The cluster's own, such as those of the channels' directory. They also count towards a split."""
     bytes: _builtins.int
     """Bytes of keys and values."""
     median_hash: _builtins.int
@@ -1195,6 +1198,7 @@ class ShardStats(_message.Message):
         *,
         shard_id: _builtins.int = ...,
         users: _builtins.int = ...,
+        reserved_users: _builtins.int = ...,
         bytes: _builtins.int = ...,
         median_hash: _builtins.int = ...,
         last_sequence: _builtins.int = ...,
@@ -1212,7 +1216,7 @@ class ShardStats(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["busiest_users", b"busiest_users", "bytes", b"bytes", "copied_bytes", b"copied_bytes", "copied_rows", b"copied_rows", "copy_rows", b"copy_rows", "corruption", b"corruption", "dominant_user", b"dominant_user", "fullest_user", b"fullest_user", "fullest_user_percent", b"fullest_user_percent", "last_sequence", b"last_sequence", "loops_without_job", b"loops_without_job", "median_hash", b"median_hash", "operations_per_s", b"operations_per_s", "shard_id", b"shard_id", "users", b"users", "users_near_limit", b"users_near_limit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["busiest_users", b"busiest_users", "bytes", b"bytes", "copied_bytes", b"copied_bytes", "copied_rows", b"copied_rows", "copy_rows", b"copy_rows", "corruption", b"corruption", "dominant_user", b"dominant_user", "fullest_user", b"fullest_user", "fullest_user_percent", b"fullest_user_percent", "last_sequence", b"last_sequence", "loops_without_job", b"loops_without_job", "median_hash", b"median_hash", "operations_per_s", b"operations_per_s", "reserved_users", b"reserved_users", "shard_id", b"shard_id", "users", b"users", "users_near_limit", b"users_near_limit"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

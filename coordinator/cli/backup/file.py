@@ -36,7 +36,7 @@ from coordinator.cli.backup.encryption import Identity, Recipient
 from coordinator.cli.backup.gaps import summarize_gaps
 from coordinator.common.model import HASH_SPACE, key_hash
 from coordinator.common.model.errors import CoordinatorError, CorruptData, InvalidRequest, OutcomeUnknown
-from coordinator.common.model.keys import SYSTEM_PREFIX
+from coordinator.common.model.keys import is_reserved
 from coordinator.common.runtime.compression import zstd
 from coordinator.common.runtime.files import replace_file, sync_directory, sync_file, touch_private
 from coordinator.core.machine.backup import MAGIC as MASTERS_MAGIC
@@ -198,7 +198,7 @@ def _verify(path: Path, identities: Sequence[Identity], report: Report) -> Backu
                 section_gaps += map(deepcopy, batch.gaps)  # The original would keep its whole batch in memory.
                 report(f"verifying {path.name}: {lo / HASH_SPACE:.0%}, {keys} keys")
                 for page in batch.users:
-                    users += page.user != previous_user and not page.user.startswith(SYSTEM_PREFIX)
+                    users += page.user != previous_user and not is_reserved(page.user)
                     keys += len(page.items)
                     previous_user = page.user
                 if batch.HasField("through_hash"):

@@ -49,6 +49,8 @@ HASH_SPACE = 1 << 64
 """Number of key hashes; the `hi` of the last shard."""
 STRANGERS_USER = "channels.strangers"
 """The system user that greets strangers, and pays for the phone calls of numbers that are not linked."""
+SYSTEM_USER_PREFIX = "channels."
+"""Starts every `SYSTEM_USER`. Other users may start with it too."""
 SYSTEM_USER = re.compile(r"channels\.(strangers|directory\.[0-9]+|[a-z][a-z0-9-]*\.(poll|sender\.[0-9a-f]+))")
 """Fully matches the users as which the channels work for many people: their directory, and the checks of new mail.
 
@@ -104,6 +106,11 @@ def check_user_id(user: str, *, allows_invisible: bool = False) -> None:
     invisible = re.search(_INVISIBLE, re.sub(_SPELLING, "", user))
     if invisible:
         raise InvalidRequest(f"user {user[:100]!r} has the invisible character U+{ord(invisible[0]):04X}; remove it")
+
+
+def is_reserved(user: str) -> bool:
+    """Return whether an id is a system key or a `SYSTEM_USER`. No caller can be one, so no count of users has them."""
+    return user.startswith(SYSTEM_PREFIX) or SYSTEM_USER.fullmatch(user) is not None
 
 
 def reserved_user(user: str) -> InvalidRequest:

@@ -14,7 +14,7 @@ from functools import lru_cache
 from typing import Generic, TypeVar
 
 from coordinator.api.v1.metrics_pb2 import MetricSample
-from coordinator.common.model.keys import key_hash
+from coordinator.common.model.keys import is_reserved, key_hash
 from coordinator.features.monitoring.registry import METRICS, RATE_PERIODS_S, MetricScope, Subject
 
 Key = TypeVar("Key", bound=Hashable)
@@ -143,9 +143,9 @@ class ActiveUsers:
         self._minutes: dict[int, set[int]] = {}
 
     def add(self, users: Iterable[str], now_s: float) -> None:
-        """Record activity. Empty ids are ignored."""
+        """Record activity. Empty and reserved ids are ignored."""
         hashes = self._minutes.setdefault(int(now_s // 60), set())
-        hashes.update(key_hash(user) >> 32 for user in users if user)
+        hashes.update(key_hash(user) >> 32 for user in users if user and not is_reserved(user))
         if len(hashes) > 2 * USER_HASHES_MAX:
             hashes.intersection_update(_smallest([hashes]))
 

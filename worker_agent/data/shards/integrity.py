@@ -194,7 +194,8 @@ class StoreIntegrity:
             return session_pb2.ShardStats(shard_id=self._shard_id, corruption=corruption) if corruption else None, None
         stats = session_pb2.ShardStats(
             shard_id=self._shard_id,
-            users=found.users,
+            users=found.users - found.reserved_users,
+            reserved_users=found.reserved_users,
             bytes=found.bytes,
             median_hash=found.median_hash,
             dominant_user=found.dominant_user,

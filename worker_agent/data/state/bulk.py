@@ -5,7 +5,7 @@ from __future__ import annotations
 from coordinator.api.v1 import replication_pb2, state_pb2
 from coordinator.common.model import HASH_SPACE, check_key, key_hash
 from coordinator.common.model.errors import InvalidRequest, NotPrimary, RefusalReason, Refused
-from coordinator.common.model.keys import SYSTEM_PREFIX
+from coordinator.common.model.keys import SYSTEM_PREFIX, is_reserved
 from worker_agent.data.state import writes
 from worker_agent.data.state.export import BATCH_ITEMS
 from worker_agent.data.state.interface import HostedShard
@@ -27,7 +27,7 @@ def list_users(request: state_pb2.ListUsersRequest, reader: Reader, hi: int) -> 
         following = state_pb2.ListUsersRequest(from_hash=key_hash(users[-1]), after_user=users[-1], limit=limit)
     elif hi < HASH_SPACE:
         following = state_pb2.ListUsersRequest(from_hash=hi, limit=limit)
-    listed = [user for user in users if user < SYSTEM_PREFIX and min(reader.keys(user, 1), default="") < SYSTEM_PREFIX]
+    listed = [user for user in users if not is_reserved(user) and min(reader.keys(user, 1), default="") < SYSTEM_PREFIX]
     return state_pb2.ListUsersResponse(users=listed, next=following)
 
 

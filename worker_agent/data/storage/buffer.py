@@ -20,6 +20,7 @@ from msgspec import structs
 
 from coordinator.api.v1 import replication_pb2
 from coordinator.common.model import key_hash
+from coordinator.common.model.keys import is_reserved
 from worker_agent.data.storage.interface import LogRecord, StateItem, StorePosition, UserSize
 from worker_agent.data.storage.key_index import IndexedKey, select_page
 from worker_agent.data.storage.reader import StoreReader
@@ -40,6 +41,17 @@ COUNTED_RECORDS_MAX = 32
 def is_small_batch(records: Sequence[LogRecord]) -> bool:
     """Return whether the records may go through the buffer."""
     return len(records) <= BATCH_RECORDS_MAX and sum([len(record.payload) for record in records]) <= BATCH_BYTES_MAX
+
+
+@dataclass(slots=True)
+class Growth:
+    """What the records up to the sequence number `through` add to a store's statistics."""
+
+    through: int
+    users: int = 0
+    reserved_users: int = 0
+    rows: int = 0
+    bytes: int = 0
 
 
 @dataclass(slots=True)
@@ -77,7 +89,7 @@ class WriteBuffer:
         self._decoded = self.position.applied
         """`_users` has the records up to here."""
         self._reader: BufferedReader | None = None
-        self._added = (0, 0, 0, 0)
+        self._added = Growth(through=0)
         """An applied position, and the users, rows and bytes that the buffer adds to the store there."""
         self._asked_at = 0
         """The applied position at the last call of `added`."""
@@ -115,21 +127,23 @@ class WriteBuffer:
         if change.request_id:
             user.requests[change.request_id] = record.sequence
 
-    def added(self) -> tuple[int, int, int]:
+    def added(self) -> Growth:
         """Return the users, rows and bytes that a flush would add to the store. Raises the reader's errors.
 
         While the shard is busy, the counts may be as old as the last flush.
         """
         is_quiet, self._asked_at = self._asked_at == self.position.applied, self.position.applied
-        if self._added[0] != self.position.applied and (is_quiet or len(self._records) <= COUNTED_RECORDS_MAX):
-            sizes = self.reader().sizes(self._users).values()
-            users = sum((new.keys > 0) - (old.keys > 0) for old, new in sizes)
-            rows, size_bytes = (
-                sum(new.keys - old.keys for old, new in sizes),
-                sum(new.bytes - old.bytes for old, new in sizes),
-            )
-            self._added = self.position.applied, users, rows, size_bytes
-        return self._added[1:]
+        if self._added.through != self.position.applied and (is_quiet or len(self._records) <= COUNTED_RECORDS_MAX):
+            added = Growth(through=self.position.applied)
+            for user, (old, new) in self.reader().sizes(self._users).items():
+                change = (new.keys > 0) - (old.keys > 0)
+                added.users += change
+                if change and is_reserved(user):
+                    added.reserved_users += change
+                added.rows += new.keys - old.keys
+                added.bytes += new.bytes - old.bytes
+            self._added = added
+        return self._added
 
     def append(self, records: Sequence[LogRecord]) -> None:
         """Add records that are durable in the commit log."""
@@ -187,7 +201,7 @@ class WriteBuffer:
         is_same_log = (stored.last, stored.last_epoch) == (old.last, old.last_epoch)
         self._records = [record for record in self._records if is_same_log and record.sequence > stored.applied]
         self.position, self.newest_ms = stored, store.newest_ms
-        self._decoded, self._added = stored.applied, (stored.applied, 0, 0, 0)
+        self._decoded, self._added = stored.applied, Growth(through=stored.applied)
 
 
 class BufferedReader:

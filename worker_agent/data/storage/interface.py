@@ -176,6 +176,8 @@ class StoreStats:
     """Number of request ids retained for deduplication."""
     dominant_user: str = ""
     """The user who has more than half of the bytes of a store above SPLIT_BYTES, if any."""
+    reserved_users: int = 0
+    """How many of `users` are the cluster's own."""
 
 
 class Store(Protocol):

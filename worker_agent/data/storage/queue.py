@@ -177,10 +177,15 @@ class StoreQueue:
         # During a flush, the store may or may not have the buffer's rows.
         if (stored := self._stats) and not self._is_flushing and self._is_readable:
             with suppress(OSError, CoordinatorError):
-                users, rows, size_bytes = self.buffer.added()
-                if abs(users) * 8 <= stored.users:  # The median covers only flushed users.
-                    size_bytes += stored.bytes
-                    return replace(stored, users=stored.users + users, rows=stored.rows + rows, bytes=size_bytes)
+                added = self.buffer.added()
+                if abs(added.users) * 8 <= stored.users:  # The median covers only flushed users.
+                    return replace(
+                        stored,
+                        users=stored.users + added.users,
+                        reserved_users=stored.reserved_users + added.reserved_users,
+                        rows=stored.rows + added.rows,
+                        bytes=stored.bytes + added.bytes,
+                    )
         return await self.call(lambda store: self._query_stats())
 
     def _query_stats(self) -> StoreStats:

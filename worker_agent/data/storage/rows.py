@@ -14,7 +14,7 @@ from pathlib import Path
 
 from coordinator.api.v1 import replication_pb2
 from coordinator.api.v1.user_pb2 import UserGeneration
-from coordinator.common.model.keys import GENERATION_KEY, PURGE_KEY
+from coordinator.common.model.keys import GENERATION_KEY, PURGE_KEY, SYSTEM_PREFIX, SYSTEM_USER_PREFIX, is_reserved
 from coordinator.common.model.shard import SPLIT_BYTES
 from worker_agent.data.storage.codec import (
     add_digests,
@@ -120,10 +120,19 @@ _OLDEST_REQUESTS = (
 _REMOVE_REQUEST = "DELETE FROM requests WHERE hash = ? AND user = ? AND request_id = ?"
 _TOMBSTONES = "SELECT hash, user, key FROM entries WHERE value IS NULL ORDER BY hash, user, key LIMIT ?"
 _MEDIAN_USER = "SELECT hash FROM users ORDER BY hash LIMIT 1 OFFSET ?"
+_MAYBE_RESERVED = "SELECT user FROM users WHERE user >= ? OR user BETWEEN ? AND ?"
 _USER_AT_BYTE = (
     "SELECT hash, user, bytes, through - bytes FROM (SELECT *, sum(bytes) OVER (ORDER BY hash, user) AS through"
     " FROM users) WHERE through > ? LIMIT 1"
 )
+
+
+def count_reserved_users(connection: sqlite3.Connection) -> int:
+    """Return the `reserved_users` of StoreStats."""
+    prefix = SYSTEM_USER_PREFIX.encode()
+    found = connection.execute(_MAYBE_RESERVED, (SYSTEM_PREFIX.encode(), prefix, prefix + b"\xff"))
+    # A corrupt name is left to the scrubber, so that the shard still reports.
+    return sum(is_reserved(user.decode(errors="replace")) for (user,) in found)
 
 
 def find_median(connection: sqlite3.Connection, path: Path, meta: Meta) -> tuple[int, str]:

@@ -69,7 +69,7 @@ from worker_agent.data.storage.interface import CopyChunk, Digest, LogRecord, St
 from worker_agent.data.storage.key_index import INDEX_SCHEMA
 from worker_agent.data.storage.log import add_records, delete_after, delete_through, log_bounds, log_records, trim
 from worker_agent.data.storage.reader import StoreReader
-from worker_agent.data.storage.rows import TOMBSTONES_DROPPED_MAX, Tables, find_median
+from worker_agent.data.storage.rows import TOMBSTONES_DROPPED_MAX, Tables, count_reserved_users, find_median
 from worker_agent.data.storage.scan import scrub
 from worker_agent.data.storage.space import require_space
 
@@ -189,6 +189,8 @@ class ShardStore:
         self.shard_id = self._meta.shard_id
         self.lo, self.hi = from_stored(self._meta.lo), from_stored(self._meta.through) + 1
         self._median: tuple[int, str] | None = None
+        self._reserved_users = 0
+        """Valid while the median is."""
         connection.execute(UNPURGED_SCHEMA)
         connection.execute(INDEX_SCHEMA)
         self.needs_purge = connection.execute("SELECT 1 FROM unpurged").fetchone() is not None
@@ -272,14 +274,24 @@ class ShardStore:
         return Digest(self._meta.applied, from_stored(self._meta.digest), self._meta.rows)
 
     def stats(self) -> StoreStats:
-        """Return size statistics. Only the median needs a query, and it is cached until the rows change."""
+        """Return size statistics. Those that need a query are cached until the rows change."""
         meta = self._meta
         if self._median is None:
             with translate_errors(self.path):
+                self._reserved_users = count_reserved_users(self._writer.connection) if meta.users else 0
                 self._median = find_median(self._writer.connection, self.path, meta) if meta.users else (0, "")
         median, dominant_user = self._median
         records = self._last + 1 - self._first
-        return StoreStats(meta.users, meta.rows, meta.bytes, median, records, meta.requests, dominant_user)
+        return StoreStats(
+            users=meta.users,
+            rows=meta.rows,
+            bytes=meta.bytes,
+            median_hash=median,
+            log_records=records,
+            requests=meta.requests,
+            dominant_user=dominant_user,
+            reserved_users=self._reserved_users,
+        )
 
     def reader(self) -> StoreReader:
         """Return the shared reader, opening it on first use."""

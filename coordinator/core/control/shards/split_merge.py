@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator
 from functools import cached_property
 
 from coordinator.api.v1 import command_pb2, types_pb2
+from coordinator.api.v1.session_pb2 import ShardStats
 from coordinator.common.config.settings import PlacementSettings
 from coordinator.common.model import Monotonic, MoveKind, MovePhase, Shard, WallMs
 from coordinator.common.model.shard import SPLIT_BYTES
@@ -88,13 +89,13 @@ class SplitMergeControl:
         if not large:
             return ()
         # A shard of one user needs no action, so it must not hide one that does.
-        stats = max(large, key=lambda each: (each.users > 1, each.bytes))
+        stats = max(large, key=lambda each: (_stored_users(each) > 1, each.bytes))
         cause = f", most of it of user {stats.dominant_user!r}" if stats.dominant_user else ""
         more = f" ({len(large) - 1} more also too large)" if len(large) > 1 else ""
         advice = (
             f"splitting makes it unavailable for seconds, so run `clusterctl shards split {stats.shard_id}` at a quiet "
             "time"
-            if stats.users > 1
+            if _stored_users(stats) > 1
             else "one user cannot be split, and the shard is slow to move; trim the user's data, or set [blobs] url"
         )
         return (f"shard {stats.shard_id} has {stats.bytes >> 20:,} MiB{cause}{more}: {advice}",)
@@ -180,7 +181,7 @@ class SplitMergeControl:
     def _users(self, shard: Shard) -> int | None:
         """Return the shard's user count, or None if it is unknown or the shard is corrupt."""
         stats = self._stats.of(shard)
-        return stats.users if stats is not None and not stats.corruption else None
+        return _stored_users(stats) if stats is not None and not stats.corruption else None
 
     def _bytes(self, shard: Shard) -> int:
         stats = self._stats.of(shard)
@@ -244,7 +245,7 @@ class SplitMergeControl:
                 expected_epoch=shard.epoch,
                 reason=f"{stats.bytes >> 20} MiB exceed the limit of {SPLIT_BYTES >> 20}"
                 if stats.bytes > SPLIT_BYTES
-                else f"{stats.users} users exceed the limit of {self._settings.users_max}",
+                else f"{_stored_users(stats)} users exceed the limit of {self._settings.users_max}",
             )
             command = command_pb2.Command(split_shard=split)
             yield from self._proposals.propose(now, self._state.index, str(shard_id), command)
@@ -294,3 +295,8 @@ class SplitMergeControl:
             expected_epoch=upper.epoch,
         )
         return command_pb2.Command(start_move=start)
+
+
+def _stored_users(stats: ShardStats) -> int:
+    """Count the cluster's own users too, because their rows take as long to copy as any others."""
+    return stats.users + stats.reserved_users

@@ -93,3 +93,12 @@ def test_the_last_complete_backup_outlasts_partial_ones(names: str, expired: str
     """Partial ones, here in lower case, do not pile up either."""
     backups = [ScheduledBackup(name=name, is_partial=name.islower()) for name in names]
     assert "".join(each.name for each in expired_backups(backups, keep=2)) == expired
+
+
+def test_the_clusters_own_users_are_kept_but_not_counted(tmp_path: Path) -> None:
+    """An operator compares the count with the number of customers."""
+    with (tmp_path / "backup").open("wb") as file:
+        writer = FullBackupWriter(file, encode_backup(HEADER, State(cluster_id="c1")))
+        writer.add_section(export(sorted(["ann", "channels.directory.7"], key=key_hash), HASH_SPACE))
+    backup = read_backup(tmp_path / "backup")
+    assert (backup.users, backup.keys) == (1, 2)

@@ -215,3 +215,11 @@ def test_many_users_are_estimated_from_a_bounded_sketch() -> None:
     assert len(first.hashes(0)) == USER_HASHES_MAX
     assert count_users([first.hashes(300), second.hashes(300)]) == pytest.approx(50_000, rel=0.1)
     assert first.hashes(360) == []
+
+
+def test_only_reserved_ids_are_left_out_of_the_active_users() -> None:
+    """An id that a caller may use counts, whatever it looks like."""
+    users = ActiveUsers()
+    users.add(["channels.directory.7", "channels.telegram.poll", "channels.mail.sender.3f", "channels.strangers"], 0)
+    users.add(["ann", "channels.fan"], 0)
+    assert count_users([users.hashes(0)]) == 2

@@ -11,9 +11,12 @@ from pathlib import Path
 import pytest
 
 from coordinator.api.v1 import replication_pb2
+from coordinator.api.v1.state_pb2 import ListUsersRequest
 from coordinator.common.model import HASH_SPACE, WallMs, key_hash
 from coordinator.common.model.errors import CorruptData
+from coordinator.common.model.keys import CACHE_PREFIX
 from tests.support.fakes.chunk_rows import Row, unpack_rows
+from worker_agent.data.state.bulk import list_users
 from worker_agent.data.storage.buffer import WriteBuffer
 from worker_agent.data.storage.files import StoreInUse, sidecar_path
 from worker_agent.data.storage.interface import CopyChunk, LogRecord, Reader, StateItem, Store, UserSize
@@ -158,6 +161,14 @@ def test_a_read_transaction_is_isolated(store: ShardStore) -> None:
         assert [item.key for item in reader.scan("ann", "", "", 9)] == ["a"]
         assert reader.users("", 9) == ["ann"]
     assert reader.size("ann").keys == 2
+
+
+def test_the_clusters_own_users_are_counted_apart_and_not_listed(store: ShardStore) -> None:
+    """An id that only resembles theirs is an ordinary user."""
+    for user in ("ann", "channels.fan", "channels.directory.7", f"{CACHE_PREFIX}a"):
+        write(store, user, {"a": b"1"})
+    assert (store.stats().users, store.stats().reserved_users) == (4, 2)
+    assert set(list_users(ListUsersRequest(), store.reader(), hi=1 << 64).users) == {"ann", "channels.fan"}
 
 
 def test_users_are_listed_by_hash(store: ShardStore) -> None:
