@@ -1811,6 +1811,19 @@ class Node(Record, proto="types.Node"):
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class OwnUse(Record, proto="session.OwnUse"):
+    """What a worker would use if it had its cores and memory to itself. Waits for a core do not count."""
+
+    loops_percent: float = 0.0
+    """Its handlers' loops, or the cores that all its loops use if that is more. A stateless instance's own loop
+    too."""
+    worker_loop_percent: float = 0.0
+    """The worker's own loop."""
+    memory_percent: float = 0.0
+    """The memory of its processes, of its limit."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
 class Utilization(Record, proto="session.Utilization"):
     """How near a worker is to its capacity. All values are from 0 to 100."""
 
@@ -1829,6 +1842,8 @@ class Utilization(Record, proto="session.Utilization"):
     """What more instances would relieve: the loops, except a shard worker's own, and the slots, threads and
     sandboxes of elastic pools. Absent without an app, and while a new version loads, which is not the cost of
     any task."""
+    own: OwnUse = field(default_factory=OwnUse._absent)
+    """For capacity plans. Absent from older workers."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -2552,10 +2567,12 @@ class PlanCapacityResponse(Record, proto="metrics.PlanCapacityResponse"):
 
     workers: int = 0
     """The workers to run: as measured, or else by the benchmark."""
+    shard_workers: int = 0
+    """How many of those must hold shards."""
     answer: str = ""
-    """The same as a sentence."""
+    """The same in words."""
     basis: str = ""
-    """What the answer rests on."""
+    """What the answer rests on. Each line is a paragraph."""
     model: CapacityPlan = field(default_factory=CapacityPlan._absent)
     """The specification's formula, which assumes heavy agents with 5 users per instance."""
     measured: CapacityPlan = field(default_factory=CapacityPlan._absent)

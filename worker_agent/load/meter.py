@@ -8,7 +8,7 @@ import psutil
 
 from coordinator.api.v1.session_pb2 import Utilization
 from worker_agent.load.loops import LoopUse, read_loop_times
-from worker_agent.load.utilization import AppLoad, compute_utilization
+from worker_agent.load.utilization import AppLoad, compute_own_use, compute_utilization
 
 
 class UtilizationMeter:
@@ -23,7 +23,12 @@ class UtilizationMeter:
     def measure(self, app: AppLoad, *, used_bytes: float) -> Utilization:
         """Return the recent utilization. `used_bytes` is the memory of the worker and all its processes."""
         self._loop.observe(read_loop_times(self._process), time.monotonic())
+        host = psutil.virtual_memory()
         # What other programs on the host have taken is not the worker's to use.
-        usable_bytes = min(self._memory_bytes, used_bytes + psutil.virtual_memory().available)
+        usable_bytes = min(self._memory_bytes, used_bytes + host.available)
         memory_share = used_bytes / max(1, usable_bytes)
-        return compute_utilization(self._loop, app, cores=self._cores, memory_share=memory_share)
+        utilization = compute_utilization(self._loop, app, cores=self._cores, memory_share=memory_share)
+        limit_bytes = min(self._memory_bytes, host.total)
+        own = compute_own_use(self._loop, app, cores=self._cores, memory_share=used_bytes / max(1, limit_bytes))
+        utilization.own.CopyFrom(own)
+        return utilization

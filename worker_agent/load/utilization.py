@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from coordinator.api.v1.session_pb2 import Utilization
+from coordinator.api.v1.session_pb2 import OwnUse, Utilization
 from worker_agent.load.loops import LoopUse
 
 STATUS_S = 2.5
@@ -26,6 +26,11 @@ class HandlerGroup(NamedTuple):
     loops: Sequence[LoopUse]
     processes_max: int
     """How many the instance would start if they were busy."""
+
+    @property
+    def size(self) -> int:
+        """The number of loops over which the load can spread."""
+        return max(1, self.processes_max, len(self.loops))
 
 
 class AppLoad(NamedTuple):
@@ -64,7 +69,7 @@ def compute_utilization(worker_loop: LoopUse, app: AppLoad, *, cores: float, mem
     handler_cores = 0.0
     for group in app.groups:
         busy = sum(loop.busy_share for loop in group.loops)
-        handlers_share = max(handlers_share, busy / max(1, group.processes_max, len(group.loops)))
+        handlers_share = max(handlers_share, busy / group.size)
         handler_cores += sum(loop.cores for loop in group.loops)
     # Under a CPU quota the loops look idle until they have used it up, and then they all stop.
     quota_share = (worker_loop.cores + handler_cores) / cores
@@ -78,6 +83,23 @@ def compute_utilization(worker_loop: LoopUse, app: AppLoad, *, cores: float, mem
         loops_percent=_percent(loops_share),
         worker_loop_percent=_percent(worker_loop.busy_share),
         app_percent=_percent(max(movable_share, app.elastic_share)) if app.is_settled else None,
+    )
+
+
+def compute_own_use(worker_loop: LoopUse, app: AppLoad, *, cores: float, memory_share: float) -> OwnUse:
+    """Return what a worker would use if no other process competed for its `cores`."""
+    worker_share = max(worker_loop.own_share, worker_loop.cores / cores)
+    # A plan sizes a shard worker's own loop separately, because its cost depends on the number of copies.
+    shares = [worker_share] if app.is_stateless else []
+    used_cores = worker_loop.cores
+    for group in app.groups:
+        shares.append(sum(loop.own_share for loop in group.loops) / group.size)
+        used_cores += sum(loop.cores for loop in group.loops)
+    shares.append(used_cores / cores)
+    return OwnUse(
+        loops_percent=_percent(max(shares)),
+        worker_loop_percent=_percent(worker_share),
+        memory_percent=_percent(memory_share),
     )
 
 

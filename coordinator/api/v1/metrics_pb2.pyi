@@ -735,6 +735,7 @@ class PlanCapacityResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     WORKERS_FIELD_NUMBER: _builtins.int
+    SHARD_WORKERS_FIELD_NUMBER: _builtins.int
     ANSWER_FIELD_NUMBER: _builtins.int
     BASIS_FIELD_NUMBER: _builtins.int
     MODEL_FIELD_NUMBER: _builtins.int
@@ -742,10 +743,12 @@ class PlanCapacityResponse(_message.Message):
     GROWTH_FIELD_NUMBER: _builtins.int
     workers: _builtins.int
     """The workers to run: as measured, or else by the benchmark."""
+    shard_workers: _builtins.int
+    """How many of those must hold shards."""
     answer: _builtins.str
-    """The same as a sentence."""
+    """The same in words."""
     basis: _builtins.str
-    """What the answer rests on."""
+    """What the answer rests on. Each line is a paragraph."""
     @_builtins.property
     def model(self) -> Global___CapacityPlan:
         """The specification's formula, which assumes heavy agents with 5 users per instance."""
@@ -762,6 +765,7 @@ class PlanCapacityResponse(_message.Message):
         self,
         *,
         workers: _builtins.int = ...,
+        shard_workers: _builtins.int = ...,
         answer: _builtins.str = ...,
         basis: _builtins.str = ...,
         model: Global___CapacityPlan | None = ...,
@@ -770,7 +774,7 @@ class PlanCapacityResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["measured", b"measured", "model", b"model"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "basis", b"basis", "growth", b"growth", "measured", b"measured", "model", b"model", "workers", b"workers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "basis", b"basis", "growth", b"growth", "measured", b"measured", "model", b"model", "shard_workers", b"shard_workers", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

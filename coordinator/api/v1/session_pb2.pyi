@@ -496,6 +496,7 @@ class Utilization(_message.Message):
     LOOPS_PERCENT_FIELD_NUMBER: _builtins.int
     WORKER_LOOP_PERCENT_FIELD_NUMBER: _builtins.int
     APP_PERCENT_FIELD_NUMBER: _builtins.int
+    OWN_FIELD_NUMBER: _builtins.int
     percent: _builtins.float
     """The highest of the next three."""
     slots_percent: _builtins.float
@@ -512,6 +513,10 @@ class Utilization(_message.Message):
     """What more instances would relieve: the loops, except a shard worker's own, and the slots, threads and sandboxes of
     elastic pools. Absent without an app, and while a new version loads, which is not the cost of any task.
     """
+    @_builtins.property
+    def own(self) -> Global___OwnUse:
+        """For capacity plans. Absent from older workers."""
+
     def __init__(
         self,
         *,
@@ -521,16 +526,47 @@ class Utilization(_message.Message):
         loops_percent: _builtins.float = ...,
         worker_loop_percent: _builtins.float = ...,
         app_percent: _builtins.float | None = ...,
+        own: Global___OwnUse | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_app_percent", b"_app_percent", "app_percent", b"app_percent"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_app_percent", b"_app_percent", "app_percent", b"app_percent", "own", b"own"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_app_percent", b"_app_percent", "app_percent", b"app_percent", "loops_percent", b"loops_percent", "memory_percent", b"memory_percent", "percent", b"percent", "slots_percent", b"slots_percent", "worker_loop_percent", b"worker_loop_percent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_app_percent", b"_app_percent", "app_percent", b"app_percent", "loops_percent", b"loops_percent", "memory_percent", b"memory_percent", "own", b"own", "percent", b"percent", "slots_percent", b"slots_percent", "worker_loop_percent", b"worker_loop_percent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__app_percent: _TypeAlias = _typing.Literal["app_percent"]  # noqa: Y015
     _WhichOneofArgType__app_percent: _TypeAlias = _typing.Literal["_app_percent", b"_app_percent"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__app_percent) -> _WhichOneofReturnType__app_percent | None: ...
 
 Global___Utilization: _TypeAlias = Utilization  # noqa: Y015
+
+@_typing.final
+class OwnUse(_message.Message):
+    """What a worker would use if it had its cores and memory to itself. Waits for a core do not count."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LOOPS_PERCENT_FIELD_NUMBER: _builtins.int
+    WORKER_LOOP_PERCENT_FIELD_NUMBER: _builtins.int
+    MEMORY_PERCENT_FIELD_NUMBER: _builtins.int
+    loops_percent: _builtins.float
+    """Its handlers' loops, or the cores that all its loops use if that is more. A stateless instance's own loop too."""
+    worker_loop_percent: _builtins.float
+    """The worker's own loop."""
+    memory_percent: _builtins.float
+    """The memory of its processes, of its limit."""
+    def __init__(
+        self,
+        *,
+        loops_percent: _builtins.float = ...,
+        worker_loop_percent: _builtins.float = ...,
+        memory_percent: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["loops_percent", b"loops_percent", "memory_percent", b"memory_percent", "worker_loop_percent", b"worker_loop_percent"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OwnUse: _TypeAlias = OwnUse  # noqa: Y015
 
 @_typing.final
 class NodeMetrics(_message.Message):

@@ -20,13 +20,20 @@ def settings_for(settings: ClusterSettings, nodes: Mapping[str, Node], shards: I
     if not settings.replicas_max:
         return settings
     machines = len({node.machine for node in nodes.values() if _is_counted(node)})
-    # Four machines survive only one failure, because of their masters, so the fourth adds capacity instead of a copy.
-    holders = machines if machines <= 3 else machines - 1
-    replicas = max(1, min(holders, settings.replicas_max))
+    replicas = copies_on(machines, settings)
     # With two replicas, requiring both would stop writes after one failure.
     have_three = (count_copies(nodes, shard.in_sync) > 2 for shard in shards)
     needs_two = replicas > 2 and (settings.min_in_sync > 1 or all(have_three))
     return replace(settings, replicas=replicas, min_in_sync=2 if needs_two else 1)
+
+
+def copies_on(machines: int, settings: ClusterSettings) -> int:
+    """Return how many copies a shard has with this many machines."""
+    if not settings.replicas_max:
+        return max(1, min(machines, settings.replicas))
+    # Four machines survive only one failure, because of their masters, so the fourth adds capacity instead of a copy.
+    holders = machines if machines <= 3 else machines - 1
+    return max(1, min(holders, settings.replicas_max))
 
 
 def _is_counted(node: Node) -> bool:

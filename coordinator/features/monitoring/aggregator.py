@@ -22,6 +22,7 @@ from coordinator.common.model.formatting import format_names
 from coordinator.core.machine.shard_summary import summarize_shards, unserved_primaries
 from coordinator.core.machine.state import State
 from coordinator.features.monitoring.hangs import HangDetector
+from coordinator.features.monitoring.planning.measuring import WorkerLoad, measure_groups
 from coordinator.features.monitoring.registry import (
     CLUSTER,
     METRICS,
@@ -60,6 +61,7 @@ class _Worker:
     health: str = ""
     running_tasks: int = 0
     is_app_failing: bool = False
+    utilization: Utilization | None = None
     sampled_at_s: float = -math.inf
     own: Sample = field(default_factory=Sample)
     by_pool: dict[str, Sample] = field(default_factory=dict)
@@ -103,6 +105,7 @@ class Aggregator:
         self._instances: list[_Instance] = []
         self._instance_sources: tuple[object, object] = None, None
         self._resources: dict[Subject, dict[str, float]] = {}
+        self._groups: dict[Subject, dict[str, float]] = {}
         self._resources_due_s = -math.inf
 
     def on_heartbeat(self, node_id: str, heartbeat: Heartbeat, now_s: float) -> None:
@@ -115,6 +118,7 @@ class Aggregator:
             worker.sampled_at_s, worker.own = now_s, samples.get(_THIS_NODE, Sample())
             worker.by_pool = {subject.name: each for subject, each in samples.items() if subject.scope == "pool"}
         if metrics.HasField("utilization"):  # Unlike the samples, it comes with every heartbeat.
+            worker.utilization = copy(metrics.utilization)
             worker.own.values.pop("app_utilization", None)
             worker.own.values.update(_utilization_values(metrics.utilization))
         if heartbeat.HasField("dispatcher"):
@@ -179,6 +183,7 @@ class Aggregator:
         )
         if now_s >= self._resources_due_s:
             self._resources = self._combine_resources()
+            self._groups = measure_groups(self._worker_loads(state), shards=len(state.shards))
             self._resources_due_s = now_s + min(self._interval_s, len(self._workers) / WORKERS_PER_S)
         snapshot: Snapshot = {scope: {} for scope in SCOPES}
         snapshot["node"] = {
@@ -186,7 +191,7 @@ class Aggregator:
         }
         pools = {*known, *(subject.name for subject in self._published if subject.scope == "pool")}
         dispatched = {} if silent else self._combine_dispatchers(known, bool(unserved), now_s)
-        parts = self._resources, self._count_instances(pools), dispatched, self._published
+        parts = self._resources, self._groups, self._count_instances(pools), dispatched, self._published
         for part in parts:
             for subject, values in part.items():
                 snapshot[subject.scope].setdefault(subject.name, {}).update(values)
@@ -265,6 +270,19 @@ class Aggregator:
                 for pool in {*members, *recorded}
             },
         }
+
+    def _worker_loads(self, state: State) -> list[WorkerLoad]:
+        pools = {each.id: each.pools for each in self._instances}
+        return [
+            WorkerLoad(
+                utilization=worker.utilization,
+                cores=worker.own.values["cpu_cores"],
+                pools=pools.get(name, ()),
+                replicas=len(state.shard_index.get(name, ())),
+            )
+            for name, worker in self._workers.items()
+            if worker.utilization is not None and "cpu_cores" in worker.own.values
+        ]
 
     def _combine_dispatchers(self, pools: list[str], is_partial: bool, now_s: float) -> dict[Subject, dict[str, float]]:
         """Add up the dispatchers' reports.

@@ -16,6 +16,7 @@ from coordinator.features.monitoring.histograms.keeper import Histograms
 from coordinator.features.monitoring.history import DAY_MS, HOUR_MS, MINUTE_MS, History
 from coordinator.features.monitoring.monitor import Monitor
 from coordinator.features.monitoring.planning.answer import plan_capacity
+from coordinator.features.monitoring.planning.layout import Layout
 from coordinator.features.monitoring.planning.peak import read_peak
 from coordinator.features.monitoring.registry import (
     CLUSTER,
@@ -28,6 +29,7 @@ from coordinator.features.monitoring.registry import (
     prometheus_name,
 )
 from coordinator.features.policy.machine import effective_config
+from coordinator.features.tasks.catalog import INSTANCES
 
 DEFAULT_POINTS = 360
 STEP_S_MAX = 366 * 86_400
@@ -112,8 +114,13 @@ class MetricsService(metrics_pb2_grpc.MetricsServiceServicer):
         # Like the history, this is available without a leader.
         state = await self._master.read(cluster_pb2.CONSISTENCY_STALE, context)
         scaling = effective_config(self._master.config, state).scaling
-        target_percents = {pool.name: pool.target_percent for pool in scaling.pools}
-        return plan_capacity(request.users, peak_factor, peak, target_percents=target_percents)
+        with_shards = [each for each in INSTANCES.of(state).values() if each.id in state.shard_index]
+        layout = Layout(
+            settings=state.settings,
+            target_percents={pool.name: pool.target_percent for pool in scaling.pools},
+            shard_pools=frozenset(pool for each in with_shards for pool in each.slots),
+        )
+        return plan_capacity(request.users, peak_factor, peak, layout)
 
     async def GetLatestFrames(
         self, request: metrics_pb2.GetLatestFramesRequest, context: Call

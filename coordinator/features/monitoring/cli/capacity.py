@@ -58,10 +58,10 @@ def show(session: Session, pool: str) -> None:
 @click.option("--formula", is_flag=True, help="Also show the specification's formula for heavy agents.")
 @pass_session
 def plan(session: Session, users: int, peak: float | None, formula: bool) -> None:
-    """Say how many workers a number of users needs.
+    """Say how many workers a number of users needs, and how many of them must hold shards.
 
-    It measures what a turn cost at the last day's peak, and plans for 70% utilization. Without a cluster, or before
-    it has had some load, it uses the benchmark's figure for streaming chat.
+    It measures what a turn cost at the last day's peak, and plans for each pool's target_percent, or for 70%.
+    Without a cluster, or before it has had some load, it uses the benchmark's figure for streaming chat.
 
     --formula also projects the specification's first two years, with at least 3 instances and a default peak of 1.
 
@@ -77,7 +77,7 @@ def plan(session: Session, users: int, peak: float | None, formula: bool) -> Non
         response = session.client(MetricsClient).plan(users, peak)
     except CoordinatorError as error:
         notes.append(f"Cannot read the cluster's measurements: {error}")
-    sections = [paragraph(text) for text in (response.answer, response.basis, *notes)]
+    sections = [paragraph(text) for text in (response.answer, *response.basis.splitlines(), *notes)]
     if formula:
         columns = [Column("RESOURCE"), Column("FORMULA", right=True)]
         rows = list(zip(RESOURCES, _resources(response.model), strict=True))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from statistics import median
 from typing import NamedTuple
 
 from coordinator.features.monitoring.history import DAY_MS, MINUTE_MS, History
@@ -14,10 +15,12 @@ AROUND_MS = 10 * MINUTE_MS
 PEAK_SHARE = 0.8
 """The samples with this share of the busiest minute's load belong to the peak."""
 PEAK_SAMPLES_MIN = 3
-_COMMON = ("busy_slots", "total_instances", "cpu_cores")
+_GROUP = ("plan_workers", "plan_cores", "plan_loop_percent", "plan_memory_percent")
+_SHARDS = ("shard_workers", "shard_copies", "plan_shard_percent")
+_COMMON = ("busy_slots", "total_instances", "loop_utilization", *_GROUP)
 _METRICS: dict[MetricScope, tuple[str, ...]] = {
-    "cluster": (*_COMMON, "active_users", "request_rate", "service_time", "shard_workers", "shard_loop_utilization"),
-    "pool": (*_COMMON, "demand", "slot_utilization", "loop_utilization", "memory_utilization"),
+    "cluster": (*_COMMON, *_SHARDS, "active_users", "request_rate", "service_time", "core_wait_percent"),
+    "pool": (*_COMMON, "demand", "slot_utilization", "unhealthy_instances"),
 }
 
 Values = Mapping[str, float]
@@ -29,6 +32,10 @@ class Usage(NamedTuple):
 
     peak: Sequence[Values]
     day: Sequence[Values]
+
+    def at_peak(self, metric: str) -> float:
+        """Return a metric's median, which a deployment or a starting instance does not move."""
+        return median(values[metric] for values in self.peak) if self.peak else 0
 
 
 class Peak(NamedTuple):
@@ -76,4 +83,6 @@ def read_peak(history: History, now_ms: int) -> Peak | None:
 
 def _load(values: Values) -> float:
     """Return the running turns that the arrivals explain. Turns that pile up in an outage cost nothing."""
+    if not values["shard_copies"]:  # An older release recorded it, without the costs.
+        return 0
     return min(values["busy_slots"], values["request_rate"] * values["service_time"] / 1000)

@@ -4,7 +4,7 @@ import pytest
 
 from coordinator.api.v1.session_pb2 import Utilization
 from worker_agent.load.loops import LoopTimes, LoopUse
-from worker_agent.load.utilization import AppLoad, HandlerGroup, compute_utilization
+from worker_agent.load.utilization import AppLoad, HandlerGroup, compute_own_use, compute_utilization
 
 
 def loop(*, cpu: float = 0, runnable: float = 0, unanswered: float = 0) -> LoopUse:
@@ -48,3 +48,12 @@ def test_waiting_for_a_core_is_no_reason_for_another_process() -> None:
     """Computing and blocking are."""
     assert loop(cpu=0.4, runnable=0.9, unanswered=0.5).own_share == pytest.approx(0.4)
     assert loop(cpu=0.1, runnable=0.1, unanswered=0.9).own_share == pytest.approx(0.9)
+
+
+@pytest.mark.parametrize("waiting", [0, 0.4])
+def test_a_workers_own_use_does_not_depend_on_its_neighbours(waiting: float) -> None:
+    """A blocking call still counts."""
+    handler = loop(cpu=0.1, runnable=0.1 + waiting, unanswered=0.5 + waiting)
+    app = AppLoad(groups=[HandlerGroup([handler], 1)])
+    own = compute_own_use(loop(cpu=0.3, runnable=0.3 + waiting), app, cores=2, memory_share=0)
+    assert (own.worker_loop_percent, own.loops_percent) == (30, 50)

@@ -132,7 +132,7 @@ def test_demand_without_instances_and_history_survive_a_failover(
     start_ms = (int(time.time()) // 3600 - 3) * HOUR_MS
     minutes = range(start_ms, start_ms + HOUR_MS, MINUTE_MS)
     usage = {"active_users": 5, "total_instances": 1, "slot_utilization": 70, "busy_slots": 70}
-    usage |= {"request_rate": 7, "service_time": 10_000}
+    usage |= {"request_rate": 7, "service_time": 10_000, "plan_workers": 1, "plan_cores": 2, "shard_copies": 2}
     history = History(data / new / HISTORY_FILE)
     history.restore("cluster", MINUTE_MS, [pack("cluster", at_ms, {"": usage}) for at_ms in minutes])
     history.restore("pool", MINUTE_MS, [pack("pool", at_ms, {"gpt": usage}) for at_ms in minutes])
