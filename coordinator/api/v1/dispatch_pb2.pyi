@@ -433,7 +433,7 @@ class AttemptWrite(_message.Message):
     number: _builtins.int
     """Starts at 1 in each attempt. The owner applies only the next number."""
     is_lazy: _builtins.bool
-    """Nothing waits for the ack, so it is stored with the task's next write, or within a second."""
+    """Nothing waits for the ack, so it is stored with the task's next write, or within five seconds."""
     is_progress: _builtins.bool
     """It records a finished step."""
     @_builtins.property
