@@ -15,7 +15,7 @@ from worker_agent.runtime.llm.formats import describe
 from worker_agent.runtime.llm.metered_http.receiver import Receiver
 from worker_agent.runtime.llm.metered_http.relay import Relay
 from worker_agent.runtime.llm.providers import KeyOwner
-from worker_agent.runtime.pacing import TICK_S, TICK_S_MAX, Ticker, start_pacing
+from worker_agent.runtime.pacing import STEADY_TICK_S, TICK_GROWTH_S, TICK_S, TICK_S_MAX, Ticker, start_pacing
 from worker_agent.runtime.replay.calls import Replay
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -74,7 +74,8 @@ async def speak(*, ending: str = "stall", task_class: str = "P1", after_s: float
 async def test_a_stream_begins_at_once_and_then_sends_at_each_tick(ending: str) -> None:
     attempt = await speak(ending=ending)
     assert attempt.delays_s[0] == 0
-    assert max(attempt.delays_s) <= TICK_S
+    assert attempt.delays_s[1] <= TICK_S
+    assert max(attempt.delays_s) <= STEADY_TICK_S
     assert attempt.updates <= 12
 
 
@@ -83,12 +84,10 @@ async def test_streams_share_their_ticks() -> None:
     assert len({each.sent_s[token] for each in attempts for token in TOKENS[1:]}) <= 12
 
 
-@pytest.mark.parametrize(("streams", "tick_s"), [(2, 0.1), (5, 0.25), (50, 0.25)])
-async def test_many_streams_send_four_times_a_second(streams: int, tick_s: float) -> None:
+@pytest.mark.parametrize("streams", [1, 5, 50])
+async def test_a_reply_has_as_few_updates_on_an_idle_instance_as_on_a_busy_one(streams: int) -> None:
     attempts = await asyncio.gather(*(speak() for _ in range(streams)))
-    for attempt in attempts:
-        assert attempt.delays_s[0] == 0
-        assert tick_s - TOKEN_S <= max(attempt.delays_s) <= tick_s
+    assert {each.updates for each in attempts} == {8}
 
 
 async def test_p0_waits_for_no_tick() -> None:
@@ -96,7 +95,7 @@ async def test_p0_waits_for_no_tick() -> None:
     assert max(urgent.delays_s) == 0
 
 
-@pytest.mark.parametrize(("sending_s", "interval_s"), [(0.001, TICK_S), (0.06, 0.3), (1, TICK_S_MAX)])
+@pytest.mark.parametrize(("sending_s", "interval_s"), [(0.001, TICK_S + TICK_GROWTH_S), (0.06, 0.3), (1, TICK_S_MAX)])
 async def test_the_tick_lengthens_until_sending_takes_a_fifth_of_the_time(sending_s: float, interval_s: float) -> None:
     loop = asyncio.get_running_loop()
     idle_time = loop.time
@@ -178,7 +177,7 @@ async def test_the_text_of_a_model_is_merged_and_waits_only_once(stall_s: float,
     reply = BrokenReply(TEXT, stall_s=stall_s, is_compressed=is_compressed)
     attempt = await reply.relay()
     assert attempt.delays_s[0] == 0
-    assert max(attempt.delays_s) <= TICK_S
+    assert max(attempt.delays_s) <= STEADY_TICK_S
     assert len(reply.read_s) == attempt.updates <= 12
     assert reply.receiver.reading.pieces == len(TOKENS)
 
@@ -187,7 +186,7 @@ async def test_a_transport_that_suspends_for_each_chunk_does_not_fall_behind() -
     reply = BrokenReply(TEXT)
     reply.http_version = b"HTTP/2"
     attempt = await reply.relay()
-    assert max(attempt.delays_s) <= TICK_S
+    assert max(attempt.delays_s) <= STEADY_TICK_S
     assert attempt.updates <= 12
 
 
@@ -204,7 +203,7 @@ async def test_a_reply_that_is_not_emitted_passes_unchanged() -> None:
 
 async def test_the_end_of_a_tool_call_does_not_wait() -> None:
     fragment = {"tool_calls": [{"index": 0, "function": {"arguments": "1"}}]}
-    deltas: list[object] = [*TEXT, *[fragment] * 8]
+    deltas: list[object] = [*TEXT, *[fragment] * 16]
     reply = BrokenReply(deltas)
     attempt = await reply.relay()
     assert reply.read_s[-1] - attempt.begun_s == pytest.approx((len(deltas) - 1) * TOKEN_S)
