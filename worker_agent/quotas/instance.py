@@ -3,8 +3,8 @@
 A task that some limit on task resources applies to holds an *allocation* while its handler runs. Other tasks reach the
 ledger only through `ctx.quota`. The instance renews all of its reservations, so they expire only if it dies.
 
-A renewal also reports what a model call has used so far, which is charged if the reservation expires. No limit depends
-on that report, because the call's hold counts until then. Most calls end before their first renewal.
+A renewal also reports what a model call has used so far, which is charged if the reservation expires. Until then the
+call's hold protects the limits. Most calls end before their first renewal.
 """
 
 from __future__ import annotations

@@ -90,7 +90,7 @@ class WriteBuffer:
         """`_users` has the records up to here."""
         self._reader: BufferedReader | None = None
         self._added = Growth(through=0)
-        """An applied position, and the users, rows and bytes that the buffer adds to the store there."""
+        """What the buffer adds to the store, up to an applied position."""
         self._asked_at = 0
         """The applied position at the last call of `added`."""
 

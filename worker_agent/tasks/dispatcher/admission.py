@@ -15,6 +15,7 @@ from cachetools import TTLCache
 from msgspec import Struct
 
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0 as P0
+from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P4 as P4
 from coordinator.common.model.errors import TooBusy
 from coordinator.features.tasks.model import BUSY_MESSAGE, RETRY_AFTER_S_MAX, RETRY_AFTER_S_MIN, Priority
 from worker_agent.tasks.dispatcher.context import PoolContext
@@ -25,6 +26,8 @@ from worker_agent.tasks.dispatcher.pacing import StartPacer
 from worker_agent.tasks.dispatcher.queues import Lane, ReadyQueues, Tier
 from worker_agent.tasks.dispatcher.waiting_turns import Ticket, WaitingTurns
 
+DELAYED_S = 0.05
+"""A round through idle loops takes less, so a longer wait means that they are busy."""
 RETRIES_S = 5.0
 """A user's refusals within this time count as one turn of demand."""
 REFUSED_USERS_MAX = 10_000
@@ -89,8 +92,6 @@ class AdmissionControl:
             ticket.is_extra = self._has_waiting_turn(entry)
             self._queue_of(entry, is_extra=ticket.is_extra).add(ticket)
             self.waiting_count += 1
-            if starts <= 0:
-                self._foreground.delayed_s[entry.pool] = ticket.arrived_s
         return ticket
 
     def screen(self, entries: list[QueueEntry]) -> dict[QueueEntry, TooBusy]:
@@ -161,16 +162,18 @@ class AdmissionControl:
             self.waiting_count -= 1
             self._admit(ticket)
 
-    def refuse_expired(self, now_s: float) -> None:
-        """Refuse the turns that have waited for too long."""
-        for queue in self._waiting.values():
+    def check_waits(self, now_s: float) -> None:
+        """Refuse the turns that have waited for too long. Have other work yield to those that are delayed."""
+        for key, queue in self._waiting.items():
+            if queue.tickets and key.priority < P4 and now_s >= queue.oldest.arrived_s + DELAYED_S:
+                self._foreground.delayed_s[queue.oldest.entry.pool] = now_s
             while queue.expires_s <= now_s:
                 queue.note_overload(now_s)
                 self.refuse(queue.oldest)
 
     @property
     def expires_s(self) -> float:
-        """When `refuse_expired` is due."""
+        """When `check_waits` is due."""
         return min((queue.expires_s for queue in self._waiting.values()), default=math.inf)
 
     # Decisions

@@ -38,7 +38,7 @@ class Foreground:
 
     last_start_s: float = -math.inf
     delayed_s: dict[str, float] = field(default_factory=dict)
-    """By pool, when a turn last waited for the loops to admit it."""
+    """By pool, when a turn was last seen waiting for admission."""
 
     def is_delayed(self, now_s: float, *, outside_pool: str = "") -> bool:
         """Return whether turns have just had to wait, so that other work should slow down."""

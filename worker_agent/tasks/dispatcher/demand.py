@@ -50,7 +50,13 @@ class Announcer:
         self._needs: list[_Need] = []
         """Those of the previous call."""
         self._uninformed: dict[_Need, dict[Offer, None]] = {}
-        """For each need since the last renewal, the instances that have since been sent a less urgent demand."""
+        """For each need since the last renewal, the instances that have since been sent a less urgent demand. Nobody
+        has heard of a need that is missing here."""
+
+    @property
+    def has_demand(self) -> bool:
+        """Whether some instance knows of a demand, which must then be renewed or withdrawn."""
+        return self.renew_at_s < math.inf
 
     def announce(self, first_tasks: Mapping[Lane, int], *, now_s: float, now_ms: int) -> None:
         """Send the demand to the instances that must hear it now.
@@ -60,7 +66,7 @@ class Announcer:
         groups = {lane: self._routing.usable_for(lane.head) for lane in first_tasks}
         needs = [_Need(groups[lane], lane.priority, has_first_tasks=count > 0) for lane, count in first_tasks.items()]
         is_renewal = now_s >= self.renew_at_s
-        if is_renewal or self.renew_at_s == math.inf:
+        if is_renewal or not self.has_demand:
             self.renew_at_s = math.inf
             self._uninformed = {}
         if is_renewal:
@@ -110,7 +116,8 @@ class Announcer:
         return uninformed
 
     def _send(self, offer: Offer, demand: PoolDemand, now_s: float, *, is_renewal: bool) -> None:
-        if _asks_for_more(offer.demand, demand):
+        is_weaker = _asks_for_more(offer.demand, demand)
+        if is_weaker:
             for need, uninformed in self._uninformed.items():
                 if offer in need.group.offers:
                     uninformed[offer] = None

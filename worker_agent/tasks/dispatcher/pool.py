@@ -267,11 +267,11 @@ class Pool:
             self.move(entry, Phase.READY)
 
         if self.admission.waiting_count:
-            self.admission.refuse_expired(now_s)
+            self.admission.check_waits(now_s)
         is_done = True
         if self.ready.lanes:
             is_done = self._claim_slots(now_s, now_ms)
-        if self.ready.lanes or self._announcer.renew_at_s < math.inf or self.settings.reserved_slots:
+        if self.ready.lanes or self._announcer.has_demand or self.settings.reserved_slots:
             self._announce(now_s, now_ms)
         if self.admission.waiting_count:
             self.admission.admit_turns(now_s, before=self._find_rival_for_slot())

@@ -78,6 +78,7 @@ class Routing:
         offer.watchers = []
         self.changed.pop(offer, None)
         self.balancer.remove(instance_id)
+        self.forget_groups()
 
     # Which instances may run a task
 
@@ -251,9 +252,12 @@ def _without_outdated_allotments(offers: list[Offer], most_urgent: int) -> list[
 
     Another dispatcher may need that slot more. The instance decides again when it hears of the current demand.
     """
-    return [
-        offer for offer in offers if not offer.has_unused_allotment() or offer.load.allotted_priority >= most_urgent
-    ]
+    current = []
+    for offer in offers:
+        has_no_other_slot = offer.has_unused_allotment() and offer.load.free <= offer.load.allotted
+        if not has_no_other_slot or offer.load.allotted_priority >= most_urgent:
+            current.append(offer)
+    return current
 
 
 def _count_dedicated_slots(offer: Offer) -> int:

@@ -30,8 +30,8 @@ from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_UNSPECIFIED
 from coordinator.api.v1.dispatch_pb2 import PoolDemand, TaskAssignment
 from coordinator.features.tasks.model import Priority
 
-DEMAND_S = 1.5
-"""A demand expires after this long, which is three times the period at which dispatchers renew it."""
+DEMAND_S = 2.0
+"""A demand expires after this long, which is twice the longest time between two renewals."""
 AGEING_ALLOTMENTS = 9
 """An overdue demand gets a slot after more urgent ones have got this many."""
 SLOTS_PER_KEPT_SLOT = 5

@@ -71,9 +71,10 @@ def test_another_pool_needs_credit_for_every_start_while_turns_wait() -> None:
     attach_paced(fleet, pool="channels")
     submit_many(fleet, 50)
     request_admission(fleet, "ann")
+    fleet.wait(1)
     messages = [fleet.submit("chat", user=f"sender{number}") for number in range(UNPACED)]
     assert fleet.states(*messages).count("running") == 1
-    fleet.wait(YIELD_S + 1)
+    fleet.wait(BURST_WAIT_S + YIELD_S)
     assert fleet.states(*messages).count("running") == UNPACED
 
 
