@@ -132,7 +132,8 @@ def test_demand_without_instances_and_history_survive_a_failover(
     start_ms = (int(time.time()) // 3600 - 3) * HOUR_MS
     minutes = range(start_ms, start_ms + HOUR_MS, MINUTE_MS)
     usage = {"active_users": 5, "total_instances": 1, "slot_utilization": 70, "busy_slots": 70}
-    usage |= {"request_rate": 7, "service_time": 10_000, "plan_workers": 1, "plan_cores": 2, "shard_copies": 2}
+    usage |= {"request_rate": 7, "service_time": 10_000, "plan_workers": 1, "plan_cores": 2}
+    usage |= {"shard_workers": 1, "shard_copies": 1}
     history = History(data / new / HISTORY_FILE)
     history.restore("cluster", MINUTE_MS, [pack("cluster", at_ms, {"": usage}) for at_ms in minutes])
     history.restore("pool", MINUTE_MS, [pack("pool", at_ms, {"gpt": usage}) for at_ms in minutes])
@@ -143,4 +144,4 @@ def test_demand_without_instances_and_history_survive_a_failover(
     with cluster.client([old]) as local:
         wait_until(lambda: local.metrics.plan(100).measured, "it has copied the history")
     address = next(master.grpc_address for master in cluster.config.masters if master.id == old)
-    assert "run 20 workers" in Cli(capsys)(f"--address {address} capacity plan --users 100")
+    assert "Pool gpt alone: 20 workers" in Cli(capsys)(f"--address {address} capacity plan --users 100")
