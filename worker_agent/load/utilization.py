@@ -10,6 +10,8 @@ from worker_agent.load.loops import LoopUse
 
 STATUS_S = 2.5
 """How often an instance updates the status that the balancers see."""
+HANDLERS_SHARE_MIN = 0.25
+"""Moving handlers that use much less than this share of a full worker's cores would not relieve it."""
 STATUS_SMOOTHING = 0.15
 """The weight of each update, which makes an average over about 15 s."""
 STATUS_STEP_PERCENT = 5
@@ -74,8 +76,9 @@ def compute_utilization(worker_loop: LoopUse, app: AppLoad, *, cores: float, mem
     # Under a CPU quota the loops look idle until they have used it up, and then they all stop.
     quota_share = (worker_loop.cores + handler_cores) / cores
     loops_share = max(worker_loop.busy_share, handlers_share, quota_share)
-    # A shard worker's own loop serves its users wherever their tasks run.
-    movable_share = loops_share if app.is_stateless else max(handlers_share, handler_cores / cores)
+    # A shard worker's own loop serves its users wherever their tasks run. The handlers have what it leaves.
+    cores_for_handlers = max(cores - worker_loop.cores, HANDLERS_SHARE_MIN * cores)
+    movable_share = loops_share if app.is_stateless else max(handlers_share, handler_cores / cores_for_handlers)
     return Utilization(
         percent=_percent(max(app.slots_share, memory_share, loops_share)),
         slots_percent=_percent(app.slots_share),

@@ -44,6 +44,15 @@ def test_more_instances_relieve_neither_shards_nor_a_deployment() -> None:
     assert not measure(app._replace(is_settled=False)).HasField("app_percent")
 
 
+@pytest.mark.parametrize(("worker_cores", "handler_cores", "percent"), [(0.6, 0.36, 90), (0.98, 0.02, 8)])
+def test_handlers_have_only_the_cores_that_a_shard_worker_leaves(
+    worker_cores: float, handler_cores: float, percent: float
+) -> None:
+    """Chat fills a machine of one core with a third of it in the handlers. Another instance would take that third."""
+    app = AppLoad(groups=[HandlerGroup([loop(cpu=handler_cores)], 1)], is_settled=True)
+    assert compute_utilization(loop(cpu=worker_cores), app, cores=1, memory_share=0).app_percent == percent
+
+
 def test_waiting_for_a_core_is_no_reason_for_another_process() -> None:
     """Computing and blocking are."""
     assert loop(cpu=0.4, runnable=0.9, unanswered=0.5).own_share == pytest.approx(0.4)
