@@ -63,7 +63,7 @@ async def test_an_argument_keeps_its_unset_fields(is_by_name: bool) -> None:
     @app.task
     async def parent(ctx: Context) -> None:
         await ctx.call(task, {"patches": PATCHES})
-        await ctx.schedule("later", task, {"patches": PATCHES}, every_s=3_600)
+        await ctx.schedule("later", task, {"patches": PATCHES}, at=await ctx.now() + timedelta(hours=1))
 
     async with AppTester(app) as tester:
         await tester.run(task, {"patches": PATCHES})
