@@ -31,6 +31,7 @@ from worker_agent.tasks.dispatcher.pacing import StartPacer
 from worker_agent.tasks.dispatcher.queue_limits import QueueLimits
 from worker_agent.tasks.dispatcher.queues import Lane, ReadyQueues
 from worker_agent.tasks.dispatcher.routing import Routing, is_fit
+from worker_agent.tasks.dispatcher.symptoms import FailureStreaks
 from worker_agent.tasks.dispatcher.throttles import FlowGates
 from worker_agent.tasks.dispatcher.waiting_turns import Ticket
 
@@ -59,6 +60,7 @@ class Pool:
         self.forecast = Forecast()
         self.obstacles = Obstacles()
         self.meter = LoadMeter(context.observer, context.clock.monotonic())
+        self.streaks = FailureStreaks(context.releases)
         self.limits = SlotLimits(
             name,
             settings,
@@ -205,8 +207,13 @@ class Pool:
         )
 
     def after_end(self, claim: Claim, result: AttemptResult) -> None:
-        """Apply an attempt's throttle, once its task has been queued again or has ended."""
+        """Count a final result and apply a throttle, once the attempt's task has been queued again or has ended."""
         entry = claim.entry
+        if result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED:
+            self.streaks.on_success(entry.name)
+        elif claim.task.state == task_pb2.TASK_STATE_FAILED and claim.instance.id in self.routing.offers:
+            status = self.routing.offers[claim.instance.id].status
+            self.streaks.on_final_failure(claim, result, instance=status, now_s=self._clock.monotonic())
         if not result.throttle:
             successor = self._gates.release_successor(entry)
             if successor:

@@ -7,23 +7,36 @@ to the reader role and sent with alerts, so they only name handlers, steps, exce
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from coordinator.api.v1 import task_pb2
-from coordinator.api.v1.dispatch_pb2 import AttemptResult
+from coordinator.api.v1.dispatch_pb2 import AttemptResult, InstanceStatus
+from coordinator.common.model import errors
 from coordinator.features.monitoring.samples import EventWindow, Sample
 from coordinator.features.tasks.model import CLASSES, SUMMARY_TASK_PREFIX
 from worker_agent.runtime.llm.errors import describe_fault
 from worker_agent.tasks.dispatcher.entries import QueueEntry
+from worker_agent.tasks.dispatcher.instances import Claim
 from worker_agent.tasks.dispatcher.obstacles import Obstacles
 from worker_agent.tasks.dispatcher.queues import Lane
 
 FAILURES_MIN = 5
 """More than the attempts of one task, so that a single bad input is not a failing handler."""
-SUMMARY_FAILURES_TTL_S = 12 * 3600
+STREAK_TTL_S = 12 * 3600
 """Twice the longest delay before a thread's summary is tried again."""
 _EXCEPTION = re.compile(r"(?P<type>\w{1,60})(?::|$)")
+_REFUSALS = frozenset(
+    kind.__name__
+    for kind in (
+        errors.InvalidArguments,
+        errors.QuotaExceeded,
+        errors.TaskCancelled,
+        errors.UserErased,
+        errors.UserSuspended,
+    )
+)
+"""Errors that a task's caller or an operator has caused. The app's own refusals have an error code instead."""
 _OUTCOMES = {
     task_pb2.ATTEMPT_OUTCOME_TIMED_OUT: "times out",
     task_pb2.ATTEMPT_OUTCOME_LOST: "loses its instance",
@@ -44,6 +57,65 @@ class _Streak(NamedTuple):
 
     attempts: int = 0
     last_s: float = 0
+
+
+class _FailedTasks(NamedTuple):
+    """The tasks of one handler that have failed for good since its last success, in one release."""
+
+    tasks: int
+    app: str
+    release: int
+    last_s: float
+    how: str
+
+
+class FailureStreaks:
+    """Counts the tasks in a row that each handler has failed. On a quiet cluster, they are too few for a rate.
+
+    Args:
+        releases: A live view of the number of each app's current release.
+    """
+
+    def __init__(self, releases: Mapping[str, int]) -> None:
+        self._releases = releases
+        self._by_handler: dict[str, _FailedTasks] = {}
+
+    def on_success(self, name: str) -> None:
+        """End a handler's streak."""
+        self._by_handler.pop(name, None)
+
+    def on_final_failure(self, claim: Claim, result: AttemptResult, *, instance: InstanceStatus, now_s: float) -> None:
+        """Count a task that has failed on this instance, and is not retried."""
+        name = claim.entry.name
+        has_own_alert = claim.entry.is_resident or name.startswith(SUMMARY_TASK_PREFIX)
+        is_refusal = bool(result.error_code) or result.error.partition(":")[0] in _REFUSALS
+        release = self._releases.get(instance.app, 0)
+        is_old_code = instance.release < release or claim.task.attempts[-1].app_version != instance.app_version
+        if has_own_alert or is_refusal or is_old_code:
+            return
+        self._forget_outdated(now_s)
+        earlier = self._by_handler.get(name)
+        self._by_handler[name] = _FailedTasks(
+            tasks=earlier.tasks + 1 if earlier else 1,
+            app=instance.app,
+            release=release,
+            last_s=now_s,
+            how=f"task {name} {_describe_failure(result)}",
+        )
+
+    def report(self, sample: Sample, now_s: float) -> None:
+        """Add the longest streak to a pool's sample."""
+        self._forget_outdated(now_s)
+        worst = max(self._by_handler.values(), key=lambda each: each.tasks, default=None)
+        sample.values["consecutive_failures"] = worst.tasks if worst else 0
+        if worst:
+            where = f"in release {worst.release}, " if worst.release else ""
+            sample.notes["consecutive_failures"] = where + worst.how
+
+    def _forget_outdated(self, now_s: float) -> None:
+        for name, streak in list(self._by_handler.items()):
+            if streak.release != self._releases.get(streak.app, 0) or now_s - streak.last_s >= STREAK_TTL_S:
+                del self._by_handler[name]
 
 
 class _LastStart(NamedTuple):
@@ -98,7 +170,7 @@ class SymptomMeter:
         self._reported_s = now_s
         sample.values["summary_failures"] = 0
         for name, streak in self._summary_failures.items():
-            if now_s - streak.last_s < SUMMARY_FAILURES_TTL_S:
+            if now_s - streak.last_s < STREAK_TTL_S:
                 sample.add("summary_failures", streak.attempts)
                 sample.notes["summary_failures"] = self._last_failures[name]
 

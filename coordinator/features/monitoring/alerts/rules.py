@@ -192,6 +192,20 @@ _SYMPTOMS = (
         inhibited_by=["provider_unavailable", "provider_failing"],
     ),
     _rule(
+        "tasks_failing_repeatedly",
+        "consecutive_failures >= 3",
+        "pool",
+        1,
+        "A handler's latest tasks have all failed. See `clusterctl queues dead`, and roll back a recent deployment.",
+        inhibited_by=[
+            "provider_unavailable",
+            "provider_failing",
+            "provider_hanging",
+            "handler_hanging",
+            "tasks_failing",
+        ],
+    ),
+    _rule(
         "residents_failing",
         "residents_failing > 0",
         "pool",

@@ -221,3 +221,48 @@ def test_a_full_host_colours_the_capacity() -> None:
         {"cpu_percent": 0.5, "host_cpu_percent": 100, "host_memory_percent": 91}
     ).indicators
     assert (cpu.value, cpu.level, memory.level) == (100, "emergency", "critical")
+
+
+def deploy(pool: Pool, release: int) -> None:
+    pool.catalog.releases["shop:app"] = release
+    pool.deploy()
+    pool.attach(app="shop:app", app_version=f"v{release}", release=release, next_release=release)
+
+
+@pytest.mark.parametrize("remedy", ["success", "release", "time"])
+def test_three_final_failures_in_a_row_name_the_release(pool: Pool, remedy: str) -> None:
+    """They are too far apart for any rate."""
+    deploy(pool, 7)
+    for count in (1, 2, 3):
+        pool.submit()
+        pool.finish("REJECTED", error="KeyError: secret")
+        pool.pass_time(70)
+        pool.leader.check(WORK, consecutive_failures=count)
+    (seen,) = observe(pool.leader.monitor, pool.leader.state, BUILT_IN["tasks_failing_repeatedly"]).values()
+    assert seen.holds
+    assert seen.cause == "in release 7, task work raises KeyError"
+    pool.submit()
+    if remedy == "success":
+        pool.finish()
+    elif remedy == "release":
+        deploy(pool, 8)
+        pool.finish("REJECTED")  # It still had the old code.
+    else:
+        pool.worker.node.dispatcher.pool(POOL).streaks.report(Sample(), pool.clock.monotonic() + 12 * 3_600)
+        pool.settle()
+    pool.leader.check(WORK, consecutive_failures=0)
+
+
+def test_refusals_cancellations_and_retries_neither_count_nor_end_a_streak(pool: Pool) -> None:
+    """Users cause the first two, and a retry may still succeed."""
+    pool.submit()
+    pool.finish("REJECTED", error="KeyError")
+    pool.submit()
+    pool.finish("REJECTED", error="We are closed.", error_code="refused")
+    pool.submit()
+    pool.finish("REJECTED", error="InvalidArguments: invalid arguments for work")
+    pool.cancel(pool.submit())
+    pool.finish("CANCELLED")
+    pool.submit()
+    pool.finish("FAILED", error="KeyError")
+    pool.leader.check(WORK, consecutive_failures=1)
