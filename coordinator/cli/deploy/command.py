@@ -12,6 +12,7 @@ import click
 from coordinator.api.v1.release_pb2 import Deployment, Release
 from coordinator.cli.deploy import proof
 from coordinator.cli.deploy.calls import DeployCalls
+from coordinator.cli.deploy.paths import show_paths
 from coordinator.cli.deploy.plan import (
     change_variables,
     describe_changes,
@@ -154,6 +155,7 @@ def deploy(
     change_variables(deployment, pool=pool, values=values, unset=unset)
     check_carried_keys(current, deployment, named=values)
     session.say(f"{'checking' if dry_run else 'deploying'} {app} from {plan.origin}")
+    show_paths(session, current, plan)
     for change in describe_changes(current, deployment):
         session.say(f"  {change}")
     lost_variables = describe_lost_variables(session, deployment)

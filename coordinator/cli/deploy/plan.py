@@ -28,7 +28,8 @@ from coordinator.dev.machine import Machine
 from coordinator.features.deployments.archive import find_import_root, hash_of, make_archive
 from coordinator.features.deployments.client import GRACE_S
 from coordinator.features.deployments.environment import read_llm_table
-from coordinator.features.deployments.packing import CannotPack, read_directory
+from coordinator.features.deployments.packing import read_directory
+from coordinator.features.deployments.selection import CannotPack, Reason
 from coordinator.features.deployments.variables import check_variables
 
 
@@ -41,6 +42,9 @@ class Plan:
     """Empty for a release without files."""
     origin: str
     """Where its code comes from, in words."""
+    ignored: Mapping[str, Reason] = field(default_factory=dict)
+    """The paths of the directory that the archive lacks."""
+    warnings: Collection[str] = ()
 
 
 def plan_directory(session: Session, current: Deployment, *, left_out: Collection[Path] = ()) -> Plan:
@@ -55,14 +59,12 @@ def plan_directory(session: Session, current: Deployment, *, left_out: Collectio
         _require_installed(current, directory)
         return Plan(_following(current, release), b"", "the package that is installed on each machine")
     hidden = list(_hidden_paths(config)) if config else []
-    files = read_directory(directory, left_out=[*left_out, *_cluster_paths(session, config)], hidden=hidden)
-    archive = make_archive(files)
+    packed = read_directory(directory, left_out=[*left_out, *_cluster_paths(session, config)], hidden=hidden)
+    archive = make_archive(packed.files)
     release.archive_hash = hash_of(archive)
-    size_bytes = sum(len(file.content) for file in files)
-    origin = f"{directory} ({len(files):,} file(s), {size(size_bytes)})"
-    if (directory / ".env").is_file():
-        origin += ", without .env"
-    return Plan(_following(current, release), archive, origin)
+    size_bytes = sum(len(file.content) for file in packed.files)
+    origin = f"{directory} ({len(packed.files):,} file(s), {size(size_bytes)})"
+    return Plan(_following(current, release), archive, origin, ignored=packed.ignored, warnings=packed.warnings)
 
 
 def plan_copy(session: Session, current: Deployment, earlier: Release) -> Plan:

@@ -13,12 +13,13 @@ from coordinator.cli.deploy.rehearsing import outline_of
 from coordinator.cli.serve.roster import load_roster
 from coordinator.common.console.session import Session
 from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.model.formatting import format_names
 from coordinator.common.rpc.retry import may_retry
 from coordinator.dev.machine import Machine, MachineCluster
 from coordinator.features.deployments.archive import find_import_root
 from coordinator.features.deployments.client import RELOAD_TIMEOUT_S
 from coordinator.features.deployments.history import has_same_content, is_deployed
-from coordinator.features.deployments.packing import CannotPack
+from coordinator.features.deployments.selection import CannotPack
 
 _FROM_DISK = "none, so each machine runs the app from its disk"
 
@@ -77,10 +78,13 @@ def _compare_with_directory(session: Session, current: Deployment) -> str:
     if current.release.archive_hash and not find_import_root(Path.cwd(), current.app):
         return str(number)
     try:
-        is_same = has_same_content(plan_directory(session, current).deployment.release, current.release)
+        plan = plan_directory(session, current)
     except CannotPack:
-        is_same = False
-    if is_same:
+        plan = None
+    if plan and has_same_content(plan.deployment.release, current.release):
         advice = describe_lost_variables(session, current) or "after a change, run `clusterctl deploy`"
+        ignored = [name for name, reason in plan.ignored.items() if reason.may_surprise]
+        if ignored:
+            advice += f"; it lacks the ignored {format_names(ignored)}"
         return f"{number}; {advice}"
     return f"{number}, which differs from {Path.cwd()} or its [llm] settings; to serve those, run `clusterctl deploy`"

@@ -9,6 +9,7 @@ import hashlib
 import io
 import re
 import stat
+import sys
 import zipfile
 from collections.abc import Iterable
 from pathlib import Path
@@ -51,6 +52,22 @@ def unpack(content: bytes, directory: Path) -> None:
             path.chmod(0o755 if is_executable else 0o644)
     for each in filter(Path.is_dir, [directory, *directory.rglob("*")]):
         each.chmod(0o755)
+
+
+def make_read_only(directory: Path) -> None:
+    """Remove the write permissions of unpacked files, for processes that are not confined. Blocks; raises OSError.
+
+    Confinement is the better way, because `shutil.copy` passes these modes on to an app's copy of a file.
+    """
+    if sys.platform != "win32":  # There it would not stop new files, but would stop the release's removal.
+        for path in [directory, *directory.rglob("*")]:
+            path.chmod(path.stat().st_mode & 0o555)
+
+
+def list_names(content: bytes) -> set[str]:
+    """Return the names of an archive's files."""
+    with zipfile.ZipFile(io.BytesIO(content)) as archive:
+        return set(archive.namelist())
 
 
 def hash_of(content: bytes) -> str:

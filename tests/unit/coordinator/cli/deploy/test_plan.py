@@ -21,7 +21,7 @@ from coordinator.common.console.session import Session
 from coordinator.common.model.errors import DefiniteError
 from coordinator.dev.app import EXAMPLE_APP
 from coordinator.dev.machine import Machine, new_cluster
-from coordinator.features.deployments.packing import CannotPack
+from coordinator.features.deployments.selection import CannotPack
 
 DEPLOYED = '{"model": "deployed"}'
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import json
 import os
 from pathlib import Path
@@ -10,8 +11,15 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
+from coordinator.api.v1.snapshot_pb2 import BackupHeader
+from coordinator.cli.backup.encryption import encrypting, temporary_key
+from coordinator.cli.backup.file import FullBackupWriter
+from coordinator.core.machine.backup import encode_backup
+from coordinator.core.machine.state import State
 from coordinator.features.deployments.archive import PackedFile, make_archive, unpack
-from coordinator.features.deployments.packing import BYTES_MAX, CannotPack, read_directory
+from coordinator.features.deployments.packing import BYTES_MAX, read_directory
+from coordinator.features.deployments.selection import CannotPack, Reason
+from coordinator.features.users.file import ExportWriter
 
 
 @pytest.fixture
@@ -27,7 +35,7 @@ def write(root: Path, *names: str, text: str = "") -> None:
 
 
 def packed(root: Path) -> set[str]:
-    return {file.name for file in read_directory(root) if not file.name.endswith("ignore")}
+    return {file.name for file in read_directory(root).files}
 
 
 def test_secrets_and_environments_are_left_out_whatever_the_ignore_file_says(app: Path, tmp_path: Path) -> None:
@@ -96,9 +104,9 @@ def test_an_archive_keeps_names_and_modes_but_no_times(app: Path, tmp_path: Path
     """Nix and some images date every file 1970, which ZIP cannot store."""
     write(app, "bin/grüße an dich.sh", text="true")
     (app / "bin/grüße an dich.sh").chmod(0o700)
-    archive = make_archive(read_directory(app))
+    archive = make_archive(read_directory(app).files)
     os.utime(app / "shop.py", (0, 0))
-    assert make_archive(read_directory(app)) == archive
+    assert make_archive(read_directory(app).files) == archive
     unpack(archive, tmp_path / "copy")
     assert read_directory(tmp_path / "copy") == read_directory(app)
 
@@ -107,3 +115,60 @@ def test_an_archive_does_not_depend_on_the_order_of_its_files() -> None:
     """The same code has the same hash on every machine."""
     files = [PackedFile(name, b"", is_executable=False) for name in ("a.py", "b.py")]
     assert make_archive(files) == make_archive(reversed(files))
+
+
+def test_untracked_dotfiles_are_out_and_each_omission_has_its_reason(app: Path) -> None:
+    """Tools keep their credentials in dotfiles. The paths that the app may miss come first."""
+    write(app, ".netrc", ".aws/credentials", ".env-prod", "index.pkl", "__pycache__/shop.pyc", ".skills/a/SKILL.md")
+    write(app, ".gitignore", text="*.pkl")
+    write(app, ".deployignore", text="!.skills/")
+    assert packed(app) == {"shop.py", ".skills/a/SKILL.md"}
+    assert list(read_directory(app).ignored.items()) == [
+        ("index.pkl", Reason.GIT_IGNORE),
+        (".aws/", Reason.DOTFILE),
+        (".netrc", Reason.DOTFILE),
+        (".env-prod", Reason.NEVER),
+    ]
+
+
+@pytest.mark.parametrize("line", ["!data/v1/a.pkl", "!/data/*/*.pkl", "!data/**/a.pkl", "!data/v1/", "data\n!data/v1"])
+def test_a_path_can_be_taken_back_from_an_ignored_directory(app: Path, line: str) -> None:
+    """Its neighbours stay out, and a pattern that names no directory opens none."""
+    write(app, "data/v1/a.pkl", "data/users.csv", ".docker/config.json")
+    write(app, ".gitignore", text="data/")
+    write(app, ".deployignore", text=f"{line}\n!*.json\n!**/config.json")
+    assert packed(app) == {"shop.py", "data/v1/a.pkl"}
+
+
+@pytest.mark.parametrize("is_compressed", [False, True])
+@pytest.mark.parametrize("kind", ["full", "masters", "export"])
+def test_backups_and_exports_are_refused_by_their_content(app: Path, kind: str, is_compressed: bool) -> None:
+    """Neither a name nor `!` lets one in. The real writers make them, so that a new format is noticed here."""
+    write(app, "state.backup", text="FCFULL is how a backup begins")
+    path = app / "notes.txt"
+    if kind == "full":
+        with path.open("wb") as file:
+            FullBackupWriter(file, b"")
+    elif kind == "masters":
+        path.write_bytes(encode_backup(BackupHeader(), State()))
+    else:
+        ExportWriter(path, "ann").finish()
+        path.write_bytes(gzip.decompress(path.read_bytes()))
+    if is_compressed:
+        path.write_bytes(gzip.compress(path.read_bytes()))
+    write(app, ".deployignore", text="!notes.txt")
+    with pytest.raises(CannotPack, match=r"notes.txt is (a backup|an export)"):
+        packed(app)
+    write(app, ".deployignore", text="notes.txt")
+    assert packed(app) == {"shop.py", "state.backup"}
+
+
+def test_an_encrypted_file_is_packed_only_on_request(app: Path) -> None:
+    """It may be a backup, or the app's own."""
+    recipient, _ = temporary_key()
+    with (app / "vault").open("wb") as file, encrypting(file, [recipient]) as plaintext:
+        plaintext.write(b"secret")
+    with pytest.raises(CannotPack, match="may be an encrypted backup"):
+        packed(app)
+    write(app, ".deployignore", text="!vault")
+    assert "vault" in packed(app)
