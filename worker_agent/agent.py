@@ -256,7 +256,9 @@ class WorkerAgent:
         self._cluster.task_router.catalog.instance_id = self._settings.id
         self._archives = ArchiveStorage(self._cluster.task_router.calls)
         unpacked = releases_directory(self._config, self._settings.id)
-        self._releases = ReleaseStore(self._directory, unpacked, self._archives.fetch)
+        self._releases = ReleaseStore(
+            self._directory, unpacked, self._archives.fetch, is_confined=bool(self._confinement.options)
+        )
         stack.callback(self._releases.close)
         if self._settings.app:
             from worker_agent.tasks.executor.executor import Executor

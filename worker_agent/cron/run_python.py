@@ -22,9 +22,11 @@ import sys
 import traceback
 from collections.abc import Callable
 from dataclasses import dataclass
+from importlib.machinery import PathFinder
 from typing import Any
 
 from coordinator.common.runtime.sources import RELEASE_VARIABLE
+from worker_agent.process.release import enter_release
 
 STATUS_MAX = 255
 """Exit statuses have 8 bits, so 256 would be reported as success."""
@@ -166,6 +168,9 @@ def main(arguments: list[str]) -> int:
     sys.argv = arguments
     if RELEASE_VARIABLE in os.environ:
         sys.path.insert(0, os.environ[RELEASE_VARIABLE])
+        package = arguments[0].partition(":")[0].partition(".")[0]
+        if PathFinder.find_spec(package, sys.path[:1]):  # An installed job has nothing to do with the app's files.
+            enter_release()
     else:
         sys.path.append(os.getcwd())  # Last, because a file that a handler wrote there must not replace a library.
     unwind_on_stop()

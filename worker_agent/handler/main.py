@@ -51,6 +51,7 @@ from worker_agent.handler.loop_holder import answer_with_loop_holder
 from worker_agent.handler.pinning import PinnedCode
 from worker_agent.handler.runner import Runner, describe_error
 from worker_agent.handler.webhooks import serve_webhook
+from worker_agent.process.release import enter_release, release_advice
 from worker_agent.protocol.channel import ENDPOINT_VARIABLE, RuntimeChannel
 from worker_agent.protocol.commands import (
     AdmitCall,
@@ -227,7 +228,9 @@ class _Service:
             sys.stderr.write(format_traceback(error))
             # The reason is passed on to others, so leave out the message, which could contain a secret.
             reason = locate_error(error).removesuffix(describe_error(error)) + type(error).__name__
-            raise ConfigError([f"a startup hook failed: {reason}; see the worker's log"]) from None
+            raise ConfigError(
+                [f"a startup hook failed: {reason}{release_advice(error)}; see the worker's log"]
+            ) from None
 
     async def _run_logged(self, number: int, invocation: Invocation) -> tuple[RunResult, bool]:
         task, log = asyncio.current_task(), AttemptLog(partial(self._logs.write, number))
@@ -414,6 +417,7 @@ def main(target: str) -> None:
     logs = LogWriter(os.dup(sys.stdout.fileno()))  # The app may close or redirect the original.
     loop = _new_loop()
     connection = _connect(endpoint)
+    enter_release()
     code = PinnedCode(target, _receive_code(connection))
     data_files = DataFileReporter(code.is_library)
     app: App | ConfigError

@@ -20,6 +20,7 @@ from coordinator.features.tasks.model import ERROR_CHARS_MAX
 from worker_agent.errors import NonDeterministic, PermanentError, RetryAfter, Suspended, Throttled
 from worker_agent.handler.argument_trial import ArgumentDecoder
 from worker_agent.handler.leftovers import describe_leftovers
+from worker_agent.process.release import release_advice
 from worker_agent.protocol.requests import Changes, Invocation, Runtime
 from worker_agent.protocol.settings import SdkSettings
 from worker_agent.runtime.app_code import handler_package
@@ -60,12 +61,12 @@ _DELIBERATE = (PermanentError, RetryAfter, QuotaTooSmall)
 
 
 def describe_error(error: BaseException) -> str:
-    """Return an exception's type, message and notes on one line."""
+    """Return an exception's type, message, notes and any advice on one line."""
     try:
         message = " ".join([str(error), *getattr(error, "__notes__", ())])[: 8 * ERROR_CHARS_MAX]
     except BaseException:
         message = "<its __str__ failed>"
-    return " ".join(f"{type(error).__name__}: {message}".split()).removesuffix(":")
+    return " ".join(f"{type(error).__name__}: {message}".split()).removesuffix(":") + release_advice(error)
 
 
 class Runner:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NamedTuple, Self
 
@@ -34,13 +34,19 @@ class SdkSettings:
 
     @classmethod
     def from_config(cls, config: ClusterConfig, directory: Path, *, is_development: bool = False) -> Self:
-        """Select the settings for handlers that keep their files in `directory`."""
+        """Select the settings for handlers that keep their files in `directory`.
+
+        All paths become absolute, because handlers may run in another directory than the worker.
+        """
+        browser = config.browser
+        if browser.executable:
+            browser = replace(browser, executable=str(Path(browser.executable).absolute()))
         return cls(
             cluster_name=config.name,
             directory=str(directory.absolute()),
             llm=config.llm,
             cache=config.cache,
-            browser=config.browser,
+            browser=browser,
             workspace=config.workspace,
             sandbox=config.sandbox,
             hash_seed=config.tasks.hash_seed,

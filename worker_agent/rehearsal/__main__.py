@@ -11,6 +11,7 @@ from coordinator.common.model.errors import CoordinatorError
 from coordinator.features.deployments.rehearsal.job import AppOutline, Failure, Job
 from worker_agent.handler.loader import add_app_directory, load_app
 from worker_agent.process.environment import is_secret
+from worker_agent.process.release import enter_release
 from worker_agent.rehearsal.command import Command
 from worker_agent.rehearsal.effects import EffectGuard
 from worker_agent.rehearsal.hooks import run_startup_hooks
@@ -24,6 +25,7 @@ def main(job: Job, command: Command) -> None:
     """Raises CoordinatorError if no task can be replayed."""
     for name in filter(is_secret, list(os.environ)):
         del os.environ[name]
+    enter_release()
     add_app_directory(job.app)
     carry_context()
     meter_clients()

@@ -23,7 +23,7 @@ from cryptography.exceptions import InvalidTag
 from coordinator.api.v1.release_pb2 import Deployment
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.runtime.files import make_private_directory, read_if_exists, remove_tree, write_durably
-from coordinator.features.deployments.archive import check_hash, hash_of, unpack
+from coordinator.features.deployments.archive import check_hash, hash_of, make_read_only, unpack
 from coordinator.features.deployments.history import SAVED_DEPLOYMENT_NAME
 from coordinator.features.deployments.variables import decrypt, encrypt
 
@@ -42,9 +42,12 @@ class ReleaseStore:
         private: A directory that only the worker can read.
         shown: A directory that its handlers and jobs can read, but not change.
         fetch: Returns the archive with a hash from the cluster. It may raise CoordinatorError.
+        is_confined: Whether their confinement protects `shown`. Otherwise the files' modes do.
     """
 
-    def __init__(self, private: Path, shown: Path, fetch: Callable[[str], Awaitable[bytes]]) -> None:
+    def __init__(
+        self, private: Path, shown: Path, fetch: Callable[[str], Awaitable[bytes]], *, is_confined: bool = True
+    ) -> None:
         self.keepers: list[Callable[[], Iterable[str]]] = []
         """Each returns the hashes that a part of the worker still needs."""
         self._archives = private / "archives"
@@ -52,6 +55,7 @@ class ReleaseStore:
         self._key_path = private / "deployment.key"
         self._shown = shown
         self._fetch = fetch
+        self._is_confined = is_confined
         self._uses = Counter[str]()
         self._unpacked: set[str] = set()
         # One thread orders all work on these files, even that of a caller who has been cancelled.
@@ -128,6 +132,8 @@ class ReleaseStore:
             make_private_directory(self._shown.parent)
             remove_tree(self._directory_of(archive_hash))
             unpack(content, self._directory_of(archive_hash))
+            if not self._is_confined:
+                make_read_only(self._directory_of(archive_hash))
             self._unpacked.add(archive_hash)
 
     def _prune(self, needed: Collection[str]) -> None:

@@ -14,7 +14,7 @@ from coordinator.common.console.session import Session
 from coordinator.common.model.errors import CoordinatorError, DefiniteError
 from coordinator.common.runtime.sources import RELEASE_VARIABLE
 from coordinator.dev.machine import ENV_NAME
-from coordinator.features.deployments.archive import find_import_root, unpack
+from coordinator.features.deployments.archive import find_import_root, make_read_only, unpack
 from coordinator.features.deployments.environment import read_llm
 from coordinator.features.deployments.rehearsal.account import Account
 from coordinator.features.deployments.rehearsal.job import AppOutline
@@ -48,9 +48,10 @@ def rehearse_plan(
     if hash_seed is None:
         sample.warnings.append("tasks.hash_seed is unknown, so a set may have another order than in the workers")
     with tempfile.TemporaryDirectory(prefix="release-") as scratch:
-        files = Path(scratch, "app")
+        files = Path(scratch, "app").resolve()
         if plan.archive:
             unpack(plan.archive, files)
+            make_read_only(files)
             root = find_import_root(files, deployment.app)
             if root is None:
                 raise DefiniteError(f"an ignore file leaves out the module of {deployment.app}; correct it")

@@ -15,6 +15,7 @@ class AppEnvironment:
     """What all processes of one version start with, even if the links and files change afterwards."""
 
     directory: str
+    """The worker's. A process leaves it for its release by itself, so that releases can share a fork server."""
     variables: dict[str, str] = field(repr=False)
     sdk: SdkSettings = field(repr=False)
     deployment: Deployment = field(repr=False)

@@ -119,3 +119,13 @@ async def test_a_failure_to_save_a_deployment_is_not_raised(store: ReleaseStore,
     (tmp_path / SAVED_DEPLOYMENT_NAME).mkdir()
     await store.save_deployment(DEPLOYMENT)
     assert await store.load_deployment(APP) is None
+
+
+async def test_without_confinement_the_modes_make_a_release_read_only(tmp_path: Path) -> None:
+    """What a handler wrote there would be on one machine only, and be lost with the next deployment."""
+    fetch = AsyncMock(return_value=ARCHIVE)
+    with closing(ReleaseStore(tmp_path, tmp_path / "shown", fetch, is_confined=False)) as store:
+        directory = await unpack(store)
+        assert not any(path.stat().st_mode & 0o222 for path in (directory, directory / "shop.py"))
+        await store.prune()
+        assert not directory.exists()

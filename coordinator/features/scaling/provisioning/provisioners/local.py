@@ -8,7 +8,6 @@ id is never mistaken for it.
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
 import threading
@@ -20,7 +19,7 @@ from pathlib import Path
 import psutil
 
 from coordinator.common.runtime import signals
-from coordinator.common.runtime.files import make_private_directory
+from coordinator.common.runtime.files import make_private_directory, remove_tree
 from coordinator.features.scaling.provisioning.local_instance import LocalInstance
 from coordinator.features.scaling.provisioning.provisioners.interface import PoolScope
 
@@ -81,7 +80,7 @@ class LocalProvisioner:
         _terminate([known] if known else find_processes(directory).values(), self._scope.stop_timeout_s)
         with self._lock, suppress(FileNotFoundError):
             self._processes.pop(directory, None)
-            shutil.rmtree(directory)
+            remove_tree(directory)  # Its releases may be read-only.
             logs = [log for log in self._root.glob("*.log") if not log.with_suffix("").exists()]
             for log in sorted(logs, key=os.path.getmtime)[:-LOGS_KEPT]:
                 log.unlink()

@@ -50,6 +50,18 @@ TWO = SOURCE.replace('"one"', '"two"')
 HANGING_HOOK = "\n@app.on_startup\nasync def hang():\n    await until_exists({gate!r})\n"
 WEBHOOK = '\napp.webhook("/hook", verify=SlowVerifier())(hook)\n'
 """Only the tests that call it add it, because it costs each deployment another process."""
+FILE_TASKS = """
+import pathlib
+PROMPT = pathlib.Path("prompt.txt").read_text()
+
+@app.task
+def read_file(path: str) -> list[str]:
+    return [PROMPT, pathlib.Path(path).read_text()]
+
+@app.task
+async def write_file(ctx) -> None:
+    await ctx.step("write", pathlib.Path("out.txt").touch)
+"""
 YEARLY = "0 0 1 1 *"
 WORKERS: dict[str, dict[str, Any]] = {
     "w1": {"app": "shop:app"},
@@ -243,6 +255,31 @@ def test_no_request_fails_and_no_stream_breaks_during_deployments(site: Site) ->
         for caller in callers:
             caller.result()
     assert "w1: serving" in said
+
+
+@pytest.mark.full
+def test_a_relative_path_means_the_release_and_never_the_workers_directory(site: Site) -> None:
+    """So it is for the rehearsal, for a handler, and for the process that replaces a crashed one."""
+    site.write(SOURCE + FILE_TASKS)
+    (site.current / "prompt.txt").write_text("deployed")
+    (site.current / "index.pkl").touch()
+    (site.current / ".gitignore").write_text("*.txt")
+    status, said = site.try_deploy("--dry-run")
+    assert status != 0
+    assert "FileNotFoundError" in said
+
+    (site.current / ".gitignore").write_text("*.pkl")
+    said = site.run_deploy()
+    assert "added prompt.txt" in said
+    assert "ignored index.pkl" in said
+    (site.current / "prompt.txt").write_text("on this machine")
+    assert site.call("read_file", path="prompt.txt") == ["deployed", "deployed"]
+    site.call("describe", crash=True)
+    assert site.call("read_file", path="prompt.txt") == ["deployed", "deployed"]
+    with pytest.raises(CoordinatorError, match="lists as ignored"):
+        site.call("read_file", path="index.pkl")
+    with pytest.raises(CoordinatorError, match="directory is read-only"):
+        site.call("write_file")
 
 
 @pytest.mark.full
