@@ -140,7 +140,7 @@ def test_configuring_each_proxy(operator: Terminal) -> None:
 def test_encrypting_a_backup(operator: Terminal) -> None:
     """age itself decrypts it with the other key."""
     operator.run(block("operate/recovery.md", "Encrypt it"))
-    operator.run("age -d -i ~/.ssh/id_ed25519 state.backup > plain; clusterctl backup verify plain")
+    operator.run("age -d -i ~/.ssh/id_ed25519 ~/state.backup > plain; clusterctl backup verify plain")
 
 
 @twice
