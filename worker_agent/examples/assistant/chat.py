@@ -125,7 +125,7 @@ async def converse(ctx: Context, message: str) -> str:
         notes=await memory.read_notes(ctx),
         is_call=ctx.thread is not None and ctx.thread.id == Phone.name,
     )
-    history = History(ctx, resume=False)
+    history = History(ctx)
     try:
         result = await agent.run(
             prompt,

@@ -233,14 +233,6 @@ def apply(root: object, change: Change) -> None:
         setattr(owner, slot[-1], value)
 
 
-def is_data(root: object, slot: Slot) -> bool:
-    """Return whether a slot is public, and not inside an object of a plain class, which other tasks may share."""
-    if any(name.startswith("_") for name in slot):
-        return False
-    owners = (_value_at(root, slot[:length]) for length in range(1, len(slot)))
-    return all(isinstance(owner, dict) or _is_record(owner) for owner in owners)
-
-
 def unfillable_slot(root: object) -> Slot | None:
     """Return an attribute that is an empty container for values without a JSON form. Only a tool would fill it."""
     if not _has_fields(root):

@@ -10,12 +10,13 @@ from agents import Agent, TResponseInputItem
 from pydantic_core import to_jsonable_python
 
 from worker_agent.errors import PermanentError
-from worker_agent.integrations.common.carried import CarriedObject
 from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, Format, Json, MessageLog, TurnLog
 from worker_agent.integrations.openai_agents.runner_call import RunnerCall
 from worker_agent.runtime.llm.dialect import Dialect, Role
 from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.sdk.context import Context
+
+_AGENT_KEY_PREFIX = "agent after "
 
 
 class StateSession(agents.SessionABC):
@@ -24,7 +25,7 @@ class StateSession(agents.SessionABC):
     Args:
         ctx: The handler's context.
         key: The state key.
-        resume: Start a turn with the last turn's agent, and with the changes that earlier turns made to the context.
+        resume: Start a turn with the agent that the last one handed off to.
     """
 
     def __init__(self, ctx: Context, key: str = "history", *, resume: bool = True) -> None:
@@ -61,42 +62,39 @@ class StateSession(agents.SessionABC):
         await self._log.clear()
 
     async def _begin(self, current: RunnerCall, agent: Agent[Any], items: list[Json]) -> Agent[Any]:
-        """Start a turn with its input. Restore the context, and return the agent that answers."""
+        """Start a turn with its input. Return the agent that answers."""
         if self._run:
             raise PermanentError("two runs use one StateSession at the same time; give each its own")
         self._run = current
         conversation = await self._log.read()
         self._stored = conversation.messages
         current.source = conversation.source
-        current.turn = TurnLog(self._log, digest(items), base=conversation.state)
+        # Earlier versions also kept the context there, which each turn would otherwise copy.
+        state = {key: name for key, name in conversation.state.items() if key.startswith(_AGENT_KEY_PREFIX)}
+        current.turn = TurnLog(self._log, digest(items), base=state)
         if self._resume:
-            carried = _CarriedState(current, agent, conversation.state)
+            carried = _CarriedAgent(current, agent, state)
             current.turn.state = carried.changes
             current.agent = agent = carried.first_agent
         await current.turn.save(items)
         return agent
 
 
-class _CarriedState:
-    """What one turn hands on to the next: the agent that answers, and the changes to the context.
-
-    Creating it applies the `state` that earlier turns have left.
-    """
+class _CarriedAgent:
+    """Hands the agent that answers from one turn on to the next."""
 
     def __init__(self, current: RunnerCall, given_agent: Agent[Any], state: Json) -> None:
         self._current = current
         self._given_agent = given_agent
-        self._agent_key = f"agent after {given_agent.name}"
-        self._context = CarriedObject(current.context, state)
+        self._agent_key = _AGENT_KEY_PREFIX + given_agent.name
         self.first_agent = _find_agent(given_agent, state.get(self._agent_key))
 
     def changes(self) -> Json:
         """Return the state that this turn has changed so far."""
-        state = self._context.changes()
         last_agent = self._current.agent or self.first_agent
         if last_agent is not self._given_agent or self.first_agent is not self._given_agent:
-            state[self._agent_key] = last_agent.name
-        return state
+            return {self._agent_key: last_agent.name}
+        return {}
 
 
 def results_of(items: Any) -> Json:

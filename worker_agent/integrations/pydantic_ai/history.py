@@ -15,7 +15,6 @@ from pydantic_ai.capabilities import AbstractCapability, WrapRunHandler
 from pydantic_ai.models import Model
 
 from worker_agent.integrations.common import steps
-from worker_agent.integrations.common.carried import CarriedObject
 from worker_agent.integrations.common.history import Conversation, Format, MessageLog, TurnLog
 from worker_agent.integrations.pydantic_ai.messages import DIALECT, answer_calls, dump, stable_digest
 from worker_agent.runtime.llm.fitting import ConversationSource
@@ -42,12 +41,10 @@ class History(AbstractCapability[Any]):
     Args:
         ctx: The handler's context.
         key: The state key.
-        resume: Start a run with the changes that earlier runs made to `deps`.
     """
 
-    def __init__(self, ctx: Context, key: str = "history", *, resume: bool = True) -> None:
+    def __init__(self, ctx: Context, key: str = "history") -> None:
         self._log = MessageLog(ctx, key, Format("tool_call_id", "content", answer_calls, DIALECT))
-        self._resume = resume
         self._loaded: Conversation | None = None
         """What `load` has read, until a run begins."""
 
@@ -75,10 +72,7 @@ class History(AbstractCapability[Any]):
             raise UserError("History needs a durable agent; add Durability() to the agent's capabilities")
         loaded = self._loaded
         self._loaded = None
-        turn = TurnLog(self._log, stable_digest(ctx.prompt), base=loaded.state if loaded else None)
-        if self._resume and ctx.deps is not None:
-            turn.base = (loaded or await self._log.read()).state
-            turn.state = CarriedObject(ctx.deps, turn.base).changes
+        turn = TurnLog(self._log, stable_digest(ctx.prompt), base={})
         with steps.setting(current_turn, RunTurn(ctx.run_id, turn, loaded.source if loaded else None)):
             result = await handler()
         await turn.save(dump(result.new_messages()), is_end=True)

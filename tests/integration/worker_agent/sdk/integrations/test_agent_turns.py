@@ -305,6 +305,13 @@ async def test_a_replay_repeats_the_changes_of_parallel_tools_to_their_shared_ob
     assert model.visits(job) == {"model/0": 1, "model/1": 1, "down": 2, "slow": 1, "fast": 1}
 
 
+async def test_the_shared_object_belongs_to_one_turn(tester: AppTester, chat: str, job: str) -> None:
+    """An earlier turn's changes would overwrite what the handler has just loaded."""
+    for item in ("tea", "jam"):
+        message = script(f"{job}/{item}", [call("add_in_step", item=item)], "done")
+        assert (await tester.run(chat, {"message": message}, user="ann"))["cart"] == [item]
+
+
 @full
 async def test_a_change_without_a_json_form_fails_the_task(
     tester: AppTester, model: ScriptedModel, chat: str, job: str

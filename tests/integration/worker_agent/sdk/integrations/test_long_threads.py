@@ -8,7 +8,6 @@ import logging
 import operator
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from statistics import mean
 from typing import Annotated, Any
 
@@ -426,40 +425,6 @@ async def test_a_chat_clients_history_beyond_the_window_is_cut(framework: str) -
         assert chat.system_prompts == 1
 
 
-@dataclass
-class Cart:
-    items: list[str] = field(default_factory=list)
-
-
-def pydantic_cart() -> Callable[[Context, str], Any]:
-    agent = pydantic_ai.Agent("openai:gpt-4o", name="a", deps_type=Cart, capabilities=[Durability()])
-
-    @agent.tool
-    def add(run: pydantic_ai.RunContext[Cart], item: str) -> None:
-        run.deps.items.append(item)
-
-    async def turn(_: Context, message: str) -> list[str]:
-        cart = Cart()
-        await agent.run(message, deps=cart, **await with_history())
-        return cart.items
-
-    return turn
-
-
-def openai_cart() -> Callable[[Context, str], Any]:
-    @agents.function_tool
-    def add(run: agents.RunContextWrapper[Cart], item: str) -> None:
-        run.context.items.append(item)
-
-    async def turn(ctx: Context, message: str) -> list[str]:
-        cart = Cart()
-        agent = agents.Agent[Cart](name="a", model="gpt-4o", tools=[add])
-        await run(ctx, agent, message, context=cart, session=StateSession(ctx))
-        return cart.items
-
-    return turn
-
-
 class CartState(MessagesState):
     items: Annotated[list[str], operator.add]
 
@@ -479,17 +444,9 @@ def graph_cart() -> Callable[[Context, str], Any]:
     return turn
 
 
-def add_first_letter(request: ModelRequest) -> str | ToolCall:
-    if "add" in request.tools and request.parts[-1].role == "user":
-        return ToolCall("add", {"item": request.parts[-1].text[0]})
-    return answer(request)
-
-
-@pytest.mark.parametrize("make_turn", [pydantic_cart, openai_cart, graph_cart])
-async def test_state_outlasts_summaries_and_follows_rewinds(make_turn: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_graphs_state_outlasts_summaries_and_follows_rewinds() -> None:
     """Each turn is so large that a summary soon covers it."""
-    monkeypatch.setattr(history, "PAGE_ENTRIES", 3)
-    async with Chat(make_turn, StandInModel(default=add_first_letter), tokens_max=600) as chat:
+    async with Chat(graph_cart, StandInModel(default=answer), tokens_max=600) as chat:
         for letter in "abcd":
             await chat.say(letter * 1_400)
         assert await chat.say("e") == list("abcde")
@@ -497,6 +454,34 @@ async def test_state_outlasts_summaries_and_follows_rewinds(make_turn: Any, monk
         assert await chat.say("f", replaces="e") == list("abcdf")
         await chat.reset("a", user="ann")
         assert await chat.say("g") == ["g"]
+
+
+def handoffs() -> Callable[[Context, str], Any]:
+    billing = agents.Agent[None](name="billing", model="gpt-4o")
+    seats = agents.Agent[None](name="seats", model="gpt-4o", handoffs=[billing])
+    triage = agents.Agent[None](name="triage", model="gpt-4o", handoffs=[seats])
+
+    async def turn(ctx: Context, message: str) -> list[str]:
+        return [(await run(ctx, triage, message, session=StateSession(ctx))).last_agent.name]
+
+    return turn
+
+
+async def test_the_last_agent_outlasts_summaries_and_follows_rewinds(monkeypatch: pytest.MonkeyPatch) -> None:
+    def hand_off(request: ModelRequest) -> str | ToolCall:
+        name = f"transfer_to_{request.parts[-1].text}"
+        return ToolCall(name) if name in request.tools else answer(request)
+
+    monkeypatch.setattr(history, "PAGE_ENTRIES", 3)
+    async with Chat(handoffs, StandInModel(default=hand_off), tokens_max=600) as chat:
+        await chat.say("seats")
+        for letter in "abcd":
+            assert await chat.say(letter * 1_400) == ["seats"]
+        assert await chat.say("billing") == ["billing"]
+        assert chat.texts[0] == SUMMARY_OPENING + NOTES
+        assert await chat.say("f", replaces="billing") == ["seats"]
+        await chat.reset("a", user="ann")
+        assert await chat.say("g") == ["triage"]
 
 
 async def measure_turn_cpu_s(chat: Chat, user_id: str, number: int) -> float:

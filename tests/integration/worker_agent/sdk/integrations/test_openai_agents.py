@@ -54,8 +54,8 @@ class Trip(BaseModel):
 
 
 @pytest.mark.parametrize("resume", [True, False])
-async def test_the_next_turn_has_the_context_and_the_last_agent(job: str, resume: bool) -> None:
-    """What a tool or a handoff's hook has changed is kept, as the first attempt saw it. Other fields are fresh."""
+async def test_the_next_turn_has_the_last_agent_and_a_fresh_context(job: str, resume: bool) -> None:
+    """What a tool or a handoff's hook has changed outlasts a replay, but not its turn."""
     flights = []
 
     @function_tool
@@ -80,7 +80,7 @@ async def test_the_next_turn_has_the_context_and_the_last_agent(job: str, resume
     async with make_tester(turn) as tester:
         assert await tester.run("turn", {"message": message}, user="ann") == ["seats", *flights, 2030, '{"']
         for _ in range(2):
-            kept = ["seats", *flights, 2030] if resume else ["triage", "", None]
+            kept = ["seats" if resume else "triage", "", None]
             assert await tester.run("turn", {"message": "hi"}, user="ann") == [*kept, "hi"]
 
 
