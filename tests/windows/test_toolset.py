@@ -71,7 +71,7 @@ async def test_approved_calls_reach_the_broker(tester: AppTester, model: Scripte
     """A call that is not approved does not, and a refusal or a failure is put in words."""
     path = os.fspath(allowed / "note.txt")
     write = call("windows_write_file", path=path, text="雪")
-    assert "did not approve" in await use(tester, model, write, is_approved=False)
+    assert "not approved" in await use(tester, model, write, is_approved=False)
     assert not os.listdir(allowed)
     assert await use(tester, model, write) == "Written."
     assert await use(tester, model, call("windows_read_file", path=path)) == "雪"

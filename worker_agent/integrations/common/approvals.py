@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 from coordinator.common.model.invisible import reveal_in_json
@@ -14,10 +14,13 @@ from worker_agent.integrations.common.steps import draw_token, idle
 from worker_agent.integrations.common.transcript import ToolCallTracker
 from worker_agent.sdk.adapter import Adapter, ToolCall
 from worker_agent.sdk.context import Context
+from worker_agent.sdk.internals import Internals
+from worker_agent.sdk.steps import Step
 
 T = TypeVar("T")
 
-DENIED = "The user did not approve this tool call."
+DENIED = "This tool call was not approved."
+"""It names nobody, because staff or a timeout may have decided."""
 
 
 class ApprovalRequest(NamedTuple):
@@ -68,6 +71,28 @@ def approved_by(*senders: str) -> Approver:
 ask_caller = approved_by("user")
 
 
+def denial_for(answer: object) -> str:
+    """Return what the model is told about a call that was answered no. A string is the reason."""
+    reason = answer if isinstance(answer, str) else ""
+    return f"{DENIED} {reason}".strip()
+
+
+def tool_step(name: str, options: Mapping[str, Any], *, is_approved: bool) -> Step:
+    """Return the step of a tool call. One yes allows one run, unless the tool declares that it may be repeated."""
+    defaults: dict[str, Any] = {"at_most_once": is_approved and not options.get("retries")}
+    return Step(name, **{**defaults, **options})
+
+
+def report_unknown_outcome(ctx: Context, tool: str, error: BaseException) -> str:
+    """Log the exception of a tool that must not run twice, and return what the model is told.
+
+    The tool may have paid before it raised. A model that read of a failure would offer to pay again.
+    """
+    Internals(ctx).replay.check()  # An error that ends the attempt is no result.
+    ctx.log.error("tool %s raised and must not run twice, so its outcome is unknown", tool, exc_info=error)
+    return OUTCOME_UNKNOWN
+
+
 async def ask_page(ctx: Context, call: ToolCall, *, turn: TurnLog | None = None) -> str:
     """Return the result of a tool that the user's page runs, and store it in the turn's history."""
     with idle(ctx):
@@ -105,8 +130,7 @@ async def decide(
             return None
         if transcript:  # The reason may be another sender's, and only for the model.
             await transcript.deny(request.call_id, DENIED)
-        reason = answer if isinstance(answer, str) else ""
-        return f"{DENIED} {reason}".strip()
+        return denial_for(answer)
 
     ids = [call.call_id for call in calls]
     if turn:

@@ -45,6 +45,10 @@ class RunnerCall:
     """The `stream` argument of `run`. It stays None only in a thread."""
     has_failed: bool = False
     """Inside a tool: whether its exception has been turned into text."""
+    runs_once: bool = False
+    """Inside a tool: whether it must not run twice."""
+    approved_call_ids: set[str] = field(default_factory=set)
+    """Shared with the agents that are used as tools, because the outermost run asks for their approvals."""
     has_reader: bool = True
     """Whether the application reads the model's events."""
     tool_lock: asyncio.Lock = field(default_factory=asyncio.Lock)

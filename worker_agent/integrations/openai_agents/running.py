@@ -202,6 +202,7 @@ class StreamedRun:
                 state.reject(item, rejection_message=denial)
             else:
                 state.approve(item)
+                current.approved_call_ids.add(item.call_id or "")
 
     async def _store_end(self, current: RunnerCall) -> None:
         if current.transcript:

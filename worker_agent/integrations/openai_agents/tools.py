@@ -22,7 +22,7 @@ from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.blobs.reference import VALUE_BYTES_MAX
 from worker_agent.errors import Outage, OutcomeUnknown, StepTimeout
 from worker_agent.integrations.common import steps
-from worker_agent.integrations.common.approvals import ask_page
+from worker_agent.integrations.common.approvals import ask_page, report_unknown_outcome, tool_step
 from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, Json
 from worker_agent.integrations.common.shell import make_shell
 from worker_agent.integrations.common.transcript import FAILED
@@ -145,7 +145,13 @@ class _Invocation:
         self._arguments = arguments
         self._call_id = context.tool_call_id
         self._place = [current.token, context.tool_call_id, arguments]
-        self._inner = RunnerCall(current.ctx, config=current.config, context=context.context, token=digest(self._place))
+        self._inner = RunnerCall(
+            current.ctx,
+            config=current.config,
+            context=context.context,
+            token=digest(self._place),
+            approved_call_ids=current.approved_call_ids,
+        )
         """For the agents that the tool runs."""
 
     async def run(self) -> _FunctionToolInvocationResult:
@@ -163,7 +169,10 @@ class _Invocation:
             # An agent's own calls are steps, and it may stop for an approval.
             if self._tool._is_agent_tool or hasattr(self._tool, _REPEATABLE):
                 return await self._run_outside_a_step(is_ordered=is_ordered)
-            step = Step(f"tool {self._tool.qualified_name}", **options)
+            # Some models repeat their ids.
+            is_approved = bool(self._tool.needs_approval) and self._call_id in self._current.approved_call_ids
+            step = tool_step(f"tool {self._tool.qualified_name}", options, is_approved=is_approved)
+            self._inner.runs_once = step.at_most_once
             shared = steps.Shared(self._context.context, "context", _REMEDY)
             if not is_ordered:
                 steps.check_shared(ctx, shared)
@@ -219,7 +228,14 @@ class _Invocation:
             return _FunctionToolInvocationResult(text, True)
 
     async def _invoke_and_record(self) -> list[Any]:
-        result = await self._invoke()
+        try:
+            result = await self._invoke()
+        except Exception as error:
+            if not self._inner.runs_once:
+                raise
+            # With a result, the step also records the tool's changes to the context.
+            text = report_unknown_outcome(self._current.ctx, self._tool.name, error)
+            result = _FunctionToolInvocationResult(text, True)
         output_json, is_typed = _store_output(self._tool, result.output)
         outcome = _Outcome(
             output_json=output_json,
@@ -254,10 +270,13 @@ class _Invocation:
 
 
 async def _format_tool_error(*, function_tool: FunctionTool, context: Any, error: BaseException) -> str | None:
-    """Return what the model is told about a tool's error, or None to raise it because it is to be tried again."""
+    """Return what the model is told about a tool's error, or None to leave the error to the tool's step."""
     current = current_call.get()
     if current:
         if _is_outage(function_tool, error) or getattr(function_tool, _OPTIONS, {}).get("retries"):
+            return None
+        has_invalid_arguments = isinstance(error, agents.ModelBehaviorError)
+        if current.runs_once and _has_default_error_text(function_tool) and not has_invalid_arguments:
             return None
         current.has_failed = True
     return await format_tool_error(function_tool=function_tool, context=context, error=error)
@@ -276,10 +295,13 @@ def _is_outage(tool: FunctionTool, error: BaseException) -> bool:
 
     A provider's error does not if the tool has its own `failure_error_function`, which is the application's fallback.
     """
-    is_default = (
+    return bool(find_outage(error)) and (_has_default_error_text(tool) or isinstance(error, Outage))
+
+
+def _has_default_error_text(tool: FunctionTool) -> bool:
+    return (
         tool._use_default_failure_error_function or tool._failure_error_function is agents.default_tool_error_function
     )
-    return bool(find_outage(error)) and (is_default or isinstance(error, Outage))
 
 
 def _result_type(tool: FunctionTool) -> ResultType:

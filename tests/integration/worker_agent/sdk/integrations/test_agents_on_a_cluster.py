@@ -131,6 +131,19 @@ def turn_of_thread(client: ClusterClient, model: ScriptedModel, name: str) -> It
 
 
 @contextmanager
+def approved_tool(client: ClusterClient, model: ScriptedModel, chat: str) -> Iterator[None]:
+    """Hold a turn in an approved tool. Afterwards, check that it has not started again."""
+    job = unique_name("job")
+    model.hold(f"{job}/pay")
+    task = client.tasks.submit(chat, {"message": script(job, [call("pay", place=f"{job}/pay")], "done")}, user=job)
+    task.signal(next(task.stream(WAIT_S))["signal"], True)
+    model.wait_held(f"{job}/pay")
+    yield
+    assert task.result(2 * WAIT_S)["text"] == "done"
+    assert model.visits(job) == {"model/0": 1, "pay": 1, "model/1": 1}
+
+
+@contextmanager
 def between_commands(client: ClusterClient, model: ScriptedModel, name: str, is_delegated: bool) -> Iterator[None]:
     """Hold a deep agent between two commands. Afterwards, check its files, and that the first was not repeated."""
     job, url = unique_name("job"), model.environment["OPENAI_BASE_URL"]
@@ -161,6 +174,7 @@ def test_a_kill_repeats_nothing_finished(cluster: LocalCluster, client: ClusterC
             cases.enter_context(third_tool(client, model, chat, is_parallel=False))
             cases.enter_context(third_tool(client, model, chat, is_parallel=True))
             cases.enter_context(streamed_reply(client, model, chat))
+            cases.enter_context(approved_tool(client, model, chat))
         cases.enter_context(third_tool_of_graph(client, model, "langgraph_stream", is_parallel=False))
         cases.enter_context(third_tool_of_graph(client, model, "langgraph_blocking", is_parallel=True))
         for name in TURNS:
