@@ -16,15 +16,25 @@ from langgraph.prebuilt import ToolNode, tools_condition
 from langgraph.types import interrupt
 
 from coordinator.common.model.escaping import escape
-from worker_agent import App, Context
+from worker_agent import App, Context, OutcomeUnknown, Step, current_context
 from worker_agent.examples.models import OPENAI_MODEL
 from worker_agent.integrations.langgraph import durable
 
 
+def pay_back(order: int) -> str:
+    """Stand for the call to a payment provider."""
+    return "refunded"
+
+
 @tool
-def refund(order: int) -> str:
+async def refund(order: int) -> str:
     """Refund an order."""
-    return "refunded" if interrupt(f"Refund order {order}?") is True else "the refund was not approved"
+    if interrupt(f"Refund order {order}?") is not True:
+        return "the refund was not approved"
+    try:
+        return await current_context().step(Step("refund", at_most_once=True), pay_back, order)
+    except OutcomeUnknown:
+        return "the refund was cut off, and may have been paid"
 
 
 async def think(state: MessagesState) -> dict[str, Any]:
@@ -35,7 +45,7 @@ async def think(state: MessagesState) -> dict[str, Any]:
 
 builder = StateGraph(MessagesState).add_node(think).add_node(ToolNode([refund]))
 builder.add_edge(START, "think").add_conditional_edges("think", tools_condition).add_edge("tools", "think")
-agent = durable(builder.compile())  # Everything above is ordinary LangGraph.
+agent = durable(builder.compile())
 
 app = App()
 

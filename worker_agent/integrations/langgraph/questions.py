@@ -8,6 +8,8 @@ So the task is paused if the asker of a newly answered question
 3. ends without having asked. Its result is then dropped, so nothing after it runs. Its own code may have acted, so
    the same version of the app does not run it again.
 
+A tool call that was answered no does not run again at all; see tools.py.
+
 A rehearsal tries this in advance. Its *probe* is a run that stores nothing, and stops each asker at its question.
 """
 
@@ -80,7 +82,7 @@ class Asker:
             self._load(id_of(answer_count - 1))
 
     def _load(self, interrupt_id: str) -> None:
-        self._answered = next((each for each in _stored_interrupts(self._run) if each.id == interrupt_id), None)
+        self._answered = find_interrupt(self._run, interrupt_id)
         rows = self._run.thread.find("question", "", interrupt_id)
         if rows:  # Older versions have stored none.
             self._started = list(rows[-1].info)
@@ -175,6 +177,11 @@ class Asker:
             return function()
 
         return function() if asyncio._get_running_loop() is self._run.loop else block_on(call())
+
+
+def find_interrupt(run: GraphRun, interrupt_id: str) -> Interrupt | None:
+    """Return a question as it was last asked."""
+    return next((each for each in _stored_interrupts(run) if each.id == interrupt_id), None)
 
 
 def _stored_interrupts(run: GraphRun) -> Iterator[Interrupt]:

@@ -45,9 +45,9 @@ class Row(NamedTuple):
     | checkpoint | checkpoint   | parent                                                        |
     | write      | checkpoint   | `WriteInfo`                                                   |
     | transcript | transcript   | base, parent transcript                                       |
-    | answers    | a tool call  | whether it has stopped at a question of its own               |
+    | answers    | a tool call  | `is_asking`, `numbers_own_tasks`                              |
     | question   | an interrupt | the names of the steps before it; see questions.py            |
-    | result     | a tool call  | whether it has used `@task`s                                  |
+    | result     | a tool call  | `uses_tasks`                                                  |
     | run        | a run        | `RunInfo`; empty if the run has ended and has cut off no node |
     | turn       | its position | `turn_since`; see turns.py                                    |
 
@@ -76,8 +76,13 @@ class Row(NamedTuple):
         return bool(self.info[0])
 
     @property
+    def numbers_own_tasks(self) -> bool:
+        """Of a tool call's answers: false if it began in a version in which its node numbered its `@task`s."""
+        return self.info[1:] == [True]
+
+    @property
     def uses_tasks(self) -> bool:
-        """Of a tool call's result: whether the call has used `@task`s."""
+        """Of a tool call's result: whether the call has used `@task`s that its node has numbered."""
         return bool(self.info[0])
 
     @property

@@ -1,7 +1,10 @@
 """Record each tool call of a ToolNode separately, where LangGraph would record only the whole node.
 
-LangGraph matches interrupts with their answers, and subgraphs with their checkpoints, through counters that all calls
-of a node share. Skipping a finished call would shift these counters, so each call gets its own.
+LangGraph finds the answers of interrupts, the checkpoints of subgraphs and the results of `@task`s through counters
+that all calls of a node share. Skipping a finished call would shift these counters, so each call gets its own.
+
+A call that was answered no is not entered again. It might not ask a second time, as when the amount has fallen below
+its threshold, and would then act.
 """
 
 from __future__ import annotations
@@ -27,7 +30,9 @@ from langgraph._internal._constants import (
 from langgraph.errors import GraphInterrupt
 from langgraph.types import Command, Interrupt
 
-from worker_agent.integrations.langgraph.questions import Asker
+from worker_agent.integrations.common.approvals import denial_for
+from worker_agent.integrations.langgraph.front_end import FRONT_END_CALL
+from worker_agent.integrations.langgraph.questions import Asker, actions_of, find_interrupt
 from worker_agent.integrations.langgraph.run import GraphRun, current_run
 from worker_agent.integrations.langgraph.thread import VALUE, Row
 from worker_agent.integrations.langgraph.transcript import CALL_KEY
@@ -35,6 +40,7 @@ from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.sdk.adapter import block_on
 
 _UNRECORDED = object()
+_AFTER_EARLIER_ANSWERS = "The call had got past an earlier question, and what it did until then stays done."
 
 
 async def acall_tool(node: Any, function: Callable[..., Any], tool_call: Any, input_type: str, runtime: Any) -> Any:
@@ -103,31 +109,64 @@ class _Call:
         self._id = self._settings[CONFIG_KEY_TASK_ID] + call_key(tool_call)
         self._node = run.transcript.nodes.get(self._settings[CONFIG_KEY_TASK_ID]) if run.transcript else None
         self._answers: list[Any] = []
-        self._uses_tasks = self._is_asking = False
+        self._is_asking = False
+        self._first_number = int(digest(self._id)[:8], 16)
+        """For its subgraphs and `@task`s. It is far from those of the node's other calls."""
+        self._task_numbers = itertools.count(self._first_number)
+        self._numbers_own_tasks = True
+        self._uses_tasks = False
+        """See `Row` for both."""
 
     async def begin(self) -> Any:
-        """Return the recorded result. Otherwise collect the answers to its interrupts, and return _UNRECORDED."""
+        """Return the recorded result, or a denial. Otherwise collect the answers so far, and return _UNRECORDED."""
         run = self._run
         results = run.thread.find("result", "", self._id)
         if results and self._node:
             self._node.result(run.load(results[-1].refs[VALUE]))  # It was shown with that row.
-        # The @tasks of a call are recorded and numbered by the whole node, so such a call must run again.
         if results and not results[-1].uses_tasks:
             return _restore(run.load(results[-1].refs[VALUE]))
+        if results:  # An earlier version let the node number its @tasks, so it must run again to keep that count.
+            self._numbers_own_tasks = False
         answers = run.thread.find("answers", "", self._id)
         if answers:
             self._answers = run.load(answers[-1].refs[VALUE])
+            self._numbers_own_tasks = answers[-1].numbers_own_tasks
         given = self._settings.get(CONFIG_KEY_RESUME_MAP) or {}
         if self._interrupt_id in given:
             self._answers.append(given[self._interrupt_id])
             await self.record_answers()
         run.start_work(self._owner, f"tool {self._tool_call['name']}")
-        return _UNRECORDED
+        denial = self._denial()
+        if not denial:
+            return _UNRECORDED
+        if len(self._answers) > 1:
+            denial += f"\n{_AFTER_EARLIER_ANSWERS}"
+        message = ToolMessage(denial, name=self._tool_call["name"], tool_call_id=self._tool_call["id"], status="error")
+        return await self.finish(message)
+
+    def _denial(self) -> str | None:
+        """Return what the model is told if the latest answer is a no."""
+        if not self._answers or self._run.is_probe:
+            return None
+        answer = self._answers[-1]
+        question = find_interrupt(self._run, self._id_of(len(self._answers) - 1))
+        if not question or question.value == FRONT_END_CALL:
+            return None
+        is_approval = self._run.has_signalled_answers and question.response_schema is None
+        match answer:
+            case False:
+                return denial_for(answer)
+            case str() | None if is_approval:  # A client sends a no with a reason as that reason.
+                return denial_for(answer)
+            case {"type": "reject"} if actions_of(question.value):
+                return denial_for(answer.get("message"))
+        return None
 
     async def record_answers(self) -> None:
         """Record the answers so far, and whether the call waits for another."""
         refs = {VALUE: self._run.dump(self._answers)}
-        await self._run.record([Row("answers", namespace="", id=self._id, info=[self._is_asking], refs=refs)])
+        info = [self._is_asking, self._numbers_own_tasks]
+        await self._run.record([Row("answers", namespace="", id=self._id, info=info, refs=refs)])
 
     @property
     def _interrupt_id(self) -> str:
@@ -140,7 +179,7 @@ class _Call:
     def running(self) -> Iterator[Asker]:
         """Give the call its own counters, and its interrupts their own ids."""
         questions = itertools.count()
-        subgraphs = itertools.count(int(digest(self._id)[:8], 16))  # Far from those of the node's other calls.
+        subgraphs = itertools.count(self._first_number)
         scratchpad = replace(
             self._settings[CONFIG_KEY_SCRATCHPAD],
             resume=list(self._answers),
@@ -171,13 +210,22 @@ class _Call:
         self._settings[CONFIG_KEY_SEND]([write for write in writes if write[0] != RESUME])
 
     def _start_task(self, *args: Any, **kwargs: Any) -> Any:
-        self._uses_tasks = True
-        return self._settings[CONFIG_KEY_CALL](*args, **kwargs)
+        start = self._settings[CONFIG_KEY_CALL]
+        is_in_other_call = not isinstance(start, partial)  # Then `start` is this method of that call.
+        if is_in_other_call or not self._numbers_own_tasks:
+            self._uses_tasks = True
+            return start(*args, **kwargs)
+        number = next(self._task_numbers)
+
+        def schedule(parent: Any, _number_in_node: int, call: Any) -> Any:
+            return start.keywords["schedule_task"](parent, number, call)
+
+        return start(*args, **kwargs, schedule_task=schedule)
 
     async def finish(self, result: Any) -> Any:
         """Record the result, and return it."""
         row = Row("result", namespace="", id=self._id, info=[self._uses_tasks], refs={VALUE: self._run.dump(result)})
-        events = self._node.result(result, is_denied=any(each is False for each in self._answers)) if self._node else ()
+        events = self._node.result(result) if self._node else ()
         await self._run.record([row], "" if self._uses_tasks else self._owner, events)
         return result
 

@@ -154,7 +154,7 @@ class GraphNode(AsyncCallbackHandler):
         results = [entry for each in self.added for entry in self.result(each, calls)]
         return [message_entry([*map(shown_call, calls)]), *results] if replies else results
 
-    def result(self, message: Any, calls: Sequence[Any] = (), is_denied: bool = False) -> Events:
+    def result(self, message: Any, calls: Sequence[Any] = ()) -> Events:
         """Return the thread event for a tool's result, unless it was added already or its call is not in the thread."""
         if not isinstance(message, ToolMessage) or message.tool_call_id in self.answered:
             return []
@@ -163,8 +163,9 @@ class GraphNode(AsyncCallbackHandler):
             return []
         self.answered.add(call_id)
         if message.status == "error":
-            return [result_entry(call_id, DENIED if message.text.startswith(_REJECTED) else TOOL_FAILED, is_error=True)]
-        return [result_entry(call_id, message.text, is_error=is_denied)]
+            is_denied = message.text.startswith((DENIED, _REJECTED))
+            return [result_entry(call_id, DENIED if is_denied else TOOL_FAILED, is_error=True)]
+        return [result_entry(call_id, message.text)]
 
     def retract(self) -> None:
         """Retract the node's text, including that of an earlier attempt."""

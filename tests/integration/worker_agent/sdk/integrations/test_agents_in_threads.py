@@ -303,17 +303,15 @@ async def test_a_tool_is_told_how_to_change_a_schedule(kind: str, advice: str, j
         assert advice or "tool set" in shown(tester)
 
 
-@pytest.mark.parametrize("framework", FRAMEWORKS)
+@pytest.mark.parametrize("framework", ["pydantic_ai", "openai_agents"])
 async def test_the_author_names_who_approves(framework: str, job: str) -> None:
     approve = approved_by("token/finance")
 
     async def chat(ctx: Context, message: str) -> None:
         if framework == "pydantic_ai":
             await threads.pydantic_agent(approve=approve).run(message, **await with_history())
-        elif framework == "openai_agents":
-            await run(ctx, threads.openai_agent, message, session=StateSession(ctx), approve=approve)
         else:
-            await threads.graph(senders="token/finance").ainvoke(ask(message))
+            await run(ctx, threads.openai_agent, message, session=StateSession(ctx), approve=approve)
 
     async with running(chat) as tester:
         turn = await post(tester, "chat", script(job, [call("pay", place=job)], "paid"))

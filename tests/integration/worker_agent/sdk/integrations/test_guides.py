@@ -12,7 +12,7 @@ from tests.support.apps.frameworks.threads import outline
 from tests.support.samples import read_samples
 from tests.support.servers.postgres import PostgresServer
 from tools.docs.site.pages import DOCS
-from worker_agent import Outage
+from worker_agent import Outage, TaskFailed
 from worker_agent.testing import AppTester, HttpError, ModelRequest, StandInModel, ToolCall
 
 pytestmark = pytest.mark.full
@@ -163,3 +163,34 @@ async def test_the_next_turn_knows_a_report_from_the_background() -> None:
         assert await say(tester, "chat", "When?") == "I will tell you."
         await tester.advance(0)
         assert (await say(tester, "chat", "Well?")).count("In June.") == 1
+
+
+async def test_a_graph_sends_only_after_a_yes_and_only_once() -> None:
+    failing_print = "\nsent = []\ndef print(text):\n    sent.append(text)\n    raise ConnectionError\n"
+    guide = load(file_of("../frameworks/langgraph.md") + failing_print)
+    async with AppTester(guide["app"]) as tester:
+        denied = await tester.start("chat", {"message": "Send it."}, user="ann")
+        await tester.signal(denied, tester.waits_for(denied)[0], "no, wrong address")
+        assert await tester.result(denied) == "Not sent."
+
+        approved = await tester.start("chat", {"message": "Send it."}, user="ann", task_id="t")
+        await tester.signal(approved, tester.waits_for(approved)[0], True)
+        with pytest.raises(TaskFailed, match="ConnectionError"):
+            await tester.result(approved)
+        with pytest.raises(ConnectionError):
+            await tester.run("chat", {"message": "Send it."}, user="ann", task_id="t")
+    assert len(guide["sent"]) == 1
+
+
+async def test_a_graph_takes_the_next_message_as_its_answer() -> None:
+    """An edit answers the same question again, and a reset drops an open one."""
+    async with AppTester(load(file_of("../frameworks/langgraph.md"))["app"]) as tester:
+        assert await say(tester, "track", "Where is it?") == "Order number?"
+        assert await say(tester, "track", "7") == "Order 7 is on its way."
+        events = [each for each in tester.transcript("a", user="ann") if each.text]
+        assert [each.text for each in events] == ["Where is it?", "Order number?", "7", "Order 7 is on its way."]
+        edit = await tester.post("track", "8", user="ann", thread="a", replaces=events[2].position)
+        assert await tester.result(edit) == "Order 8 is on its way."
+        assert await say(tester, "track", "And the other?") == "Order number?"
+        await tester.reset("a", user="ann")
+        assert await say(tester, "track", "Hello") == "Order number?"

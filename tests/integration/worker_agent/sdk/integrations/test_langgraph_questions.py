@@ -15,10 +15,13 @@ from langgraph.graph import MessagesState
 from langgraph.prebuilt import ToolNode
 from langgraph.types import RetryPolicy, interrupt
 
-from tests.integration.worker_agent.sdk.integrations.test_langgraph import answer_all, build, serve
+from coordinator.common.model.errors import Forbidden
+from tests.integration.worker_agent.sdk.integrations.test_langgraph import answer_all, asks, build, serve
 from worker_agent import App, TaskFailed, current_context
 from worker_agent.errors import NonDeterministic
+from worker_agent.integrations.common.approvals import DENIED
 from worker_agent.integrations.langgraph import durable
+from worker_agent.integrations.langgraph.tools import _Call
 from worker_agent.testing import AppTester, StandInModel, ToolCall
 from worker_agent.testing.process.local import LocalProcess
 
@@ -100,7 +103,7 @@ async def test_a_yes_waits_until_its_own_question_is_asked_again(shape: str) -> 
     assert shop.refunds == [10]
 
 
-@pytest.mark.parametrize("shape", SHAPES)
+@pytest.mark.parametrize("shape", [each for each in SHAPES if each != "tool"])
 async def test_a_no_outlasts_a_higher_threshold_and_its_rollback(shape: str) -> None:
     shop = Shop()
     async with serve(shop.graph(shape)) as tester:
@@ -181,3 +184,115 @@ async def test_a_yes_covers_the_price_in_a_tools_description(mode: Any) -> None:
         shop.amount = 10
         await tester.run(turn, user="ann", task_id="t")
     assert shop.refunds == [10]
+
+
+def calling(function: Any, *orders: int, is_blocking: bool = False) -> Any:
+    """Return a graph that calls a tool for all orders at once, and logs the results."""
+    tools = build(ToolNode([tool("refund", description="Refund.")(function)]), state=MessagesState)
+    calls = [{"name": "refund", "args": {"order": each}, "id": str(each)} for each in orders]
+    request = {"messages": [AIMessage("", tool_calls=calls)]}
+
+    def log(state: Any) -> Any:
+        return {"log": [each.text for each in state["messages"][1:]]}
+
+    async def node(_: Any) -> Any:
+        return log(await tools.ainvoke(request))
+
+    return durable(build((lambda _: log(tools.invoke(request))) if is_blocking else node))
+
+
+async def results_after(graph: Any, answer: Any) -> Any:
+    async with serve(graph) as tester:
+        task_id = await tester.start("turn", user="ann")
+        await answer_all(tester, task_id, answer)
+        return (await tester.result(task_id))[1:]
+
+
+@pytest.mark.parametrize("is_blocking", [False, True])
+@pytest.mark.parametrize(("no", "told"), [(False, DENIED), (None, DENIED), ("Too much.", f"{DENIED} Too much.")])
+async def test_a_tool_is_not_entered_after_a_no(no: object, told: str, is_blocking: bool) -> None:
+    """By then the amount has fallen so far that it would not ask."""
+    shop = Shop()
+
+    def refund(order: int) -> None:
+        if shop.approve() is True:
+            shop.refund()
+
+    def answer(_: object) -> object:
+        shop.amount = 1
+        return no
+
+    assert await results_after(calling(refund, 7, is_blocking=is_blocking), answer) == [told]
+    assert shop.refunds == []
+
+
+async def test_a_tool_gets_the_text_that_it_has_declared() -> None:
+    def refund(order: int) -> str:
+        return interrupt("To which account?", response_schema=str)
+
+    assert await results_after(calling(refund, 7), lambda _: "NO93") == ["NO93"]
+
+
+async def test_parallel_calls_keep_their_own_tasks_and_pay_once() -> None:
+    """A denied or finished call is skipped, which must not hand its price to the next one."""
+    paid = []
+    priced = []
+
+    @task
+    async def price(order: int) -> int:
+        priced.append(order)
+        return 100 * order
+
+    async def refund(order: int) -> int:
+        amount = await price(order)
+        if interrupt(order) is True:
+            paid.append(amount)
+        return amount
+
+    assert await results_after(calling(refund, 1, 2, 3), lambda order: order != 1) == [DENIED, "200", "300"]
+    assert (sorted(paid), sorted(priced)) == ([200, 300], [1, 2, 3])
+
+
+async def test_a_call_from_an_earlier_version_keeps_its_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
+    priced = []
+
+    @task
+    async def price(order: int) -> int:
+        priced.append(order)
+        return 100
+
+    async def refund(order: int) -> Any:
+        return interrupt(await price(order))
+
+    class EarlierCall(_Call):
+        async def begin(self) -> Any:
+            self._numbers_own_tasks = False
+            return await super().begin()
+
+    def upgrade_and_approve(_: object) -> bool:
+        monkeypatch.setattr(f"{_Call.__module__}._Call", _Call)
+        return True
+
+    monkeypatch.setattr(f"{_Call.__module__}._Call", EarlierCall)
+    assert await results_after(calling(refund, 7), upgrade_and_approve) == ["true"]
+    assert priced == [7]
+
+
+@pytest.mark.parametrize("senders", ["token/finance", ["token/finance"], None])
+async def test_only_a_separate_task_asks_staff(senders: Any) -> None:
+    graph = durable(build(asks("Refund?")), senders=senders)
+    app = App()
+
+    @app.task(serial=True)
+    async def chat(message: str) -> Any:
+        return (await graph.ainvoke({"log": []}))["log"]
+
+    async with AppTester(app) as tester:
+        with pytest.raises(TaskFailed, match="cannot run in a thread"):
+            await tester.result(await tester.post(chat, "Refund it.", user="ann", thread="a"))
+        task_id = await tester.start(chat, {"message": "Refund it."}, user="ann")
+        [signal] = tester.waits_for(task_id)
+        with pytest.raises(Forbidden):
+            await tester.signal(task_id, signal, sender="user")
+        await tester.signal(task_id, signal, sender="token/finance")
+        assert await tester.result(task_id) == [["Refund?", True]]
