@@ -45,11 +45,16 @@ def report_losses(value: object, *, of_hidden_values: bool = False) -> None:
             problem = f"a time of day in {part.tzinfo} would lose its zone in JSON; pass the zone's name separately"
         elif of_hidden_values and is_model(part):
             problem = _describe_hidden_value(part)
-        if problem and refuses_losses.get():
-            raise ValueError(problem)
         if problem:
-            warnings.warn(problem, RuntimeWarning, stacklevel=1)
+            report_loss(problem)
         parts += inner_values(part).values()
+
+
+def report_loss(problem: str) -> None:
+    """Warn about a loss, or raise ValueError if `refuses_losses` is set."""
+    if refuses_losses.get():
+        raise ValueError(problem)
+    warnings.warn(problem, RuntimeWarning, stacklevel=1)
 
 
 # Time zones

@@ -1,43 +1,34 @@
-"""Warn about a tool's changes to the attributes that snapshot.py leaves out.
+"""Find a tool's changes to the attributes that snapshot.py leaves out.
 
-They may be an agent's data or a client's inner state, and only the author can tell. So the warning is limited to the
+They may be an agent's data or a client's inner state, and only the author can tell. So the check is limited to the
 app's own classes, and to `AppTester` and `clusterctl dev`.
 """
 
 from __future__ import annotations
 
 import sys
-import warnings
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any
 
 from worker_agent.integrations.common import snapshot
 from worker_agent.runtime.app_code import AppCode, handler_package
 
 
-@contextmanager
-def warning_of_unrecorded(shared: object, name: str) -> Iterator[None]:
-    """Warn if the block changes data in the tools' shared object that a replay would not restore.
+class UnrecordedData:
+    """A copy of the data in the tools' shared object that a replay would not restore."""
 
-    Args:
-        name: The framework's name for the object.
-    """
-    recorded = snapshot.snapshot(shared)
-    before = _copy_unrecorded(recorded)
-    yield
-    for path, after in _copy_unrecorded(recorded).items():
-        earlier = before.get(path, {})
-        if earlier is None or after is None:
-            continue  # It holds a resource, which a client may open or close at any time.
-        if snapshot.changed_slots(earlier, after):
-            place = ".".join(map(str, [name, *path]))
-            warnings.warn(
-                f"a tool has changed {place}, which a replay would not restore; "
-                "make the attribute public, and annotate it in its class",
-                RuntimeWarning,
-                stacklevel=1,
-            )
+    def __init__(self, recorded: snapshot.Snapshot) -> None:
+        self._recorded = recorded
+        self._before = _copy_unrecorded(recorded)
+
+    def find_change(self) -> str:
+        """Return the dotted path of an attribute that has changed since, or ""."""
+        for path, after in _copy_unrecorded(self._recorded).items():
+            earlier = self._before.get(path, {})
+            if earlier is None or after is None:
+                continue  # It holds a resource, which a client may open or close at any time.
+            if snapshot.changed_slots(earlier, after):
+                return ".".join(map(str, path))
+        return ""
 
 
 def _copy_unrecorded(recorded: snapshot.Snapshot) -> dict[tuple[Any, ...], snapshot.Snapshot | None]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import inspect
 import json
 import threading
@@ -16,9 +17,9 @@ from pydantic_core import CoreConfig, SchemaValidator
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.blobs.reference import VALUE_BYTES_MAX, check_value_size
-from coordinator.features.tasks.losses import report_losses
+from coordinator.features.tasks.losses import report_loss, report_losses
 from coordinator.features.tasks.payloads import arguments_to_json, is_pydantic_2_12, to_json, to_plain
-from coordinator.features.tasks.unset_fields import find_unset
+from coordinator.features.tasks.unset_fields import find_unset, is_model
 from worker_agent.runtime.values import shapes
 from worker_agent.runtime.values.ambiguity import CLASS_KINDS, check_renames, field_paths, find_ambiguity, nodes
 from worker_agent.runtime.values.sameness import is_equal, is_identical
@@ -48,6 +49,36 @@ def encode(
         raise InvalidRequest(f"cannot encode {what} as JSON: {error}") from None
     check_value_size(len(text.encode()), what, bytes_max)
     return text
+
+
+def report_stringified(value: object, what: str) -> None:
+    """Report a part of plain containers, such as a Decimal, that would come back as a string. See losses.py.
+
+    A dataclass or a model is exempt. It comes back as a dict unless its reader names the type, which nobody can miss.
+
+    Args:
+        value: What `encode` has accepted, so it has no cycle.
+
+    Raises:
+        InvalidRequest: There is such a part, and losses are errors.
+    """
+    parts = [value]
+    for part in parts:  # The list grows on the way.
+        if part is None or isinstance(part, str | int | float):
+            continue
+        if isinstance(part, Mapping):
+            parts += part.values()
+        elif isinstance(part, list | tuple | set | frozenset):
+            parts += part
+        elif not is_model(part) and not dataclasses.is_dataclass(part) and isinstance(to_plain(part), str):
+            try:
+                report_loss(
+                    f"the {type(part).__name__} in {what} would come back as a string; convert it to a string "
+                    "yourself, or keep it in a dataclass and read that with its type"
+                )
+            except ValueError as error:
+                raise InvalidRequest(str(error)) from None
+            return
 
 
 def encode_arguments(name: str, arguments: Mapping[str, Any], bytes_max: int = VALUE_BYTES_MAX) -> str:

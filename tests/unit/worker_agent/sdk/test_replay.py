@@ -580,8 +580,11 @@ async def test_state_comes_back_as_a_named_type_and_never_silently_as_a_string()
 
     async def handler(ctx: Context) -> None:
         for bare in Decimal("1.5"), plan.day, uuid4(), BINARY:
-            with pytest.raises(InvalidRequest, match="would come back as a string"):
-                await ctx.state.put("price", bare)
+            for value in bare, {"total": bare}, [{"lines": (1, bare)}]:
+                with pytest.raises(InvalidRequest, match="would come back as a string"):
+                    await ctx.state.put("price", value)
+                with pytest.raises(InvalidRequest, match="would come back as a string"):
+                    await ctx.state.append("prices", value)
         await ctx.state.put("price", "1.5")
         await ctx.state.put("plans", [plan])
         assert await ctx.state.get("price", type=Decimal) * 2 == 3

@@ -22,7 +22,7 @@ import pytest
 from pydantic import BaseModel, PlainSerializer, PlainValidator
 
 from worker_agent.integrations.common.snapshot import apply, changed_slots, describe, snapshot
-from worker_agent.integrations.common.unrecorded import warning_of_unrecorded
+from worker_agent.integrations.common.unrecorded import UnrecordedData
 
 
 class Profile(BaseModel):
@@ -264,19 +264,23 @@ class Session:
         (lambda deps: setattr(deps, "_calls", 1), "deps._calls"),
     ],
 )
-def test_a_change_that_is_not_recorded_causes_a_warning(change: Callable[[Any], object], place: str) -> None:
+def test_a_change_that_is_not_recorded_is_found(change: Callable[[Any], object], place: str) -> None:
     assert record(change, Session)[1:] == ([], [])
     deps = Session()
-    with pytest.warns(RuntimeWarning, match=f"has changed {place}, which"), warning_of_unrecorded(deps, "deps"):
-        change(deps)
+    unrecorded = UnrecordedData(snapshot(deps))
+    change(deps)
+    assert f"deps.{unrecorded.find_change()}" == place
 
 
-def test_recorded_changes_and_the_use_of_clients_cause_no_warning() -> None:
+def test_recorded_changes_and_the_use_of_clients_are_no_loss() -> None:
     deps = Session()
-    with warning_of_unrecorded(deps, "deps"):
-        deps.basket.notes.append("called")
-        deps.basket.jobs.put(1)
-        deps.basket._limit.release()
-        deps.basket._connection = queue.Queue()
-    with warning_of_unrecorded(deps, "deps"):
-        deps.basket._connection = None
+    unrecorded = UnrecordedData(snapshot(deps))
+    deps.basket.notes.append("called")
+    deps.basket.jobs.put(1)
+    deps.basket._limit.release()
+    deps.basket._connection = queue.Queue()
+    assert not unrecorded.find_change()
+
+    unrecorded = UnrecordedData(snapshot(deps))
+    deps.basket._connection = None
+    assert not unrecorded.find_change()

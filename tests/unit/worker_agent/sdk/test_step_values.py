@@ -104,7 +104,6 @@ async def test_a_dictionary_keeps_its_attribute_access() -> None:
         assert not hasattr(charge, "api_key")
         charge.id = "ch_2"
         crash_once(ctx)
-        await ctx.state.put("charge", charge)
         return charge
 
     assert await retried(serve(handler)) == {"id": "ch_2", "refunds": [{"amount": "5"}]}

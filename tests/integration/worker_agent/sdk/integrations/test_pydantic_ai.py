@@ -182,7 +182,7 @@ class Counting:
         self._calls = 0
 
 
-async def test_a_change_to_deps_that_is_not_recorded_causes_a_warning() -> None:
+async def test_a_change_to_deps_that_is_not_recorded_fails_the_task() -> None:
     agent = Agent(TestModel(), name="shop", deps_type=Counting, capabilities=[Durability()])
 
     @agent.tool
@@ -193,7 +193,7 @@ async def test_a_change_to_deps_that_is_not_recorded_causes_a_warning() -> None:
     async def turn(ctx: Context) -> None:
         await agent.run("Count.", deps=Counting())
 
-    with pytest.warns(RuntimeWarning, match=r"a tool has changed deps\._calls, which a replay would not restore"):
+    with pytest.raises(PermanentError, match=r"a tool has changed deps\._calls, which a replay would not restore"):
         await run_turn(turn)
 
 
