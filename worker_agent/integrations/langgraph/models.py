@@ -8,20 +8,23 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import aclosing, closing, suppress
-from typing import Any
+from typing import Any, NoReturn
 
-from langchain_core.messages import AIMessage, AIMessageChunk, BaseMessage, ToolMessage
+from langchain_core.messages import AIMessage, AIMessageChunk, BaseMessage, HumanMessage, ToolMessage
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.threads.history import valid_arguments, valid_tool_name
 from worker_agent.integrations.langgraph.conversation import DIALECT
 from worker_agent.integrations.langgraph.inputs import TURN_KEY
 from worker_agent.integrations.langgraph.run import GraphRun, current_run
+from worker_agent.runtime.llm.errors import ModelError
 from worker_agent.runtime.llm.fitting import ConversationSource, Fitting
+from worker_agent.runtime.llm.outages import classify
 from worker_agent.sdk.adapter import block_on
 from worker_agent.sdk.internals import Internals
 
 INVALID_CALL = "This tool call was not carried out, because its arguments are not valid JSON."
+UNFINISHED_CALL = "The JSON arguments of your tool call lacked their end. No tool was run, so make your calls again."
 
 
 class _Prompt:
@@ -36,6 +39,7 @@ class _Prompt:
         self._fitting = Fitting(DIALECT, Internals(ctx).resources, user=ctx.user, model=name, source=source)
         self._original = _with_valid_calls(messages)
         self.messages = self._original
+        self._has_asked_again = False
 
     async def prepare(self) -> None:
         """Leave out what the model is known to refuse."""
@@ -53,6 +57,10 @@ class _Prompt:
 
     async def correct(self, error: Exception) -> bool:
         """Change the messages so that the provider may accept them. Return whether that is possible."""
+        if _unfinished_call(error) and not self._has_asked_again:
+            self._has_asked_again = True
+            self.messages = [*self.messages, HumanMessage(UNFINISHED_CALL)]
+            return True
         corrected = await self._fitting.after_refusal(self._original, error)
         self.messages = corrected or self.messages
         return bool(corrected)
@@ -77,7 +85,7 @@ async def agenerate(model: Any, function: Callable[..., Any], messages: Any, *ar
             result = await function(model, prompt.messages, *args, **options)
         except Exception as error:
             if not await prompt.correct(error):
-                raise
+                _raise_plainly(error)
         else:
             prompt.accept()
             return result
@@ -95,7 +103,7 @@ def generate(model: Any, function: Callable[..., Any], messages: Any, *args: Any
             result = function(model, prompt.messages, *args, **options)
         except Exception as error:
             if not prompt.correct_blocking(error):
-                raise
+                _raise_plainly(error)
         else:
             prompt.accept()
             return result
@@ -121,7 +129,7 @@ def astream(model: Any, function: Callable[..., Any], input: Any, *args: Any, **
                 return
             except Exception as error:
                 if has_begun or not await prompt.correct(error):
-                    raise
+                    _raise_plainly(error)
 
     return chunks()
 
@@ -146,9 +154,23 @@ def stream(model: Any, function: Callable[..., Any], input: Any, *args: Any, **o
                 return
             except Exception as error:
                 if has_begun or not prompt.correct_blocking(error):
-                    raise
+                    _raise_plainly(error)
 
     return chunks()
+
+
+def _unfinished_call(error: Exception) -> ModelError | None:
+    """Return the meter's error if it has withheld a reply, because LangChain would complete its half-written JSON."""
+    meaning = classify(error)
+    return meaning if isinstance(meaning, ModelError) and meaning.has_unfinished_arguments else None
+
+
+def _raise_plainly(error: Exception) -> NoReturn:
+    """Raise a call's error. The provider's client takes a withheld reply for a broken connection, so correct that."""
+    unfinished = _unfinished_call(error)
+    if unfinished:
+        raise ModelError(str(unfinished)) from error
+    raise error
 
 
 def _has_output(chunk: BaseMessage) -> bool:

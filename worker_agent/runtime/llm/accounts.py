@@ -61,6 +61,14 @@ PREFIXES = {
 """Pydantic AI's names for the providers whose accounts we look up. No local model has one of these names."""
 _FINE_TUNED_PREFIX = "ft"
 _API_PATHS = {AZURE: "/openai/v1", OLLAMA: "/v1"}
+_AZURE_DOMAINS = (
+    ".cognitiveservices.azure.com",
+    ".services.ai.azure.com",
+    ".api.cognitive.microsoft.com",
+    ".azure.us",
+    ".azure.cn",
+)
+"""Further addresses of Azure OpenAI. At other paths they serve APIs that lack Responses."""
 """These providers have no default address, and show their users one without this path."""
 
 
@@ -121,7 +129,10 @@ class Accounts:
     @property
     def is_at_openai(self) -> bool:
         """Whether the address for OpenAI's APIs is OpenAI's own, or Azure's service for its models."""
-        host = urlsplit(self._replaced_url or self.url(OPENAI)).hostname or ""
+        url = urlsplit(self._replaced_url or self.url(OPENAI))
+        host = url.hostname or ""
+        if host.endswith(_AZURE_DOMAINS):
+            return url.path.rstrip("/") == _API_PATHS[AZURE]
         return host.endswith((".openai.com", ".openai.azure.com"))
 
     def takes_documents(self, name: ModelName) -> bool:

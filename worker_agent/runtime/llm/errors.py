@@ -30,7 +30,10 @@ _FAULT = re.compile(
     r"|ended its stream before the reply was complete"
     r"|is unreachable: [\w .,:'-]{1,200}; check [\w .,']{1,100})"
 )
-_NO_CREDIT_400 = re.compile("'code': 'billing_hard_limit_reached'|'message': 'Your credit balance is too low")
+_NO_CREDIT_400 = re.compile(
+    "'code': 'billing_hard_limit_reached'"
+    "|'message': '(?:Your credit balance is too low|You have reached your specified (?:workspace )?API usage limits)"
+)
 """With the field's name, because a 400 may quote the request."""
 _BAD_REQUEST_EVENT = re.compile(
     r"'(?:code|type)': '?(?:4(?!01|02|08|29)\d\d\b|invalid_|context_length|content_|request_too_large|not_found)"
@@ -53,6 +56,8 @@ class ModelError(Exception):
     """A model call has failed. Its subclasses say when the task does not simply use up an attempt."""
 
     is_rate_limit = False
+    has_unfinished_arguments = False
+    """Whether the model has left out the end of a tool call's JSON, which it may correct if it is told."""
 
 
 class ModelOutage(ModelError, ProviderOutage):
@@ -148,7 +153,9 @@ def cut_off_error(model: str) -> ModelError:
 
 def unfinished_arguments_error(model: str) -> ModelError:
     """Return the exception for a whole reply with a tool call whose JSON lacks its end."""
-    return ModelError(f"{model} did not finish the arguments of a tool call, so no tool was run")
+    error = ModelError(f"{model} did not finish the arguments of a tool call, so no tool was run")
+    error.has_unfinished_arguments = True
+    return error
 
 
 def refusal_json(refusal: ModelRefusal) -> bytes:

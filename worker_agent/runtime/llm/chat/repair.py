@@ -14,13 +14,20 @@ from worker_agent.runtime.llm.messages import Reply
 
 _ARGUMENTS = TypeAdapter(dict[str, Any])
 _ANY_JSON: TypeAdapter[Any] = TypeAdapter(Any)
-_CODE_BLOCK = re.compile(r"```(?:json)?(.*)```", re.DOTALL)
+_OPENING_FENCE = re.compile(r"```(?:json)?", re.IGNORECASE)
 
 
 def without_code_fence(text: str) -> str:
-    """Return the JSON of a model that has formatted it as Markdown."""
-    block = _CODE_BLOCK.fullmatch(text.strip())
-    return block[1].strip() if block else text
+    """Return the JSON of a model that has formatted it as Markdown, perhaps with prose around it.
+
+    Several blocks give invalid JSON, so the model is asked again. The first one might be only an example.
+    """
+    opening = _OPENING_FENCE.search(text)
+    is_bare_json = text.lstrip().startswith(("{", "[", '"'))  # Its strings may hold fences.
+    if not opening or is_bare_json:
+        return text
+    block = text[opening.end() :].rsplit("```", maxsplit=1)[0]
+    return block.strip()
 
 
 def feedback(request: ChatRequest, reply: Reply) -> list[ModelRequestPart]:

@@ -1,7 +1,9 @@
-"""Choose Pydantic AI's parameters and settings for one request. Pure."""
+"""Choose Pydantic AI's parameters and settings for one request."""
 
 from __future__ import annotations
 
+import logging
+from functools import lru_cache
 from typing import Any, cast
 
 from pydantic_ai.models import ModelRequestParameters
@@ -20,6 +22,8 @@ from worker_agent.runtime.llm.defaults import PLAIN_TOKENS, THINKING_TOKENS
 
 _SAMPLING = frozenset({"temperature", "top_p"})
 """OpenAI's models accept these only without thinking."""
+
+_log = logging.getLogger(__name__)
 
 
 def request_parameters(request: ChatRequest, name: ModelName, profile: ModelProfile) -> ModelRequestParameters:
@@ -115,10 +119,22 @@ def _effort(request: ChatRequest, *, name: ModelName, profile: ModelProfile, def
         has_sampling = not _SAMPLING.isdisjoint(request.settings)
         # OpenAI's current models take tools on Chat Completions only while they do not think.
         has_chat_tools = name.api is Api.CHAT_COMPLETIONS and bool(request.tools)
+        if has_chat_tools:
+            _warn_of_chat_tools(name.name)
         may_think = may_think and not has_sampling and not has_chat_tools
     if may_think:
         return "high" if is_openai_reasoner else PROVIDERS_EFFORT
     return NO_THINKING if profile.get("thinking_enabled_by_default") else PROVIDERS_EFFORT
+
+
+@lru_cache(64)
+def _warn_of_chat_tools(model: str) -> None:
+    """Warn once for each model. Nobody can tell from a proxy's address whether it has the Responses API."""
+    _log.warning(
+        "%s does not reason in calls with tools, because they use Chat Completions; if its server has the Responses "
+        'API, begin its name with "openai:" or "azure-responses:"',
+        model,
+    )
 
 
 def _anthropic_thinking(profile: ModelProfile, conversation: Conversation, *, thinks: bool) -> dict[str, Any]:

@@ -1,6 +1,7 @@
 """No adapter runs a tool from half of its call, in any API."""
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from typing import Any
 
 import agents
@@ -14,10 +15,11 @@ from langchain_core.tools import tool
 from worker_agent import App, Context
 from worker_agent.integrations import openai_agents
 from worker_agent.integrations.langgraph import durable
+from worker_agent.integrations.langgraph.models import UNFINISHED_CALL
 from worker_agent.integrations.pydantic_ai import Durability, emit_text
-from worker_agent.runtime.llm.errors import ModelRefusal
+from worker_agent.runtime.llm.errors import ModelError, ModelRefusal
 from worker_agent.runtime.llm.outages import classify, find_outage
-from worker_agent.testing import AppTester, ModelReply, StandInModel, ToolCall
+from worker_agent.testing import AppTester, ModelReply, ModelRequest, StandInModel, ToolCall
 
 Refund = Callable[[int], str]
 CLOSE = {"Connection": "close"}
@@ -86,3 +88,32 @@ async def test_half_a_call_fails_the_attempt(run: Any, api: str, fault: Any) -> 
         assert find_outage(raised.value)
     elif api != "gemini":  # It leaves out a call that is cut off, so the framework gets an empty reply.
         assert isinstance(classify(raised.value), ModelRefusal)
+
+
+@pytest.mark.parametrize("learns", [True, False])
+@pytest.mark.parametrize("streaming", [True, False])
+async def test_a_graphs_model_is_told_of_a_missing_brace(streaming: bool, learns: bool) -> None:
+    """If that does not help, the error blames the model and not the connection."""
+    refunds: list[int] = []
+    app = App()
+
+    @tool
+    def refund(cents: int) -> str:
+        """Pay money back."""
+        refunds.append(cents)
+        return "refunded"
+
+    @app.task
+    async def turn() -> None:
+        model = init_chat_model("openai:gpt-4o", streaming=streaming, default_headers=CLOSE, max_retries=0)
+        await durable(create_agent(model, [refund])).ainvoke({"messages": [("user", "hi")]})
+
+    def reply(request: ModelRequest) -> str | ToolCall:
+        if learns and request.parts[-1].text == UNFINISHED_CALL:
+            return ToolCall("refund", {"cents": 125})
+        return "Done." if refunds else ToolCall("refund", '{"cents": 12')
+
+    async with AppTester(app, model=StandInModel(default=reply)) as tester:
+        with nullcontext() if learns else pytest.raises(ModelError, match="did not finish the arguments"):
+            await tester.run(turn, user="ann")
+    assert refunds == ([125] if learns else [])

@@ -39,6 +39,7 @@ from tests.support.waiting import WAIT_S
 from worker_agent import App, Context, Outage
 from worker_agent.integrations.pydantic_ai import Durability, emit_text
 from worker_agent.integrations.pydantic_ai.model import ConfiguredModel
+from worker_agent.runtime.llm.accounts import Accounts, Api
 from worker_agent.runtime.llm.errors import says_too_long
 from worker_agent.testing import AppTester, Hold, HttpError, ModelReply, StandInModel, ToolCall
 
@@ -261,3 +262,16 @@ async def test_vertex_uses_its_service_account_beside_a_key_for_gemini(
     await token_server.close()
     with pytest.raises(Outage):
         await run(handler, model=VERTEX)
+
+
+@pytest.mark.parametrize(
+    ("url", "api"),
+    [
+        ("https://shop.cognitiveservices.azure.com/openai/v1/", Api.RESPONSES),
+        ("https://shop.services.ai.azure.com/openai/v1", Api.RESPONSES),
+        ("https://shop.services.ai.azure.com/models", Api.CHAT_COMPLETIONS),
+        ("https://api.groq.com/openai/v1", Api.CHAT_COMPLETIONS),
+    ],
+)
+def test_every_address_of_azure_gets_the_api_that_reasons_with_tools(url: str, api: Api) -> None:
+    assert Accounts(LlmSettings(base_url=url)).parse("gpt-6.1-terra").api is api

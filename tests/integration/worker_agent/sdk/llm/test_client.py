@@ -246,6 +246,8 @@ async def test_batching_stops_if_the_endpoint_refuses_lists(pairs: AppTester, pr
         (429, "Request too large for gpt-5.2", "", ModelRefusal),
         (402, KEY, "", ModelOutage),
         (400, "Your credit balance is too low", "", ModelOutage),
+        (400, "You have reached your specified API usage limits.", "", ModelOutage),
+        (400, "You have reached your specified workspace API usage limits.", "", ModelOutage),
         (400, "Invalid value: Your credit balance is too low", "", ModelRefusal),
         (503, KEY, "5", ModelOutage),
     ],

@@ -455,6 +455,18 @@ async def ask_for_stock(ctx: Context) -> Any:
     return (await ctx.llm.chat("hi", response_format=Stock)).parsed.counts
 
 
+@pytest.mark.parametrize("form", ["%s", "Here it is:\n```json\n%s\n```", "```JSON\r\n%s\r\n```\nMore?", "So: ```%s```"])
+async def test_json_is_found_amid_prose(model: StandInModel, form: str) -> None:
+    """A fence inside one of its strings is left alone."""
+    model.script.append(form % '{"counts": {"```": 2}}')
+    assert await run(ask_for_stock, model=CLAUDE) == {"```": 2}
+
+
+async def test_a_spending_cap_falls_back(model: StandInModel) -> None:
+    model.script += [HttpError(400, "You have reached your specified API usage limits."), '{"counts": {}}']
+    assert await run(ask_for_stock, model=CLAUDE, fallback=(RESPONSES,)) == {}
+
+
 @each_api
 async def test_a_dict_in_structured_output_can_have_items(model: StandInModel, name: str) -> None:
     """No schema forbids its keys, and a model that is only asked for JSON may put it in a code block."""
