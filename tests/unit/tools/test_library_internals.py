@@ -19,6 +19,7 @@ import pytest
 from packaging.requirements import Requirement
 
 from coordinator.common.model.errors import ConfigError
+from tests.support.patches import find_patches
 from tools.dev.environment import ROOT
 from worker_agent.runtime.imports import unpatched
 from worker_agent.runtime.llm.metered_http.intercept import _PATCHES, meter_clients, require_metered_clients
@@ -29,6 +30,29 @@ ENTRIES = list(chain.from_iterable(LIBRARIES.values()))
 PACKAGES = ("coordinator", "worker_agent")
 IMPORT = re.compile(r"^ *(from \w[\w.]* import (?:\([^)]*\)|.+)|import [\w.]+)", re.MULTILINE)
 """Parsing whole files would take seconds."""
+ASSIGNMENT = re.compile(r"(?<!self)\.\w+ = |setattr\(|vars\(|patch\.object\(")
+PATCHED = [name for entry in ENTRIES for name in entry.get("patched", ())]
+PATCHED_COUNT = 48
+"""Lower it when a patch goes. Never raise it."""
+OTHER_ASSIGNMENTS = {
+    # Python's own objects.
+    "error_tracking.py": {"each.__traceback__"},
+    "failures.py": {"copy.__context__"},
+    "imports.py": {"loader.exec_module"},
+    "intercept.py": {"module.HTTPConnection.putrequest"},
+    "libraries.py": {"error.__cause__"},
+    "server.py": {"context.sni_callback"},
+    "timeouts.py": {"timeout_class.__aenter__", "timeout_class.__aexit__"},
+    # Our own objects.
+    "graph.py": {"result.__class__"},
+    "reading.py": {"tab.read_pdf"},
+    "router.py": {"view.__dict__"},
+    "tools.py": {"tool.__signature__"},
+    "visit.py": {"tab.read_pdf"},
+    # Computed names, which are listed.
+    "effects.py": {"kind.*"},
+    "hooks.py": {"owner.*"},
+}
 
 
 def imported_names(path: Path) -> Iterator[str]:
@@ -47,7 +71,8 @@ def imported_names(path: Path) -> Iterator[str]:
 def entries_of(name: str) -> Iterator[dict[str, Any]]:
     """Yield the entries that list a name, or one of its members."""
     for entry in ENTRIES:
-        if any(fnmatchcase(name, listed) or listed.startswith(f"{name}.") for listed in entry["names"]):
+        names = [*entry.get("names", ()), *entry.get("patched", ())]
+        if any(fnmatchcase(name, listed) or listed.startswith(f"{name}.") for listed in names):
             yield entry
 
 
@@ -58,6 +83,45 @@ def test_every_private_import_is_bounded() -> None:
     assert private
     unbounded = [name for name in private if not any("bound" in entry for entry in entries_of(name))]
     assert not unbounded, f"use public names, or list these with a bound in {LIST}"
+
+
+def is_listed_as_patched(target: str) -> bool:
+    """Compare the attribute's name, and also its class if the assignment names one."""
+    *_, owner, name = target.split(".")
+    ending = f".{owner}.{name}" if owner[0].isupper() else f".{name}"
+    return any(each.endswith(ending) for each in PATCHED)
+
+
+def test_the_list_of_patches_is_complete_and_only_shrinks() -> None:
+    """Each patch ties us to one release of a library."""
+    paths = [path for package in PACKAGES for path in (ROOT / package).rglob("*.py") if "_pb2" not in path.name]
+    sources = {path: path.read_text(encoding="utf-8") for path in paths}
+    callbacks = frozenset(re.findall(r"[ .](\w+): Callable", "".join(sources.values())))
+    unlisted = [
+        f"{path.relative_to(ROOT)}: {target}"
+        for path, source in sources.items()
+        if ASSIGNMENT.search(source)
+        for target in find_patches(source, callbacks)
+        if not is_listed_as_patched(target) and target not in OTHER_ASSIGNMENTS.get(path.name, ())
+    ]
+    assert not unlisted, "use a public hook or a subclass; if the object is no library's, add it to OTHER_ASSIGNMENTS"
+    assert len(PATCHED) == PATCHED_COUNT
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "import httpx; httpx.LIMIT = 1",
+        "from httpx import Client; setattr(Client, 'get', other)",
+        "from httpx import _api; vars(_api)['get'] = other",
+        "function.__code__ = other.__code__",
+        "def create(): ...\nresource.create = create",
+        "def wrap(old):\n def new(): ...\n return new\nclient.get = wrap(client.get)",
+        "client.get = partial(other, client.get)",
+    ],
+)
+def test_a_patch_is_found(source: str) -> None:
+    assert any(find_patches(source))
 
 
 @pytest.mark.parametrize("library", LIBRARIES)

@@ -37,20 +37,21 @@ _IS_NOTED = "__is_noted"
 @cache
 def install() -> None:
     """Install the wrappers, once."""
-    for owner, name, wrapper in (
-        (_loop.AsyncPregelLoop, "__aenter__", _aenter),
-        (_loop.SyncPregelLoop, "__enter__", _enter),
-        (ToolNode, "_arun_one", acall_tool),  # `wrap_tool_call` would also change which errors the node handles.
-        (ToolNode, "_run_one", call_tool),
-        (BaseChatModel, "_agenerate_with_cache", models.agenerate),
-        (BaseChatModel, "_generate_with_cache", models.generate),
-        (BaseChatModel, "astream", models.astream),
-        (BaseChatModel, "stream", models.stream),
-    ):
-        setattr(owner, name, partialmethod(wrapper, getattr(owner, name)))
+    _wrap_method(_loop.AsyncPregelLoop, "__aenter__", _aenter)
+    _wrap_method(_loop.SyncPregelLoop, "__enter__", _enter)
+    _wrap_method(ToolNode, "_arun_one", acall_tool)  # `wrap_tool_call` would also change which errors the node handles.
+    _wrap_method(ToolNode, "_run_one", call_tool)
+    _wrap_method(BaseChatModel, "_agenerate_with_cache", models.agenerate)
+    _wrap_method(BaseChatModel, "_generate_with_cache", models.generate)
+    _wrap_method(BaseChatModel, "astream", models.astream)
+    _wrap_method(BaseChatModel, "stream", models.stream)
     vars(_runner)["arun_with_retry"] = partial(_run_node, vars(_runner)["arun_with_retry"])
     vars(_runner)["run_with_retry"] = partial(_run_sync_node, vars(_runner)["run_with_retry"])
     _wrap_interrupt()
+
+
+def _wrap_method(owner: type, name: str, wrapper: Callable[..., Any]) -> None:
+    setattr(owner, name, partialmethod(wrapper, getattr(owner, name)))
 
 
 def _wrap_interrupt() -> None:
