@@ -1808,6 +1808,8 @@ class Node(Record, proto="types.Node"):
     first_worker: str = ""
     """The id of its machine's first worker; empty if it is that one. A machine holds one copy of a shard. Never
     changes."""
+    is_new: bool = False
+    """It has never been admitted."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

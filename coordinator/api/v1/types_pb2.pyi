@@ -360,6 +360,7 @@ class Node(_message.Message):
     SLOW_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     SLOW_COUNT_FIELD_NUMBER: _builtins.int
     FIRST_WORKER_FIELD_NUMBER: _builtins.int
+    IS_NEW_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique name of the worker, for example "w1"."""
     zone: _builtins.str
@@ -400,6 +401,8 @@ class Node(_message.Message):
     """How often that has happened in a row. Each time doubles how long it stays out."""
     first_worker: _builtins.str
     """The id of its machine's first worker; empty if it is that one. A machine holds one copy of a shard. Never changes."""
+    is_new: _builtins.bool
+    """It has never been admitted."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """User-defined labels for placement constraints."""
@@ -428,10 +431,11 @@ class Node(_message.Message):
         slow_since_unix_ms: _builtins.int = ...,
         slow_count: _builtins.int = ...,
         first_worker: _builtins.str = ...,
+        is_new: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["configured_weight", b"configured_weight", "drain_requested", b"drain_requested", "first_worker", b"first_worker", "grpc_address", b"grpc_address", "http_address", b"http_address", "id", b"id", "incarnation", b"incarnation", "is_stateless", b"is_stateless", "labels", b"labels", "min_in_sync", b"min_in_sync", "registered_unix_ms", b"registered_unix_ms", "slow_count", b"slow_count", "slow_reason", b"slow_reason", "slow_since_unix_ms", b"slow_since_unix_ms", "state", b"state", "state_since_unix_ms", b"state_since_unix_ms", "stopped_unix_ms", b"stopped_unix_ms", "suspect_since_unix_ms", b"suspect_since_unix_ms", "version", b"version", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["configured_weight", b"configured_weight", "drain_requested", b"drain_requested", "first_worker", b"first_worker", "grpc_address", b"grpc_address", "http_address", b"http_address", "id", b"id", "incarnation", b"incarnation", "is_new", b"is_new", "is_stateless", b"is_stateless", "labels", b"labels", "min_in_sync", b"min_in_sync", "registered_unix_ms", b"registered_unix_ms", "slow_count", b"slow_count", "slow_reason", b"slow_reason", "slow_since_unix_ms", b"slow_since_unix_ms", "state", b"state", "state_since_unix_ms", b"state_since_unix_ms", "stopped_unix_ms", b"stopped_unix_ms", "suspect_since_unix_ms", b"suspect_since_unix_ms", "version", b"version", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -56,6 +56,7 @@ def node_to_proto(node: Node) -> types_pb2.Node:
         slow_since_unix_ms=node.slow_since_ms,
         slow_count=node.slow_count,
         first_worker=node.first_worker,
+        is_new=node.is_new,
     )
 
 
@@ -83,6 +84,7 @@ def node_from_proto(message: types_pb2.Node) -> Node:
         slow_since_ms=WallMs(message.slow_since_unix_ms),
         slow_count=message.slow_count,
         first_worker=message.first_worker,
+        is_new=message.is_new,
     )
 
 

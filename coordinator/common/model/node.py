@@ -53,11 +53,19 @@ class Node:
     """How often that has happened in a row."""
     first_worker: str = ""
     """The id of its machine's first worker; empty if it is that one. Invariant: it never changes."""
+    is_new: bool = False
+    """Whether it has never been admitted. Not set for a worker that registered before cluster version 8."""
 
     @property
     def machine(self) -> str:
         """The name of its machine. Copies and failures are counted by this."""
         return self.first_worker or self.id
+
+    @property
+    def awaits_first_admission(self) -> bool:
+        """Whether it is joining, and is not a member that returns after a restart or an expired session."""
+        has_never_changed_state = self.state_since_ms == self.registered_ms  # All that older records tell.
+        return self.state is NodeState.JOINING and (self.is_new or has_never_changed_state)
 
     @property
     def is_suspect(self) -> bool:

@@ -11,8 +11,8 @@ Invariants
    but never longer than under damping.
 3. A leader stall is not a worker failure. If this controller wakes more than `suspect_s / 4` late, heartbeats may be
    waiting unread, so it suspends failure detection for `suspect_s / 2`.
-4. Discovery gates admission but never evicts. With Consul, a JOINING worker waits until Consul is reachable and reports
-   it healthy. After admission, only the session matters.
+4. Discovery gates only the first admission. With Consul, a new worker waits until Consul is reachable and reports it
+   healthy. After that, only the session matters, also when the worker returns from a restart or an expired lease.
 5. Overload is not failure. While many workers are late at once, both timeouts are longer (damping.py).
 6. Stateless workers have longer heartbeat and suspicion timers (`SessionSettings.for_worker`), but the same lease.
 7. Slow is not dead. Both deadlines are later while the worker's or the leader's timers run late (slowness.py).
@@ -412,9 +412,9 @@ class Membership:
             return False
         if now - liveness.heartbeat_at >= self._settings.for_worker(record.is_stateless).suspect_s:
             return False
-        if record.state is NodeState.JOINING:
-            return not self._needs_discovery or (self._healthy is not None and record.id in self._healthy)
-        return record.is_suspect
+        if self._needs_discovery and record.awaits_first_admission:
+            return self._healthy is not None and record.id in self._healthy
+        return record.state is NodeState.JOINING or record.is_suspect
 
     def _deadlines(
         self, record: Node, liveness: LivenessRecord | None, slowdown: int = 1

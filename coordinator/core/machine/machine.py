@@ -97,7 +97,7 @@ _VERSION_1: dict[str, Handler] = {
     "admit_master": masters.admit_master,
     "set_members": masters.set_members,
 }
-_CORE = MachinePart(handlers={1: _VERSION_1, 3: {}, 6: {"start_moves": moves.start_moves}, 7: {}})
+_CORE = MachinePart(handlers={1: _VERSION_1, 3: {}, 6: {"start_moves": moves.start_moves}, 7: {}, 8: {}})
 
 _PROPOSED_FROM_VERSION_3 = frozenset({"add_secrets_key", "reset_watermark", "set_node_slow"})
 """These were registered under versions that were already in use, so some masters of version 2 do not know them.

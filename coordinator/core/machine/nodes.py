@@ -23,6 +23,8 @@ from coordinator.core.machine.shard_index import shards_naming
 NAME_LENGTH_MAX = 63
 SHARED_MACHINES_VERSION = 6
 """The cluster version from which a machine may have several workers."""
+NEW_WORKERS_VERSION = 8
+"""The cluster version from which `Node.is_new` is set."""
 SLOW_REMEMBERED_MS = 3_600_000
 """A worker that is marked as slow again within this time continues its `slow_count`."""
 
@@ -72,6 +74,7 @@ def register_node(draft: Draft, command: command_pb2.RegisterNode) -> None:
             drain_requested=False,
             suspect_since_ms=UNSET_MS,
             registered_ms=draft.time_ms,
+            is_new=draft.cluster_version >= NEW_WORKERS_VERSION,
             stopped_ms=UNSET_MS,
             configured_weight=reported.weight,
         )
@@ -101,6 +104,7 @@ def register_node(draft: Draft, command: command_pb2.RegisterNode) -> None:
             drain_requested=before.drain_requested,
             suspect_since_ms=before.suspect_since_ms if keeps_state else UNSET_MS,
             registered_ms=before.registered_ms,
+            is_new=before.is_new,
             slow_reason=before.slow_reason if stays_slow else "",
             slow_since_ms=before.slow_since_ms,
             slow_count=before.slow_count,
@@ -126,7 +130,7 @@ def activate_node(draft: Draft, command: command_pb2.ActivateNode) -> None:
     elif node.is_suspect:
         draft.record("node", node.id, "is responsive again")
         retract_loss(draft, LostPrimary(node.id, node.suspect_since_ms))
-    draft.put_node(replace(node, state=state, suspect_since_ms=UNSET_MS))
+    draft.put_node(replace(node, state=state, suspect_since_ms=UNSET_MS, is_new=False))
 
 
 def suspect_node(draft: Draft, command: command_pb2.SuspectNode) -> None:

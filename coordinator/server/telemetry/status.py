@@ -46,7 +46,7 @@ class StatusInputs:
     replicas_in_file: int | None = None
     """The configured [placement] replicas, which applies only at bootstrap."""
     uses_discovery: bool = False
-    """True where Consul has to report a worker healthy before it is admitted."""
+    """True where Consul has to report a worker healthy before its first admission."""
     healthy: frozenset[str] | None = None
     """Workers that Consul reports healthy; None if Consul is unavailable."""
     discovery_refusal: str = ""
@@ -540,6 +540,7 @@ def _node_problem(node: Node, inputs: StatusInputs, *, has_shards: bool) -> str:
             f"worker {node.id} was taken out of replication {format_duration(slow_s)} ago: {node.slow_reason}; "
             "it returns by itself once it is fast again"
         )
+    needs_consul = inputs.uses_discovery and node.awaits_first_admission
     match node.state:
         case NodeState.DOWN if has_shards:
             return (
@@ -551,9 +552,9 @@ def _node_problem(node: Node, inputs: StatusInputs, *, has_shards: bool) -> str:
                 f"worker {node.id} has been down for {format_duration(since_s)}; restart it, or run `clusterctl "
                 f"nodes remove {node.id}`"
             )
-        case NodeState.JOINING if inputs.uses_discovery and inputs.healthy is None:
+        case NodeState.JOINING if needs_consul and inputs.healthy is None:
             return f"worker {node.id} is awaiting admission: Consul is unavailable"
-        case NodeState.JOINING if inputs.uses_discovery and node.id not in (inputs.healthy or ()):
+        case NodeState.JOINING if needs_consul and node.id not in (inputs.healthy or ()):
             return (
                 f"worker {node.id} is awaiting admission: Consul has not reported it healthy; check that Consul "
                 f"reaches http://{node.http_address}/health, and that the masters' token has service:read and "

@@ -207,7 +207,7 @@ def test_under_replication_is_reported_with_its_cause() -> None:
 
 def test_a_worker_that_consul_does_not_report() -> None:
     """A worker awaiting Consul is reported, along with whether Consul is reachable."""
-    state = with_node(whole_cluster(), node("w3", NodeState.JOINING))
+    state = with_node(whole_cluster(), replace(node("w3", NodeState.JOINING), is_new=True))
     asked = replace(ALL_WELL, uses_discovery=True, healthy=frozenset({"w1", "w2"}))
     assert problems(state, asked) == [
         "worker w3 is awaiting admission: Consul has not reported it healthy; "

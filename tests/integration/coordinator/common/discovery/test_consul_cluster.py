@@ -8,6 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 
 from coordinator.api import records
@@ -23,7 +24,7 @@ from coordinator.dev.ports import free_ports
 from coordinator.features.cron.model import CronJobSpec, OverlapPolicy
 from tests.support.cluster import Cluster
 from tests.support.problems import own_problems
-from tests.support.waiting import wait_until
+from tests.support.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.full
 
@@ -135,6 +136,27 @@ def test_consul_restart_moves_no_shards(cluster: LocalCluster, agent: ConsulAgen
     assert shard_map(client) == before
     wait_until(lambda: not own_problems(client), "nothing is wrong")
     cluster.raise_if_dead()
+
+
+def test_members_return_while_consul_is_down(cluster: LocalCluster, agent: ConsulAgent) -> None:
+    """Workers whose sessions have expired are admitted again, whether they were paused or have restarted."""
+    client = cluster.client()
+    paused = [psutil.Process(cluster.process(name).process_id) for name in ("w1", "w2")]
+    agent.kill()
+    cluster.kill("w3")
+    try:
+        for process in paused:
+            process.suspend()
+        wait_until(lambda: client.status().nodes_by_state == {"down": 3}, "the sessions expire", timeout_s=2 * WAIT_S)
+    finally:
+        for process in paused:
+            process.resume()
+    cluster.start(["w3"])
+    wait_until(lambda: client.status().nodes_by_state == {"active": 3}, "the workers are admitted")
+    wait_launches(client, 2)
+    wait_until(lambda: client.status().copies_min > 1, "the copies are in service")
+    assert not [problem for problem in client.status().problems if "shards recover" in problem]
+    agent.start()
 
 
 def test_a_worker_finds_the_masters_through_consul(cluster: LocalCluster, agent: ConsulAgent) -> None:
