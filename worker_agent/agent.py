@@ -644,6 +644,7 @@ class WorkerAgent:
         metrics.write_ms = self._state.core.write_times.mean_ms(asyncio.get_running_loop().time())
         metrics.rejected_per_s = self._state.core.admission.rejected.per_s(asyncio.get_running_loop().time())
         metrics.running_launches = self._launcher.running
+        metrics.is_in_maintenance = self._discovery.is_in_maintenance
         if self._executor is not None:
             metrics.running_tasks, metrics.accepts_tasks = self._executor.running, self._executor.accepts_tasks
             metrics.app_error = self._executor.app_error
@@ -670,6 +671,8 @@ class WorkerAgent:
         if progress != self._progress or status.metrics.running_tasks or status.metrics.running_launches:
             self._progress = progress
             self._activity.note()
+        if self._executor is not None:
+            self._executor.set_maintenance(status.metrics.is_in_maintenance)
         if self._probes is not None:
             self._probes.publish(status.verdict)
         self._speed.fill(status.metrics)

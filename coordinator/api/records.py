@@ -1926,6 +1926,8 @@ class NodeMetrics(Record, proto="session.NodeMetrics"):
     probe_lateness_ms: float = 0.0
     """The longest delay of its timers during those probes, if any was slow. A busy process measures long times
     too."""
+    is_in_maintenance: bool = False
+    """Its service or node is in Consul's maintenance mode."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

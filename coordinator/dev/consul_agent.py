@@ -28,7 +28,17 @@ REQUEST_TIMEOUT_S = 5.0
 
 
 def consul_get(access: ConsulAccess, path: str) -> object:
-    """Fetch JSON from Consul's HTTP API, bypassing any proxy. Raises LocalError."""
+    """Fetch JSON from Consul's HTTP API. Raises LocalError."""
+    return _request(access, "GET", path)
+
+
+def consul_put(access: ConsulAccess, path: str) -> None:
+    """Send a command without a body to Consul's HTTP API. Raises LocalError."""
+    _request(access, "PUT", path)
+
+
+def _request(access: ConsulAccess, method: str, path: str) -> object:
+    """Send a request, bypassing any proxy. Return the JSON of the response, or None if it is empty."""
     host, port = split_address(access.address)
     try:
         with contextlib.closing(http.client.HTTPConnection(host, port, REQUEST_TIMEOUT_S)) as connection:
@@ -39,11 +49,12 @@ def consul_get(access: ConsulAccess, path: str) -> object:
             elif access.tls:
                 connection.connect()
                 connection.sock = access.tls.wrap_socket(connection.sock, server_hostname=access.server_name or host)
-            connection.request("GET", path, headers={**access.headers, "X-Consul-Token": access.token})
+            connection.request(method, path, headers={**access.headers, "X-Consul-Token": access.token})
             with connection.getresponse() as response:
                 if response.status != http.client.OK:
                     raise LocalError(f"Consul at {access} answered HTTP {response.status}; check the token and its log")
-                return json.load(response)
+                body = response.read()
+                return json.loads(body) if body else None
     except (OSError, ValueError, http.client.HTTPException) as error:
         raise LocalError(f"cannot reach Consul at {access} ({error}); start it, or correct its address") from None
 

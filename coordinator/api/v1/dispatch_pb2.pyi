@@ -240,6 +240,7 @@ class InstanceStatus(_message.Message):
     UTILIZATION_PERCENT_FIELD_NUMBER: _builtins.int
     IS_ELASTIC_FIELD_NUMBER: _builtins.int
     UNPACED_SLOTS_FIELD_NUMBER: _builtins.int
+    IS_IN_MAINTENANCE_FIELD_NUMBER: _builtins.int
     slots: _builtins.int
     """Its slots in the pool."""
     is_draining: _builtins.bool
@@ -278,6 +279,8 @@ class InstanceStatus(_message.Message):
     """The app has not sized this pool, so the instance is overloaded when it has no free slot."""
     unpaced_slots: _builtins.int
     """While this many slots are in use, a start needs credit. 0 if none ever does."""
+    is_in_maintenance: _builtins.bool
+    """Assign only the tasks that no other instance can run."""
     def __init__(
         self,
         *,
@@ -300,10 +303,11 @@ class InstanceStatus(_message.Message):
         utilization_percent: _builtins.float = ...,
         is_elastic: _builtins.bool = ...,
         unpaced_slots: _builtins.int = ...,
+        is_in_maintenance: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "app_version", b"app_version", "health", b"health", "health_reason", b"health_reason", "is_dedicated", b"is_dedicated", "is_draining", b"is_draining", "is_elastic", b"is_elastic", "is_stateless", b"is_stateless", "next_release", b"next_release", "release", b"release", "reloads", b"reloads", "resident_free_mb", b"resident_free_mb", "resident_room_mb", b"resident_room_mb", "resident_total_mb", b"resident_total_mb", "slots", b"slots", "thinking_ms", b"thinking_ms", "unpaced_slots", b"unpaced_slots", "utilization_percent", b"utilization_percent", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "app_version", b"app_version", "health", b"health", "health_reason", b"health_reason", "is_dedicated", b"is_dedicated", "is_draining", b"is_draining", "is_elastic", b"is_elastic", "is_in_maintenance", b"is_in_maintenance", "is_stateless", b"is_stateless", "next_release", b"next_release", "release", b"release", "reloads", b"reloads", "resident_free_mb", b"resident_free_mb", "resident_room_mb", b"resident_room_mb", "resident_total_mb", b"resident_total_mb", "slots", b"slots", "thinking_ms", b"thinking_ms", "unpaced_slots", b"unpaced_slots", "utilization_percent", b"utilization_percent", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

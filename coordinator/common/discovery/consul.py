@@ -10,6 +10,9 @@ they differ. This handles both outages and data loss in Consul. Query results ar
    cached result would never be refreshed.
 3. Only instances whose metadata names this cluster count, so clusters can share one Consul.
 
+A daemon changes only its own checks. Maintenance mode is a check of the operator's, so it outlasts a new registration
+and a restart of the daemon.
+
 Blocking queries follow Consul's guidelines: reset the index to 0 if it decreases, allow a sixteenth more than the
 requested wait plus a margin, and pause for QUERY_INTERVAL_S between queries in case the index changes constantly.
 """
@@ -38,6 +41,9 @@ logger = logging.getLogger(__name__)
 
 LEADER_TAG = "leader"
 LAYER_CHECK_PREFIX = "layer:"
+MEMBERSHIP_CHECK_PREFIX = "service:"
+SERVICE_MAINTENANCE_PREFIX = "_service_maintenance:"
+NODE_MAINTENANCE_CHECK = "_node_maintenance"
 ANTI_ENTROPY_PERIOD_S = 3.0
 REQUEST_TIMEOUT_S = 2.0
 STOP_TIMEOUT_S = 2.0
@@ -94,6 +100,7 @@ class ConsulDiscovery:
         """Rejections already logged, so that each is logged once."""
         self._trusted_from_s = 0.0
         """The event loop time from which Consul's health data is trusted."""
+        self.is_in_maintenance = False
 
     async def start(self) -> None:
         """Start watching the masters and maintaining the registration. Return immediately."""
@@ -118,11 +125,17 @@ class ConsulDiscovery:
             await asyncio.gather(*tasks, return_exceptions=True)
             if desired is not None:
                 async with asyncio.timeout(STOP_TIMEOUT_S):
-                    await client.agent.service.deregister(self._service_id(desired))
+                    await self._deregister(client, self._service_id(desired))
         except Exception as error:
             logger.warning("failed to deregister from Consul at %s: %s", self._access, describe(error))
         finally:
             await client.close()
+
+    async def _deregister(self, client: ConsulClient, service_id: str) -> None:
+        if SERVICE_MAINTENANCE_PREFIX + service_id in await _read_check_ids(client, service_id):
+            logger.info("%s stays registered in Consul, which would otherwise forget its maintenance mode", service_id)
+        else:
+            await client.agent.service.deregister(service_id)
 
     def reload(self, config: ClusterConfig) -> None:
         """Use the configuration's token for further requests, unless a token file overrides it."""
@@ -196,36 +209,45 @@ class ConsulDiscovery:
         host, _, port = desired.grpc_address.rpartition(":")
         address, tags, meta = host.strip("[]"), list(desired.tags), self._meta(desired)
         actual = (await client.agent.services(filter_expr=f'ID == "{service_id}"')).get(service_id)
-        if actual is not None:
-            checks = await client.agent.checks(filter_expr=f'ServiceID == "{service_id}"')
-            is_same = (
-                (actual["Service"], actual["Address"], actual["Port"]) == (desired.service, address, int(port))
-                and (actual["Tags"] or []) == tags
-                and (actual["Meta"] or {}) == meta
-            )
-            layer_count = sum(check_id.startswith(LAYER_CHECK_PREFIX) for check_id in checks)
-            if is_same and len(checks) > layer_count == len(desired.layers):
-                return
-        settings = self._settings
-        await client.agent.service.register(
-            desired.service,
-            service_id=service_id,
-            address=address,
-            port=int(port),
-            tags=tags,
-            meta=meta,
-            check=Check.http(
-                f"http://{desired.http_address}{desired.health_path}",
-                interval=go_duration(settings.check_interval_s),
-                timeout=go_duration(CHECK_TIMEOUT_S),
-                deregister=go_duration(DEREGISTER_AFTER_S),
-            ),
-            extra_checks=[self._layer_check(desired, layer) for layer in desired.layers],
-            replace_existing_checks=True,
+        check_ids = await _read_check_ids(client, service_id)
+        self.is_in_maintenance = bool(check_ids & {SERVICE_MAINTENANCE_PREFIX + service_id, NODE_MAINTENANCE_CHECK})
+        checks = [self._membership_check(desired), *(self._layer_check(desired, layer) for layer in desired.layers)]
+        desired_ids = {check["CheckID"] for check in checks}
+        is_same = (
+            actual is not None
+            and (actual["Service"], actual["Address"], actual["Port"]) == (desired.service, address, int(port))
+            and (actual["Tags"] or []) == tags
+            and (actual["Meta"] or {}) == meta
+            and desired_ids <= check_ids
         )
-        logger.info("registered in Consul as %s of service %s, tags %s", service_id, desired.service, tags)
+        if not is_same:
+            await client.agent.service.register(
+                desired.service,
+                service_id=service_id,
+                address=address,
+                port=int(port),
+                tags=tags,
+                meta=meta,
+                check=checks[0],
+                extra_checks=checks[1:],
+            )
+            logger.info("registered in Consul as %s of service %s, tags %s", service_id, desired.service, tags)
+        # Consul's `replace-existing-checks` would also remove the operator's checks.
+        for check_id in check_ids - desired_ids:
+            if check_id.startswith((MEMBERSHIP_CHECK_PREFIX, LAYER_CHECK_PREFIX)):
+                await client.agent.check.deregister(check_id)
 
-    def _layer_check(self, registration: Registration, layer: LayerCheck) -> dict[str, object]:
+    def _membership_check(self, registration: Registration) -> dict[str, Any]:
+        """Build the definition of the check that a first admission waits for."""
+        check = Check.http(
+            f"http://{registration.http_address}{registration.health_path}",
+            interval=go_duration(self._settings.check_interval_s),
+            timeout=go_duration(CHECK_TIMEOUT_S),
+            deregister=go_duration(DEREGISTER_AFTER_S),
+        )
+        return {"CheckID": MEMBERSHIP_CHECK_PREFIX + self._service_id(registration), **check}
+
+    def _layer_check(self, registration: Registration, layer: LayerCheck) -> dict[str, Any]:
         """Build a Consul check definition."""
         url = f"http://{registration.http_address}{layer.path}"
         return {
@@ -343,6 +365,12 @@ class ConsulDiscovery:
     @staticmethod
     def _loop_time_s() -> float:
         return asyncio.get_running_loop().time()
+
+
+async def _read_check_ids(client: ConsulClient, service_id: str) -> set[str]:
+    """Return the ids of a service's checks, and that of its node's maintenance mode if that is on."""
+    selection = f'ServiceID == "{service_id}" or CheckID == "{NODE_MAINTENANCE_CHECK}"'
+    return set(await client.agent.checks(filter_expr=selection))
 
 
 def go_duration(duration_s: float) -> str:

@@ -10,6 +10,7 @@ class EmbeddedDiscovery:
     """A static list of masters. It reports no health, so it never excludes a worker."""
 
     consul_state = None
+    is_in_maintenance = False
 
     def __init__(self, masters: tuple[MasterSettings, ...]) -> None:
         self._masters = tuple(MasterAddress(master.id, master.grpc_address) for master in masters)

@@ -69,6 +69,11 @@ class Discovery(Protocol):
         """The outcome of the latest requests to Consul, or None for another backend."""
         ...
 
+    @property
+    def is_in_maintenance(self) -> bool:
+        """Whether this daemon's service or node was in Consul's maintenance mode when Consul last answered."""
+        ...
+
     async def start(self) -> None:
         """Start the background tasks. Return immediately, even if the backend is unavailable."""
         ...

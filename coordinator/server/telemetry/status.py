@@ -234,6 +234,7 @@ def _problems_by_severity(state: State, inputs: StatusInputs) -> tuple[list[str]
         *(problem for part in server_parts() for problem in part.problems(state, inputs.now_ms)),
         *_version_problems(state, inputs.masters),
         *_discovery_problems(inputs),
+        *_maintenance_problems(state, inputs),
         *_certificate_problems(state, inputs),
         *_worker_clock_problems(state, inputs),
         *group_by_cause(refusals, state.nodes),
@@ -540,6 +541,7 @@ def _node_problem(node: Node, inputs: StatusInputs, *, has_shards: bool) -> str:
             f"worker {node.id} was taken out of replication {format_duration(slow_s)} ago: {node.slow_reason}; "
             "it returns by itself once it is fast again"
         )
+    metrics = inputs.metrics.get(node.id)
     needs_consul = inputs.uses_discovery and node.awaits_first_admission
     match node.state:
         case NodeState.DOWN if has_shards:
@@ -554,6 +556,8 @@ def _node_problem(node: Node, inputs: StatusInputs, *, has_shards: bool) -> str:
             )
         case NodeState.JOINING if needs_consul and inputs.healthy is None:
             return f"worker {node.id} is awaiting admission: Consul is unavailable"
+        case NodeState.JOINING if needs_consul and metrics and metrics.is_in_maintenance:
+            return f"worker {node.id} is awaiting admission: it is in Consul's maintenance mode; see `consul maint`"
         case NodeState.JOINING if needs_consul and node.id not in (inputs.healthy or ()):
             return (
                 f"worker {node.id} is awaiting admission: Consul has not reported it healthy; check that Consul "
@@ -579,6 +583,20 @@ def _discovery_problems(inputs: StatusInputs) -> list[str]:
             "[discovery.consul] token or CONSUL_HTTP_TOKEN"
         ]
     return [f"Consul is unreachable or has just restarted: {impact}"]
+
+
+def _maintenance_problems(state: State, inputs: StatusInputs) -> list[str]:
+    names = [
+        name
+        for name, metrics in sorted(inputs.metrics.items())
+        if metrics.is_in_maintenance and name in state.nodes and state.nodes[name].is_serving
+    ]
+    if not names:
+        return []
+    return [
+        f"Consul's maintenance mode is on for {format_names(names)}: new tasks go to other workers where possible, "
+        "but shards and cron jobs stay; see `consul maint` there"
+    ]
 
 
 def _certificate_problems(state: State, inputs: StatusInputs) -> list[str]:

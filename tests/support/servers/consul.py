@@ -12,8 +12,9 @@ from aiohttp import web
 
 from coordinator.common.config.settings import ConsulSettings, MasterSettings
 from coordinator.common.discovery.consul import ConsulDiscovery
+from coordinator.common.discovery.consul_access import ConsulAccess
 from coordinator.common.discovery.interface import Registration
-from coordinator.dev.consul_agent import ConsulAgent
+from coordinator.dev.consul_agent import ConsulAgent, consul_put
 
 MASTERS = (
     MasterSettings("m1", "127.0.0.1:7101", "127.0.0.1:7151", "127.0.0.1:7201"),
@@ -102,3 +103,9 @@ def master(master_id: str, http_address: str, role: str) -> Registration:
 async def asked(agent: ConsulAgent, path: str) -> Any:
     """Query the agent's API without blocking the event loop."""
     return await asyncio.to_thread(agent.get, path)
+
+
+def set_maintenance(agent: ConsulAgent, *, is_on: bool, service_id: str = "") -> None:
+    """Switch the maintenance mode of a service, or else of the agent's node."""
+    subject = f"service/maintenance/{service_id}" if service_id else "maintenance"
+    consul_put(ConsulAccess(agent.address), f"/v1/agent/{subject}?enable={is_on}")

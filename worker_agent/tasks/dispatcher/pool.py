@@ -299,7 +299,7 @@ class Pool:
         blocked: set[Lane] = set()
         for _ in range(CLAIMS_PER_TICK):
             lanes = [lane for lane in self.ready.lanes.values() if lane not in blocked]
-            if not lanes or not self.routing.usable().count_free_slots():
+            if not lanes or not self.routing.routable().count_free_slots():
                 return True
             lane = lanes[0] if len(lanes) == 1 else min(lanes, key=Lane.rank)
             entry = lane.head

@@ -119,6 +119,8 @@ def _add_instances(stats: PoolStats, pool: Pool) -> None:
             row.excluded_reason = "disconnected"
         else:
             row.excluded_reason = pool.routing.excluded_reason(offer)
+            if not row.excluded_reason and offer not in pool.routing.usable().offers:
+                row.excluded_reason = "in maintenance"
             row.utilization_percent = offer.status.utilization_percent
             row.recent_attempts = pool.routing.balancer.recent_picks(instance_id, now_s)
             row.slots = offer.status.slots

@@ -1,12 +1,13 @@
 """The instances that serve one pool: which of them may run a task, and which one gets it. Pure.
 
 Invariant: a task is routed only to an instance that offers its handler, is not excluded, and has reported a slot that
-the task's class may use. An instance that lacks its app's current release gets only what no other could run.
+the task's class may use. An instance that lacks its app's current release, or is in maintenance, gets only what no
+other could run.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from msgspec import Struct
 
@@ -51,6 +52,7 @@ class Routing:
         self._balancer_revision: int | None = None
         """The one for which the groups below were made. None if they are out of date anyway."""
         self._connected = OfferGroup(())
+        self._routable = OfferGroup(())
         self._usable = OfferGroup(())
         self._by_requirements: dict[_Requirements, OfferGroup] = {}
         self._by_members: dict[tuple[Offer, ...], OfferGroup] = {}
@@ -93,8 +95,13 @@ class Routing:
         self._refresh_groups()
         return self._connected
 
+    def routable(self) -> OfferGroup:
+        """Return the instances that are not excluded."""
+        self._refresh_groups()
+        return self._routable
+
     def usable(self) -> OfferGroup:
-        """Return the instances that can receive tasks."""
+        """Return the instances that make up the pool's capacity. One in maintenance counts only if all are."""
         self._refresh_groups()
         return self._usable
 
@@ -116,7 +123,7 @@ class Routing:
 
     def served_versions(self) -> set[str]:
         """Return the app versions of the instances that take tasks."""
-        return set(self.usable().versions)
+        return set(self.routable().versions)
 
     def forget_groups(self) -> None:
         """Note a change in which instances may run which tasks."""
@@ -132,7 +139,8 @@ class Routing:
         for offer in self.offers.values():
             offer.watchers = [self.changed]
         self._connected = self._group_of(self.offers.values())
-        self._usable = self._group_of(offer for offer in self.offers.values() if not self.excluded_reason(offer))
+        self._routable = self._group_of(offer for offer in self.offers.values() if not self.excluded_reason(offer))
+        self._usable = self._group_of(_without_maintenance(self._routable.offers))
 
     def _group_of(self, offers: Iterable[Offer]) -> OfferGroup:
         members = tuple(offers)
@@ -150,10 +158,10 @@ class Routing:
             memory_mb=entry.memory_mb,
         )
         if key not in self._by_requirements:
-            offers = self._without_superseded([offer for offer in self._usable.offers if is_fit(offer, entry)])
+            offers = self._without_superseded([offer for offer in self._routable.offers if is_fit(offer, entry)])
             if version:
                 offers = [offer for offer in offers if self._served_version(offer) == version]
-            self._by_requirements[key] = self._group_of(offers)
+            self._by_requirements[key] = self._group_of(_without_maintenance(offers))
         return self._by_requirements[key]
 
     def _without_superseded(self, offers: list[Offer]) -> list[Offer]:
@@ -216,7 +224,7 @@ class Routing:
     def weight_shares(self, now_s: float) -> dict[str, float]:
         """Return each instance's share of the weights for a task of the default class, if its balancer has weights."""
         offers = [offer for offer in self.offers.values() if offer.status.slots and not offer.status.is_dedicated]
-        running = {offer.instance.id: offer.load.busy + offer.on_their_way for offer in offers}
+        running = {offer.instance.id: offer.load.busy + offer.on_their_way for offer in _without_maintenance(offers)}
         algorithm = self._settings.balancer or CLASSES[DEFAULT_PRIORITY].balancer
         return self.balancer.weight_shares(algorithm, running, now_s, primary=self._worker_id)
 
@@ -235,6 +243,12 @@ def unfit_reason(offer: Offer, entry: QueueEntry) -> str:
     if entry.is_resident and entry.memory_mb > offer.status.resident_room_mb:
         return f"it needs {entry.memory_mb} MiB, and sandbox.residents_bytes_max leaves {offer.status.resident_room_mb}"
     return ""
+
+
+def _without_maintenance(offers: Collection[Offer]) -> Collection[Offer]:
+    """Leave out the instances in maintenance, if another of them takes tasks."""
+    others = [offer for offer in offers if not offer.status.is_in_maintenance]
+    return others if any(offer.status.slots for offer in others) else offers
 
 
 def _without_measurements(status: InstanceStatus) -> InstanceStatus:

@@ -13,10 +13,19 @@ import pytest
 
 from coordinator.common.config.settings import ConsulSettings
 from coordinator.common.discovery.consul import ConsulDiscovery
-from coordinator.common.discovery.interface import MasterAddress
+from coordinator.common.discovery.interface import LayerCheck, MasterAddress
 from coordinator.dev.consul_agent import ConsulAgent
 from coordinator.dev.ports import free_ports
-from tests.support.servers.consul import MASTERS, asked, discovery_at, health_process, health_server, master, worker
+from tests.support.servers.consul import (
+    MASTERS,
+    asked,
+    discovery_at,
+    health_process,
+    health_server,
+    master,
+    set_maintenance,
+    worker,
+)
 from tests.support.waiting import WAIT_S, eventually
 
 
@@ -58,6 +67,28 @@ async def test_registration_shows_with_metadata_and_check(agent: ConsulAgent) ->
         (check,) = await asked(agent, "/v1/health/checks/worker-agent")
         assert (check["Status"], check["Type"]) == ("passing", "http")
         assert f"GET http://{http_address}/health: 200" in check["Output"]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("service_id", ["test-w1", ""], ids=["service", "node"])
+async def test_only_the_operator_ends_maintenance_mode(agent: ConsulAgent, service_id: str) -> None:
+    """The mode outlasts a restart with another registration, whereas the daemon's own unused checks are removed."""
+
+    async def has_only_current_checks() -> bool:
+        checks = await asked(agent, "/v1/agent/checks")
+        return sorted(check["Type"] for check in checks.values()) == ["http", "maintenance"]
+
+    async with health_server() as http_address:
+        async with discovery_at(agent) as discovery:
+            await discovery.register(dataclasses.replace(worker(http_address), layers=(LayerCheck("tcp", ""),)))
+            await eventually("healthy", lambda: "w1" in discovery.healthy("worker-agent").ids)
+            await asyncio.to_thread(set_maintenance, agent, is_on=True, service_id=service_id)
+        async with discovery_at(agent) as discovery:
+            await discovery.register(dataclasses.replace(worker(http_address), tags=("zone-b",)))
+            await eventually("the checks are updated", has_only_current_checks)
+            assert discovery.is_in_maintenance
+            await asyncio.to_thread(set_maintenance, agent, is_on=False, service_id=service_id)
+            await eventually("the mode has ended", lambda: not discovery.is_in_maintenance)
 
 
 @pytest.mark.full

@@ -23,6 +23,7 @@ from coordinator.features.tasks.balancing.settings import HealthSettings
 from coordinator.features.tasks.settings import PoolSettings
 from tests.support.apps import routing as routing_app
 from tests.support.cluster import Cluster
+from tests.support.servers.consul import set_maintenance
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
 
@@ -243,3 +244,21 @@ def test_consul_shows_each_layer_and_admits_a_worker_that_is_starting(agent: Con
         with fleet.fault("hang", "w1"):
             wait_checks(tcp="passing", application="critical")
         wait_checks(application="passing", dependencies="passing")
+
+
+@pytest.mark.full
+def test_a_worker_in_maintenance_gets_no_tasks(agent: ConsulAgent, tmp_path: Path) -> None:
+    """That holds even for most of the workers, and the status names them."""
+    discovery = DiscoverySettings("consul", ConsulSettings(address=agent.address, check_interval_s=1))
+    with start_fleet(tmp_path / "cluster", 3, discovery) as fleet:
+        name = fleet.cluster.wait_ready().cluster_name
+        set_maintenance(agent, is_on=True, service_id=f"{name}-w1")
+        set_maintenance(agent, is_on=True, service_id=f"{name}-w2")
+        fleet.wait_routing(w1="in maintenance", w2="in maintenance")
+        assert set(fleet.route("round_robin", 6)) == {"w3"}
+        wait_until(lambda: "mode is on for w1, w2" in str(fleet.client.status().problems), "the status names them")
+
+        set_maintenance(agent, is_on=False, service_id=f"{name}-w1")
+        set_maintenance(agent, is_on=False, service_id=f"{name}-w2")
+        fleet.wait_routing()
+        assert set(fleet.route("round_robin", 6)) == WORKERS
