@@ -9,6 +9,7 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 import click
 import psutil
@@ -23,13 +24,13 @@ from coordinator.common.console.output import join_lines
 from coordinator.common.console.progress import Progress, wait_until
 from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.discovery.consul_access import load_access
-from coordinator.common.model.errors import Forbidden, IndefiniteError
+from coordinator.common.model.errors import ConfigError, Forbidden, IndefiniteError
 from coordinator.common.rpc.locator import quickstart_config, state_directory
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.constraints import require_value
 from coordinator.common.tls.credentials import PLAINTEXT, daemon_credentials
 from coordinator.dev.app import inspect_app
-from coordinator.dev.consul_agent import consul_get
+from coordinator.dev.consul_agent import consul_get, consul_put
 from coordinator.dev.daemons import last_line
 from coordinator.dev.errors import LocalError
 from coordinator.dev.local_worker import LocalWorker, stop_process
@@ -37,7 +38,7 @@ from coordinator.features.scaling.provisioning.provisioners.local import is_aliv
 
 IN_SERVICE = ("active", "draining")
 DEREGISTER_TIMEOUT_S = 60.0
-"""Time for the masters and Consul to notice a stopped worker: several session leases."""
+"""Time for the masters to notice a stopped worker: several session leases."""
 
 directory_option = click.option(
     "--dir",
@@ -105,6 +106,10 @@ def join(
         options["app"] = worker_settings(cluster, node).app or _common_app(session)
     config = worker.build_config(cluster, **options | {"pools": options["pools"] or None})
     view, process = find_node(session.client(ClusterClient), node), worker.process(source)
+    is_member = view is not None and view.node.state != "left" and not view.node.is_new
+    if cluster.discovery.backend == "consul" and not is_member and not masters:
+        # A first admission needs Consul, so fail now instead of waiting for it.
+        consul_get(load_access(cluster.discovery.consul, os.environ), "/v1/status/leader")
     if process is not None:
         session.say(f"{node} is already running (process {process.pid})")
     elif view is not None and view.connected:
@@ -133,7 +138,7 @@ def join(
 
 
 def leave(session: Session, node: str, *, directory: Path | None, timeout_s: float, force: bool, dry_run: bool) -> None:
-    """Drain and stop a worker on this machine, and wait until the masters and Consul have deregistered it.
+    """Drain and stop a worker on this machine, and deregister it from the masters and, if possible, from Consul.
 
     Points the session at the configuration that `nodes join` saved, unless --config was given. Raises LocalError.
     """
@@ -245,8 +250,6 @@ def _connect(session: Session, worker: LocalWorker, *, prefer_saved: bool) -> tu
         session.certificate_directory = session.find_certificates() or worker.operator_certificates()
         if session.certificate_directory is None and not any(worker.certificates.glob("operator-*.crt")):
             _connect_as_worker(session, config, worker.id)
-    if config.discovery.backend == "consul":
-        consul_get(load_access(config.discovery.consul, os.environ), "/v1/status/leader")
     if (actual := session.client(ClusterClient).status().cluster_name) != config.name:
         raise LocalError(f"the masters belong to cluster {actual!r}, not {config.name!r}; check --config")
     return config, source
@@ -333,7 +336,7 @@ def wait_drained(client: ClusterClient, node: str, timeout_s: float, force: bool
 
 
 def _wait_deregistered(session: Session, config: ClusterConfig, node: str) -> None:
-    client, uses_consul = session.client(ClusterClient), config.discovery.backend == "consul"
+    client = session.client(ClusterClient)
 
     def pending() -> str | None:
         view = find_node(client, node)
@@ -342,10 +345,31 @@ def _wait_deregistered(session: Session, config: ClusterConfig, node: str) -> No
                 client.nodes.remove(node)  # It exited without deregistering, and it holds no data.
                 session.say(f"{node} did not stop cleanly, so it was removed and its certificates are revoked")
             return f"the masters still list {node}"
-        return f"Consul still lists {node}" if uses_consul and consul_lists(config, node) else None
+        return None
 
     _wait(pending, DEREGISTER_TIMEOUT_S)
-    session.say(f"{node} is deregistered from the masters{' and Consul' if uses_consul else ''}")
+    if config.discovery.backend != "consul":
+        session.say(f"{node} is deregistered from the masters")
+        return
+    try:
+        _deregister_from_consul(config, node)
+    except (LocalError, ConfigError) as error:
+        # The worker has left all the same. Its entry fails its check, and so expires.
+        session.say(f"{node} is deregistered from the masters; Consul may list it for another hour: {error}")
+    else:
+        session.say(f"{node} is deregistered from the masters and Consul")
+
+
+def _deregister_from_consul(config: ClusterConfig, node: str) -> None:
+    """Remove the entry of a worker that has crashed, or has stopped in maintenance mode. Raises LocalError."""
+    access = load_access(config.discovery.consul, os.environ)
+    service_id = f"{config.name}-{node}"
+    local_services = consul_get(access, "/v1/agent/services")
+    if isinstance(local_services, dict) and service_id in local_services:
+        consul_put(access, f"/v1/agent/service/deregister/{quote(service_id)}")
+    elif consul_lists(config, node):
+        # Removing it from the catalog would not last, because its agent would put it back.
+        raise LocalError(f"it is registered at another agent; run `consul services deregister -id={service_id}` there")
 
 
 def consul_lists(config: ClusterConfig, node: str) -> bool:

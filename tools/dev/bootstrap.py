@@ -28,6 +28,7 @@ from tools.dev.environment import (
     InstallError,
     cache_directory,
     ensure_environment,
+    find_runtime_environment,
     install_locked,
     python_of,
     run_uv,
@@ -94,7 +95,10 @@ def install_here(arguments: list[str]) -> None:
 def launch(tool: str, arguments: list[str]) -> int:
     """Replace this process with the tool. On Windows, run the tool and return its exit status."""
     variables, develop = dict(os.environ), tool in MODULES
-    environment = ensure_environment(ROOT, cache_directory() / "environments", develop)
+    directory = cache_directory() / "environments"
+    # Leaving runs no app, so any Python will do, and a machine that is being retired may be unable to install.
+    installed = find_runtime_environment(ROOT, directory) if tool == "node-leave" else None
+    environment = installed or ensure_environment(ROOT, directory, develop)
     python = python_of(environment)
     # uv installs no bytecode. Without a cache, every daemon would compile all of its imports on every start.
     if variables.pop("PYTHONDONTWRITEBYTECODE", "") and develop:

@@ -57,10 +57,33 @@ def source_files(root: Path) -> list[Path]:
 
 def environment_name(root: Path, develop: bool) -> str:
     """Return a name that changes whenever the environment must be rebuilt."""
-    digest = hashlib.sha256(repr((sys.version, sys.platform, sys.executable, develop and root)).encode())
-    for path in [root / LOCK_NAME, *([root / "pyproject.toml"] if develop else source_files(root))]:
+    if develop:
+        python_and_root = repr((sys.version, sys.platform, sys.executable, root))
+        return "develop-" + _digest(root, [root / LOCK_NAME, root / "pyproject.toml"], python_and_root)
+    # One Python has many paths: python3, python3.11, and one in each virtual environment.
+    python = repr((sys.version, sys.platform, os.path.realpath(sys.base_prefix)))
+    return _runtime_prefix(root) + hashlib.sha256(python.encode()).hexdigest()[:6]
+
+
+def _runtime_prefix(root: Path) -> str:
+    """Return how the names of this checkout's runtime environments begin, whatever their Python."""
+    return f"run-{_digest(root, [root / LOCK_NAME, *source_files(root)])}-"
+
+
+def _digest(root: Path, paths: Sequence[Path], other_inputs: str = "") -> str:
+    digest = hashlib.sha256(other_inputs.encode())
+    for path in paths:
         digest.update(path.relative_to(root).as_posix().encode() + b"\0" + path.read_bytes() + b"\0")
-    return ("develop-" if develop else "run-") + digest.hexdigest()[:16]
+    return digest.hexdigest()[:16]
+
+
+def find_runtime_environment(root: Path, directory: Path) -> Path | None:
+    """Return a working runtime environment of this checkout, whichever Python has created it."""
+    for stamp in sorted(directory.glob(f"{_runtime_prefix(root)}*/{STAMP_NAME}")):
+        with contextlib.suppress(OSError, InstallError):  # Its Python may have been removed or replaced since.
+            run([python_of(stamp.parent), "-I", "-c", "import coordinator"], "checking an environment")
+            return stamp.parent
+    return None
 
 
 def python_of(environment: Path) -> Path:

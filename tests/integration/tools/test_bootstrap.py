@@ -62,6 +62,25 @@ def test_each_input_changes_the_name(checkout: Path, name: str) -> None:
     assert environments.environment_name(checkout, develop=False) != before
 
 
+def test_another_path_of_the_same_python_keeps_the_name(checkout: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A link or an active virtual environment causes no second installation."""
+    before = environments.environment_name(checkout, develop=False)
+    monkeypatch.setattr(sys, "executable", "/home/ann/venv/bin/python")
+    assert environments.environment_name(checkout, develop=False) == before
+
+
+def test_the_environment_of_another_python_is_found_if_it_works(
+    checkout: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """That lets tools/node-leave run offline."""
+    cache = tmp_path / "cache"
+    made = environments.ensure_environment(checkout, cache, make=bare_environment)
+    monkeypatch.setattr(sys, "version", "3.99")
+    assert environments.find_runtime_environment(checkout, cache) is None
+    (next(made.rglob("site-packages")) / "coordinator.py").touch()
+    assert environments.find_runtime_environment(checkout, cache) == made
+
+
 def test_compiled_files_do_not_change_the_name(checkout: Path) -> None:
     """Bytecode files do not affect the environment's name."""
     before = environments.environment_name(checkout, develop=False)

@@ -21,7 +21,7 @@ from coordinator.dev.local_cluster import LocalCluster
 from coordinator.dev.local_worker import LocalWorker
 from tests.support.cluster import Cluster
 from tests.support.forking import run_clusterctl
-from tests.support.waiting import WAIT_S
+from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.bootstrap import clusterctl_arguments
 
 
@@ -244,11 +244,20 @@ def test_join_and_leave_errors_are_explained(cluster: LocalCluster, worker: Loca
     assert not worker.directory.exists()
 
 
+def crash(cluster: LocalCluster, worker: LocalWorker) -> None:
+    """Kill a worker, and wait until the leader has lost its connection."""
+    process = worker.process(worker.config)
+    assert process is not None
+    process.kill()
+    client = cluster.client()
+    wait_until(lambda: not client.nodes.list(node_id=worker.id).nodes[0].connected, "the worker is disconnected")
+
+
 @pytest.mark.full
 def test_join_and_leave_update_the_consul_registration(
     tmp_path: Path, consul_binary: Path, worker: LocalWorker
 ) -> None:
-    """With Consul, a joined worker is registered there, and leaving waits until it is deregistered."""
+    """Joining registers a worker in Consul, and leaving deregisters it. Only a first join needs Consul."""
     with ConsulAgent(tmp_path / "consul", binary=consul_binary) as consul:
         discovery = DiscoverySettings("consul", ConsulSettings(address=consul.address, check_interval_s=1.0))
         with Cluster(tmp_path / "cluster", masters=1, workers=2, discovery=discovery, change=swift) as cluster:
@@ -262,8 +271,22 @@ def test_join_and_leave_update_the_consul_registration(
             assert left.returncode == 0, left.stderr
             assert "deregistered from the masters and Consul" in left.stdout
             assert not consul_lists(cluster.config, "w9")
+
+            assert tool("node-join", *options).returncode == 0
+            crash(cluster, worker)
             consul.stop()
+            returned = tool("node-join", *options)
+            assert returned.returncode == 0, returned.stderr
+            left = tool("node-leave", *options)
+            assert left.returncode == 0, left.stderr
+            assert "Consul may list it for another hour" in left.stdout
             away = tool("node-join", *options)
             assert away.returncode == 1
             assert f"cannot reach Consul at {consul.address}" in away.stderr
             consul.start()
+
+            assert tool("node-join", *options).returncode == 0
+            crash(cluster, worker)
+            left = tool("node-leave", *options)
+            assert left.returncode == 0, left.stderr
+            wait_until(lambda: not consul_lists(cluster.config, "w9"), "Consul has dropped w9")
