@@ -727,7 +727,7 @@ class WorkerAgent:
         )
 
     def _health(self) -> tuple[int, dict[str, Any]]:
-        status = replace(self._status(), tasks_waiting=self._owners.waiting)
+        status = replace(self._status(), tasks_waiting=self._owners.waiting, resources=self._reporter.resources)
         code, document = health_document(status, self._clock.wall_ms())
         return code, with_consul_state(document, self._discovery.consul_state)
 

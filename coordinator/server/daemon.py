@@ -126,6 +126,7 @@ class MasterDaemon:
         self._guard = guard.Guard(config, self_id, self._credentials, fetch=access.GetAccessPolicy)
         self._raft.on_transition(lambda _: self._guard.on_state_change())
         self._raft.on_transition(lambda transition: self._follow_members(transition.state.members))
+        self._usage = health_view.UsageMeter(Path(config.data_directory))
         self._discovery = make_discovery(config)
         self._metrics.registry.register(ConsulCollector(self._discovery))
         self._event_log = EventLog(self._raft, self._stopping)
@@ -330,9 +331,9 @@ class MasterDaemon:
             masters=len(self._master.config.masters),
             discovery=self._config.discovery.backend,
         )
-        host_stats = health_view.read_host_stats(Path(self._config.data_directory))
+        usage = self._usage.read(self._clock.monotonic())
         code, document = health_view.health_document(
-            view, self._raft.status(), self._raft.state, host_stats, self._clock.wall_ms()
+            view, self._raft.status(), self._raft.state, usage, self._clock.wall_ms()
         )
         return code, with_consul_state(document, self._discovery.consul_state)
 

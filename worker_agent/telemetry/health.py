@@ -79,6 +79,8 @@ class WorkerStatus:
     executor_problem: str = ""
     tasks_waiting: int = 0
     """Ready tasks in this worker's dispatcher."""
+    resources: Mapping[str, float] = field(default_factory=dict)
+    """The latest sample of resources.py. Its CPU and memory are the worker's own; those in `metrics` are the host's."""
 
     @property
     def is_connected(self) -> bool:
@@ -117,8 +119,8 @@ def health_document(view: WorkerStatus, now: WallMs) -> tuple[int, dict[str, Any
         "instance_id": view.worker_id,
         "timestamp": datetime.fromtimestamp(now / 1_000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ"),
         "metrics": {
-            "cpu_percent": round(view.metrics.cpu_percent, 1),
-            "memory_percent": round(view.metrics.memory_percent, 1),
+            "cpu_percent": round(view.resources.get("cpu_percent", 0.0), 1),
+            "memory_percent": round(view.resources.get("memory_percent", 0.0), 1),
             "disk_percent": round(view.metrics.disk_percent, 1),
             "active_connections": view.metrics.open_streams,
             "queue_depth": view.queue_depth + view.tasks_waiting,

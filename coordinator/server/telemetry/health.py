@@ -1,10 +1,11 @@
-"""Build a master's `/health` response. Only `read_host_stats` does I/O.
+"""Build a master's `/health` response. Only `UsageMeter` does I/O.
 
 A master is healthy while it has a leader, so a partitioned master shows as critical in Consul.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -15,14 +16,18 @@ import psutil
 
 from coordinator.common.model import WallMs
 from coordinator.common.runtime.build import build_version
+from coordinator.common.runtime.cgroups import read_cgroup_limits, usable_cores
 from coordinator.core.machine.state import State
 from coordinator.core.raft import RaftStatus
 from coordinator.core.serving import server_parts
 
+CPU_WINDOW_S_MIN = 1.0
+"""A shorter sample would mostly measure the previous request for `/health`."""
+
 
 @dataclass(frozen=True, slots=True)
-class HostStats:
-    """Host resource utilization, each from 0 to 100."""
+class Usage:
+    """A master's use of resources, each from 0 to 100."""
 
     cpu_percent: float
     memory_percent: float
@@ -30,13 +35,29 @@ class HostStats:
     """For the file system that holds the data directory."""
 
 
-def read_host_stats(directory: Path) -> HostStats:
-    """Sample host utilization. CPU is averaged since the previous call; an unavailable value is 0."""
-    try:
-        disk_percent = float(psutil.disk_usage(str(directory)).percent)
-    except OSError:
-        disk_percent = 0.0
-    return HostStats(psutil.cpu_percent(interval=None), float(psutil.virtual_memory().percent), disk_percent)
+class UsageMeter:
+    """Measures this process, relative to its cgroup's limits or else to the host."""
+
+    def __init__(self, directory: Path) -> None:
+        limits = read_cgroup_limits()
+        self._directory = directory
+        self._cores = usable_cores(limits)
+        self._memory_bytes = min(limits.memory_bytes, psutil.virtual_memory().total)
+        self._process = psutil.Process()
+        self._cpu_percent = self._process.cpu_percent()  # The first call returns 0, and starts the first sample.
+        self._sampled_at_s = -math.inf
+
+    def read(self, now_s: float) -> Usage:
+        """Return the usage. CPU is averaged since the previous sample; an unavailable value is 0."""
+        if now_s >= self._sampled_at_s + CPU_WINDOW_S_MIN:
+            self._cpu_percent = min(100.0, self._process.cpu_percent() / self._cores)
+            self._sampled_at_s = now_s
+        try:
+            disk_percent = float(psutil.disk_usage(str(self._directory)).percent)
+        except OSError:
+            disk_percent = 0.0
+        memory_percent = 100 * self._process.memory_info().rss / self._memory_bytes
+        return Usage(self._cpu_percent, memory_percent, disk_percent)
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +78,7 @@ class View:
 
 
 def health_document(
-    view: View, raft: RaftStatus, state: State, machine: HostStats, now: WallMs
+    view: View, raft: RaftStatus, state: State, usage: Usage, now: WallMs
 ) -> tuple[int, Mapping[str, Any]]:
     """Return the HTTP status code and the JSON body."""
     is_healthy = bool(view.leader_id) and not view.is_stopping
@@ -66,9 +87,9 @@ def health_document(
         "instance_id": view.master_id,
         "timestamp": datetime.fromtimestamp(now / 1_000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ"),
         "metrics": {
-            "cpu_percent": round(machine.cpu_percent, 1),
-            "memory_percent": round(machine.memory_percent, 1),
-            "disk_percent": round(machine.disk_percent, 1),
+            "cpu_percent": round(usage.cpu_percent, 1),
+            "memory_percent": round(usage.memory_percent, 1),
+            "disk_percent": round(usage.disk_percent, 1),
             "active_connections": view.sessions,
             # Entries that are committed but not yet applied.
             "queue_depth": max(0, raft.commit_index - raft.applied_index),

@@ -28,6 +28,7 @@ VIEW = WorkerStatus(
     sessions_opened=2,
     generation=77,
     metrics=session_pb2.NodeMetrics(cpu_percent=45.24, memory_percent=62.1, disk_percent=34.5, open_streams=12),
+    resources={"cpu_percent": 1.24, "memory_percent": 3.5},
     queue_depth=3,
     output_bytes=4_096,
     reports_pending=1,
@@ -40,7 +41,7 @@ VIEW = WorkerStatus(
 
 
 def test_the_health_document_has_the_form_of_the_specification() -> None:
-    """The health document has every field, with the worker's own services."""
+    """The health document has every field, with the worker's own CPU, memory and services."""
     assert health_document(VIEW, WallMs(1_705_314_600_999)) == (
         200,
         {
@@ -48,8 +49,8 @@ def test_the_health_document_has_the_form_of_the_specification() -> None:
             "instance_id": "w1",
             "timestamp": "2024-01-15T10:30:00Z",
             "metrics": {
-                "cpu_percent": 45.2,
-                "memory_percent": 62.1,
+                "cpu_percent": 1.2,
+                "memory_percent": 3.5,
                 "disk_percent": 34.5,
                 "active_connections": 12,
                 "queue_depth": 3,
