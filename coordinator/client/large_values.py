@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any, TypeVar
 
 from coordinator.api.v1.state_pb2 import WriteRequest
+from coordinator.common.rpc.fingerprints import write_fingerprint
 from coordinator.common.rpc.state.calls import StateCalls
 from coordinator.common.rpc.state.types import Entries, Entry, Page
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, check_value_size, parse_reference
@@ -22,6 +23,8 @@ async def store_values(calls: StateCalls, request: WriteRequest) -> None:
     for mutation in request.mutations:
         if (len(value := mutation.put) > ROW_INLINE_BYTES_MAX or parse_reference(value)) and request.user:
             check_value_size(len(value), f"the value of key {mutation.key!r}")
+            # Each attempt uploads under another reference, so only the client can hash the values.
+            request.fingerprint = request.fingerprint or write_fingerprint(request)
             mutation.put = str(await upload(RemoteBlobs(calls, request.user), value)).encode()
 
 

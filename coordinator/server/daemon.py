@@ -56,6 +56,7 @@ from coordinator.server.rpc.batch import BatchServicer
 from coordinator.server.rpc.cluster import ClusterServicer
 from coordinator.server.rpc.context import MasterContext
 from coordinator.server.rpc.forward import Forwarder, MasterChannels
+from coordinator.server.rpc.request_ids import RequestIdInterceptor
 from coordinator.server.rpc.sessions import SessionHub, SessionServicer
 from coordinator.server.slow_leader import hand_off_while_slow
 from coordinator.server.telemetry import health as health_view
@@ -203,7 +204,12 @@ class MasterDaemon:
 
     def _make_server(self) -> aio.Server:
         """Create the gRPC server and bind its port, without starting it."""
-        interceptors = (ErrorInterceptor(self._metrics.count_call), self._guard.interceptor, self._admission)
+        interceptors = (
+            ErrorInterceptor(self._metrics.count_call),
+            self._guard.interceptor,
+            self._admission,
+            RequestIdInterceptor(lambda: self._raft.state),
+        )
         server = aio.server(interceptors=interceptors, options=server_options())
         parts = ClusterParts(
             master=self._master,

@@ -67,13 +67,16 @@ class Model:
     def __init__(self) -> None:
         self.rows: dict[str, dict[str, tuple[bytes, int]]] = {user: {} for user in USERS}
         self.requests: dict[tuple[str, str], int] = {}
+        self.mutations: dict[int, list[state_pb2.Mutation]] = {}
         self.version = 0
 
     def write(self, request: state_pb2.WriteRequest) -> int | type[CoordinatorError]:
         """Apply a write and return its version, or the type of error that refuses it."""
         rows = self.rows[request.user]
+        mutations = sorted(request.mutations, key=lambda each: each.key)
         if request.request_id and (request.user, request.request_id) in self.requests:
-            return self.requests[request.user, request.request_id]
+            version = self.requests[request.user, request.request_id]
+            return version if mutations == self.mutations[version] else Refused
         for mutation in request.mutations:
             found = rows.get(mutation.key, (b"", 0))[1]
             if mutation.HasField("expected_version") and mutation.expected_version != found:
@@ -90,6 +93,7 @@ class Model:
         self.rows[request.user] = after
         if request.request_id:
             self.requests[request.user, request.request_id] = self.version
+            self.mutations[self.version] = mutations
         return self.version
 
 

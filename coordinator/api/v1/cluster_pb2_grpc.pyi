@@ -5,6 +5,7 @@ The cluster administration API, served by every master.
 
 Errors are gRPC statuses with an ErrorDetail in the trailing metadata `coordinator-error-bin`. A change that is
 retried with the same request_id is applied once: masters cache the newest 65,536 results for about 10 minutes.
+Meanwhile, a different request with that id fails with INVALID_ARGUMENT.
 """
 
 from collections import abc as _abc

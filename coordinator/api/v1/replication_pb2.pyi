@@ -665,10 +665,13 @@ class Effects(_message.Message):
     USER_FIELD_NUMBER: _builtins.int
     EFFECTS_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
+    FINGERPRINT_FIELD_NUMBER: _builtins.int
     user: _builtins.str
     """The user."""
     request_id: _builtins.str
     """The write's request ID, if any."""
+    fingerprint: _builtins.bytes
+    """Tells a retry from another write with that ID. Empty if unknown."""
     @_builtins.property
     def effects(self) -> _containers.RepeatedCompositeFieldContainer[Global___Effect]:
         """Rows to store or to remove."""
@@ -679,10 +682,11 @@ class Effects(_message.Message):
         user: _builtins.str = ...,
         effects: _abc.Iterable[Global___Effect] | None = ...,
         request_id: _builtins.str = ...,
+        fingerprint: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["effects", b"effects", "request_id", b"request_id", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["effects", b"effects", "fingerprint", b"fingerprint", "request_id", b"request_id", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

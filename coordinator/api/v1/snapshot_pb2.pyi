@@ -46,12 +46,15 @@ class CachedResult(_message.Message):
     INDEX_FIELD_NUMBER: _builtins.int
     AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     RESULT_FIELD_NUMBER: _builtins.int
+    FINGERPRINT_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """The request's idempotency key."""
     index: _builtins.int
     """Raft index at which it was applied."""
     at_unix_ms: _builtins.int
     """Time of that log entry."""
+    fingerprint: _builtins.bytes
+    """See RequestIdentity. Empty if unknown."""
     @_builtins.property
     def result(self) -> _command_pb2.CommandResult:
         """The original result."""
@@ -63,10 +66,11 @@ class CachedResult(_message.Message):
         index: _builtins.int = ...,
         at_unix_ms: _builtins.int = ...,
         result: _command_pb2.CommandResult | None = ...,
+        fingerprint: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "index", b"index", "request_id", b"request_id", "result", b"result"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "fingerprint", b"fingerprint", "index", b"index", "request_id", b"request_id", "result", b"result"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

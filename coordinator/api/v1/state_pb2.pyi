@@ -198,10 +198,11 @@ class WriteRequest(_message.Message):
     INCLUDE_HIDDEN_FIELD_NUMBER: _builtins.int
     GRANT_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
+    FINGERPRINT_FIELD_NUMBER: _builtins.int
     user: _builtins.str
     """The user, 1 to 512 bytes of UTF-8."""
     request_id: _builtins.str
-    """Optional idempotency key. Must be unique per user within an hour."""
+    """Optional idempotency key. For an hour, a different write of the user with it fails with INVALID_ARGUMENT."""
     is_forwarded: _builtins.bool
     """True if another worker forwarded the request. It is not forwarded again."""
     sweeps_logs: _builtins.bool
@@ -212,6 +213,10 @@ class WriteRequest(_message.Message):
     """A signed Grant (keys.proto). Required from a stateless instance, and otherwise ignored."""
     generation: _builtins.int
     """If set, the write fails with UserErased if the user has been erased since this generation; see user.proto."""
+    fingerprint: _builtins.bytes
+    """Optional hash of the write, of up to 8 bytes, which is compared instead of the mutations if `request_id` repeats.
+    Without it, references to blobs are compared only by size, because a retry may have uploaded its values again.
+    """
     @_builtins.property
     def mutations(self) -> _containers.RepeatedCompositeFieldContainer[Global___Mutation]:
         """The changes, with at most one per key."""
@@ -227,10 +232,11 @@ class WriteRequest(_message.Message):
         include_hidden: _builtins.bool = ...,
         grant: _builtins.bytes = ...,
         generation: _builtins.int | None = ...,
+        fingerprint: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "generation", b"generation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "generation", b"generation", "grant", b"grant", "include_hidden", b"include_hidden", "is_forwarded", b"is_forwarded", "mutations", b"mutations", "request_id", b"request_id", "sweeps_logs", b"sweeps_logs", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "fingerprint", b"fingerprint", "generation", b"generation", "grant", b"grant", "include_hidden", b"include_hidden", "is_forwarded", b"is_forwarded", "mutations", b"mutations", "request_id", b"request_id", "sweeps_logs", b"sweeps_logs", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__generation: _TypeAlias = _typing.Literal["generation"]  # noqa: Y015
     _WhichOneofArgType__generation: _TypeAlias = _typing.Literal["_generation", b"_generation"]  # noqa: Y015

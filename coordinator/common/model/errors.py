@@ -102,6 +102,14 @@ class Refused(DefiniteError):
         return self.STATUS_BY_REASON[self.reason]
 
 
+def reused_request_id(request_id: str) -> Refused:
+    """Return the refusal of a request that has the id of a different one."""
+    return Refused(
+        RefusalReason.INVALID,
+        f"request_id {request_id!r} was already used for a different request; use a new id for each change",
+    )
+
+
 class InvalidRequest(DefiniteError):
     """A request field is invalid regardless of the cluster's state."""
 

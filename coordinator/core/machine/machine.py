@@ -4,6 +4,7 @@ Every master applies the same entries in the same order, so results must depend 
 randomness, no iteration in map order. Time is the highest timestamp of any entry so far and never decreases. A refused
 command changes only the index, the time and the result cache. A repeated request id returns the cached result, which
 gives retrying clients exactly-once semantics. The cache is bounded by RESULTS_KEPT and RESULT_AGE_MS_MAX.
+A command is refused if the API request that it comes from has the id of a different one.
 
 A batch applies its commands in order, at one index and time. Refusals, deduplication and errors work per command; a
 batch adds no guarantees. Retrying it is therefore as safe as its commands' request ids make it. A batch has no request
@@ -27,7 +28,7 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 
 from coordinator.api.v1 import command_pb2
 from coordinator.common.model import LogRecord, WallMs
-from coordinator.common.model.errors import RefusalReason, Refused, UpgradeRequired
+from coordinator.common.model.errors import RefusalReason, Refused, UpgradeRequired, reused_request_id
 from coordinator.core.machine import failover, masters, moves, nodes, ranges, recovery, restoring, split_merge
 from coordinator.core.machine.draft import Draft
 from coordinator.core.machine.feature import Handler, MachinePart, machine_parts
@@ -44,6 +45,8 @@ EVICTIONS_PER_COMMAND_MAX = 1_000
 stall the masters for 0.25 s.
 """
 REQUEST_ID_LENGTH_MAX = 200
+ORIGINS_VERSION = 8
+"""The cluster version from which `Command.origin` counts."""
 BATCH_COMMANDS_MAX = 1_000
 """Applying an entry blocks the event loop. At 30 to 70 us per command this is at most 70 ms, a quarter of the shortest
 election timeout.
@@ -216,6 +219,10 @@ def _apply_one(
 ) -> tuple[Draft, command_pb2.CommandResult]:
     """Apply one non-batch command and return its draft and result. `time_ms` must not precede the state's time."""
     draft = Draft(before, index, time_ms, cause)
+    origin = command.origin if command.HasField("origin") and before.cluster_version >= ORIGINS_VERSION else None
+    first_use = before.results.get(origin.request_id) if origin else None
+    if origin and first_use and first_use.conflicts_with(origin):
+        return draft, _refusal(reused_request_id(origin.request_id))
     cached = before.results.get(command.request_id) if command.request_id else None
     if cached is not None:
         return draft, cached.result
@@ -236,7 +243,10 @@ def _apply_one(
         logger.exception("the handler of %s failed at index %d", command.WhichOneof("operation"), index)
         draft = Draft(before, index, time_ms, cause)
         result = _refusal(Refused(RefusalReason.PRECONDITION, f"internal error, please report it: {error!r}"))
-    if 0 < len(command.request_id) <= REQUEST_ID_LENGTH_MAX:
+    if origin and not first_use:
+        _cache_result(draft, origin.request_id, result, origin.fingerprint)
+    # The only command of a request has that request's id.
+    if 0 < len(command.request_id) <= REQUEST_ID_LENGTH_MAX and command.request_id not in draft.results:
         _cache_result(draft, command.request_id, result)
     return draft, result
 
@@ -269,9 +279,9 @@ def _refusal(refusal: Refused) -> command_pb2.CommandResult:
     return command_pb2.CommandResult(refusal=command_pb2.Refusal(code=code, message=str(refusal)))
 
 
-def _cache_result(draft: Draft, request_id: str, result: command_pb2.CommandResult) -> None:
+def _cache_result(draft: Draft, request_id: str, result: command_pb2.CommandResult, fingerprint: bytes = b"") -> None:
     """Cache a result, and evict the oldest results that exceed the count or age limit."""
-    results = draft.results.set(request_id, CachedResult(request_id, draft.index, draft.time_ms, result))
+    results = draft.results.set(request_id, CachedResult(request_id, draft.index, draft.time_ms, result, fingerprint))
     order = draft.result_order.set(draft.next_result_position, request_id)
     next_position = draft.next_result_position + 1
     for _ in range(EVICTIONS_PER_COMMAND_MAX):

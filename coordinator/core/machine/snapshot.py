@@ -100,7 +100,11 @@ def _pieces(state: State) -> Iterator[snapshot_pb2.Snapshot]:
         yield snapshot_pb2.Snapshot(
             results=[
                 snapshot_pb2.CachedResult(
-                    request_id=one.request_id, index=one.index, at_unix_ms=one.at_ms, result=one.result
+                    request_id=one.request_id,
+                    index=one.index,
+                    at_unix_ms=one.at_ms,
+                    result=one.result,
+                    fingerprint=one.fingerprint,
                 )
                 for one in kept
             ]
@@ -168,7 +172,7 @@ def _read_varint(data: bytes, position: int) -> tuple[int, int]:
 def _build(message: snapshot_pb2.Snapshot) -> State:
     moves = [move_from_proto(move) for move in message.moves]
     kept = [
-        CachedResult(result.request_id, result.index, WallMs(result.at_unix_ms), result.result)
+        CachedResult(result.request_id, result.index, WallMs(result.at_unix_ms), result.result, result.fingerprint)
         for result in message.results
     ]
     masters = [AdmittedMaster(master.id, master.disk_id, WallMs(master.admitted_unix_ms)) for master in message.masters]

@@ -40,6 +40,12 @@ class CachedResult:
     index: int
     at_ms: WallMs
     result: command_pb2.CommandResult
+    fingerprint: bytes = b""
+    """That of the API request with this id; empty if unknown."""
+
+    def conflicts_with(self, request: command_pb2.RequestIdentity) -> bool:
+        """Return whether this is known to be the result of a different request."""
+        return bool(self.fingerprint) and self.fingerprint != request.fingerprint
 
 
 @dataclass(frozen=True, slots=True)

@@ -38,6 +38,7 @@ from coordinator.core.raft.node import RaftNode
 from coordinator.core.raft.protocol.entry import COMMAND_BYTES_MAX
 from coordinator.core.raft.protocol.proposals import PROPOSE_TIMEOUT_S, check_size
 from coordinator.core.serving import Call, Master
+from coordinator.server.rpc.request_ids import current_request
 
 T = TypeVar("T")
 
@@ -152,6 +153,7 @@ class MasterContext:
         A refusal does not stop later commands; the first one is raised at the end. After any error, it is safe to
         resubmit all commands with the same request ids.
         """
+        origin = current_request.get()
         for command, request_id in requests:
             if len(request_id.encode()) > REQUEST_ID_BYTES_MAX:
                 raise InvalidRequest(
@@ -160,6 +162,8 @@ class MasterContext:
                 )
             command.request_id = request_id or uuid.uuid4().hex
             command.cause = command.cause or command.request_id
+            if origin and request_id:
+                command.origin.CopyFrom(origin)
             check_size(command.ByteSize())
         if not self.leader_id:
             await self.wait_for_leader(min(LEADER_WAIT_S, time_left_s(call)))

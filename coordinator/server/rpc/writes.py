@@ -30,6 +30,7 @@ from coordinator.core.placement.projection import is_draining
 from coordinator.core.serving import Call, server_parts
 from coordinator.server.rpc.base import ClusterParts, not_found, planned_move_to_proto
 from coordinator.server.rpc.context import time_left_s
+from coordinator.server.rpc.request_ids import refuse_reused_id
 
 LINEARIZABLE = cluster_pb2.CONSISTENCY_LINEARIZABLE
 MOVE_POLL_S = 0.02
@@ -106,6 +107,7 @@ class ClusterWrites:
 
     async def _move(self, request: cluster_pb2.MoveShardRequest, context: Call) -> cluster_pb2.MoveShardResponse:
         state = await self._master.read(LINEARIZABLE, context)
+        refuse_reused_id(state)
         earlier = state.results.get(request.request_id)
         if earlier is not None and earlier.result.HasField("applied"):
             return cluster_pb2.MoveShardResponse(move_ids=earlier.result.applied.created_ids)

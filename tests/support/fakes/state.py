@@ -32,6 +32,7 @@ class Rows:
     def __init__(self) -> None:
         self.users_of: dict[str, dict[str, StateItem]] = {}
         self.requests: dict[tuple[str, str], int] = {}
+        self.fingerprints: dict[int, bytes] = {}
         self.sequence = 0
 
     def apply(self, payload: bytes) -> int:
@@ -46,6 +47,7 @@ class Rows:
                 rows.pop(effect.key, None)
         if effects.request_id:
             self.requests[effects.user, effects.request_id] = self.sequence
+            self.fingerprints[self.sequence] = effects.fingerprint
         return self.sequence
 
     def transaction(self) -> AbstractContextManager[None]:
@@ -95,6 +97,9 @@ class Rows:
 
     def request(self, user: str, request_id: str) -> int | None:
         return self.requests.get((user, request_id))
+
+    def fingerprint(self, user: str, request_id: str, version: int) -> bytes:
+        return self.fingerprints.get(version, b"")
 
     def check_readable(self, user: str, keys: Iterable[str]) -> None:
         pass

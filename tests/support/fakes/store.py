@@ -24,6 +24,7 @@ from worker_agent.data.storage.codec import (
     TABLE_ENTRIES,
     TABLE_REQUESTS,
     add_digests,
+    fingerprint_key,
     from_stored,
     make_cursor,
     read_cursor,
@@ -189,7 +190,7 @@ class ModelStore:
         state = before
         for number in numbers:
             state = _apply_record(state, before.log[number])
-        state = self._forget_requests(state, REQUESTS_EXPIRED_MAX + len(numbers))
+        state = self._forget_requests(state, REQUESTS_EXPIRED_MAX + 2 * len(numbers))
         if not keeps_tombstones:
             state = _drop_tombstones(state, before)
         self._write(self._trim(state), sync=False)
@@ -355,6 +356,13 @@ class ModelReader:
         items = self.scan(user, "", "", 1 << 30)
         return UserSize(len(items), sum(len(item.key.encode()) + len(item.value) for item in items))
 
+    def fingerprint(self, user: str, request_id: str, version: int) -> bytes:
+        prefix = fingerprint_key(request_id, b"")
+        for (_, name, key), (written, _) in self.store.disk().requests.items():
+            if written == version and name == user.encode() and key.startswith(prefix):
+                return bytes.fromhex(key.removeprefix(prefix).decode())
+        return b""
+
     def request(self, user: str, request_id: str) -> int | None:
         self.store._check()
         name = user.encode()
@@ -377,6 +385,9 @@ def _apply_record(state: ModelState, record: LogRecord) -> ModelState:
         state = _put(state, user, effect.key.encode(), record.sequence, value)
     if effects.request_id:
         state = _remember(state, user, effects.request_id.encode(), record.sequence, record.time_ms)
+    if effects.fingerprint:
+        key = fingerprint_key(effects.request_id, effects.fingerprint)
+        state = _remember(state, user, key, record.sequence, record.time_ms)
     return replace(
         state, applied=record.sequence, applied_epoch=record.epoch, newest_ms=max(state.newest_ms, record.time_ms)
     )

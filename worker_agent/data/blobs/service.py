@@ -15,6 +15,7 @@ from coordinator.api.v1.state_pb2 import Item, Mutation
 from coordinator.api.v1.task_pb2 import TaskCredential
 from coordinator.common.model.errors import Forbidden, InvalidRequest, Overloaded
 from coordinator.common.model.scope import Scope
+from coordinator.common.rpc.fingerprints import request_fingerprint
 from coordinator.common.runtime.fair_lock import FairLock
 from coordinator.common.runtime.grpc.handlers import Context
 from coordinator.common.tls.certificates import Identity, Role
@@ -154,7 +155,9 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
             if not parse_reference(request.reference):
                 raise InvalidRequest(f"invalid reference {request.reference[:100]!r}; use that of a finished upload")
             mutation.put = request.reference.encode()
-        await self._writes.run(request.user, lambda: self._rows.write(request.user, [mutation], request.request_id))
+        fingerprint = request_fingerprint(request, without="credential")
+        write = partial(self._rows.write, request.user, [mutation], request.request_id, fingerprint=fingerprint)
+        await self._writes.run(request.user, write)
         return blob_pb2.NameBlobResponse()
 
     async def ListBlobs(self, request: blob_pb2.ListBlobsRequest, context: Context) -> blob_pb2.ListBlobsResponse:

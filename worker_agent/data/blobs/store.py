@@ -294,11 +294,22 @@ class BlobRows:
             from_key = page.next_key
 
     async def write(
-        self, owner: str, mutations: Sequence[Mutation], request_id: str = "", generation: int | None = None
+        self,
+        owner: str,
+        mutations: Sequence[Mutation],
+        request_id: str = "",
+        generation: int | None = None,
+        *,
+        fingerprint: bytes = b"",
     ) -> int:
         """Change rows atomically, and return their version."""
         request = WriteRequest(
-            user=owner, mutations=mutations, request_id=request_id, include_hidden=True, generation=generation
+            user=owner,
+            mutations=mutations,
+            request_id=request_id,
+            include_hidden=True,
+            generation=generation,
+            fingerprint=fingerprint,
         )
         return (await self._core.write(request, _scope(request.ByteSize(), bool(request_id)))).version
 

@@ -3,7 +3,8 @@
 The primary evaluates a write against the applied rows and the pending writes (the Overlay), which are submitted but not
 yet applied.
 
-1. A write whose request ID is already applied or pending is a duplicate, and gets the original's response.
+1. A write whose request ID is already applied or pending is a duplicate, and gets the original's response. It is
+   refused if their fingerprints differ. A write that an earlier version has stored has none, and matches any.
 2. Conditions use applied rows only. If a pending write touches a conditional key, evaluation waits for it, because its
    version is not known yet and it may still fail.
 3. Limits are first checked against an upper bound: the applied size plus all pending puts. Only a write that might
@@ -21,6 +22,7 @@ A write that changes a log depends on the applied rows, like a conditional one, 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from copy import copy
 from dataclasses import dataclass, replace
 
 from xxhash import xxh3_128_hexdigest
@@ -35,6 +37,7 @@ from coordinator.common.model.errors import (
     Refused,
     TooManySchedules,
     VersionConflict,
+    reused_request_id,
 )
 from coordinator.common.model.keys import (
     CACHE_PREFIX,
@@ -46,6 +49,7 @@ from coordinator.common.model.keys import (
     check_user_id,
 )
 from coordinator.common.model.logs import LOG_MARKER, POSITION_MAX, WRITE_ENTRIES_MAX, WRITE_LOGS_MAX, holds_log
+from coordinator.common.rpc.fingerprints import FINGERPRINT_BYTES, write_fingerprint
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, VALUE_BYTES_MAX, parse_reference
 from coordinator.features.schedules.rate import check_rate, runs_per_minute
 from worker_agent.data.state import generation, logs
@@ -82,6 +86,7 @@ class PendingWrite:
     """Whether the user may be near a limit, or has log rows to sweep."""
     frees_space: bool = False
     """Whether it may leave the user with more room."""
+    fingerprint: bytes = b""
 
 
 class Overlay:
@@ -116,7 +121,7 @@ class Accept:
     @property
     def payload(self) -> bytes:
         """The log record."""
-        return encode_record(self.write.user, self.rows, self.write.request_id)
+        return encode_record(self.write.user, self.rows, self.write.request_id, self.write.fingerprint)
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,13 +160,17 @@ Verdict = Accept | AlreadyApplied | AlreadyPending | WaitFor | Refuse
 def evaluate(request: state_pb2.WriteRequest, reader: Reader, overlay: Overlay, settings: StateSettings) -> Verdict:
     """Decide what to do with a write that has passed `check_write`."""
     user, pending = request.user, overlay.of(request.user)
+    fingerprint = _fingerprint(request)
     if request.request_id:
         version = reader.request(user, stored_id(request.request_id))
         if version is not None:
+            if _are_different(fingerprint, reader.fingerprint(user, stored_id(request.request_id), version)):
+                return Refuse(reused_request_id(request.request_id))
             return AlreadyApplied(version)
         for write in pending:
             if write.request_id == request.request_id:
-                return AlreadyPending(write)
+                # The first write may still fail, and leave its id unused.
+                return WaitFor((write,)) if _are_different(fingerprint, write.fingerprint) else AlreadyPending(write)
     if erasing := tuple(write for write in pending if GENERATION_KEY in write.keys):
         return WaitFor(erasing)
     is_erasure = generation.is_erasure(request)
@@ -191,7 +200,7 @@ def evaluate(request: state_pb2.WriteRequest, reader: Reader, overlay: Overlay, 
     if touching := _touching(pending if changes_logs else log_writes, visible):
         return WaitFor(touching)
     if not changes_logs and (totals is None or not logs.has_log(reader, user, [each.key for each in visible])):
-        return _admit(request, request.mutations, None, totals, reader, pending, settings)
+        return _admit(request, request.mutations, None, totals, reader, pending, settings, fingerprint=fingerprint)
     if log_writes:
         return WaitFor(tuple(log_writes))
     log_write = logs.LogWrite(reader, user, totals)
@@ -200,7 +209,29 @@ def evaluate(request: state_pb2.WriteRequest, reader: Reader, overlay: Overlay, 
     except InvalidRequest as error:
         return Refuse(error)
     log_write.finish()
-    return _admit(request, [each for each in plain if each is not None], log_write, totals, reader, pending, settings)
+    remaining = [each for each in plain if each is not None]
+    return _admit(request, remaining, log_write, totals, reader, pending, settings, fingerprint=fingerprint)
+
+
+def _fingerprint(request: state_pb2.WriteRequest) -> bytes:
+    """Return what a retry of a write has in common with it, or nothing if that is unknown."""
+    if not request.request_id:
+        return b""
+    # Services derive hidden rows from the time and from other rows, so only they know what the caller asked for.
+    if request.fingerprint or request.include_hidden:
+        return request.fingerprint
+    comparable = request
+    for index, mutation in enumerate(request.mutations):
+        reference = parse_reference(mutation.put)
+        if reference:  # A retry may have uploaded the value again, under another id.
+            comparable = copy(request) if comparable is request else comparable
+            comparable.mutations[index].put = str(reference._replace(id="")).encode()
+    return write_fingerprint(comparable)
+
+
+def _are_different(first: bytes, second: bytes) -> bool:
+    """Return whether two fingerprints are both known, and differ."""
+    return bool(first and second) and first != second
 
 
 def _check_schedules(
@@ -247,6 +278,8 @@ def _admit(
     reader: Reader,
     pending: Sequence[PendingWrite],
     settings: StateSettings,
+    *,
+    fingerprint: bytes,
 ) -> Accept | WaitFor | Refuse:
     """Check the user's limits for a write that has been reduced to puts, deletes and log rows."""
     user, log_bytes = request.user, log_write.added_bytes if log_write else 0
@@ -271,7 +304,7 @@ def _admit(
     rows = {mutation.key: mutation.put if mutation.HasField("put") else None for mutation in mutations}
     keys = [mutation.key for mutation in request.mutations]
     write = PendingWrite(
-        user, request.request_id, frozenset(keys), len(puts), bytes_put, share >= NEAR_SHARE, frees_space
+        user, request.request_id, frozenset(keys), len(puts), bytes_put, share >= NEAR_SHARE, frees_space, fingerprint
     )
     return _accept(write, rows, log_write)
 
@@ -304,9 +337,11 @@ def stored_id(request_id: str) -> str:
     return xxh3_128_hexdigest(request_id.encode())
 
 
-def encode_record(user: str, rows: Mapping[str, bytes | None], request_id: str = "") -> bytes:
+def encode_record(user: str, rows: Mapping[str, bytes | None], request_id: str = "", fingerprint: bytes = b"") -> bytes:
     """Return the log record that stores some rows of a user, and deletes those whose value is None."""
-    record = replication_pb2.Effects(user=user, request_id=request_id and stored_id(request_id))
+    record = replication_pb2.Effects(
+        user=user, request_id=request_id and stored_id(request_id), fingerprint=fingerprint
+    )
     for key, value in rows.items():
         record.effects.add(key=key, value=value)
     return record.SerializeToString()
@@ -401,6 +436,10 @@ def check_write(request: state_pb2.WriteRequest) -> None:
         )
     if (size := len(request.request_id.encode("utf-8"))) > REQUEST_ID_BYTES_MAX:
         raise InvalidRequest(f"a request id must have at most {REQUEST_ID_BYTES_MAX} bytes, got {size}")
+    if len(request.fingerprint) > FINGERPRINT_BYTES:
+        raise InvalidRequest(
+            f"a fingerprint must have at most {FINGERPRINT_BYTES} bytes, got {len(request.fingerprint)}"
+        )
 
 
 def _check_log_changes(request: state_pb2.WriteRequest) -> int:

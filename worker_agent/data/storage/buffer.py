@@ -60,7 +60,8 @@ class _User:
 
     rows: dict[str, tuple[int, bytes | None]] = field(default_factory=dict)
     """Version and value by key. A deleted key has no value."""
-    requests: dict[str, int] = field(default_factory=dict)
+    requests: dict[str, tuple[int, bytes]] = field(default_factory=dict)
+    """The version and fingerprint for each request id."""
     keys: int = 0
     size_bytes: int = 0
     """The count and size of the rows that have a value. Keys are counted at their longest encoding."""
@@ -125,7 +126,7 @@ class WriteBuffer:
                 user.size_bytes += 4 * len(key) + len(value)
             user.rows[key] = record.sequence, value
         if change.request_id:
-            user.requests[change.request_id] = record.sequence
+            user.requests[change.request_id] = record.sequence, change.fingerprint
 
     def added(self) -> Growth:
         """Return the users, rows and bytes that a flush would add to the store. Raises the reader's errors.
@@ -309,8 +310,16 @@ class BufferedReader:
 
     def request(self, user: str, request_id: str) -> int | None:
         if (buffered := self._users.get(user)) is not None and request_id in buffered.requests:
-            return buffered.requests[request_id]
+            version, _ = buffered.requests[request_id]
+            return version
         return self._stored.request(user, request_id)
+
+    def fingerprint(self, user: str, request_id: str, version: int) -> bytes:
+        buffered = self._users.get(user)
+        if buffered is not None and request_id in buffered.requests:
+            _, fingerprint = buffered.requests[request_id]
+            return fingerprint
+        return self._stored.fingerprint(user, request_id, version)
 
     def check_readable(self, user: str, keys: Iterable[str]) -> None:
         self._stored.check_readable(user, keys)

@@ -64,6 +64,14 @@ def row_digest(user: bytes, key: bytes, version: int, value: bytes | None) -> in
     return xxh3_64_intdigest(_ROW_HEAD.pack(len(user), len(value), version) + user + key + value)
 
 
+def fingerprint_key(request_id: str, fingerprint: bytes) -> bytes:
+    """Return the key of the request row that holds a write's fingerprint. It sorts just after the id's own row.
+
+    It is a second row, and not a column, so that earlier versions can still open, copy and serve the shard.
+    """
+    return f"{request_id}:{fingerprint.hex()}".encode()
+
+
 def request_digest(user: bytes, request_id: bytes, version: int, time_ms: int) -> int:
     """Return the digest of a request row."""
     return row_digest(user, request_id, version, _TIME.pack(time_ms))

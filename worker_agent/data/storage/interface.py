@@ -152,6 +152,10 @@ class Reader(Protocol):
         """Return the version of an earlier write with this request id, or None if it is unknown or expired."""
         ...
 
+    def fingerprint(self, user: str, request_id: str, version: int) -> bytes:
+        """Return the fingerprint of the write that `request` has found, or nothing if it has none."""
+        ...
+
     def check_readable(self, user: str, keys: Iterable[str]) -> None:
         """Raise CorruptData if the page for any key is unreadable, since a write to that key could not be applied."""
         ...

@@ -11,7 +11,15 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
 
-from worker_agent.data.storage.codec import from_stored, request_digest, row_digest, size_digest, to_stored, user_hash
+from worker_agent.data.storage.codec import (
+    fingerprint_key,
+    from_stored,
+    request_digest,
+    row_digest,
+    size_digest,
+    to_stored,
+    user_hash,
+)
 from worker_agent.data.storage.database import connect_reader, execute_batched, read_meta, translate_errors
 from worker_agent.data.storage.files import corruption_error, describe_row
 from worker_agent.data.storage.interface import StateItem, UserSize
@@ -40,6 +48,10 @@ _SCAN_INDEX_BACK = (
     f"SELECT key, user {FROM_INDEX} AND (key, user) < (?, ?) AND key >= ? ORDER BY key DESC, user DESC LIMIT ?"
 )
 _REQUEST = "SELECT version, time_ms, digest FROM requests WHERE hash = ? AND user = ? AND request_id = ?"
+_FINGERPRINT = (
+    "SELECT request_id, time_ms, digest FROM requests"
+    " WHERE hash = ? AND user = ? AND request_id BETWEEN ? AND ? AND version = ?"
+)
 
 
 class StoreReader:
@@ -232,6 +244,20 @@ class StoreReader:
             if request_digest(name, encoded, version, time_ms) != from_stored(digest):
                 raise corruption_error(self._path, f"request {encoded!r} of user {name!r} does not match its checksum")
             return int(version)
+
+    def fingerprint(self, user: str, request_id: str, version: int) -> bytes:
+        """Return the fingerprint of the write that `request` has found, or nothing if it has none."""
+        name = user.encode()
+        prefix = fingerprint_key(request_id, b"")
+        with translate_errors(self._path):
+            parameters = (user_hash(name), name, prefix, prefix + b"\xff", version)
+            row = self._connection.execute(_FINGERPRINT, parameters).fetchone()
+            if row is None:
+                return b""
+            key, time_ms, digest = row
+            if request_digest(name, key, version, time_ms) != from_stored(digest):
+                raise corruption_error(self._path, f"request {key!r} of user {name!r} does not match its checksum")
+            return bytes.fromhex(key.removeprefix(prefix).decode())
 
     def check_readable(self, user: str, keys: Iterable[str]) -> None:
         """Raise CorruptData if the page for any key is unreadable, since a write to that key could not be applied."""

@@ -36,7 +36,7 @@ from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.keys import GENERATION_KEY, PURGE_KEY
 from coordinator.common.runtime.files import replace_file, sync_directory, sync_file
 from worker_agent.data.storage.chunks import open_chunk, read_chunk
-from worker_agent.data.storage.codec import CURSOR_END, from_stored
+from worker_agent.data.storage.codec import CURSOR_END, fingerprint_key, from_stored
 from worker_agent.data.storage.commit_log import RedoEntry, read_entries, select_redo
 from worker_agent.data.storage.database import (
     FORMAT_VERSION,
@@ -82,8 +82,8 @@ class StoreSettings:
 
     remembered_ms: int = 3_600_000
     """How long request ids are kept for deduplication, in record time."""
-    requests_kept: int = 100_000
-    """Maximum request ids per shard. The oldest are deleted first, in batches."""
+    requests_kept: int = 200_000
+    """Maximum request rows per shard; a write has up to two. The oldest are deleted first, in batches."""
     log_records_kept: int = 10_000
     """Maximum applied records retained for replicas that are catching up. Trimmed an eighth at a time."""
     log_bytes_kept: int = 16 << 20
@@ -463,11 +463,15 @@ class ShardStore:
         tables = Tables(connection, self.path, meta, keeps_tombstones=keeps_tombstones)
         effects = [(record, replication_pb2.Effects.FromString(record.payload)) for record in records]
         tables.put_effects((record.sequence, effect) for record, effect in effects)
-        tables.put_requests(
-            (effect.user.encode(), effect.request_id.encode(), record.sequence, record.time_ms)
-            for record, effect in effects if effect.request_id
-        )  # fmt: skip
-        tables.expire_requests(settings.remembered_ms, settings.requests_kept, REQUESTS_EXPIRED_MAX + len(records))
+        requests = []
+        for record, effect in effects:
+            if effect.request_id:
+                requests.append((effect.user.encode(), effect.request_id.encode(), record.sequence, record.time_ms))
+            if effect.fingerprint:
+                key = fingerprint_key(effect.request_id, effect.fingerprint)
+                requests.append((effect.user.encode(), key, record.sequence, record.time_ms))
+        tables.put_requests(requests)
+        tables.expire_requests(settings.remembered_ms, settings.requests_kept, REQUESTS_EXPIRED_MAX + 2 * len(records))
         tables.drop_tombstones()
         write_meta(connection, tables.meta)
         self.needs_purge |= tables.has_erased

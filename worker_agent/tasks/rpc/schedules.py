@@ -14,6 +14,7 @@ from coordinator.api.v1.task_pb2 import Task, TaskCredential
 from coordinator.common.model.errors import Forbidden, InvalidRequest, VersionConflict
 from coordinator.common.model.keys import JOURNAL_PREFIX, SCHEDULE_PREFIX, key_hash
 from coordinator.common.model.scope import Scope
+from coordinator.common.rpc.fingerprints import request_fingerprint
 from coordinator.common.rpc.masters import new_request_id
 from coordinator.common.runtime.grpc.handlers import Context
 from coordinator.common.tls.interceptor import caller_of
@@ -92,7 +93,7 @@ class ScheduleService(schedule_pb2_grpc.ScheduleServiceServicer):
             await calculate(definition.timing, decide.adopt, user, new)
             new.status.is_paused |= request.pause
             with suppress(VersionConflict):
-                await self._write(user, replace_rows(old, definition, new.status), [name], request.request_id)
+                await self._write(request, replace_rows(old, definition, new.status), [name])
                 return schedule_pb2.PutScheduleResponse(schedule=_describe(new, scope))
 
     async def ListSchedules(
@@ -121,7 +122,7 @@ class ScheduleService(schedule_pb2_grpc.ScheduleServiceServicer):
             with suppress(VersionConflict):
                 # Write even if nothing matched. The request id then keeps a late copy from changing a newer schedule.
                 mutations = mutations or [Mutation(key=_NO_ROW, delete=True)]
-                await self._write(user, mutations, [each.name for each in found], request.request_id)
+                await self._write(request, mutations, [each.name for each in found])
                 return schedule_pb2.ChangeSchedulesResponse(count=len(found))
 
     async def CountSchedules(
@@ -161,11 +162,22 @@ class ScheduleService(schedule_pb2_grpc.ScheduleServiceServicer):
         status.is_paused = action == schedule_pb2.SCHEDULE_ACTION_PAUSE
         return replace_rows(rows, rows.definition, status)
 
-    async def _write(self, user: str, mutations: list[Mutation], names: list[str], request_id: str) -> None:
+    async def _write(
+        self,
+        request: schedule_pb2.PutScheduleRequest | schedule_pb2.ChangeSchedulesRequest,
+        mutations: list[Mutation],
+        names: list[str],
+    ) -> None:
         """Write through the State API, whose request ids make a retry apply once. Raises VersionConflict."""
         mutations += [Mutation(key=decide.timer_key(name, 0), put=b"") for name in names]
-        request_id = request_id or new_request_id()
-        await self._send(WriteRequest(user=user, mutations=mutations, request_id=request_id, include_hidden=True))
+        write = WriteRequest(
+            user=request.user,
+            mutations=mutations,
+            request_id=request.request_id or new_request_id(),
+            fingerprint=request_fingerprint(request, without="token"),
+            include_hidden=True,
+        )
+        await self._send(write)
 
     async def _read(self, user: str, name: str) -> list[tuple[Rows, Task | None]]:
         """Return one schedule by name, or all if that is empty, each with the end of its run if its status lacks it."""
