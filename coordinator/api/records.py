@@ -154,6 +154,8 @@ class AppReport(Record, proto="release.AppReport"):
     """Its machine's CLUSTER__LLM__ variables that replace a setting of the release."""
     machine_variables: Sequence[str] = field(default_factory=list)
     """The variables that it has only from its machine's environment file, and its own keys of model providers."""
+    last_failed_tasks: Sequence[str] = field(default_factory=list)
+    """The handlers whose latest attempt there has failed, since it loaded the app."""
     needs_restart: Sequence[str] = field(default_factory=list)
     """The CLUSTER__ variables that have changed in that file, and that only a restart applies."""
     hides_disk: bool = False

@@ -297,6 +297,7 @@ class AppReport(_message.Message):
     SHADOWED_VARIABLES_FIELD_NUMBER: _builtins.int
     LLM_OVERRIDES_FIELD_NUMBER: _builtins.int
     MACHINE_VARIABLES_FIELD_NUMBER: _builtins.int
+    LAST_FAILED_TASKS_FIELD_NUMBER: _builtins.int
     NEEDS_RESTART_FIELD_NUMBER: _builtins.int
     HIDES_DISK_FIELD_NUMBER: _builtins.int
     LIBRARIES_FIELD_NUMBER: _builtins.int
@@ -332,6 +333,10 @@ class AppReport(_message.Message):
         """The variables that it has only from its machine's environment file, and its own keys of model providers."""
 
     @_builtins.property
+    def last_failed_tasks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The handlers whose latest attempt there has failed, since it loaded the app."""
+
+    @_builtins.property
     def needs_restart(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The CLUSTER__ variables that have changed in that file, and that only a restart applies."""
 
@@ -352,6 +357,7 @@ class AppReport(_message.Message):
         shadowed_variables: _abc.Iterable[_builtins.str] | None = ...,
         llm_overrides: _abc.Iterable[_builtins.str] | None = ...,
         machine_variables: _abc.Iterable[_builtins.str] | None = ...,
+        last_failed_tasks: _abc.Iterable[_builtins.str] | None = ...,
         needs_restart: _abc.Iterable[_builtins.str] | None = ...,
         hides_disk: _builtins.bool = ...,
         libraries: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
@@ -359,7 +365,7 @@ class AppReport(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "deployed_unix_ms", b"deployed_unix_ms", "failed_release", b"failed_release", "hides_disk", b"hides_disk", "is_ready", b"is_ready", "libraries", b"libraries", "llm_overrides", b"llm_overrides", "loaded_unix_ms", b"loaded_unix_ms", "machine_variables", b"machine_variables", "needs_restart", b"needs_restart", "outdated_attempts", b"outdated_attempts", "release", b"release", "shadowed_variables", b"shadowed_variables", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "deployed_unix_ms", b"deployed_unix_ms", "failed_release", b"failed_release", "hides_disk", b"hides_disk", "is_ready", b"is_ready", "last_failed_tasks", b"last_failed_tasks", "libraries", b"libraries", "llm_overrides", b"llm_overrides", "loaded_unix_ms", b"loaded_unix_ms", "machine_variables", b"machine_variables", "needs_restart", b"needs_restart", "outdated_attempts", b"outdated_attempts", "release", b"release", "shadowed_variables", b"shadowed_variables", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -78,6 +78,7 @@ def find_differences(app: str, current: Release, instances: Sequence[InstanceRol
         yield from _mixed_versions(app, serving, now_ms)
     yield from _mixed_libraries(app, serving)
     yield from _missing_variables(serving)
+    yield from _missing_where_tasks_fail(serving)
     for names, ids in _group({each.id: ", ".join(each.report.shadowed_variables) for each in serving}).items():
         yield (
             f"on {format_names(ids)}, the machine's value of {names} is shadowed by the deployed one; "
@@ -130,6 +131,27 @@ def _missing_variables(serving: Sequence[InstanceRollout]) -> Iterator[str]:
         yield (
             f"other machines set {names}, but not the environment file of {format_names(ids)}; "
             "run `clusterctl deploy --env NAME` to give a variable to all, or add it to that file"
+        )
+
+
+def _missing_where_tasks_fail(serving: Sequence[InstanceRollout]) -> Iterator[str]:
+    """Name what a stateless instance lacks, once a handler fails there but not on the machines that have it."""
+    with_variables = [each.report for each in serving if each.report.machine_variables]
+    ids_by_missing = defaultdict[tuple[str, ...], list[str]](list)
+    for instance in serving:
+        failed = set(instance.report.last_failed_tasks)
+        if not instance.is_stateless or not failed:
+            continue
+        working = [report for report in with_variables if failed.difference(report.last_failed_tasks)]
+        expected = {name for report in working for name in report.machine_variables}
+        missing = expected.difference(instance.report.machine_variables)
+        if missing:
+            ids_by_missing[tuple(sorted(missing))].append(instance.id)
+    for names, ids in ids_by_missing.items():
+        argument = names[0] if len(names) == 1 else "NAME"
+        yield (
+            f"tasks fail on {format_names(ids)}, and only other machines set {', '.join(names)}; "
+            f"if the tasks need that, deploy it with `clusterctl env set {argument}`"
         )
 
 

@@ -93,10 +93,11 @@ class QueueEntry:
     """The fields of a queued or running task that scheduling needs."""
 
     __slots__ = (
-        "avoid",
         "continues",
         "due_ms",
+        "excused_on",
         "expires_ms",
+        "failed_on",
         "has_deadline",
         "has_run",
         "id",
@@ -144,8 +145,10 @@ class QueueEntry:
         self.memory_mb = task.resident_memory_mb
 
         # Where and when it may run.
-        self.avoid = ""
-        """The instance on which it has just failed."""
+        self.failed_on: tuple[str, ...] = ()
+        """The instances of its latest failures in a row, the newest last."""
+        self.excused_on: tuple[str, ...] = ()
+        """Those whose failure the balancer counts only if a retry succeeds."""
         self.is_in_outage = False
         self.version = ""
         """The app version to try a paused task on."""

@@ -37,6 +37,9 @@ from worker_agent.tasks.dispatcher.waiting_turns import Ticket
 
 RECHECK_S = demand.RENEW_S
 """How soon to look again at tasks that cannot start."""
+SKIPPED_RETRIES_MAX = 16
+FAILURES_KEPT = 8
+"""How many of its failed attempts a task remembers for routing."""
 CLAIMS_PER_TICK = 500
 """Bounds the time for which `fill` keeps the event loop from heartbeats and replication."""
 
@@ -183,7 +186,7 @@ class Pool:
         )
 
         self.meter.on_end(claim, result, duration_ms=duration_ms, now_ms=now_ms)
-        entry.avoid = claim.instance.id if has_failed else ""
+        entry.failed_on = (*entry.failed_on, claim.instance.id)[-FAILURES_KEPT:] if has_failed else ()
         entry.version = ""
         if has_succeeded:
             self.obstacles.note_recovery(entry.name, now_ms)
@@ -194,9 +197,7 @@ class Pool:
         if has_succeeded or (has_failed and not is_excused):
             # The length of a streamed reply depends on the question, and not on the instance.
             response_ms = busy_ms if claim.first_output_ms is None else claim.first_output_ms
-            self.routing.balancer.record(
-                claim.instance.id, response_ms, succeeded=has_succeeded, now_s=now_s, user=entry.user
-            )
+            self._tell_balancer(claim, response_ms, has_succeeded=has_succeeded, now_s=now_s)
         self.forecast.on_attempt_end(
             entry,
             result.outcome,
@@ -205,6 +206,17 @@ class Pool:
             now_s=now_s,
             now_ms=now_ms,
         )
+
+    def _tell_balancer(self, claim: Claim, response_ms: float, *, has_succeeded: bool, now_s: float) -> None:
+        entry = claim.entry
+        balancer = self.routing.balancer
+        is_counted = balancer.record(claim.instance.id, response_ms, has_succeeded, now_s=now_s, user=entry.user)
+        if has_succeeded:
+            for instance_id in entry.excused_on:
+                balancer.confirm_failure(instance_id, now_s)
+            entry.excused_on = ()
+        elif not is_counted and claim.instance.id not in entry.excused_on:
+            entry.excused_on += (claim.instance.id,)
 
     def after_end(self, claim: Claim, result: AttemptResult) -> None:
         """Count a final result and apply a throttle, once the attempt's task has been queued again or has ended."""
@@ -297,6 +309,7 @@ class Pool:
     def _claim_slots(self, now_s: float, now_ms: int) -> bool:
         """Start tasks in order until no slot or no task is left. Return False if CLAIMS_PER_TICK came first."""
         blocked: set[Lane] = set()
+        skipped: set[QueueEntry] = set()
         for _ in range(CLAIMS_PER_TICK):
             lanes = [lane for lane in self.ready.lanes.values() if lane not in blocked]
             if not lanes or not self.routing.routable().count_free_slots():
@@ -323,7 +336,12 @@ class Pool:
             most_urgent = min([each.priority for each in lanes])  # An aged lane takes the slot of a more urgent one.
             offer = self.routing.pick(entry, free, now_s, most_urgent=most_urgent)
             if offer is None:
-                blocked.add(lane)
+                # A retry may turn down a free slot that another user's task would take.
+                if entry.failed_on and free.positive and entry not in skipped and len(skipped) < SKIPPED_RETRIES_MAX:
+                    skipped.add(entry)
+                    self.ready.skip_user(lane)
+                else:
+                    blocked.add(lane)
                 continue
             self.ready.record_claim(lane, now_ms)
             self.pacer.on_start(entry, offer, now_s)

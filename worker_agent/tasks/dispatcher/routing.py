@@ -191,6 +191,8 @@ class Routing:
         allowed = _without_outdated_allotments(self._sample(entry, free, algorithm), most_urgent)
         if not allowed:
             allowed = _without_outdated_allotments(free.positive, most_urgent)
+        if allowed and entry.failed_on and not entry.is_in_outage:  # After an outage, all instances have failed.
+            allowed = self._without_failing(entry, allowed, now_s)
         if not allowed:
             return None
         if entry.is_resident:
@@ -198,12 +200,25 @@ class Routing:
         request = RouteRequest(
             key=entry.user or entry.id,
             priority=entry.priority - P0,
-            avoid=entry.avoid,
+            avoid=entry.failed_on,
             primary=self._worker_id if entry.user else "",
         )
         running = {offer.instance.id: offer.load.busy + offer.on_their_way for offer in allowed}
         chosen = self.balancer.pick(algorithm, running, request=request, now_s=now_s)
         return self.offers[chosen] if chosen else None
+
+    def _without_failing(self, entry: QueueEntry, allowed: list[Offer], now_s: float) -> list[Offer]:
+        """Keep a retry from the failing instances that are not ejected, even if it must wait for another.
+
+        They always have free slots, so in a busy pool they would use up all of a task's attempts.
+        """
+
+        def may_work(offer: Offer) -> bool:
+            return offer.status.slots > 0 and not self.balancer.is_failing(offer.instance.id, now_s)
+
+        if not any(may_work(offer) for offer in self.usable_for(entry).offers):
+            return allowed
+        return [offer for offer in allowed if may_work(offer)]
 
     def _sample(self, entry: QueueEntry, free: Tally, algorithm: str) -> list[Offer]:
         """Return the instances among which a task's place is chosen."""

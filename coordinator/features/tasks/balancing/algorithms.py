@@ -31,8 +31,8 @@ class RouteRequest(NamedTuple):
     """The user, or the task id if there is none."""
     priority: int = 2
     """0 (P0) to 6."""
-    avoid: str = ""
-    """The instance of the last failed attempt."""
+    avoid: Sequence[str] = ()
+    """The instances on which the task has failed, the latest last."""
     primary: str = ""
     """The worker that serves the user's shard. There, each step and state read saves a round trip."""
 

@@ -12,7 +12,7 @@ dispatcher has a queue: a task waits instead of spending its attempts on an inst
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from random import Random
 
@@ -64,6 +64,9 @@ class _Instance(Candidate):
     """Consecutive failed attempts."""
     other_failures: float = 0
     """The same for the other dispatchers."""
+    all_failures: int = 0
+    """Consecutive failed attempts, including those that do not count towards an ejection."""
+    failed_at_s: float = -math.inf
     reported_until_s: float = math.inf
     ejections: int = 0
     ejected_until_s: float | None = None
@@ -107,11 +110,32 @@ class PoolBalancer:
         self._instances.pop(instance_id, None)
         self._refresh_at_s = -math.inf
 
-    def record(self, instance_id: str, response_ms: float, succeeded: bool, now_s: float, user: str = "") -> None:
-        """Record a finished attempt. A failure never lowers the instance's response time."""
+    def record(self, instance_id: str, response_ms: float, succeeded: bool, now_s: float, user: str = "") -> bool:
+        """Record a finished attempt. Return False if it does not count, because the failure may be its user's."""
         instance = self._instances.get(instance_id)
-        if instance is None or (user and not succeeded and self._fails_elsewhere(user, instance_id, now_s)):
-            return
+        if instance is None:
+            return False
+        if succeeded:
+            instance.all_failures = 0
+        else:
+            instance.all_failures += 1
+            instance.failed_at_s = now_s
+            if user and self._fails_elsewhere(user, instance_id, now_s):
+                return False
+        self._count(instance, response_ms, succeeded=succeeded, now_s=now_s)
+        return True
+
+    def confirm_failure(self, instance_id: str, now_s: float) -> None:
+        """Count a failure that `record` did not, now that its task has succeeded.
+
+        Otherwise, instances with the same fault would excuse each other.
+        """
+        instance = self._instances.get(instance_id)
+        if instance is not None and instance.all_failures:
+            self._count(instance, 0, succeeded=False, now_s=now_s)
+
+    def _count(self, instance: _Instance, response_ms: float, *, succeeded: bool, now_s: float) -> None:
+        """Update an instance's failures and response time. A failure never lowers that time."""
         weight = 1 if self._is_stale(instance) else SMOOTHING
         if succeeded:
             instance.failures = instance.ejections = 0
@@ -124,6 +148,12 @@ class PoolBalancer:
             instance.response_ms += weight * max(0.0, penalty_ms - instance.response_ms)
             self._record_failure(instance, now_s)
         instance.last_result = self._results = self._results + 1
+
+    def is_failing(self, instance_id: str, now_s: float) -> bool:
+        """Return whether a known instance's latest attempts have failed. The more they are, the longer that holds."""
+        instance = self._instances[instance_id]
+        duration_s = min(EJECTION_S * (instance.all_failures - 1), EJECTION_S_MAX)
+        return now_s < instance.failed_at_s + duration_s
 
     def failures(self, now_s: float) -> dict[str, int]:
         """Return each failing instance's consecutive failures, for the other dispatchers."""
@@ -147,7 +177,7 @@ class PoolBalancer:
             return None
         choose = ALGORITHMS[algorithm]
         if request.avoid:
-            candidates = [each for each in candidates if each.id != request.avoid] or candidates
+            candidates = _best_for_retry(candidates, request.avoid)
         if now_s < self._warm_at_s and len(candidates) > 1:
             candidates = self._apply_slow_start(candidates, choose, request, now_s)
         chosen = choose(candidates, request, self._rng) if len(candidates) > 1 else candidates[0]
@@ -294,6 +324,13 @@ class PoolBalancer:
                 instance.ejected_until_s, instance.reported_until_s = None, math.inf
                 instance.failures = instance.other_failures = 0
                 self._start_warming(instance, min(until_s, now_s))
+
+
+def _best_for_retry(candidates: list[_Instance], failed_on: Sequence[str]) -> list[_Instance]:
+    """Prefer an instance that the task has not tried, and among those one that is known to work."""
+    others = [each for each in candidates if each.id != failed_on[-1]] or candidates
+    untried = [each for each in others if each.id not in failed_on] or others
+    return [each for each in untried if each.last_result and not each.all_failures] or untried
 
 
 def _status_reason(status: dispatch_pb2.InstanceStatus) -> str:

@@ -58,6 +58,8 @@ class Services:
     capacity: Capacity | None = None
     """None if nothing is bounded."""
     in_memory_s: Callable[[Wait, int, int], float] = in_memory_s
+    last_failed_tasks: set[str] = field(default_factory=set)
+    """The handlers whose latest attempt has failed."""
     idle_attempts: set[Held] = field(default_factory=set)
     """The attempts that wait in memory. The more there are, the sooner the next one is suspended."""
 

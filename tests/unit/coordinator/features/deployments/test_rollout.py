@@ -33,6 +33,23 @@ def test_only_a_library_that_both_have_imported_can_differ() -> None:
     assert "stripe (8.1 on w2; 9.0 on w1)" in warnings_for(first, AppReport(app=APP, libraries={"stripe": "8.1"}))
 
 
+@pytest.mark.parametrize(
+    ("on_instance", "on_worker", "is_named"), [(["chat"], [], True), ([], [], False), (["chat"], ["chat"], False)]
+)
+def test_an_instance_without_a_key_is_named_if_a_handler_fails_only_there(
+    on_instance: list[str], on_worker: list[str], is_named: bool
+) -> None:
+    """Otherwise it may lack the key on purpose."""
+    with_key = AppReport(app=APP, machine_variables=["OPENAI_API_KEY"], last_failed_tasks=on_worker)
+    without_key = AppReport(app=APP, last_failed_tasks=on_instance)
+    instances = [
+        InstanceRollout(id="w1", state=ROLLOUT_STATE_SERVING, report=with_key),
+        InstanceRollout(id="i1", state=ROLLOUT_STATE_SERVING, report=without_key, is_stateless=True),
+    ]
+    said = "".join(find_differences(APP, Release(), instances, now_ms=0))
+    assert ("`clusterctl env set OPENAI_API_KEY`" in said) is is_named
+
+
 def test_a_machine_that_has_joined_without_a_key_is_named() -> None:
     """Its app starts, and would fail only at the first call."""
     said = warnings_for(AppReport(app=APP, machine_variables=["OPENAI_API_KEY"]), AppReport(app=APP))
