@@ -370,6 +370,7 @@ LINEAR: dict[str, list[Place]] = {
         bytes_max=mail_text.TEXT_CHARS_MAX,
     ),
     "Markdown for a channel": marks("[", "*a ", "[a](", "`a` ", "> ", "- a\n", "&#", "<", "*_"),
+    "formulas that never end": marks("\\(", "\\[\n", "$a_ ", "$$a\n"),
     "a reply that is too long for Markdown": texts(
         lambda text: markdown("a" * MARKDOWN_CHARS_MAX + text), " ", "a\n", "\U0001f600", MARKS
     ),

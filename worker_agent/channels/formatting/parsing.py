@@ -1,6 +1,7 @@
 """Parse a model's Markdown with markdown-it-py, so that no word is lost and nothing is fetched.
 
 Models also write "List<int>", "2*3*4" and "__init__.py" outside of code. Strict CommonMark would drop parts of each.
+The pages follow the same rules, and tests/support/markdown_cases.py holds both to them.
 """
 
 from __future__ import annotations
@@ -8,12 +9,14 @@ from __future__ import annotations
 import re
 import string
 from functools import cache
+from itertools import pairwise
 from urllib.parse import quote
 
 from markdown_it import MarkdownIt
 from markdown_it.rules_core import StateCore
 from markdown_it.token import Token
 
+from worker_agent.channels.formatting.formulas import block_formula, inline_formula
 from worker_agent.runtime.browser.sites import site_of
 
 MARKDOWN_CHARS_MAX = 100_000
@@ -28,8 +31,10 @@ HOST_LETTERS_MAX = 32
 
 _MARK = re.compile(r"[\r\n*_~`|<>&\\\]!#$%:=@^{}+-]|[0-9][.)]")
 _TABLE_RULE = re.compile(r"[-|:> \t]+")
-_WORD_END = re.compile(r"[A-Za-z0-9/=)]\Z")
-"""What precedes a * or _ in a formula, a path or a URL. Only ASCII, because Chinese has no spaces around emphasis."""
+_LINE_BREAK = re.compile(r"<br ?/?>", re.IGNORECASE)
+_WORD_END = re.compile(r"[A-Za-z0-9\u00c0-\u052f/=)\]%°²³€]\Z")
+"""What precedes a * or _ in a formula, a path or a URL. The letters are Latin, Greek and Cyrillic only, because
+Chinese has no spaces around emphasis."""
 
 
 @cache
@@ -37,8 +42,10 @@ def parser() -> MarkdownIt:
     """Return a parser with tables and strikethrough. HTML and the definitions of links stay text."""
     markdown = MarkdownIt("js-default", {"breaks": True})
     markdown.disable("reference")
+    markdown.block.ruler.after("fence", "formula", block_formula, {"alt": ["paragraph"]})
     markdown.core.ruler.at("inline", _parse_inline)
     markdown.core.ruler.push("literal_markers", _keep_literal_markers)
+    markdown.core.ruler.push("cell_breaks", _break_cells)
     return markdown
 
 
@@ -55,6 +62,7 @@ class _InlineParser(MarkdownIt):
 def _inline_parser() -> MarkdownIt:
     """Return a parser for the text of a block. In the main one, this limit would drop the items of nested lists."""
     markdown = _InlineParser("js-default", {"maxNesting": LABEL_DEPTH_MAX})
+    markdown.inline.ruler.before("escape", "formula", inline_formula)
     # A mail program would fetch an image, as for a link's preview. Without its rule, it is parsed as "!" and a link.
     return markdown.disable("image")
 
@@ -149,3 +157,19 @@ def _make_text(marker: Token) -> None:
     marker.type = "text"
     marker.content = marker.markup
     marker.nesting = 0
+
+
+def _break_cells(state: StateCore) -> None:
+    """Make <br> a line break in a table, where Markdown has no other way to write one."""
+    for opening, cell in pairwise(state.tokens):
+        if opening.type in ("th_open", "td_open"):
+            cell.children = [each for token in cell.children or [] for each in _split_at_breaks(token)]
+
+
+def _split_at_breaks(token: Token) -> list[Token]:
+    if token.type != "text":
+        return [token]
+    tokens = []
+    for line in _LINE_BREAK.split(token.content):
+        tokens += [Token("hardbreak", "br", 0), Token("text", "", 0, content=line)]
+    return tokens[1:]

@@ -190,7 +190,7 @@ def _table_text(tokens: Iterator[Token]) -> str:
         elif token.type == "inline":
             cell = _Writer(is_plain=True)
             cell.write_inline(token)
-            rows[-1].append(cell.text)
+            rows[-1].append(cell.text.replace("\n", "  "))  # A row has only one line.
     widths = [min(max(map(len, column)), COLUMN_CHARS_MAX) for column in zip(*rows, strict=True)]
     lines = [" | ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
     return "\n".join(lines)

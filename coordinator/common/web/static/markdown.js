@@ -1,16 +1,15 @@
 // Show a model's text, which a stranger may have dictated. Three layers keep it from running or fetching anything:
 // the parser escapes HTML and makes images into links, DOMPurify keeps only the tags below, and the page has a
 // content security policy.
+import { linkNote, parser, SAFE_URL } from "./parser.js";
 import { patchChildren } from "./patch.js";
 import { Reveal, roundUpToGrapheme } from "./reveal.js";
 import DOMPurify from "./vendor/dompurify/purify.es.mjs";
 import { html } from "./vendor/lit-html/lit-html.js";
-import MarkdownIt from "./vendor/markdown-it/markdown-it.esm.min.mjs";
 
-const SAFE_URL = /^(https?:\/\/|mailto:)/i;
 const ALLOWED = {
   ALLOWED_TAGS: "a blockquote br code em h1 h2 h3 h4 h5 h6 hr li ol p pre s strong table tbody td th thead tr ul".split(" "),
-  ALLOWED_ATTR: ["align", "href", "start"],
+  ALLOWED_ATTR: ["align", "href", "value"],
   ALLOW_ARIA_ATTR: false,
   ALLOW_DATA_ATTR: false,
   RETURN_DOM_FRAGMENT: true,
@@ -18,26 +17,11 @@ const ALLOWED = {
 const COPIED_MS = 1500;
 const reducedMotion = matchMedia("(prefers-reduced-motion)");
 
-const parser = new MarkdownIt({ html: false, linkify: true, breaks: true });
-const { escapeHtml } = parser.utils;
-parser.validateLink = (url) => SAFE_URL.test(url);
-parser.renderer.rules.image = (tokens, index) => {
-  const url = tokens[index].attrGet("src");
-  return `<a href="${escapeHtml(url)}">Image: ${escapeHtml(tokens[index].content || url)}</a>`;
-};
-parser.renderer.rules.th_open = alignedCell;
-parser.renderer.rules.td_open = alignedCell;
-
-/** The parser would align it with an inline style, which the policy forbids. */
-function alignedCell(tokens, index) {
-  const side = tokens[index].attrGet("style")?.replace("text-align:", "");
-  return side ? `<${tokens[index].tag} align="${side}">` : `<${tokens[index].tag}>`;
-}
-
 function toFragment(text) {
   const fragment = DOMPurify.sanitize(parser.render(text), ALLOWED);
   for (const link of fragment.querySelectorAll("a")) {
     Object.assign(link, { target: "_blank", rel: "noopener noreferrer", title: link.href });
+    link.after(linkNote(link.textContent, link.getAttribute("href") ?? ""));
   }
   for (const block of fragment.children) block.dir = "auto";
   return fragment;
@@ -116,10 +100,10 @@ export function markdown(text, draft = null) {
   return html`<markdown-text .content=${{ text, draft }}></markdown-text>`;
 }
 
-/** Return a link to another site, or only its content if the address could run a script. */
-export function externalLink(url, content) {
-  if (!SAFE_URL.test(url)) return content;
-  return html`<a href=${url} title=${url} target="_blank" rel="noopener noreferrer">${content}</a>`;
+/** Return a link to another site, or only its label if the address could run a script. */
+export function externalLink(url, label) {
+  if (!SAFE_URL.test(url)) return label;
+  return html`<a href=${url} title=${url} target="_blank" rel="noopener noreferrer">${label}</a>${linkNote(label, url)}`;
 }
 
 /** Show every character of a text, with its addresses as links. Markdown could hide a part of it. */

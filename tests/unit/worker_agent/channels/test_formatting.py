@@ -1,7 +1,11 @@
 """Markdown as spans, plain text and HTML, and its division into messages."""
 
+import re
+from html import unescape
+
 import pytest
 
+from tests.support.markdown_cases import CASES, Case
 from worker_agent.channels.formatting.parsing import to_html
 from worker_agent.channels.formatting.rendering import split_source, to_plain, to_spans
 from worker_agent.channels.formatting.styled import SPANS_MAX, Styled, split
@@ -45,23 +49,19 @@ def test_plain_text_needs_no_formatting(source: str, text: str) -> None:
     assert to_plain(source).text == text
 
 
-@pytest.mark.parametrize(
-    "text",
-    [
-        "2*3*4 and 2**3 + 4**5",
-        "List<int> a || b <div>x</div>",
-        "__init__.py, snake_case_name and *.py or *.md",
-        "https://a.example/_x_/y?a=_b_&copy=1",
-        "$5 to $10 - really!",
-        "**never closed, `nor this",
-        "[1]: https://source.example",
-        "one\ntwo",
-        "#",
-    ],
-)
-def test_text_that_only_looks_like_markup_stays(text: str) -> None:
+@pytest.mark.parametrize("case", CASES, ids=lambda case: case.source)
+def test_a_reader_sees_what_the_model_meant(case: Case) -> None:
     """A dropped character would change a number, a name or an address."""
-    assert to_spans(text) == to_plain(text) == Styled(text)
+    mail_text = unescape(re.sub("<[^>]+>", "", to_html(case.source)))
+    assert mail_text.split() == case.shown.split()
+    assert to_spans(case.source).text.split() == case.shown.split()
+    if case.source == case.shown:
+        assert to_plain(case.source).text.split() == case.shown.split()
+
+
+def test_a_text_that_is_only_markup_stays() -> None:
+    """A channel refuses an empty message."""
+    assert to_spans("#") == to_plain("#") == Styled("#")
 
 
 def test_html_loads_and_runs_nothing() -> None:

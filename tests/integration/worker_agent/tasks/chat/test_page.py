@@ -18,6 +18,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.ports import free_ports
 from coordinator.features.threads.calls import File
 from coordinator.features.threads.links import create_link
+from tests.support.markdown_cases import CASES
 from tests.support.owners import owner_of
 from tests.support.servers.scripted_model import call, script
 from tests.support.threads import Chats, User, chat_cluster
@@ -147,6 +148,21 @@ async def test_it_does_not_start_in_the_thread_of_a_channel(page: Page, chats: C
     await sign_in(page, user)
     await expect(page.get_by_role("link", name="spoken")).to_be_visible()
     assert page.url.endswith("#thread=main")
+
+
+async def test_a_reader_sees_what_the_model_meant(page: Page, chats: Chats) -> None:
+    """The channels are tested with the same cases."""
+    await sign_in(page, chats.user(["echo"]))
+    show = """text => {
+        const element = document.body.appendChild(document.createElement("markdown-text"));
+        element.content = { text, draft: null };
+        return element.innerText;
+    }"""
+    for case in CASES:
+        shown = await page.evaluate(show, case.source)
+        assert shown.split() == case.shown.split()
+    await page.evaluate(show, "3. a\n2. b")
+    await expect(page.get_by_role("listitem").last).to_have_attribute("value", "2")
 
 
 async def test_alternatives_are_buttons(page: Page, chats: Chats) -> None:
@@ -324,7 +340,7 @@ async def test_pieces_are_revealed_evenly(stream: ScriptedStream) -> None:
 async def test_revealing_splits_neither_graphemes_nor_markup(stream: ScriptedStream) -> None:
     """Each frame shows a prefix of the rendered text."""
     graphemes = ["👩\u200d👩\u200d👧", "🇳🇴", "e\u0301", "𠮷"]
-    await stream.send(text=f" **a** [b](https://example.test) `c` {''.join(graphemes)}")
+    await stream.send(text=f" **a** [b](https://b) `c` {''.join(graphemes)}")
     shown = {await stream.advance(20) for _ in range(30)}
     units = [*"Go a b c ", *graphemes]
     assert shown == {"".join(units[:count]).strip() for count in range(2, len(units) + 1)}
