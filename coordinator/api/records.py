@@ -2192,7 +2192,8 @@ TaskState: TypeAlias = Literal[
 - `"waiting"`: Queued, delayed, backing off, suspended or paused.
 - `"running"`: Claimed by an instance.
 - `"succeeded"`: Final: it has a result.
-- `"failed"`: Final: a dead letter. It ran out of attempts or failed permanently.
+- `"failed"`: Final: it ran out of attempts or failed permanently. It is a dead letter, unless its budget
+  was spent.
 - `"cancelled"`: Final: cancelled by a caller.
 - `"expired"`: Final: its deadline or time to live passed.
 - `"forwarded"`: Final for this stage: the item continues as `next_task_id`.

@@ -39,7 +39,7 @@ class _TaskStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskState.V
     TASK_STATE_SUCCEEDED: _TaskState.ValueType  # 3
     """Final: it has a result."""
     TASK_STATE_FAILED: _TaskState.ValueType  # 4
-    """Final: a dead letter. It ran out of attempts or failed permanently."""
+    """Final: it ran out of attempts or failed permanently. It is a dead letter, unless its budget was spent."""
     TASK_STATE_CANCELLED: _TaskState.ValueType  # 5
     """Final: cancelled by a caller."""
     TASK_STATE_EXPIRED: _TaskState.ValueType  # 6
@@ -61,7 +61,7 @@ TASK_STATE_RUNNING: TaskState.ValueType  # 2
 TASK_STATE_SUCCEEDED: TaskState.ValueType  # 3
 """Final: it has a result."""
 TASK_STATE_FAILED: TaskState.ValueType  # 4
-"""Final: a dead letter. It ran out of attempts or failed permanently."""
+"""Final: it ran out of attempts or failed permanently. It is a dead letter, unless its budget was spent."""
 TASK_STATE_CANCELLED: TaskState.ValueType  # 5
 """Final: cancelled by a caller."""
 TASK_STATE_EXPIRED: TaskState.ValueType  # 6
@@ -2167,6 +2167,7 @@ class ListTasksRequest(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     USER_FIELD_NUMBER: _builtins.int
     STATES_FIELD_NUMBER: _builtins.int
+    ONLY_DEAD_LETTERS_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
     SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     UNTIL_UNIX_MS_FIELD_NUMBER: _builtins.int
@@ -2180,6 +2181,8 @@ class ListTasksRequest(_message.Message):
     """Only this task or pipeline."""
     user: _builtins.str
     """Only this user."""
+    only_dead_letters: _builtins.bool
+    """Only the dead letters. Also set `states` to FAILED, for workers of earlier versions."""
     limit: _builtins.int
     """Up to 10,000; 0 means 100."""
     since_unix_ms: _builtins.int
@@ -2190,7 +2193,7 @@ class ListTasksRequest(_message.Message):
     """See TaskService."""
     @_builtins.property
     def states(self) -> _containers.RepeatedScalarFieldContainer[Global___TaskState.ValueType]:
-        """Only these states. FAILED lists the dead letters."""
+        """Only these states."""
 
     @_builtins.property
     def credential(self) -> Global___TaskCredential:
@@ -2204,6 +2207,7 @@ class ListTasksRequest(_message.Message):
         name: _builtins.str = ...,
         user: _builtins.str = ...,
         states: _abc.Iterable[Global___TaskState.ValueType] | None = ...,
+        only_dead_letters: _builtins.bool = ...,
         limit: _builtins.int = ...,
         since_unix_ms: _builtins.int = ...,
         until_unix_ms: _builtins.int = ...,
@@ -2212,7 +2216,7 @@ class ListTasksRequest(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "is_routed", b"is_routed", "limit", b"limit", "name", b"name", "pool", b"pool", "queue", b"queue", "since_unix_ms", b"since_unix_ms", "states", b"states", "until_unix_ms", b"until_unix_ms", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "is_routed", b"is_routed", "limit", b"limit", "name", b"name", "only_dead_letters", b"only_dead_letters", "pool", b"pool", "queue", b"queue", "since_unix_ms", b"since_unix_ms", "states", b"states", "until_unix_ms", b"until_unix_ms", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -391,9 +391,7 @@ class AsyncTasksClient(Namespace):
             InvalidRequest: A state, the period or the limit is invalid.
             Unreachable: Some shards did not answer in time.
         """
-        check_period(since_ms, until_ms)
-        if not 1 <= limit <= model.LIST_TASKS_MAX:
-            raise InvalidRequest(f"invalid limit {limit}; use 1 to {model.LIST_TASKS_MAX}")
+        _check_listing(since_ms=since_ms, until_ms=until_ms, limit=limit)
         request = task_pb2.ListTasksRequest(pool=pool, queue=queue, name=task_name(name), user=user, limit=limit)
         request.since_unix_ms, request.until_unix_ms = since_ms, until_ms
         request.states.extend(map(model.parse_state, _as_list(states)))
@@ -521,15 +519,20 @@ class AsyncQueuesClient(Namespace):
             InvalidRequest: The period or the limit is invalid.
             Unreachable: Some shards did not answer in time.
         """
-        page = await AsyncTasksClient(self._connection).list(
+        _check_listing(since_ms=since_ms, until_ms=until_ms, limit=limit)
+        request = task_pb2.ListTasksRequest(
             pool=pool,
             queue=queue,
-            states=["failed"],
-            since_ms=since_ms,
-            until_ms=until_ms,
+            states=[task_pb2.TASK_STATE_FAILED],
+            only_dead_letters=True,
+            since_unix_ms=since_ms,
+            until_unix_ms=until_ms,
             limit=limit,
-            allow_partial=allow_partial,
         )
+        response = await self._router.list_tasks(request, needs_all=not allow_partial)
+        if not allow_partial:
+            router.check_complete(response.silent_shards, "tasks")
+        page = from_proto(records.ListTasksResponse, response)
         tasks = [*page.tasks]
         with suppress(Forbidden):
             for index, task in enumerate(tasks):
@@ -635,6 +638,12 @@ def _submission(
     except ValueError as error:
         raise InvalidArguments(f"cannot encode the arguments of {name!r} as JSON: {error}") from None
     return submission
+
+
+def _check_listing(*, since_ms: int, until_ms: int, limit: int) -> None:
+    check_period(since_ms, until_ms)
+    if not 1 <= limit <= model.LIST_TASKS_MAX:
+        raise InvalidRequest(f"invalid limit {limit}; use 1 to {model.LIST_TASKS_MAX}")
 
 
 def _as_list(values: Sequence[str]) -> list[str]:

@@ -55,6 +55,10 @@ class _Filter:
         self._scope = scope
         self.user = request.user or scope.user
         self.states = set(request.states) or set(TaskState.values()) - {lifecycle.FORWARDED}
+        self.indexes = [index for index, states in INDEXED_STATES.items() if states & self.states]
+        if request.only_dead_letters:
+            self.states &= {lifecycle.FAILED}
+            self.indexes = [Index.FAILED]
         self.first_sequence = min(sequences.PER_MS * request.since_unix_ms, _SEQUENCE_MAX)
         self.last_sequence = _SEQUENCE_MAX
         if request.until_unix_ms:
@@ -150,10 +154,9 @@ def _newest_in_memory(owners: list[Owner], wanted: _Filter, count: int) -> list[
 
 
 def _index_sources(owner: Owner, wanted: _Filter) -> list[Iterable[_Candidate]]:
-    wanted_indexes = [index for index, states in INDEXED_STATES.items() if states & wanted.states]
     if wanted.user:
-        return [_read_home(owner, wanted.user, index=index, wanted=wanted) for index in wanted_indexes]
-    prefixes = tuple(map(indexes.prefix_of, wanted_indexes))
+        return [_read_home(owner, wanted.user, index=index, wanted=wanted) for index in wanted.indexes]
+    prefixes = tuple(map(indexes.prefix_of, wanted.indexes))
     unsaved = [_candidate(owner, each) for each in owner.homes.unsaved_keys(INDEX) if each.key.startswith(prefixes)]
     unsaved = [each for each in unsaved if wanted.first_sequence <= each.sequence <= wanted.last_sequence]
     unsaved.sort(key=_BY_SEQUENCE, reverse=True)

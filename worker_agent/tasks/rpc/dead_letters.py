@@ -12,7 +12,7 @@ from coordinator.api.v1.task_pb2 import ResolveDeadLettersRequest, ResolveDeadLe
 from coordinator.common.model.errors import Refused
 from coordinator.features.tasks import differences, model
 from worker_agent.tasks.dispatcher.entries import QueueEntry
-from worker_agent.tasks.owner import listing
+from worker_agent.tasks.owner import lifecycle, listing
 from worker_agent.tasks.owner.host import Owners, ranges_of
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.store.home import Home
@@ -94,6 +94,8 @@ class Resolution:
         """Resolve a page of the index, and return where the next one starts, or ""."""
         rows, next_after = owner.queries.index_page(home, self._index, after)
         for row in rows:
+            if self._index is Index.EXPIRED and row.task.state != lifecycle.EXPIRED:
+                continue  # It was over budget, and its user may have written again since.
             if self._matches(row.task.pool, model.CLASSES[row.task.priority].queue):
                 self.resolve(owner, home, row)
         return next_after

@@ -10,7 +10,9 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from coordinator.api.v1.journal_pb2 import TaskRow
+from coordinator.api.v1.task_pb2 import Task
 from coordinator.features.tasks.model import FINAL_STATES, NEVER_MS
+from coordinator.features.tasks.notices import OVER_BUDGET
 from coordinator.features.tasks.settings import TaskSettings
 from worker_agent.tasks.dispatcher.counts import RestingKey
 from worker_agent.tasks.owner import lifecycle
@@ -27,15 +29,15 @@ class Index(enum.StrEnum):
     FAILED = "failed"
     """The dead letters."""
     EXPIRED = "expired"
+    """The other tasks that can be redriven: those that have expired, or have failed for a spent budget."""
 
 
 INDEXED_STATES = {
     Index.WAITING: {lifecycle.WAITING, lifecycle.TAKEN},
     Index.DONE: {lifecycle.SUCCEEDED, lifecycle.CANCELLED, lifecycle.FORWARDED},
     Index.FAILED: {lifecycle.FAILED},
-    Index.EXPIRED: {lifecycle.EXPIRED},
+    Index.EXPIRED: {lifecycle.EXPIRED, lifecycle.FAILED},
 }
-INDEX_OF_STATE = {state: index for index, states in INDEXED_STATES.items() for state in states}
 _COUNTED_KINDS = {
     Index.WAITING: ("delayed", "waiting", "taken"),
     Index.FAILED: ("failed",),
@@ -105,6 +107,14 @@ class Indexes:
         self._homes.stored_bytes += size_bytes
         if self._homes.stored_bytes > self._settings.history_bytes_max:
             self._homes.on_over_budget()
+
+
+def index_of(task: Task) -> Index:
+    """Return the index for a task that is not in memory."""
+    if task.state == lifecycle.FAILED:
+        # A spent budget leaves nothing to repair, and its user has been told to write again.
+        return Index.EXPIRED if task.error_code == OVER_BUDGET else Index.FAILED
+    return next(index for index, states in INDEXED_STATES.items() if task.state in states)
 
 
 def prefix_of(index: Index) -> str:

@@ -18,7 +18,7 @@ from worker_agent.tasks.dispatcher.entries import Source
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.homes import Homes
-from worker_agent.tasks.owner.store.indexes import INDEX_OF_STATE, Index, Indexes
+from worker_agent.tasks.owner.store.indexes import Index, Indexes, index_of
 from worker_agent.tasks.owner.store.live import LiveTask, OwnerAttempt
 from worker_agent.tasks.owner.store.rows import LIVE, TASK, index_key, token_of
 
@@ -163,7 +163,7 @@ class TaskTable:
         home.put(LIVE + token, row.SerializeToString())
 
     def _store_resting(self, home: Home, row: TaskRow, *, token: str, size_bytes: int) -> None:
-        index = INDEX_OF_STATE[row.task.state]
+        index = index_of(row.task)
         is_moving = row.index != index
         if row.index == IN_MEMORY:
             home.put(LIVE + token, None)
@@ -173,7 +173,7 @@ class TaskTable:
         row.place = 0
         row.line = ""
         if index is not Index.DONE:
-            row.counted_as = _counted_as(row.task)
+            row.counted_as = _counted_as(row.task, index)
             row.counted_bytes = 0 if index is Index.EXPIRED else size_bytes
             self._homes.count(home, row.counted_as, row.counted_bytes, sign=1)
         if is_moving:
@@ -198,9 +198,10 @@ class TaskTable:
         row.counted_bytes = 0
 
 
-def _counted_as(task: Task) -> str:
+def _counted_as(task: Task, index: Index) -> str:
     """Return the key under which a home's totals count a task that is not in memory."""
     is_delayed = task.state == lifecycle.WAITING and not task.HasField("wait")
-    kind = DELAYED if is_delayed else model.state_name(task.state)
+    state = lifecycle.EXPIRED if index is Index.EXPIRED else task.state
+    kind = DELAYED if is_delayed else model.state_name(state)
     stage = f"{task.pipeline.definition.name}/{task.pipeline.stage}" if task.HasField("pipeline") else ""
     return RestingKey(pool=task.pool, priority=task.priority, kind=kind, stage=stage).encode()

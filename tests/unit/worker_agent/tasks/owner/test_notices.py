@@ -8,14 +8,16 @@ from typing import Any
 import pytest
 
 from coordinator.api.v1.dispatch_pb2 import THROTTLE_SCOPE_USER
-from coordinator.api.v1.task_pb2 import Task, TaskOutput, TaskUpdate, ThreadCursor
+from coordinator.api.v1.task_pb2 import TASK_STATE_FAILED, Task, TaskOutput, TaskUpdate, ThreadCursor
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model.scope import Scope
 from coordinator.features.tasks import model, views
 from coordinator.features.tasks.notices import DEFAULTS
 from tests.support.drivers.owner import POOL, Attempt, Fleet
+from tests.unit.worker_agent.tasks.owner.test_retention import listed
 from worker_agent import App
 from worker_agent.tasks.owner.reading.reasons import SUSPENDED_REASON
+from worker_agent.tasks.owner.store.indexes import Index, may_have_tasks
 
 OUTAGE_NOTICE = f"{DEFAULTS['provider']} To cancel, send /stop."
 
@@ -139,6 +141,21 @@ def test_a_task_of_a_users_token_does_not_wait_for_the_next_budget(fleet: Fleet)
     task = fleet.submit(user="bob", fails_over_budget=True)
     run_out_of_budget(fleet.assigned[0])
     assert fleet.task(task).error_code == "over_budget"
+
+
+def test_a_spent_budget_is_not_a_dead_letter(fleet: Fleet) -> None:
+    """It is listed as failed, but neither counted nor listed with the tasks that need an operator."""
+    spent = fleet.submit(user="bob", fails_over_budget=True)
+    run_out_of_budget(fleet.assigned[0])
+    home = fleet.worker.owner.homes.find("bob")
+    assert home
+    assert not may_have_tasks(home, Index.FAILED)
+
+    broken = fleet.submit(user="bob")
+    fleet.finish("REJECTED")
+    for user in ("", "bob"):
+        assert listed(fleet, user=user, states=[TASK_STATE_FAILED]) == [broken, spent]
+        assert listed(fleet, user=user, only_dead_letters=True) == [broken]
 
 
 def run_out_of_budget(attempt: Attempt) -> None:
