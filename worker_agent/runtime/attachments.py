@@ -12,10 +12,11 @@ from coordinator.api import records
 from coordinator.api.v1.thread_pb2 import Attachment, ThreadEvent
 from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
 from coordinator.features.blobs.reference import parse_reference
-from coordinator.features.blobs.transfer import download_value
+from coordinator.features.blobs.transfer import download_value, load_value, upload
 from coordinator.features.threads.history import (
     EMPTY,
     TEXT_FILE_CHARS_MAX,
+    VIEW_VERSION,
     Turn,
     files_start,
     is_text_file,
@@ -25,6 +26,7 @@ from coordinator.features.threads.history import (
 from coordinator.features.threads.model import ATTACHMENT_BYTES_MAX
 from worker_agent.protocol.requests import Runtime
 from worker_agent.runtime.history import ThreadHistory
+from worker_agent.runtime.llm.conversion import IMAGE_TYPES, Conversions, decode_unicode
 from worker_agent.runtime.llm.documents import PDF_TYPE, WORD_TYPE, DocumentTexts
 from worker_agent.runtime.llm.messages import shortened
 from worker_agent.runtime.replay.calls import Replay
@@ -35,8 +37,18 @@ from worker_agent.runtime.values.blobs import TaskBlobs
 AnyAttachment: TypeAlias = records.Attachment | Attachment
 Json: TypeAlias = dict[str, Any]
 
-IMAGE_TYPES = ("image/png", "image/jpeg", "image/gif", "image/webp")
-"""Those that providers take."""
+CONVERTING_VERSION = 3
+"""The first VIEW_VERSION that converts files."""
+# The model tells the user, because only it knows whether a tool or a transcript has given it the content.
+UNREADABLE = "[You cannot read this file here. Unless you get its content in another way, tell the user so.]"
+UNREADABLE_IMAGE = (
+    "[You cannot see this image, because it is damaged, too large or in an unsupported format. "
+    "Tell the user so, and ask for a JPEG or a screenshot.]"
+)
+_UNCERTAIN_TYPES = ("application/octet-stream", "application/vnd.ms-excel")
+"""Browsers on Windows declare a HEIC photo as the first, and a CSV file as the second."""
+_TEXT_BYTES_MAX = 4 * (TEXT_FILE_CHARS_MAX + 2)
+"""Enough for a byte order mark and one character too many, in any encoding."""
 _FILE_NAME_CHARS_MAX = 60
 """A character takes up to four bytes, and file systems allow 255."""
 
@@ -69,7 +81,9 @@ class ChatMessages:
                 message = text_message(event)
                 if event.attachments and not event.is_notice:
                     has_content = event.position in with_content
-                    message["content"] = await self._parts(event, has_content=has_content, pdf_as_text=pdf_as_text)
+                    message["content"] = await self._parts(
+                        event, has_content=has_content, pdf_as_text=pdf_as_text, version=history.version
+                    )
                 messages.append(message if text_tokens_max is None else shortened(message, text_tokens_max))
             if turn.note:
                 messages.append({"role": "user", "content": turn.note})
@@ -83,13 +97,14 @@ class ChatMessages:
             raise InvalidRequest(f"the attachment is not stored; fetch {attachment.url[:200]!r} yourself")
         return await download_value(TaskBlobs(self._runtime), reference)
 
-    async def content_part(self, attachment: AnyAttachment, *, pdf_as_text: bool) -> Json:
-        """See `Thread.content_part`."""
+    async def content_part(self, attachment: AnyAttachment, *, pdf_as_text: bool, version: int = VIEW_VERSION) -> Json:
+        """See `Thread.content_part`, and VIEW_VERSION."""
         kind = attachment.media_type.lower()
-        if attachment.url and kind.startswith("image/"):
-            return {"type": "image_url", "image_url": {"url": attachment.url}}
-        if attachment.url or not (kind in (*IMAGE_TYPES, PDF_TYPE, WORD_TYPE) or is_text_file(kind)):
-            return name_part(attachment)
+        if attachment.url:
+            return _image_part(attachment.url) if kind.startswith("image/") else name_part(attachment)
+        is_document = kind in (PDF_TYPE, WORD_TYPE)
+        if not (is_document or is_text_file(kind) or kind.startswith("image/") or kind in _UNCERTAIN_TYPES):
+            return name_part(attachment) if version < CONVERTING_VERSION else _text_part(attachment, UNREADABLE)
         try:
             content = await self.download(attachment)
         except Refused as error:  # It is one of the user's blobs, which they may delete.
@@ -99,29 +114,64 @@ class ChatMessages:
 
         if not content:
             return name_part(attachment)
-        if kind in IMAGE_TYPES:
-            return {"type": "image_url", "image_url": {"url": _data_url(kind, content)}}
-        if is_text_file(kind):
-            text = content.decode(errors="replace")
-            if len(text) > TEXT_FILE_CHARS_MAX:
-                text = text[:TEXT_FILE_CHARS_MAX] + "\n[The rest of this file is left out, because it is too long.]"
-        elif pdf_as_text or kind == WORD_TYPE:
-            text = await self._recorded_text(attachment, content)
-        else:
+        if kind == PDF_TYPE and not pdf_as_text:
             file = {"filename": attachment.filename or "document.pdf", "file_data": _data_url(kind, content)}
             return {"type": "file", "file": file}
-        return {"type": "text", "text": f"{file_label(attachment)}\n{text}"}
+        if is_document:
+            return _text_part(attachment, await self._recorded_text(attachment, content))
+        if version < CONVERTING_VERSION:
+            return _unconverted_part(attachment, content)
+        return await self._converted_part(attachment, content)
+
+    async def _converted_part(self, attachment: AnyAttachment, content: bytes) -> Json:
+        """Return an image or a text. A file of an uncertain type is tried as both."""
+        kind = attachment.media_type.lower()
+        if not is_text_file(kind):
+            url = await self._recorded_image_url(attachment, content)
+            if url:
+                return _image_part(url)
+        if kind.startswith("image/"):
+            return _text_part(attachment, UNREADABLE_IMAGE)
+        return _text_part(attachment, await self._decoded_text(attachment, content[:_TEXT_BYTES_MAX]))
+
+    async def _recorded_image_url(self, attachment: AnyAttachment, content: bytes) -> str | None:
+        """Return a data URL, or None if it is no readable image. A replay gets the same bytes from any machine."""
+        kind = attachment.media_type.lower()
+        blobs = TaskBlobs(self._runtime)
+
+        async def convert() -> str | None:
+            url = await self._resources.get(Conversions).image_url(content, kind)
+            # Every turn records the images of its history. As blobs, they are stored only once.
+            return str(await upload(blobs, url.encode())) if url else url
+
+        recorded = await self._replay.read("a converted image", convert, [attachment.reference, kind])
+        if recorded is None:
+            return None
+        return await load_value(blobs, recorded) if recorded else _data_url(kind, content)
+
+    async def _decoded_text(self, attachment: AnyAttachment, content: bytes) -> str:
+        """Return a file's text, or a note that it has none."""
+        text = decode_unicode(content)
+        if text is not None:
+            return _within_limit(text)
+        detect = partial(self._resources.get(Conversions).likely_encoding, content)
+        encoding = await self._replay.read("the encoding of a file", detect, attachment.reference)
+        if encoding is None:
+            return UNREADABLE
+        note = f"[Its encoding seems to be {encoding}. If letters look wrong, tell the user, and ask for UTF-8.]"
+        text = content.decode(encoding, errors="replace")
+        return f"{note}\n{_within_limit(text)}"
 
     async def _recorded_text(self, attachment: AnyAttachment, content: bytes) -> str:
         """Return a document's text. Another version of its parser, or a busier machine, could change it in a replay."""
         extract = partial(self._resources.get(DocumentTexts).text_of, content, attachment.media_type.lower())
         return await self._replay.read("the text of a document", extract, attachment.reference) or ""
 
-    async def _parts(self, event: ThreadEvent, *, has_content: bool, pdf_as_text: bool) -> list[Json]:
+    async def _parts(self, event: ThreadEvent, *, has_content: bool, pdf_as_text: bool, version: int) -> list[Json]:
         parts: list[Json] = [{"type": "text", "text": event.text}] if event.text.strip() else []
         for attachment in event.attachments:
             if has_content:
-                parts.append(await self.content_part(attachment, pdf_as_text=pdf_as_text))
+                parts.append(await self.content_part(attachment, pdf_as_text=pdf_as_text, version=version))
             else:
                 parts.append(name_part(attachment))
         return parts
@@ -176,6 +226,30 @@ def positions_with_content(history: ThreadHistory) -> set[int]:
 def file_label(attachment: AnyAttachment) -> str:
     """Return the line that names an attachment. Its part of a message is either a file, or begins with this."""
     return f"[Attached file {attachment.filename or attachment.url or 'without a name'} ({attachment.media_type})]"
+
+
+def _unconverted_part(attachment: AnyAttachment, content: bytes) -> Json:
+    """Return what a turn has read that began before CONVERTING_VERSION."""
+    kind = attachment.media_type.lower()
+    if kind in IMAGE_TYPES:
+        return _image_part(_data_url(kind, content))
+    if is_text_file(kind):
+        return _text_part(attachment, _within_limit(content.decode(errors="replace")))
+    return name_part(attachment)
+
+
+def _within_limit(text: str) -> str:
+    if len(text) <= TEXT_FILE_CHARS_MAX:
+        return text
+    return text[:TEXT_FILE_CHARS_MAX] + "\n[The rest of this file is left out, because it is too long.]"
+
+
+def _text_part(attachment: AnyAttachment, text: str) -> Json:
+    return {"type": "text", "text": f"{file_label(attachment)}\n{text}"}
+
+
+def _image_part(url: str) -> Json:
+    return {"type": "image_url", "image_url": {"url": url}}
 
 
 def _data_url(media_type: str, content: bytes) -> str:

@@ -413,7 +413,7 @@ class Thread:
         return paths
 
     async def content_part(self, attachment: AnyAttachment, *, pdf_as_text: bool = False) -> Mapping[str, Any]:
-        """Return an attachment as a part of a chat message: an image, a PDF, a text, or the name of any other file.
+        """Return an attachment as a part of a chat message: an image, a PDF, a text, or a note that it is unreadable.
 
         Args:
             attachment: One of an event's `attachments`.
@@ -615,7 +615,10 @@ class Thread:
 
         async def part(file: Attachment) -> Mapping[str, Any]:
             # A framework would pass a URL on to the provider. See runtime/llm/chat/references.py.
-            return name_part(file) if file.url else await self.content_part(file, pdf_as_text=not takes_documents)
+            if file.url:
+                return name_part(file)
+            version = reading.snapshot.version
+            return await self._messages.content_part(file, pdf_as_text=not takes_documents, version=version)
 
         files = [file for each in reading.events if each.turn in own_turns for file in each.attachments]
         return said, [await part(each) for each in files]

@@ -30,12 +30,14 @@ from coordinator.features.threads.budget import (
 )
 from coordinator.features.threads.quoting import data_line
 
-VIEW_VERSION = 2
+VIEW_VERSION = 3
 """A recorded read keeps its version, because a replay with another prompt would pause its turn. To change what a model
 reads, raise this number, and keep the old behaviour for lower ones.
 
 2 marks stopped replies and the files of failed turns, says more about calls without a result, and spares the latest
 turn. `Thread.events` leaves out what is superseded, and adapters take unasked messages from the view.
+
+3 converts images and text files, and says which files cannot be read.
 """
 FAILED_CHARS_MAX = 4_000
 QUESTION_CHARS_MAX = 500

@@ -1,1 +1,1 @@
-"""Parse mail and documents in processes of their own. Start at process.py."""
+"""Parse mail, images and documents in processes of their own. Start at process.py."""

@@ -31,7 +31,7 @@ MEMORY_BYTES_MAX = 512 << 20
 PROCESSES_MAX = 2
 
 _INHERITED = ("SYSTEMROOT", "LD_LIBRARY_PATH", "PYTHONPYCACHEPREFIX", "PYTHONDONTWRITEBYTECODE", BYTECODE_VARIABLE)
-_PACKAGES = ("worker_agent", "dkim", "markdownify", "pypdf")
+_PACKAGES = ("worker_agent", "PIL", "chardet", "dkim", "markdownify", "pillow_heif", "pypdf")
 """What the programs import. This process may have found them outside of the interpreter's own path."""
 _turns = UserTurns(PROCESSES_MAX)
 

@@ -28,6 +28,7 @@ from coordinator.features.cron.codec import declared_job
 from coordinator.features.threads.history import NOTICE_LABEL, SUMMARY_OPENING
 from coordinator.features.threads.quoting import data_line
 from tests.support.cluster import unique_name
+from tests.support.images import PNG
 from tests.support.servers.mail import MailServers, running_mail_servers
 from tools.dev.environment import ROOT
 from worker_agent import App, Context, File, PermanentError
@@ -470,7 +471,7 @@ async def test_a_refused_pdf_does_not_spoil_a_later_one() -> None:
 async def test_a_refused_image_is_put_in_words_and_not_sent_again() -> None:
     async with Assistant() as assistant:
         assistant.model.script.append(HttpError(400))
-        image = File(b"broken", "image/png", "a.png")
+        image = File(PNG, "image/png", "a.png")
         await assistant.post("chat", "Look.", user="ann", thread="main", attachments=[image])
         assert chat.FILE_REFUSED in assistant.transcript("main", user="ann")[-1].text
         await assistant.post("chat", "hi", user="ann", thread="main")

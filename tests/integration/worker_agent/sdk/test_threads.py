@@ -18,8 +18,10 @@ from coordinator.features.threads.history import NOTICE_LABEL
 from coordinator.features.threads.model import CALLER_MESSAGES
 from coordinator.features.threads.quoting import data_line
 from tests.support.apps import threads
+from tests.support.images import PNG, PNG_URL
 from tests.support.servers.scripted_model import ScriptedModel, call, script, scripted_model
 from worker_agent import App, Context
+from worker_agent.runtime.attachments import UNREADABLE
 from worker_agent.testing import AppTester, ModelReply, StandInModel
 
 
@@ -97,9 +99,9 @@ async def test_a_reply_has_the_history_whatever_replaces_the_message(has_thread:
     async with AppTester(app, model=model) as tester:
         if has_thread:
             await say(tester, "work", "one")
-            await say(tester, "work", "two ", attachments=[File(b"png", "image/png")])
+            await say(tester, "work", "two ", attachments=[File(PNG, "image/png")])
         else:
-            image = {"type": "image_url", "image_url": {"url": "data:image/png;base64,cG5n"}}
+            image = {"type": "image_url", "image_url": {"url": PNG_URL}}
             sent = [
                 {"role": "user", "content": "one"},
                 {"role": "assistant", "content": "Fine."},
@@ -243,13 +245,13 @@ async def test_a_notice_is_quoted_in_the_history() -> None:
 
 
 async def test_attachments_reach_the_model(tester: AppTester, model: ScriptedModel) -> None:
-    files = [File(b"png", "image/png"), File(b"a,b", "text/csv", "t.csv"), File(b"PK", "application/zip", "r.zip")]
+    files = [File(PNG, "image/png"), File(b"a,b", "text/csv", "t.csv"), File(b"PK", "application/zip", "r.zip")]
     await say(tester, "chat", "look", attachments=files)
     assert model.requests[-1]["messages"][0]["content"] == [
         {"type": "text", "text": "look"},
-        {"type": "image_url", "image_url": {"url": "data:image/png;base64,cG5n"}},
+        {"type": "image_url", "image_url": {"url": PNG_URL}},
         {"type": "text", "text": "[Attached file t.csv (text/csv)]\na,b"},
-        {"type": "text", "text": "[Attached file r.zip (application/zip)]"},
+        {"type": "text", "text": f"[Attached file r.zip (application/zip)]\n{UNREADABLE}"},
     ]
 
 

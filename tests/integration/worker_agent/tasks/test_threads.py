@@ -23,6 +23,7 @@ from coordinator.client import File, Refused, TaskCancelled, records
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.dev.daemons import program
 from tests.support.forking import run_clusterctl
+from tests.support.images import PNG
 from tests.support.mcp_clients import Tasks, conformance_command, mcp_client, poll, signing_proxy, task_request, text_of
 from tests.support.servers.scripted_model import call, script
 from tests.support.terminal import at_keyboard
@@ -105,7 +106,7 @@ def test_a_long_thread_is_summarized_in_the_background(chats: Chats, monkeypatch
 def test_a_user_talks_approves_and_reads_back(chats: Chats) -> None:
     """One stream follows the thread from before its creation, across turns. Another user reaches none of it."""
     user, other = chats.user(tasks=["agent", "chat"]), chats.user()
-    events, image = follow(user), os.urandom(2 << 20)
+    events, image = follow(user), PNG + os.urandom(2 << 20)
     attachment = {"data": base64.b64encode(image).decode(), "media_type": "image/png", "filename": "cat.png"}
     first = post(user, "chat", "look", id="m1", attachments=[attachment])
     assert post(user, "chat", "look", id="m1") == first | {"is_duplicate": True}
@@ -544,7 +545,7 @@ def transcript(user: User) -> list[tuple[str, str]]:
 
 def test_a_header_names_the_thread_and_images_arrive(chats: Chats) -> None:
     """A request for a title touches no thread. The image is as large as a photo."""
-    user, url = chats.user(), "data:image/png;base64," + base64.b64encode(os.urandom(4 << 20)).decode()
+    user, url = chats.user(), "data:image/png;base64," + base64.b64encode(PNG + os.urandom(3 << 20)).decode()
     content = [{"type": "text", "text": "look"}, {"type": "image_url", "image_url": {"url": url}}]
     assert ask(user, "agent", content).choices[0].message.content == "2: look"
     assert chats.model.requests[-1]["messages"][-1]["content"] == content

@@ -31,6 +31,7 @@ from tests.support.apps import mcp_server
 from tests.support.apps.frameworks import app, threads
 from tests.support.apps.frameworks.threads import FRAMEWORKS, SYSTEM, TURNS, chat_model, outline
 from tests.support.histories import with_history
+from tests.support.images import PNG, PNG_URL
 from tests.support.samples import PAGES, page_name, read_samples
 from tests.support.servers.scripted_model import ScriptedModel, call, say, script
 from tests.support.waiting import WAIT_S, eventually
@@ -179,12 +180,12 @@ async def test_stop_keeps_the_text_so_far(tester: AppTester, model: ScriptedMode
 @each_framework
 async def test_unasked_messages_and_files_reach_the_model(tester: AppTester, model: ScriptedModel, task: str) -> None:
     """Each comes once and in its place, and stays. A thread that a task has begun keeps its system prompt."""
-    files = [File(b"png", "image/png", "a.png"), NOTE]
+    files = [File(PNG, "image/png", "a.png"), NOTE]
     for number, attachments in enumerate([files, [], []]):
         if number < 2:
             await tester.run("threads.heartbeat", {"text": f"ping{number}"}, user="ann")
         await reply(tester, task, f"ask{number}", attachments=attachments)
-        assert json.dumps(model.requests[-1]).count("data:image/png;base64,cG5n") == 1
+        assert json.dumps(model.requests[-1]).count(PNG_URL) == 1
     items = [each for each in model.requests[-1]["input"] if each["role"] != "system"]
     assert [each["role"][0] for each in items] == list("auaauau")
     assert [index for index, each in enumerate(items) if "ping" in str(each)] == [0, 3]
@@ -211,7 +212,7 @@ async def test_a_notice_reaches_the_model_as_data(tester: AppTester, model: Scri
 async def test_a_refused_file_fails_one_turn(tester: AppTester, model: ScriptedModel, task: str, job: str) -> None:
     model.fail(f"{job}/model/0", 400)
     with pytest.raises(TaskFailed):
-        await reply(tester, task, script(job, "never"), attachments=[File(b"bad", "image/png", "a.png")])
+        await reply(tester, task, script(job, "never"), attachments=[File(PNG, "image/png", "a.png")])
     assert await reply(tester, task, "more") == "2: more"
     assert "image" not in json.dumps(model.requests[-1]["input"])
     assert shown(tester) == ["end failed", "assistant 2: more", "end succeeded"]

@@ -29,6 +29,7 @@ from coordinator.features.threads.history import INTERRUPTED, LEFT_OUT, SUMMARY_
 from coordinator.features.threads.model import CALLER_MESSAGES
 from tests.support.apps.frameworks.threads import FRAMEWORKS, SYSTEM, chat_model
 from tests.support.histories import with_history
+from tests.support.images import PNG
 from tests.support.pdf import pdf_with_text
 from tests.support.waiting import eventually
 from worker_agent import App, Context
@@ -341,7 +342,7 @@ async def test_a_file_that_was_refused_is_not_sent_again(
 ) -> None:
     """Neither in that turn nor in the next. A new file is still sent."""
     monkeypatch.setattr(documents, "_extract", lambda *_: "Rent is due")
-    start = b"%PDF" if media_type == "application/pdf" else b"\x89PNG\r\n\x1a\n"
+    start = b"%PDF" if media_type == "application/pdf" else PNG
     async with Chat(TURNS[framework]) as chat:
         await chat.say("read this", attachments=[File(start + b"old", media_type)])
         chat.model.script.extend([HttpError(400, "This file is damaged."), ToolCall("look")])
@@ -374,7 +375,7 @@ async def test_a_message_larger_than_the_window_is_shortened(framework: str) -> 
 @each_framework
 async def test_an_old_image_does_not_fail_a_model_without_vision(framework: str) -> None:
     async with Chat(TURNS[framework]) as chat:
-        await chat.say("see this", attachments=[File(b"\x89PNG\r\n\x1a\n" + bytes(40), "image/png")])
+        await chat.say("see this", attachments=[File(PNG, "image/png")])
         chat.model.script.append(HttpError(400, "This model takes no images."))
         await chat.say("and now?")
         assert "[A file is left out here.]" in chat.texts

@@ -20,6 +20,7 @@ from coordinator.features.threads.budget import text_tokens
 from coordinator.features.threads.history import NOT_BEGUN, STOPPED, SUMMARY_OPENING, UNANSWERED
 from tests.integration.worker_agent.sdk.integrations.test_long_threads import TURNS, Chat, answer, look, pay, turn_of
 from tests.support.apps.frameworks.threads import FRAMEWORKS, SYSTEM
+from tests.support.images import PNG
 from tests.support.pdf import pdf_with_text
 from tests.support.waiting import eventually
 from worker_agent import Context, PermanentError, current_context
@@ -32,7 +33,7 @@ from worker_agent.runtime.llm.silence import NO_REPLY, ONLY_TOOLS
 from worker_agent.sdk import adapter
 from worker_agent.testing import Hold, HttpError, ModelReply, ModelRequest, StandInModel, ToolCall
 
-PHOTO = File(b"\x89PNG\r\n\x1a\n" + bytes(40), "image/png")
+PHOTO = File(PNG, "image/png")
 TOOLS = [{"type": "function", "function": {"name": name}} for name in ("look", "pay")]
 PAYMENT = ToolCall("pay", {"amount": 5})
 ACTIONS = [

@@ -18,6 +18,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.threads.history import LEFT_OUT, SUMMARY_OPENING
 from coordinator.features.threads.model import own_prefix
+from tests.support.images import PNG
 from tests.support.pdf import pdf_with_content, pdf_with_text
 from worker_agent import App, BlockingContext, Context
 from worker_agent.examples.models import ANTHROPIC_MODEL, GOOGLE_MODEL, OPENAI_MODEL
@@ -290,9 +291,9 @@ def refuse_files(request: ModelRequest) -> str | HttpError:
 async def test_an_image_that_the_provider_refuses_fails_at_most_its_own_turn(name: str) -> None:
     model = StandInModel(["A cat."], default=refuse_files)
     async with running(model, name) as tester:
-        await say(tester, "chat", "look", attachments=[File(b"once fine", "image/png")])
+        await say(tester, "chat", "look", attachments=[File(PNG, "image/png")])
         with pytest.raises(Exception, match="Invalid image"):
-            await say(tester, "chat", "and this", attachments=[File(b"broken", "image/png")])
+            await say(tester, "chat", "and this", attachments=[File(PNG + b"refused", "image/png")])
         assert await say(tester, "chat", "hello?") == "Fine."
 
 
@@ -324,7 +325,7 @@ async def test_a_pdf_reaches_the_model_as_a_document_or_as_text(name: str) -> No
 async def test_a_file_that_was_refused_is_not_sent_again(media_type: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A new file is still sent."""
     monkeypatch.setattr(documents, "_extract", lambda *_: "Rent is due")
-    start = b"%PDF" if media_type == "application/pdf" else b"\x89PNG\r\n\x1a\n"
+    start = b"%PDF" if media_type == "application/pdf" else PNG
     model = StandInModel(["Fine.", HttpError(400, "This file is damaged.")], default="Fine.")
     async with running(model, "openai:gpt-4o") as tester:
         await say(tester, "chat", "read this", attachments=[File(start + b"old", media_type)])

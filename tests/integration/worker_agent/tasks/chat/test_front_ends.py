@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import subprocess
 import threading
 from collections.abc import Callable, Iterator
@@ -16,6 +17,7 @@ from playwright.async_api import async_playwright, expect
 from pydantic import TypeAdapter
 
 from tests.support.front_ends import AG_UI_VERSION, BUNDLE, Tab, install_clients, node_clients
+from tests.support.images import PNG, PNG_BASE64, PNG_URL
 from tests.support.samples import block
 from tests.support.servers.programs import require_program
 from tests.support.servers.scripted_model import call, script
@@ -122,8 +124,8 @@ def test_plain_turns_and_a_second_user(open_tab: Open, origin: str) -> None:
 
 def test_an_attachment_reaches_the_model_once(open_tab: Open, chats: Chats) -> None:
     tab = open_tab("chat")
-    assert tab.do("send", "look", "cG5n") == "success"
-    assert chats.model.requests[-1]["messages"][0]["content"][1]["image_url"]["url"] == "data:image/png;base64,cG5n"
+    assert tab.do("send", "look", PNG_BASE64) == "success"
+    assert chats.model.requests[-1]["messages"][0]["content"][1]["image_url"]["url"] == PNG_URL
     tab.do("reload")
     check(tab, "user look", "file image/png", "assistant 1: look")
     assert "/v1/threads/a/attachments/1/0" in str(tab.state["messages"])
@@ -309,7 +311,8 @@ def test_ag_ui_corrects_the_clients_copy_and_posts_a_message_once(chats: Chats, 
 def test_another_attachment_under_the_same_id_is_an_edit(chats: Chats) -> None:
     """The two images have the same size. Sending the same one again changes nothing."""
     user = chats.user()
-    for image in "b2xk", "bmV3":
+    for ending in b"old", b"new":
+        image = base64.b64encode(PNG + ending).decode()
         file = {"type": "file", "mediaType": "image/png", "url": f"data:image/png;base64,{image}"}
         message = {"id": "m", "role": "user", "parts": [file, {"type": "text", "text": "look"}]}
         body = {"id": "a", "messages": [message], "trigger": "regenerate-message"}

@@ -1,0 +1,143 @@
+"""A model gets a file in a form that it can read, or is told that it cannot read it."""
+
+from __future__ import annotations
+
+import base64
+import io
+import random
+from typing import Any
+
+import pillow_heif
+import pytest
+from PIL import ExifTags, Image
+
+from tests.support.images import PNG, PNG_URL
+from worker_agent import App, Context, File
+from worker_agent.runtime import attachments, history
+from worker_agent.runtime.llm import conversion
+from worker_agent.testing import AppTester
+
+BINARY = "application/octet-stream"
+DAY_S = 86_400
+app = App()
+
+
+@app.task(serial="thread")
+async def read(ctx: Context, message: str) -> Any:
+    assert ctx.thread
+    messages = await ctx.thread.history()
+    if message == "wait":
+        await ctx.sleep(DAY_S)
+    return messages[0]["content"][1]
+
+
+async def part_for(file: File) -> Any:
+    async with AppTester(app) as tester:
+        return await tester.result(await tester.post("read", "hi", user="ann", thread="a", attachments=[file]))
+
+
+async def image_for(file: File) -> Image.Image:
+    part = await part_for(file)
+    header, data = part["image_url"]["url"].split(",")
+    assert header == "data:image/jpeg;base64"
+    assert len(data) <= 5_000_000
+    return Image.open(io.BytesIO(base64.b64decode(data)), formats=["JPEG"])
+
+
+def encoded(image: Image.Image, image_format: str, **options: Any) -> bytes:
+    output = io.BytesIO()
+    image.save(output, image_format, **options)
+    return output.getvalue()
+
+
+async def test_an_image_that_providers_take_is_not_changed() -> None:
+    assert (await part_for(File(PNG, "image/png")))["image_url"] == {"url": PNG_URL}
+
+
+@pytest.mark.parametrize(
+    ("image_format", "media_type"),
+    [("HEIF", "image/heic"), ("HEIF", BINARY), ("TIFF", "image/tiff"), ("WEBP", "image/png"), ("JPEG", "image/jpeg")],
+)
+async def test_a_photo_arrives_upright_whatever_its_format_and_declared_type(
+    image_format: str, media_type: str
+) -> None:
+    pillow_heif.register_heif_opener()
+    exif = Image.Exif()
+    exif[ExifTags.Base.Orientation] = 6
+    content = encoded(Image.new("RGB", (128, 64)), image_format, exif=exif.tobytes())
+    assert (await image_for(File(content, media_type))).size == (64, 128)
+
+
+async def test_a_large_photo_is_shrunk() -> None:
+    noise = Image.frombytes("RGB", (2_400, 1_800), random.Random(1).randbytes(3 * 2_400 * 1_800))
+    content = encoded(noise, "JPEG", quality=98)
+    assert len(content) > 6_000_000
+    assert (await image_for(File(content, "image/jpeg"))).size == (2_000, 1_500)
+
+
+@pytest.mark.parametrize(("mode", "value", "brightness"), [("RGBA", 0, 255), ("I;16", 1 << 15, 128)])
+async def test_a_long_image_is_shrunk_and_keeps_its_look(mode: str, value: int, brightness: int) -> None:
+    image = await image_for(File(encoded(Image.new(mode, (100, 10_000), value), "PNG"), "image/png"))
+    assert image.size == (80, 8_000)
+    assert image.convert("L").getpixel((0, 0)) == brightness
+
+
+@pytest.mark.parametrize(
+    ("text", "encoding"),
+    [
+        ("name;price\nCafé;5 €\nMüller;3\n", "cp1252"),
+        ("id,name,amount\n1,Smith,20\n2,Hélène,30\n", "cp1252"),
+        ("item,cost\ntea,£5\n", "cp1252"),
+        ("1,2\n" * 20_000 + "Peña,São Paulo\n", "cp1252"),
+        ("2026-01-23,CARD PAYMENT,Paweł,Łódź,34.50\n" * 100, "cp1250"),
+        ("名前,住所\n田中,東京都\n", "cp932"),
+        *(("name,age\nJosé,31\n", each) for each in ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-32")),
+    ],
+    ids=lambda value: value[:9],
+)
+async def test_a_text_is_decoded(text: str, encoding: str) -> None:
+    assert (await part_for(File(text.encode(encoding), "text/csv")))["text"].endswith(f"]\n{text}")
+
+
+async def test_a_csv_from_a_machine_with_excel_is_a_text() -> None:
+    part = await part_for(File("Jahr;Plätze".encode("cp1252"), "application/vnd.ms-excel"))
+    assert part["text"].endswith("Jahr;Plätze")
+
+
+def test_utf_8_that_is_cut_off_stays_utf_8() -> None:
+    assert conversion.decode_unicode("Grüße, José".encode()[:-1]) == "Grüße, Jos\ufffd"
+
+
+@pytest.mark.parametrize(
+    ("file", "note"),
+    [
+        (File(PNG[:43], "image/png"), attachments.UNREADABLE_IMAGE),
+        (File(b"PK", "application/zip"), attachments.UNREADABLE),
+        (File(random.Random(1).randbytes(2_000), BINARY), attachments.UNREADABLE),
+        (File(random.Random(1).randbytes(2_000), "text/csv"), attachments.UNREADABLE),
+    ],
+    ids=["damaged", "archive", "unknown", "mislabelled"],
+)
+async def test_the_model_is_told_what_it_cannot_read(file: File, note: str) -> None:
+    assert (await part_for(file))["text"].endswith(note)
+
+
+async def test_without_pillow_only_what_providers_take_is_sent(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(conversion, "find_spec", lambda _: None)
+    assert (await part_for(File(PNG, "image/png")))["image_url"] == {"url": PNG_URL}
+    assert (await part_for(File(PNG, "image/heic")))["text"].endswith(attachments.UNREADABLE_IMAGE)
+
+
+@pytest.mark.parametrize(("version", "part_type"), [(2, "text"), (attachments.CONVERTING_VERSION, "image_url")])
+async def test_an_upgrade_does_not_change_what_a_waiting_turn_has_read(
+    monkeypatch: pytest.MonkeyPatch, version: int, part_type: str
+) -> None:
+    """With another prompt, its replay would pause."""
+    async with AppTester(app) as tester:
+        with monkeypatch.context() as before:
+            before.setattr(history, "VIEW_VERSION", version)
+            turn = await tester.post("read", "wait", user="ann", thread="a", attachments=[File(PNG, "image/bmp")])
+            await tester.advance(DAY_S / 2)
+        monkeypatch.delattr(conversion.Conversions, "_run")
+        await tester.advance(DAY_S)
+        assert (await tester.result(turn))["type"] == part_type

@@ -1,0 +1,102 @@
+"""Make images and text files readable for a model, whatever their format, size or encoding."""
+
+from __future__ import annotations
+
+import asyncio
+import codecs
+import hashlib
+import logging
+from collections.abc import Callable
+from functools import partial
+from importlib.util import find_spec
+
+from cachetools import TTLCache
+
+from coordinator.common.model.extras import install_advice
+from worker_agent.protocol.settings import SdkSettings
+from worker_agent.runtime.llm.documents import CACHED_S
+from worker_agent.runtime.parsing.process import in_turn, run_program
+
+IMAGE_TYPES = ("image/png", "image/jpeg", "image/gif", "image/webp")
+"""Those that providers take."""
+IMAGE_BYTES_MAX = 3_750_000
+"""Anthropic takes 5 MB of Base64."""
+CACHED_BYTES_MAX = 32 << 20
+
+_ENTRY_BYTES = 500
+_ENCODINGS_BY_MARK = {
+    codecs.BOM_UTF8: "utf-8-sig",
+    codecs.BOM_UTF32_LE: "utf-32",  # It begins with the mark of UTF-16.
+    codecs.BOM_UTF32_BE: "utf-32",
+    codecs.BOM_UTF16_LE: "utf-16",
+    codecs.BOM_UTF16_BE: "utf-16",
+}
+_log = logging.getLogger("task")
+
+
+class Conversions:
+    """Runs the libraries in a limited process, and caches their results for one handler process."""
+
+    def __init__(self, settings: SdkSettings) -> None:
+        self._results: TTLCache[object, str | None] = TTLCache(CACHED_BYTES_MAX, CACHED_S, getsizeof=_entry_bytes)
+
+    async def close(self) -> None:
+        """Do nothing."""
+
+    async def image_url(self, content: bytes, media_type: str) -> str | None:
+        """Return a data URL that providers take, "" if they take the image as it is, or None if it cannot be read."""
+        return await self._run(_convert_image, content, media_type)
+
+    async def likely_encoding(self, content: bytes) -> str | None:
+        """Return the name of a codec, or None if the content is no text."""
+        return await self._run(_detect_encoding, content)
+
+    async def _run(self, convert: Callable[..., str | None], content: bytes, *arguments: str) -> str | None:
+        content_hash = await asyncio.to_thread(hashlib.sha256, content)
+        key = (convert, content_hash.digest(), arguments)
+        try:
+            return self._results[key]
+        except KeyError:
+            pass
+        result = await asyncio.wrap_future(in_turn(partial(convert, content, *arguments)))
+        self._results[key] = result
+        return result
+
+
+def decode_unicode(content: bytes) -> str | None:
+    """Return a text that is in UTF-8 or has a byte order mark, and None for anything else."""
+    for mark, encoding in _ENCODINGS_BY_MARK.items():
+        if content.startswith(mark):
+            return content.decode(encoding, errors="replace")
+    if b"\0" in content:
+        return None
+    valid = content.decode(errors="ignore")
+    invalid_bytes = len(content) - len(valid.encode())
+    multibyte_chars = len(valid) - len(valid.encode("ascii", errors="ignore"))
+    # UTF-8 may have been cut inside a character. In another encoding, most of what is not ASCII is invalid.
+    return content.decode(errors="replace") if invalid_bytes <= multibyte_chars // 2 else None
+
+
+def _convert_image(content: bytes, media_type: str) -> str | None:
+    if find_spec("PIL") is None:
+        if media_type in IMAGE_TYPES and len(content) <= IMAGE_BYTES_MAX:
+            return ""
+        _log.warning("an image is left out, because Pillow is missing; %s", install_advice("llm"))
+        return None
+    output = run_program("image_program", content, [media_type, str(IMAGE_BYTES_MAX)])
+    if output.has_succeeded:
+        return output.content.decode()
+    if find_spec("pillow_heif") is None:
+        _log.warning("an attachment (%s) is no readable image; for HEIC photos, %s", media_type, install_advice("heic"))
+    return None
+
+
+def _detect_encoding(content: bytes) -> str | None:
+    if find_spec("chardet") is None:
+        _log.warning("a file that is not in UTF-8 is left out, because chardet is missing; %s", install_advice("llm"))
+        return None
+    return run_program("encoding_program", content, []).content.decode() or None
+
+
+def _entry_bytes(result: str | None) -> int:
+    return _ENTRY_BYTES + len(result or "")
