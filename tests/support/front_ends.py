@@ -20,22 +20,19 @@ from tools.dev.environment import ROOT, cache_directory, create_once, run
 from tools.dev.openclaw import NODE
 
 AG_UI_VERSION, AI_VERSION = "1.0.5", "7.1.5"
-BUNDLE = "ag-ui.js"
 """AG-UI's client as one module for a browser."""
 PAGES = ROOT / "worker_agent" / "examples" / "front_ends"
 _FONTS = [f"--loader:.{suffix}=file" for suffix in ("woff2", "woff", "ttf")]
 
 
 def install_clients() -> Path:
-    """Return the directory with `node_modules` and BUNDLE."""
+    """Return the directory with `node_modules`."""
     path = {"PATH": f"{require_program(NODE).parent}{os.pathsep}{os.environ['PATH']}"}
     directory = cache_directory() / f"npm-front-ends-{AG_UI_VERSION}-{AI_VERSION}"
 
     def create() -> None:
-        packages = [f"@ag-ui/client@{AG_UI_VERSION}", f"ai@{AI_VERSION}", "esbuild@0.28.2"]
+        packages = [f"@ag-ui/client@{AG_UI_VERSION}", f"ai@{AI_VERSION}"]
         run(["npm", "install", f"--prefix={directory}", "--ignore-scripts", *packages], "installing the clients", path)
-        modules, options = directory / "node_modules", ["--bundle", "--format=esm", f"--outfile={directory / BUNDLE}"]
-        run([f"{modules}/.bin/esbuild", f"{modules}/@ag-ui/client/dist/index.mjs", *options], "bundling", path)
 
     create_once(directory, create)
     return directory

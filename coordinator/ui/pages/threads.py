@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import base64
 from urllib.parse import urlencode
 
 from coordinator.api.records import ThreadMatches
-from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.tasks.waits import parse_value
-from coordinator.features.threads.calls import File
 from coordinator.features.threads.formatting import activity, describe
 from coordinator.ui.cache import REFRESH_S, SLOW_REFRESH_S
 from coordinator.ui.pages.task import BLOCK_REFRESH_S, FirstSteps, first_steps
@@ -78,22 +75,6 @@ async def _search(view: View) -> ThreadMatches | None:
     )
 
 
-async def _rename(view: View) -> Done:
-    await view.cluster.threads.set_title(view.text("thread"), view.text("title"), user=view.text("user"))
-    return Done("Title changed.")
-
-
-async def _post(view: View) -> Done:
-    user, thread, files = view.text("user"), view.text("thread"), []
-    if name := view.text("filename"):
-        try:
-            files = [File(base64.b64decode(view.text("content"), validate=True), view.text("media_type"), name)]
-        except ValueError:
-            raise InvalidRequest(f"attachment {name[:100]!r} is not in Base64; choose the file again") from None
-    await view.cluster.threads.post(view.text("task"), view.text("text"), user=user, thread=thread, attachments=files)
-    return Done("Message posted.", f"{PATH}?{urlencode({'id': user, 'thread': thread})}")
-
-
 async def _answer(view: View) -> Done:
     value = parse_value(view.text("value"))
     await view.cluster.threads.answer(view.text("thread"), view.text("approval"), value, user=view.text("user"))
@@ -111,9 +92,7 @@ async def _delete(view: View) -> Done:
 
 PAGES = [PageRoute(PATH, "TaskService/ReadThread", "threads.html", _threads)]
 ACTIONS = [
-    Action("post-message", "TaskService/SubmitTasks", _post),
     Action("answer", "TaskService/SignalTask", _answer),
-    Action("rename-thread", "TaskService/UpdateThread", _rename),
     Action("stop-thread", "TaskService/CancelTask", _stop),
     Action("delete-thread", "TaskService/DeleteThread", _delete),
 ]

@@ -2,7 +2,6 @@
 import { readEvents } from "./shared/events.js";
 import { patch } from "./shared/patch.js";
 
-const FILE_BYTES_MAX = 700_000; // In Base64 and URL-encoded, it must fit a request of 1 MiB.
 const OUTPUT_CHARS_MAX = 500_000;
 const POLL_MS = 1000;
 const TIMEOUT_MS = 15000;
@@ -222,22 +221,6 @@ addEventListener("click", (event) => {
   event.preventDefault();
   history.replaceState(null, "", event.target.href);
   refresh();
-});
-// Forms are URL-encoded, so a chosen file is copied to hidden fields. The form is invalid until then.
-addEventListener("change", ({ target }) => {
-  if (target.type !== "file") return;
-  const [file, fields, reader] = [target.files[0], target.form.elements, new FileReader()];
-  fields.filename.value = file?.name ?? "";
-  fields.media_type.value = file?.type || "application/octet-stream";
-  fields.content.value = "";
-  if (file?.size > FILE_BYTES_MAX) return target.setCustomValidity("Over 700 kB; use clusterctl chat --attach.");
-  target.setCustomValidity(file ? "The file has not been read." : "");
-  reader.onload = () => {
-    if (file !== target.files[0]) return;
-    fields.content.value = reader.result.split(";base64,")[1] ?? "";
-    target.setCustomValidity("");
-  };
-  if (file) reader.readAsDataURL(file);
 });
 addEventListener("keydown", (event) => event.key === "Escape" && toast(""));
 addEventListener("hashchange", signInFromLink);

@@ -26,6 +26,7 @@ from coordinator.features.auth.tokens.sign_in import sign_in_link
 from coordinator.features.cron.model import CronJobSpec
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 from coordinator.features.scaling.bottlenecks.settings import BottleneckSettings
+from coordinator.features.threads.calls import File
 from tests.support.app_cluster import app_cluster
 from tests.support.waiting import WAIT_S, wait_until
 
@@ -145,15 +146,10 @@ async def test_submit_stream_and_cancel(page: Page, errors: list[str]) -> None:
     assert "400" in errors.pop()
 
 
-async def test_talk_in_a_thread(page: Page) -> None:
-    """A chosen file survives live updates, and reaches the handler. Markup stays text, and steps unfold."""
-    await page.goto("/users/threads?id=tia")
-    form = card(page, "Post as the user")
-    await form.get_by_label("Attachment").set_input_files({"name": "a.html", "mimeType": "", "buffer": b"\xff?>"})
-    for label, text in ("Thread", "a"), ("Task", "talk"), ("Message", MARKUP):
-        await form.get_by_label(label).fill(text)
-    await page.wait_for_event("requestfinished", lambda request: request.method == "GET")
-    await click(form, "Post")
+async def test_answer_in_a_thread(page: Page, client: ClusterClient) -> None:
+    """Markup stays text, and steps unfold."""
+    client.threads.post("talk", MARKUP, user="tia", thread="a", attachments=[File(b"\xff?>", "text/html", "a.html")])
+    await page.goto("/users/threads?id=tia&thread=a")
     await click(page, "Approve")
     await expect(card(page, "Transcript")).to_contain_text(rf"{MARKUP} [b'\xff?>'] True")
     await expect(card(page, "Transcript").locator("img")).to_have_count(0)

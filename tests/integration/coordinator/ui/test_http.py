@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import re
 import secrets
 import socket
@@ -17,6 +16,7 @@ from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.dashboard import running_dashboard
 from coordinator.dev.local_cluster import LocalCluster
+from coordinator.features.threads.calls import File
 from coordinator.ui.server import ACTIONS, PAGES
 from tests.support.app_cluster import app_cluster
 from tests.support.dashboard import Visitor
@@ -87,9 +87,7 @@ def test_roles_follow_the_api(url: str, client: ClusterClient) -> None:
         "cancel",
         "signal",
         "trigger",
-        "post-message",
         "answer",
-        "rename-thread",
         "stop-thread",
         "delete-thread",
     }
@@ -252,7 +250,7 @@ def test_the_pages_of_a_task_its_user_and_its_worker(url: str, secret: str, clie
     assert not [text for text in ("private", "history", "daily") if text in page]
 
 
-def test_a_thread_is_posted_to_answered_stopped_and_deleted(url: str, secret: str, client: ClusterClient) -> None:
+def test_a_thread_is_answered_stopped_and_deleted(url: str, secret: str, client: ClusterClient) -> None:
     """Its pages escape what they show, and link to and from its turns."""
     visitor, path = Visitor(url).sign_in(secret), "/users/threads?id=%3Cp%3Eia"
     thread = {"user": "<p>ia", "thread": "a"}
@@ -262,10 +260,9 @@ def test_a_thread_is_posted_to_answered_stopped_and_deleted(url: str, secret: st
         assert "<private>" not in page
         assert "<p>ia" not in page
 
-    file = {"filename": "<private>.html", "media_type": "text/html", "content": base64.b64encode(b"<private>").decode()}
-    message = {"task": "talk", "text": "<private>", **thread}
-    assert "Base64" in visitor.post("/actions/post-message", **message, **file | {"content": "é"}).text
-    opened = visitor.post("/actions/post-message", **message, **file).json()["location"]
+    post = partial(client.threads.post, "talk", "<private>", user="<p>ia", thread="a")
+    post(attachments=[File(b"<private>", "text/html", "<private>.html")])
+    opened = f"{path}&thread=a"
     wait_for(opened, "Say &lt;private&gt;?")
     wait_for(path, "needs an answer")
     (approval,) = client.threads.read("a", user="<p>ia").approvals
@@ -274,17 +271,17 @@ def test_a_thread_is_posted_to_answered_stopped_and_deleted(url: str, secret: st
     assert visitor.post("/actions/answer", approval=approval.id, value="7", **thread).ok
     wait_for(opened, "&lt;private&gt; [b&#39;&lt;private&gt;&#39;] 7")
     assert visitor.post("/actions/answer", approval=approval.id, **thread).status_code == 409
-    assert visitor.post("/actions/post-message", **message).ok
+    post()
     assert visitor.post("/actions/stop-thread", **thread).json()["message"] == "Turns stopped: 1."
     wait_for(opened, "the task was cancelled")
 
-    assert visitor.post("/actions/rename-thread", title="<private> plans", **thread).ok
+    client.threads.set_title("a", "<private> plans", user="<p>ia")
     wait_for(path, "&lt;private&gt; plans")
     wait_for(f"{path}&q=PRIVATE", "at=1")
     wait_for(f"{opened}&q=absent", "No message has all")
     wait_for(opened, "Wait for go")
     wait_for(opened, "took")
-    assert visitor.post("/actions/post-message", **message).ok
+    post()
     wait_for(path, "needs an answer")
     client.threads.post("talk", "no, wait", user="<p>ia", thread="a")
     wait_for(opened, "withdrawn by a later message")

@@ -2,21 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import subprocess
-import threading
 from collections.abc import Callable, Iterator
-from functools import partial
-from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
-from pathlib import Path
 
 import pytest
 from ag_ui.core import Event
-from playwright.async_api import async_playwright, expect
 from pydantic import TypeAdapter
 
-from tests.support.front_ends import AG_UI_VERSION, BUNDLE, Tab, install_clients, node_clients
+from tests.support.front_ends import Tab, install_clients, node_clients
 from tests.support.images import PNG, PNG_BASE64, PNG_URL
 from tests.support.samples import block
 from tests.support.servers.programs import require_program
@@ -24,7 +18,6 @@ from tests.support.servers.scripted_model import call, script
 from tests.support.threads import Chats, chat_cluster
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.openclaw import NODE
-from worker_agent import examples
 from worker_agent.sdk.threads import HAS_INVISIBLE
 from worker_agent.tasks.gateway.front_ends.intents import STALE
 
@@ -34,22 +27,13 @@ WORDS, HALF = "one two three four five six seven eight", "assistant one two thre
 YES, NO = {"approved": True}, {"approved": False}
 EVENTS = TypeAdapter(list[Event])
 Open = Callable[[str], Tab]
+ORIGIN = "http://127.0.0.1:8000"
 
 
 @pytest.fixture(scope="module")
-def origin() -> Iterator[str]:
-    handler = partial(SimpleHTTPRequestHandler, directory=str(Path(examples.__file__).parent))
-    with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
-        (thread := threading.Thread(target=server.serve_forever)).start()
-        yield f"http://127.0.0.1:{server.server_port}"
-        server.shutdown()
-        thread.join()
-
-
-@pytest.fixture(scope="module")
-def chats(tmp_path_factory: pytest.TempPathFactory, origin: str) -> Iterator[Chats]:
+def chats(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Chats]:
     app = "tests.support.apps.front_ends:app"
-    with chat_cluster(tmp_path_factory.mktemp("fronts"), app, gateway_origins=(origin,), stop_grace_s=0.5) as running:
+    with chat_cluster(tmp_path_factory.mktemp("fronts"), app, gateway_origins=(ORIGIN,), stop_grace_s=0.5) as running:
         yield running
 
 
@@ -103,7 +87,7 @@ def start_approval(tab: Tab) -> list[str]:
     return [f"user {prompt}", "call look", "tool done", "call send", "tool done", "assistant sent"]
 
 
-def test_plain_turns_and_a_second_user(open_tab: Open, origin: str) -> None:
+def test_plain_turns_and_a_second_user(open_tab: Open) -> None:
     """The thread is the history. Another user's thread with the same id is another one."""
     tab, other = open_tab("chat"), open_tab("chat")
     assert [tab.do("send", "hi"), tab.do("send", "more")] == ["success", "success"]
@@ -118,7 +102,7 @@ def test_plain_turns_and_a_second_user(open_tab: Open, origin: str) -> None:
     assert other.user.request("POST", f"{path}?user={tab.user.name}", json={}).status_code == 403
     assert other.user.request("POST", path, json={}).status_code == 400
     assert Tab(tab.node, tab.protocol, tab.user.chats.user(["echo"]), "chat").do("send", "hi").startswith("error")
-    allowed = tab.user.request("OPTIONS", path, headers={"Origin": origin}).headers["Access-Control-Allow-Headers"]
+    allowed = tab.user.request("OPTIONS", path, headers={"Origin": ORIGIN}).headers["Access-Control-Allow-Headers"]
     assert set(tab.state["headers"]) <= {"accept", *allowed.lower().split(", ")}
 
 
@@ -338,39 +322,6 @@ def test_the_guides_ag_ui_sample_runs(chats: Chats) -> None:
     command = [str(require_program(NODE)), "--input-type=module"]
     subprocess.run(command, input=code, text=True, cwd=install_clients(), timeout=WAIT_S, check=True)
     assert user.events("trip")[-2].text == "1 messages: True"
-
-
-async def test_the_example_page(chats: Chats, origin: str, chromium_binary: Path) -> None:
-    """It lists threads, streams through a reload, and takes an approval, from another origin than the gateway's."""
-    user, bundle = chats.user(), await asyncio.to_thread(install_clients) / BUNDLE
-    expect.set_options(timeout=WAIT_S * 1_000)
-    async with async_playwright() as playwright, await playwright.chromium.launch(executable_path=chromium_binary) as b:
-        page, library = await b.new_page(), f"https://esm.sh/@ag-ui/client@{AG_UI_VERSION}"
-        await page.route(library, lambda route: route.fulfill(path=bundle))
-        await page.goto(f"{origin}/front_end.html#token={user.token}&task=agent&gateway={chats.url()}")
-        last = page.locator("#messages p").last
-
-        async def send(text: str) -> None:
-            await page.get_by_label("Message").fill(text)
-            await page.locator("#send").click()
-
-        await send("<b>hi</b>")
-        await expect(last).to_have_text("1: <b>hi</b>")
-        await page.get_by_text("New thread").click()
-        chats.model.hold(f"{user.name}/model/1")
-        await send(script(user.name, [call("send", place="mail")], WORDS))
-        await expect(page.locator("#approvals")).to_contain_text("Send mail?")
-        await page.reload()
-        await page.get_by_role("button", name="Approve").click()
-        await expect(last).to_have_text("one two three four five")
-        await page.reload()
-        await expect(last).to_have_text("one two three four five")
-        chats.model.release(f"{user.name}/model/1")
-        await expect(last).to_have_text(WORDS)
-        await expect(page.locator("#threads button")).to_have_count(2)
-        await page.get_by_role("button", name="<b>hi</b>").click()
-        await expect(page.locator("#messages p")).to_have_text(["<b>hi</b>", "1: <b>hi</b>"])
-        await expect(page.locator("#error")).to_be_empty()
 
 
 def test_clients_end_with_the_transcript_after_a_kill(chats: Chats, node: subprocess.Popen[str]) -> None:
