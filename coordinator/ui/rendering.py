@@ -15,7 +15,9 @@ from coordinator.features.monitoring.capacity import INDICATORS
 from coordinator.features.monitoring.cli.formatting import format_share, format_value
 from coordinator.features.tasks.model import CLASSES
 from coordinator.features.tasks.summary import AtLeast, describe_incomplete
+from coordinator.ui.navigation import GROUPS
 from coordinator.ui.period import RANGES_S
+from coordinator.ui.transcript import step_label
 
 _WORDS_BY_TONE = {
     "good": "ok, healthy, active, succeeded, done, leader, safe, connected, serving",
@@ -80,7 +82,9 @@ def create_environment() -> jinja2.Environment:
         trim_blocks=True,
         lstrip_blocks=True,
     )
-    environment.globals.update(classes=CLASSES, indicators=INDICATORS, int=int, ranges=RANGES_S, symbols=SYMBOLS)
+    environment.globals.update(
+        classes=CLASSES, indicators=INDICATORS, int=int, ranges=RANGES_S, section_groups=GROUPS, symbols=SYMBOLS
+    )
     environment.filters.update(
         age=formatting.age,
         ahead=formatting.ahead,
@@ -94,6 +98,7 @@ def create_environment() -> jinja2.Environment:
         share=format_share,
         size=formatting.size,
         split_problem=split_problem,
+        step_label=step_label,
         tone=lambda word: TONES.get(word, "idle"),
         utc=_utc,
         word=formatting.word,

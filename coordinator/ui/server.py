@@ -25,21 +25,19 @@ from coordinator.common.tls import attribution, audit
 from coordinator.common.web.assets import Assets
 from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.ui.cache import ReadCache, is_outage
+from coordinator.ui.navigation import unused_sections
 from coordinator.ui.pages import (
     alerts,
-    balancing,
     cron,
     events,
     latency,
     overview,
-    quotas,
     releases,
     residents,
     scaling,
     task,
     tasks,
     threads,
-    usage,
     users,
     worker,
     workers,
@@ -49,7 +47,7 @@ from coordinator.ui.routing import Action, Done, PageRoute, View
 from coordinator.ui.security import HEADERS, LOOPBACK_HOSTS, SESSION_HEADER, STATUS, Sessions, check_source
 
 SECTIONS = [overview, workers, worker, releases, tasks, task, residents, users, threads]
-SECTIONS += [latency, cron, balancing, scaling, quotas, usage, alerts, events]
+SECTIONS += [latency, cron, scaling, alerts, events]
 PAGES: list[PageRoute] = [page for section in SECTIONS for page in section.PAGES]
 ACTIONS: list[Action] = [action for section in SECTIONS for action in getattr(section, "ACTIONS", ())]
 
@@ -148,11 +146,13 @@ class _Dashboard:
         if SESSION_HEADER not in request.headers:  # A navigation cannot send it. The script asks again.
             return self._render("loading.html")
         view = await self._view(request, page.method)
-        context, critical = await asyncio.gather(page.load(view), overview.critical_problems(view))
+        context, critical, unused = await asyncio.gather(
+            page.load(view), overview.critical_problems(view), unused_sections(view)
+        )
         outages = [each for each in view.failures if each.error and is_outage(each.error)]
         refusals = dict.fromkeys(str(each.error) for each in view.failures if each not in outages)
         common = {"view": view, "path": request.path, "outages": outages, "refusals": refusals, "critical": critical}
-        return self._render(page.template, **(common | context))
+        return self._render(page.template, unused_sections=unused, **(common | context))
 
     async def _act(self, action: Action, request: web.Request) -> web.Response:
         view = await self._view(request, action.method)

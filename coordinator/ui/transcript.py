@@ -83,12 +83,12 @@ def group_turns(events: Sequence[ThreadEvent]) -> list[Turn]:
     return [turns[position] for position in sorted(turns)]
 
 
-def notable_steps(rows: Sequence[Row]) -> list[Row]:
-    """Return the rows that say what the agent did. The task's page has the others too."""
+def without_bookkeeping(rows: Sequence[Row]) -> list[Row]:
+    """Return the rows that say what the agent did, without those that only a replay needs."""
     hidden_roles = {"bookkeeping", "time", "read"}
     if any(row.kind == "call" for row in rows):
         hidden_roles.add("model")  # Such a step only wraps a call, whose own row has the tokens and the cost.
-    return [row for row in rows if row.index and row.role not in hidden_roles]
+    return [row for row in rows if row.role not in hidden_roles]
 
 
 def step_label(row: Row) -> str:

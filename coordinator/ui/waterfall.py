@@ -54,11 +54,6 @@ class Row:
     usage: str = ""
     """A model call's tokens and cost."""
 
-    @property
-    def is_bookkeeping(self) -> bool:
-        """Whether it is a record of the SDK or of an adapter, which says nothing about what the agent did."""
-        return self.role == "bookkeeping"
-
 
 def entry_row(entry: JournalEntry, chars_max: int = TEXT_CHARS_MAX) -> Row | None:
     """Return the row of an entry of the step log, or None if only a replay needs it."""

@@ -30,7 +30,7 @@ from tools.benchmarks.cron.fake_workers import FakeWorkers
 from tools.benchmarks.result import OURS, Emit
 from tools.dev import chromium
 
-PATHS = ("/", "/workers", "/tasks", "/cron", "/scaling", "/quotas", "/alerts", "/events")
+PATHS = ("/", "/workers", "/tasks", "/cron", "/scaling", "/users", "/alerts", "/events")
 SHARD_WORKERS = 3
 SIZES = ((3, ClusterConfig().placement.shards, 100), (100, 256, 100_000))
 """Workers, shards and waiting tasks."""

@@ -20,7 +20,7 @@ from coordinator.features.tasks.history import LogLine, shorten
 from coordinator.features.tasks.router import TaskRouter
 from coordinator.ui.cache import REFRESH_S, SLOW_REFRESH_S
 from coordinator.ui.routing import Context, PageRoute, View
-from coordinator.ui.transcript import notable_steps
+from coordinator.ui.transcript import without_bookkeeping
 from coordinator.ui.waterfall import Row, arrange, entry_row, time_axis
 
 T = TypeVar("T")
@@ -125,9 +125,10 @@ async def _stage(view: View, task: TaskInfo) -> Stage:
     interval_s = REFRESH_S if len(ids) <= CONCURRENT_CALLS else SLOW_REFRESH_S
     children = await view.read(_children, view.cluster.task_router, ids, interval_s=interval_s) if ids else None
     rows = arrange(task, steps, children or {}, is_first=not window.start, is_last=window.end == window.length)
-    bookkeeping = sum(row.is_bookkeeping for row in rows)
+    notable = without_bookkeeping(rows)
+    bookkeeping = len(rows) - len(notable)
     if view.text("bookkeeping") != "shown":
-        rows = [row for row in rows if not row.is_bookkeeping]
+        rows = notable
     return Stage(task=task, rows=rows, steps=window, lines=lines, log=log, bookkeeping=bookkeeping)
 
 
@@ -175,7 +176,7 @@ async def first_steps(router: TaskRouter, task_id: str, after_ms: int) -> FirstS
     if task.submitted_unix_ms > after_ms:
         return None
     rows = arrange(task, steps, {}, is_first=True, is_last=end == length)
-    shown = [replace(row, texts=()) for row in notable_steps(rows)]
+    shown = [replace(row, texts=()) for row in without_bookkeeping(rows) if row.index]
     return FirstSteps(shown, has_more=end < length)
 
 

@@ -11,7 +11,7 @@ from coordinator.features.threads.formatting import activity, describe
 from coordinator.ui.cache import REFRESH_S, SLOW_REFRESH_S
 from coordinator.ui.pages.task import BLOCK_REFRESH_S, FirstSteps, first_steps
 from coordinator.ui.routing import Action, Context, Done, PageRoute, View
-from coordinator.ui.transcript import Turn, group_turns, step_label
+from coordinator.ui.transcript import Turn, group_turns
 
 PATH = "/users/threads"
 PAGE_ROWS = 50
@@ -23,7 +23,6 @@ async def _threads(view: View) -> Context:
         "thread": view.text("thread"),
         "activity": activity,
         "describe": describe,
-        "step_label": step_label,
         "page_rows": PAGE_ROWS,
     }
     read = _transcript if view.text("thread") else _list

@@ -1,4 +1,4 @@
-"""Tokens and money by day, model, task and user."""
+"""Tokens and money by day, model, task and user: a part of the Users page."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from coordinator.features.quotas.cli.usage import notes, numbers
 from coordinator.features.quotas.usage import UsageTotal
 from coordinator.ui.cache import SLOW_REFRESH_S
 from coordinator.ui.charts import Figure
-from coordinator.ui.routing import Context, PageRoute, View, gather
+from coordinator.ui.routing import Context, View, gather
 
 PERIOD_MONTHS = {"month": 1, "quarter": 3, "year": 12}
 """Whole months, for which the ledger has sums per user."""
@@ -19,16 +19,18 @@ COLORS = ("--accent", "--good", "--warn", "--muted")
 USERS_REFRESH_S = 60.0
 
 
-async def _usage(view: View) -> Context:
+async def read_usage(view: View, user: str) -> Context:
+    """Return the variables of usage.html, for one user or, with "", for all."""
     today = datetime.fromtimestamp(view.now_ms / 1_000, UTC).date()
     year, month = divmod(12 * today.year + today.month - PERIOD_MONTHS.get(view.text("period"), 1), 12)
     since, until = view.text("since") or date(year, month + 1, 1).isoformat(), view.text("until")
-    history, query = view.cluster.quotas.history, {"since": since, "until": until, "user": view.text("user")}
+    history, query = view.cluster.quotas.history, {"since": since, "until": until, "user": user}
     context = await gather(
         days=view.read(history, ("day", "model"), interval_s=SLOW_REFRESH_S, **query),
-        tasks=view.read(history, "task", interval_s=SLOW_REFRESH_S, **query),
-        users=view.read(history, "user", interval_s=SLOW_REFRESH_S if query["user"] else USERS_REFRESH_S, **query),
+        by_task=view.read(history, "task", interval_s=SLOW_REFRESH_S, **query),
     )
+    if not user:
+        context["by_user"] = await view.read(history, "user", interval_s=USERS_REFRESH_S, **query)
     by_model = defaultdict(list)
     for each in context["days"] or ():
         by_model[each.model].append(each)
@@ -36,21 +38,21 @@ async def _usage(view: View) -> Context:
     models.sort(key=lambda each: (-(each.cost_usd or 0), -each.input_tokens - each.output_tokens))
     context |= {"since": since, "periods": PERIOD_MONTHS, "models": models, "total": UsageTotal.of(models)}
     if models:
-        period = charted_days(since, until, today)
+        period = _charted_days(since, until, today)
         priced = [each.model for each in models if each.cost_usd]
-        context["cost_figure"] = priced and daily_figure(context["days"], priced, *period, is_cost=True)
+        context["cost_figure"] = priced and _daily_figure(context["days"], priced, *period, is_cost=True)
         with_tokens = [each.model for each in models if each.input_tokens or each.output_tokens]
-        context["token_figure"] = daily_figure(context["days"], with_tokens, *period, is_cost=False)
+        context["token_figure"] = _daily_figure(context["days"], with_tokens, *period, is_cost=False)
     return context | {"numbers": numbers, "notes": notes}
 
 
-def charted_days(since: str, until: str, today: date) -> tuple[date, date]:
+def _charted_days(since: str, until: str, today: date) -> tuple[date, date]:
     """Limit a period that the API has accepted to the days that can have data."""
     first = max(date.fromisoformat(since), today - timedelta(400))
     return first, min(date.fromisoformat(until) if until else today, today)
 
 
-def daily_figure(days: Sequence[UsageTotal], models: Sequence[str], first: date, last: date, is_cost: bool) -> Figure:
+def _daily_figure(days: Sequence[UsageTotal], models: Sequence[str], first: date, last: date, is_cost: bool) -> Figure:
     """Draw one bar per day, stacked by model. The models after the first few share the last colour."""
     own = models if len(models) <= len(COLORS) else models[: len(COLORS) - 1]
     series: dict[str | None, defaultdict[str, float]] = {model: defaultdict(float) for model in (*own, None)}
@@ -85,6 +87,3 @@ def daily_figure(days: Sequence[UsageTotal], models: Sequence[str], first: date,
             "yaxis": y_axis | {"exponentformat": "none" if is_cost else "B"},
         },
     }
-
-
-PAGES = [PageRoute("/usage", "QuotaService/GetUsageHistory", "usage.html", _usage)]

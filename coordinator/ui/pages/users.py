@@ -1,10 +1,9 @@
-"""One user: state, tasks, schedules and spending."""
+"""The spending and limits of all users, or one user's threads, tasks, spending, limits and state."""
 
 from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
 from coordinator.api.v1.state_pb2 import Item, LogRange, ReadRequest, ScanRequest
@@ -13,16 +12,16 @@ from coordinator.common.model.errors import InvalidRequest, TaskNotFound
 from coordinator.common.model.keys import SYSTEM_PREFIX, check_key
 from coordinator.common.model.logs import LOG_MARKER
 from coordinator.features.blobs.reference import parse_reference
-from coordinator.features.quotas.cli.usage import notes, numbers
-from coordinator.features.quotas.usage import UsageTotal
+from coordinator.features.threads.formatting import activity
 from coordinator.ui.cache import SLOW_REFRESH_S
-from coordinator.ui.pages.usage import charted_days, daily_figure
+from coordinator.ui.pages.quotas import read_quotas
+from coordinator.ui.pages.usage import read_usage
 from coordinator.ui.routing import Context, PageRoute, View, gather
 
 KEYS_READ = 15
 ENTRIES_READ = 20
 TASKS_READ = 50
-SPENDING_DAYS = 30
+THREADS_READ = 10
 PREVIEW_BYTES = 200
 ENTRY_BYTES_MAX = 2_000
 VALUE_BYTES_MAX = 50_000
@@ -89,16 +88,23 @@ async def _errors(cluster: AsyncClusterClient, task_ids: tuple[str, ...]) -> dic
     return errors
 
 
-async def _user(view: View) -> Context:
-    cluster, user, key = view.cluster, view.text("id"), view.text("key")
-    if not user:
-        return {"user": "", "top": await view.read(cluster.quotas.top)}
-    check_key(user, "user")
-    if user.startswith(SYSTEM_PREFIX):
-        raise InvalidRequest(f"user {user[:40]!r} starts with a reserved prefix; use another name")
-    today = datetime.fromtimestamp(view.now_ms / 1_000, UTC).date()
-    since, until = view.text("since") or (today - timedelta(SPENDING_DAYS - 1)).isoformat(), view.text("until")
-    spending = {"since": since, "until": until, "user": user}
+async def _users(view: View) -> Context:
+    user = view.text("id")
+    readers = [read_usage, read_quotas]
+    if user:
+        check_key(user, "user")
+        if user.startswith(SYSTEM_PREFIX):
+            raise InvalidRequest(f"user {user[:40]!r} starts with a reserved prefix; use another name")
+        readers.append(_read_user)
+    context: Context = {"user": user}
+    for part in await asyncio.gather(*(read(view, user) for read in readers)):
+        context |= part
+    return context
+
+
+async def _read_user(view: View, user: str) -> Context:
+    cluster = view.cluster
+    key = view.text("key")
     start = view.number("start", int) if view.text("start") else None
     slowly = {"interval_s": SLOW_REFRESH_S}
     context = await gather(
@@ -108,21 +114,15 @@ async def _user(view: View) -> Context:
         tasks=view.read(cluster.tasks.list, user=user, limit=TASKS_READ, interval_s=SLOW_REFRESH_S / 2),
         schedules=view.read_as("ScheduleService/ListSchedules", cluster.schedules.list, user=user, **slowly),
         connections=view.read_as("TaskService/ListConnections", cluster.connections.list, user=user, **slowly),
-        days=view.read(cluster.quotas.history, ("day", "model"), interval_s=SLOW_REFRESH_S, **spending),
-        by_task=view.read(cluster.quotas.history, "task", interval_s=SLOW_REFRESH_S, **spending),
+        threads=view.read_as("TaskService/ReadThread", cluster.threads.list, user=user, limit=THREADS_READ),
     )
     tasks = context["tasks"].tasks if context["tasks"] else ()
     failed = tuple(each.id for each in tasks if each.state == "failed")
     context["errors"] = await view.read_as("TaskService/GetTask", _errors, cluster, failed, **slowly) or {}
     if key:
         context["contents"] = await view.read_as("StateService/Read", _contents, cluster, user, key, start, **slowly)
-    if days := context["days"]:
-        total, models = UsageTotal.of(days), sorted({each.model for each in days})
-        # Without any price, tokens are the only measure.
-        figure = daily_figure(days, models, *charted_days(since, until, today), is_cost=bool(total.cost_usd))
-        context |= {"total": total, "figure": figure}
-    return context | {"user": user, "since": since, "numbers": numbers, "notes": notes, "page_size": ENTRIES_READ}
+    return context | {"activity": activity, "page_size": ENTRIES_READ}
 
 
 # The id is in the query, because a browser would rewrite a path that ends with the user "..".
-PAGES = [PageRoute("/users", "TaskService/ListTasks", "user.html", _user)]
+PAGES = [PageRoute("/users", "TaskService/ListTasks", "users.html", _users)]

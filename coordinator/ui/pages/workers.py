@@ -1,4 +1,4 @@
-"""Workers, shards and moves."""
+"""Workers, the balancing of their pools, shards and moves."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from coordinator.cli.moves import copy_text
 from coordinator.cli.traffic import Busiest, find_busiest
 from coordinator.cli.worker_health import CHECK_LABELS, LAYERS, health_report
 from coordinator.client import AsyncClusterClient
+from coordinator.features.tasks.summary import describe_balancers
 from coordinator.ui.cache import SLOW_REFRESH_S
 from coordinator.ui.ring import owner_paths
 from coordinator.ui.routing import Action, Context, Done, PageRoute, View, gather
@@ -27,6 +28,7 @@ async def _workers(view: View) -> Context:
     context = await gather(
         status=view.read(cluster.status),
         nodes=view.read(cluster.nodes.list),
+        pools=view.read(cluster.pools.list),
         ring=view.read(_ring, cluster, interval_s=SLOW_REFRESH_S / 2),
         # It has user ids, as a list of tasks does.
         busiest=view.read_as("TaskService/ListTasks", _busiest, cluster, interval_s=SLOW_REFRESH_S / 2),
@@ -51,6 +53,7 @@ async def _workers(view: View) -> Context:
         "layers": LAYERS,
         "check_labels": CHECK_LABELS,
         "copy_text": copy_text,
+        "describe_balancers": describe_balancers,
     }
 
 

@@ -262,8 +262,8 @@ async def test_users_are_charged_what_providers_bill(cluster: LocalCluster, prov
     assert {"sms", "phone"} <= set(clusterctl(cluster, "quota usage").split())
     with running_dashboard(cluster) as dashboard:
         visitor = Visitor(f"http://{dashboard}").sign_in(client.tokens.create("operator", role="operator"))
-        assert "sms" in visitor.get("/usage").text
-        assert "user0" in visitor.get("/quotas?by=usd").text
+        assert "sms" in visitor.get("/users").text
+        assert "user0" in visitor.get("/users?by=usd").text
 
 
 async def test_the_default_budget_is_the_bill(cluster: LocalCluster, providers: Providers) -> None:

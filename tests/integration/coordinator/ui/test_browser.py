@@ -33,21 +33,7 @@ from tests.support.waiting import WAIT_S, wait_until
 pytestmark = [pytest.mark.full, pytest.mark.asyncio(loop_scope="module")]
 APP = "tests.integration.coordinator.ui.app:app"
 MARKUP = "\"'><img src=x onerror=alert(1)>"
-SECTIONS = (
-    "Workers",
-    "Releases",
-    "Tasks",
-    "Users",
-    "Latency",
-    "Cron",
-    "Balancing",
-    "Scaling",
-    "Quotas",
-    "Usage",
-    "Alerts",
-    "Events",
-    "Overview",
-)
+SECTIONS = ("Workers", "Alerts", "Events", "Tasks", "Latency", "Scaling", "Cron", "Users", "Overview")
 
 
 def configure(config: ClusterConfig) -> ClusterConfig:
@@ -199,10 +185,9 @@ async def test_dead_letter_timeline_redrive_and_quota(page: Page, client: Cluste
     await expect(card(page, "Timeline").get_by_role("definition")).to_be_visible()
     await click(page, "Redrive")
     await expect(card(page, "Summary")).to_contain_text("succeeded")
-    await click(page, "Quotas")
+    await click(page, "Users")
     await click(card(page, "Top users today"), MARKUP)
     await expect(card(page, "Latest tasks")).to_contain_text("fail_once")
-    await click(card(page, "Spending"), "Limits")
     await expect(row(page, f"Limits of user {MARKUP}", "tokens per day")).to_contain_text("100")
 
 
@@ -292,7 +277,7 @@ async def test_every_section_by_keyboard_on_a_phone(page: Page) -> None:
         await expect(page.locator("html")).to_have_attribute("data-theme", scheme)
     await click(page, "Switch theme")
     for name in SECTIONS:
-        await page.get_by_label("Sections").get_by_text(name).press("Enter")
+        await page.get_by_label("Sections").get_by_role("link", name=name).press("Enter")
         await expect(page.get_by_role("heading", level=1)).to_contain_text(name)
         await page.wait_for_load_state()
         assert await page.evaluate("document.documentElement.scrollWidth") == 400, name

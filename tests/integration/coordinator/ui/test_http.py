@@ -127,7 +127,7 @@ def test_empty_pages_and_bad_input_are_explained(url: str, secret: str) -> None:
     assert {visitor.get(path).status_code for path in PATHS} == {200}
     assert {visitor.post(f"/actions/{action.name}").status_code for action in ACTIONS} <= {400, 404, 409}
     for path, expected in {
-        "/balancing": "Algorithm: ",
+        "/workers": "Algorithm: ",
         "/cron": "clusterctl cron apply",
         "/scaling": "clusterctl dev --demo",
         "/scaling?users=1e99": "invalid users",
@@ -152,6 +152,21 @@ def test_empty_pages_and_bad_input_are_explained(url: str, secret: str) -> None:
         text = visitor.get(path).text
         assert expected in text, path
         assert "is unreachable" not in text, path
+
+
+def test_pages_open_on_what_matters_and_hide_what_is_unused(url: str, secret: str, client: ClusterClient) -> None:
+    visitor = Visitor(url).sign_in(secret)
+    client.tasks.submit("notify", {"count": 1}, user="noa").result(WAIT_S)
+
+    def cards(path: str) -> list[str]:
+        return re.findall("<h2>(.*?)</h2>", visitor.get(path).text)
+
+    assert cards("/tasks")[0] == "Latest tasks"
+    assert cards("/users?id=noa")[:4] == ["Threads", "Latest tasks", "State", "Spending"]
+    assert {"Top users today", "Spending", "Rules"} <= set(cards("/users"))
+    for unused in ("/cron", "/residents"):
+        assert f'href="{unused}"' not in visitor.get("/tasks").text
+        assert f'href="{unused}" aria-current' in visitor.get(unused).text
 
 
 def test_attempts_keep_their_steps_and_tokens(url: str, secret: str, client: ClusterClient) -> None:
@@ -197,7 +212,7 @@ def test_a_waiting_task_has_a_button_for_its_signal(url: str, secret: str, clien
     assert visitor.post("/actions/signal", id=handle.id, name="approval", value="yes").status_code == 400
     assert visitor.post("/actions/signal", id=handle.id, name="approval", value='"yes"').ok
     assert handle.result(WAIT_S) == "yes"
-    assert "ctx.wait_for approval" in visitor.get(f"/tasks/{handle.id}").text
+    assert ">Wait for approval<" in visitor.get(f"/tasks/{handle.id}").text
 
 
 def test_an_outdated_page_cannot_answer_the_next_question(url: str, secret: str, client: ClusterClient) -> None:

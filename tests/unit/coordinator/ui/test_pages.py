@@ -45,7 +45,7 @@ async def render(page: PageRoute, cluster: AsyncClusterClient, cache: ReadCache)
     user = User(Token("ann", "operator", b"", 0, 0, Scope(), b""), "")
     view = View(cluster, cache, user, {"id": "x", "job": "x", "time": "1", "index": "1"}, SystemClock().wall_ms())
     context = await page.load(view) | {"refusals": (), "plotly_url": "", "actions": {a.name: a for a in ACTIONS}}
-    context["critical"] = ()
+    context |= {"critical": (), "unused_sections": ()}
     return TEMPLATES.get_template(page.template).render(context, view=view, path=page.path, outages=view.failures)
 
 
@@ -88,7 +88,7 @@ def test_every_problem_has_a_next_step() -> None:
 async def test_a_copy_in_progress_and_a_forecast() -> None:
     """These states are too short, or take too long to reach, for the browser tests."""
     cluster, cache = AsyncMock(), ReadCache(SystemClock())
-    for read in (cluster.status, cluster.nodes.list, cluster.scaling.history):
+    for read in (cluster.status, cluster.nodes.list, cluster.pools.list, cluster.scaling.history):
         read.return_value = None
     cluster.metrics.plan.return_value = from_proto(PlanCapacityResponse, plan_capacity(100, None, None))
     cluster.metrics.current.return_value = cluster.metrics.query.return_value = {}

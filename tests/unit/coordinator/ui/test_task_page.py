@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from unittest.mock import AsyncMock
 
-from coordinator.api.v1.task_pb2 import ReadJournalResponse, TaskInfo, TaskQuestion, WaitInfo
+from coordinator.api.v1.task_pb2 import JournalEntry, ReadJournalResponse, TaskInfo, TaskQuestion, WaitInfo
 from coordinator.common.model import SystemClock
 from coordinator.common.model.scope import Scope
 from coordinator.features.auth.tokens.model import Token
@@ -29,6 +29,19 @@ async def test_the_arguments_lack_the_list_of_unset_fields() -> None:
     page = await render_path("/tasks/{id}", cluster_with(task))
     assert "Tromsø" in page
     assert "$unset" not in page
+
+
+async def test_the_timeline_names_and_hides_steps_as_a_conversation_does() -> None:
+    entries = [
+        JournalEntry(index=1, kind="step", name="ctx.now", key='["/a.1", "time"]'),
+        JournalEntry(index=2, kind="step", name="a__toolset.call_tool:book", key='["/b.1", "effect"]'),
+    ]
+    cluster = cluster_with(TaskInfo(id="x"))
+    cluster.task_router.read_journal.return_value = ReadJournalResponse(entries=entries, count=len(entries))
+    page = await render_path("/tasks/{id}", cluster)
+    assert ">Tool book<" in page
+    assert "ctx.now" not in page
+    assert "Bookkeeping steps: 1" in page
 
 
 async def submit_form(page: str, cluster: AsyncMock, signal: str) -> None:

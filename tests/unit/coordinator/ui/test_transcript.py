@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 from coordinator.api.records import ThreadEvent, ToolCall
-from coordinator.ui.transcript import Turn, notable_steps, step_label
+from coordinator.ui.transcript import Turn, step_label, without_bookkeeping
 from coordinator.ui.waterfall import Row
 
 
@@ -19,9 +19,9 @@ def test_steps_say_what_the_agent_did() -> None:
         Row("step", "assistant__function_toolset__<agent>.call_tool:book_train", 1, 2, index=5, role="effect"),
         Row("step", "send", 1, 2, index=6, role="effect"),
     ]
-    labels = [step_label(row) for row in notable_steps(rows)]
+    labels = [step_label(row) for row in without_bookkeeping(rows)]
     assert labels == ["Model gpt", "Wait for approval", "Tool book_train", "Step send"]
-    assert [step_label(row) for row in notable_steps(rows[:2])] == ["Model request"]
+    assert [step_label(row) for row in without_bookkeeping(rows[:2])] == ["Model request"]
 
 
 def test_an_approval_is_never_shortened() -> None:

@@ -11,6 +11,7 @@ from coordinator.api.v1.task_pb2 import JournalEntry
 from coordinator.common.model.usage import Usage
 from coordinator.features.tasks.model_calls import ModelCall, ModelMessage
 from coordinator.ui.pages.task import Window
+from coordinator.ui.transcript import without_bookkeeping
 from coordinator.ui.waterfall import Row, arrange, entry_row, time_axis
 
 
@@ -68,11 +69,11 @@ def test_steps_outlive_the_record_of_their_attempt() -> None:
 
 
 def test_bookkeeping_is_known_by_its_role_and_not_by_its_name() -> None:
-    assert row("step", "charge", key='["/a.1", "bookkeeping"]').is_bookkeeping
-    assert not row("step", "langgraph checkpoint", key='["/a.1", "effect"]').is_bookkeeping
-    assert not row("step", "node plan", key='["/notes/a/1", "work"]').is_bookkeeping
+    assert not without_bookkeeping([row("step", "charge", key='["/a.1", "bookkeeping"]')])
+    assert without_bookkeeping([row("step", "langgraph checkpoint", key='["/a.1", "effect"]')])
+    assert without_bookkeeping([row("step", "node plan", key='["/notes/a/1", "work"]')])
     failure = '{"type": "KeyError", "message": ""}'
-    assert not row("failure", "save", key='["/a.1", "bookkeeping"]', value=failure).is_bookkeeping
+    assert without_bookkeeping([row("failure", "save", key='["/a.1", "bookkeeping"]', value=failure)])
 
 
 def test_a_model_call_has_its_prompt_reply_tokens_and_cost() -> None:

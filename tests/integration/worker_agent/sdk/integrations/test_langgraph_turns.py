@@ -77,7 +77,7 @@ async def test_the_timeline_names_nodes_and_tools_and_folds_the_rest() -> None:
     work = [row for row in rows if row.role == "work"]
     assert [row.name for row in work] == ["node plan", "tool look_up", "node tools"]
     assert work[1].end_ms - work[1].start_ms >= 15
-    assert len([row for row in rows if not row.is_bookkeeping]) == len(work) + 2  # With the input and the whole run.
+    assert len([row for row in rows if row.role != "bookkeeping"]) == len(work) + 2  # The input and the whole run.
 
 
 async def until_noted(tester: AppTester, task_id: str, prefix: str) -> None:

@@ -1,0 +1,39 @@
+"""The links at the top of every page."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+
+from coordinator.client import AsyncClusterClient
+from coordinator.ui.cache import SLOW_REFRESH_S
+from coordinator.ui.routing import View
+
+GROUPS = {
+    "Cluster": {
+        "/": "Overview",
+        "/workers": "Workers",
+        "/releases": "Releases",
+        "/alerts": "Alerts",
+        "/events": "Events",
+    },
+    "Load": {"/tasks": "Tasks", "/latency": "Latency", "/scaling": "Scaling", "/cron": "Cron"},
+    "Users": {"/users": "Users", "/residents": "Residents"},
+}
+"""The title of each section, by its path."""
+
+
+async def unused_sections(view: View) -> set[str]:
+    """Return the paths of the sections that have nothing to show, or none if that is unknown."""
+    own = replace(view, failures=[])  # A page that does not need the masters still works without them.
+    return await own.read(_find_unused, view.cluster, interval_s=SLOW_REFRESH_S) or set()
+
+
+async def _find_unused(cluster: AsyncClusterClient) -> set[str]:
+    catalog, cron = await asyncio.gather(cluster.tasks.catalog(), cluster.cron.list())
+    is_used = {
+        "/releases": bool(catalog.releases),
+        "/cron": bool(cron.jobs),
+        "/residents": any(each.resident_memory_mb for each in catalog.tasks.values()),
+    }
+    return {path for path in is_used if not is_used[path]}
