@@ -88,7 +88,7 @@ function remark(text) {
 }
 
 function fold(summary, content) {
-  return html`<details class="fold"><summary>${summary}${icon("chevron")}</summary><div>${content}</div></details>`;
+  return html`<details class="fold"><summary>${summary}${icon("chevron")}</summary><div tabindex="0">${content}</div></details>`;
 }
 
 function ending(event) {

@@ -23,6 +23,7 @@ function toFragment(text) {
     Object.assign(link, { target: "_blank", rel: "noopener noreferrer", title: link.href });
     link.after(linkNote(link.textContent, link.getAttribute("href") ?? ""));
   }
+  for (const scrollable of fragment.querySelectorAll("pre code, table")) scrollable.tabIndex = 0;
   for (const block of fragment.children) block.dir = "auto";
   return fragment;
 }

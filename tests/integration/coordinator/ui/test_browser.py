@@ -27,6 +27,7 @@ from coordinator.features.cron.model import CronJobSpec
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 from coordinator.features.scaling.bottlenecks.settings import BottleneckSettings
 from coordinator.features.threads.calls import File
+from tests.support.accessibility import serious_faults
 from tests.support.app_cluster import app_cluster
 from tests.support.waiting import WAIT_S, wait_until
 
@@ -141,6 +142,7 @@ async def test_answer_in_a_thread(page: Page, client: ClusterClient) -> None:
     await expect(card(page, "Transcript").locator("img")).to_have_count(0)
     await card(page, "Transcript").get_by_text("succeeded").click()
     await expect(page.get_by_role("link", name="Wait for go")).to_be_visible()
+    assert await serious_faults(page) == []
     await page.get_by_label("Confirm").check()
     await click(page, "Delete thread")
     await expect(card(page, "Threads")).to_contain_text("no threads")
@@ -167,6 +169,7 @@ async def test_long_output_scrolls_to_its_end(page: Page, client: ClusterClient)
     await page.goto(f"/tasks/{handle.id}")
     await expect(output := card(page, "Output").locator("pre")).to_contain_text("line")
     await expect(output).not_to_have_js_property("scrollTop", 0)
+    assert await serious_faults(page) == []
     handle.cancel()
 
 
@@ -282,6 +285,7 @@ async def test_every_section_by_keyboard_on_a_phone(page: Page) -> None:
         await page.wait_for_load_state()
         assert await page.evaluate("document.documentElement.scrollWidth") == 400, name
         await expect(page.locator("main img")).to_have_count(0)
+        assert await serious_faults(page) == [], name
     await expect(page.locator("html")).to_have_attribute("data-theme", "dark")
     await expect(page.locator(".tile")).to_have_count(8)
     await expect(card(page, "Bottleneck")).to_contain_text("cpu_cores")  # On a busy host, CPU saturation comes first.

@@ -18,6 +18,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.ports import free_ports
 from coordinator.features.threads.calls import File
 from coordinator.features.threads.links import create_link
+from tests.support.accessibility import serious_faults
 from tests.support.markdown_cases import CASES
 from tests.support.owners import owner_of
 from tests.support.servers.scripted_model import call, script
@@ -163,6 +164,19 @@ async def test_a_reader_sees_what_the_model_meant(page: Page, chats: Chats) -> N
         assert shown.split() == case.shown.split()
     await page.evaluate(show, "3. a\n2. b")
     await expect(page.get_by_role("listitem").last).to_have_attribute("value", "2")
+
+
+async def test_axe_finds_no_serious_fault(page: Page, chats: Chats) -> None:
+    """The page has a selected chat, and code and a table that have to be scrolled."""
+    await sign_in(page, chats.user(["echo"]))
+    wide = "w" * 200
+    await send(page, f"```\n{wide}\n```\n\n| a |\n|-|\n| {wide} |")
+    await expect(replies(page).get_by_role("table")).to_be_visible()
+    await expect(page.locator("nav [aria-current]")).to_be_visible()
+    for scheme in ("light", "dark"):
+        await page.emulate_media(color_scheme=scheme, reduced_motion="reduce")
+        await expect(page.locator("html")).to_have_attribute("data-theme", scheme)
+        assert await serious_faults(page) == []
 
 
 async def test_alternatives_are_buttons(page: Page, chats: Chats) -> None:
