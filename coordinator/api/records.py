@@ -87,7 +87,7 @@ class Release(Record, proto="release.Release"):
     """The [llm] table as JSON, without the key; empty if each worker uses its own. A list shows it only to
     operators."""
     is_removal: bool = False
-    """It is the record of `deploy --remove`: each worker runs the app from its own disk."""
+    """It is the record of `releases remove`: each worker runs the app from its own disk."""
     pools: Sequence[str] = field(default_factory=list)
     """The app's pools. Only an instance that may serve one of them gets the release."""
     grace_s: float = 0.0

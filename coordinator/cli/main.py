@@ -54,7 +54,7 @@ COMMANDS = (
 )
 
 SECTIONS = {
-    "Everyday": ("dev", "run", "chat", "tasks", "deploy", "status", "ui"),
+    "Everyday": ("dev", "run", "chat", "tasks", "deploy", "releases", "env", "status", "ui"),
     "Users and their data": (
         "users", "threads", "state", "blobs", "secrets", "connections", "schedules", "channels", "residents", "quota",
     ),

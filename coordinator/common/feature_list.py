@@ -143,6 +143,14 @@ FEATURES: tuple[Feature, ...] = (
                 "coordinator.cli.deploy.command:deploy",
                 "Deploy the app to every instance, without an outage.",
             ),
+            CliCommand(
+                "releases",
+                "coordinator.cli.deploy.releases:releases",
+                "List, roll back, reload or remove the app's releases.",
+            ),
+            CliCommand(
+                "env", "coordinator.cli.deploy.env:env", "Set, unset or list the app's variables, such as API keys."
+            ),
         ),
     ),
     Feature(

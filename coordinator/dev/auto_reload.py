@@ -33,7 +33,7 @@ def reloading_on_change(
     apps = [deployments.get(worker_id) for worker_id in worker_ids]
     for listed in deployments.list():
         if listed.app == apps[0].app and listed.releases and not listed.releases[0].is_removal:
-            advice = "run `clusterctl deploy --remove`, and start this command again"
+            advice = "run `clusterctl releases remove`, and start this command again"
             terminal.say(f"the app runs a deployed release, so edits have no effect; {advice}", "warning: ")
     reloader = _AutoReloader(cluster, apps, data_files=data_files, terminal=terminal)
     loop = asyncio.new_event_loop()

@@ -107,7 +107,9 @@ class Service:
         unit = _UNIT.format(
             app_directory=app_directory,
             named_directory=json.dumps(f"PWD={app_directory}", ensure_ascii=False),
-            reload=_clusterctl_line("--config", str(machine.config_path), "deploy", "--for-worker", machine.worker_id),
+            reload=_clusterctl_line(
+                "--config", str(machine.config_path), "releases", "reload", "--for-worker", machine.worker_id
+            ),
             start=_clusterctl_line("serve", "--dir", str(machine.directory), prefix=prefix),
             target="multi-user.target" if self._is_root else "default.target",
         )

@@ -82,7 +82,7 @@ class Release(_message.Message):
     llm: _builtins.str
     """The [llm] table as JSON, without the key; empty if each worker uses its own. A list shows it only to operators."""
     is_removal: _builtins.bool
-    """It is the record of `deploy --remove`: each worker runs the app from its own disk."""
+    """It is the record of `releases remove`: each worker runs the app from its own disk."""
     grace_s: _builtins.float
     """How long running attempts may go on with the previous code."""
     is_forced: _builtins.bool

@@ -28,6 +28,7 @@ from coordinator.dev.machine import Machine
 from coordinator.features.deployments.archive import find_import_root, hash_of, make_archive
 from coordinator.features.deployments.client import GRACE_S
 from coordinator.features.deployments.environment import read_llm_table
+from coordinator.features.deployments.history import is_deployed
 from coordinator.features.deployments.packing import read_directory
 from coordinator.features.deployments.selection import CannotPack, Reason
 from coordinator.features.deployments.variables import check_variables
@@ -78,6 +79,13 @@ def plan_copy(session: Session, current: Deployment, earlier: Release) -> Plan:
     return Plan(deployment, archive, f"release {earlier.number}")
 
 
+def plan_current(session: Session, current: Deployment) -> Plan:
+    """Plan to keep the code that serves, whatever this machine has. Raises CoordinatorError."""
+    if is_deployed(current.release):
+        return plan_copy(session, current, current.release)
+    return plan_removal(current)
+
+
 def plan_removal(current: Deployment) -> Plan:
     """Plan the return to each worker's disk."""
     return Plan(_following(current, Release(is_removal=True)), b"", "each worker's disk")
@@ -88,7 +96,7 @@ def change_variables(deployment: Deployment, *, pool: str, values: Mapping[str, 
     unknown = set(unset) - {each.name for each in deployment.variables if each.pool == pool}
     if unknown:
         owner = f"pool {pool}" if pool else "the app"
-        raise DefiniteError(f"{owner} has no deployed variable {min(unknown)}; see `clusterctl deploy --list`")
+        raise DefiniteError(f"{owner} has no deployed variable {min(unknown)}; see `clusterctl env list`")
     replaced = {*values, *unset}
     variables = [each for each in deployment.variables if each.pool != pool or each.name not in replaced]
     variables += [AppVariable(name=name, pool=pool, value=value) for name, value in values.items()]
@@ -131,7 +139,7 @@ def describe_lost_variables(session: Session, deployment: Deployment) -> str:
     if not names:
         return ""
     needed = format_names(sorted(names))
-    return f"a release has no .env; to use that file's {needed}, run `clusterctl deploy --env-file .env`"
+    return f"a release has no .env; to use that file's {needed}, run `clusterctl env set --env-file .env`"
 
 
 def label_of(variable: AppVariable | records.AppVariable) -> str:
@@ -153,7 +161,7 @@ def _require_installed(current: Deployment, directory: Path) -> None:
     module = current.app.partition(":")[0]
     problem = f"there is no module {module} in {directory}, nor in its src; run this in the app's directory"
     if current.release.archive_hash:
-        raise CannotPack(f"{problem}, or keep the deployed files with `--release current`")
+        raise CannotPack(f"{problem}, or keep the deployed files with `clusterctl releases reload`")
     spec = importlib.util.find_spec(module.partition(".")[0])
     locations = [spec.origin, *(spec.submodule_search_locations or ())] if spec else []
     libraries = (*FRAMEWORK, *site.getsitepackages(), site.getusersitepackages())

@@ -42,14 +42,14 @@ def watch(session: Session, deployment: Deployment, *, timeout_s: float) -> None
             break
         if time.monotonic() > deadline_s:
             problem = f"release {number} is still loading on {format_names(loading)} after {timeout_s:g} s"
-            raise DefiniteError(f"{problem}; see the logs there, or run `clusterctl deploy --rollback`")
+            raise DefiniteError(f"{problem}; see the logs there, or run `clusterctl releases rollback`")
         time.sleep(POLL_S)
     for warning in listed.warnings:
         echo(f"warning: {warning}", err=True)
     failed = [each.id for each in listed.instances if each.state in ("failed", "ahead")]
     if failed:
         problem = f"release {number} is current, but {format_names(failed)} cannot load it, and will keep trying"
-        raise DefiniteError(f"{problem}; fix the cause, or run `clusterctl deploy --rollback`")
+        raise DefiniteError(f"{problem}; fix the cause, or run `clusterctl releases rollback`")
     serving = sum(each.state == "serving" for each in listed.instances)
     session.say(f"deployed release {number} to {serving} of {len(listed.instances)} instance(s)")
 

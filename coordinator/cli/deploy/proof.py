@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass
 
 from coordinator.api.v1.release_pb2 import Deployment
+from coordinator.cli.deploy.options import RolloutOptions
 from coordinator.cli.deploy.plan import Plan
 from coordinator.cli.deploy.rehearsing import outline_of, rehearse_plan, sample_of_app
 from coordinator.cli.deploy.trials import Trials
@@ -13,28 +13,17 @@ from coordinator.client import ClusterClient
 from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import Session
 from coordinator.common.model.errors import ConfigError, DefiniteError
-from coordinator.features.deployments.rehearsal.account import Account
 from coordinator.features.deployments.rehearsal.dependents import find_dependents
 from coordinator.features.deployments.rehearsal.job import AppOutline
 from coordinator.features.deployments.rehearsal.process import CannotRehearse
 from coordinator.features.deployments.rehearsal.report import report_text, report_to_plain
 
 
-@dataclass(frozen=True, kw_only=True)
-class ProofOptions:
-    """See the options of `clusterctl deploy`."""
-
-    tasks_max: int
-    runs_hooks: bool
-    account: Account | None
-    timeout_s: float
-
-
-def dry_run(session: Session, plan: Plan, options: ProofOptions) -> bool:
+def dry_run(session: Session, plan: Plan, options: RolloutOptions) -> bool:
     """Rehearse, print the report, and return whether it would stop a deployment. Raises CoordinatorError."""
     app = plan.deployment.app
     sample = sample_of_app(session, app, options.tasks_max)
-    outline, report = rehearse_plan(session, plan, sample, runs_hooks=options.runs_hooks, account=options.account)
+    outline, report = rehearse_plan(session, plan, sample, runs_hooks=not options.skips_hooks, account=options.account)
     dependents = find_dependents(session, app=app, kept_names=outline.names)
     is_refused = bool(report.refusal or dependents)
     plain = report_to_plain(report) | {"is_refused": is_refused, "dependents": [*dependents]}
@@ -42,7 +31,7 @@ def dry_run(session: Session, plan: Plan, options: ProofOptions) -> bool:
     return is_refused
 
 
-def prove(session: Session, plan: Plan, options: ProofOptions) -> list[str]:
+def prove(session: Session, plan: Plan, options: RolloutOptions) -> list[str]:
     """Rehearse an uploaded release, try it on instances, and return its pools. Raises CoordinatorError."""
     deployment = plan.deployment
     is_removal = deployment.release.is_removal  # Then only the workers have the code.
@@ -63,7 +52,7 @@ def prove(session: Session, plan: Plan, options: ProofOptions) -> list[str]:
     return pools
 
 
-def pools_without_proof(session: Session, plan: Plan, options: ProofOptions) -> list[str]:
+def pools_without_proof(session: Session, plan: Plan, options: RolloutOptions) -> list[str]:
     """Return a release's pools, as well as this machine can tell them."""
     release = plan.deployment.release
     if not release.is_removal and not release.copy_of:
@@ -80,14 +69,16 @@ def known_pools(session: Session, deployment: Deployment) -> list[str]:
     return sorted({task.pool for task in tasks if task.app == deployment.app})
 
 
-def _rehearse(session: Session, plan: Plan, options: ProofOptions) -> AppOutline | None:
+def _rehearse(session: Session, plan: Plan, options: RolloutOptions) -> AppOutline | None:
     """Return None if no task is under way. This machine then need not import the app."""
     sample = sample_of_app(session, plan.deployment.app, options.tasks_max)
     if not sample.tasks:
         return None
     session.say("rehearsing on this machine")
     try:
-        outline, report = rehearse_plan(session, plan, sample, runs_hooks=options.runs_hooks, account=options.account)
+        outline, report = rehearse_plan(
+            session, plan, sample, runs_hooks=not options.skips_hooks, account=options.account
+        )
     except CannotRehearse as error:
         release = plan.deployment.release
         keeps_code = release.copy_of and release.copy_of == release.number - 1

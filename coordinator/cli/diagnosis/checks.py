@@ -203,7 +203,7 @@ def _versions(survey: Survey) -> Results:
 def _rollout(app: records.AppReleases) -> Results:
     """Name the instances that do not serve what they should. Their errors stay out, because reports have findings."""
     wanted = f"release {app.releases[0].number} of {app.app}" if app.releases else app.app
-    advice = "see `clusterctl deploy --list`"
+    advice = "see `clusterctl releases list`"
     for state in sorted({each.state for each in app.instances}):
         names = format_names([each.id for each in app.instances if each.state == state])
         if state == "failed":

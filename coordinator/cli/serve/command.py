@@ -193,7 +193,7 @@ def _install(machine: Machine, cluster: MachineCluster, client: ClusterClient) -
     advice = [
         f"The service starts at boot. For its log, run `{service.log_command}`.",
         f"It has the variables in {machine.env_path}, and none of this shell's.",
-        f"After changing them or your code, run `{service.command('reload')}`.",
+        f"After changing them, run `{service.command('reload')}`. After changing your code, run `clusterctl deploy`.",
     ]
     echo(join_lines(summary, "", *advice))
     if sandbox.problem:

@@ -17,9 +17,9 @@ def output_option(callback: Callable[[click.Context, click.Parameter, str | None
 
 
 def pick_variables(shell: Mapping[str, str], names: Sequence[str]) -> dict[str, str]:
-    """Return the variables that --env names. Raises UsageError."""
+    """Return the variables of the shell that a command names. Raises UsageError."""
     for name in names:
         if name not in shell:
             shown = name.partition("=")[0]  # The value of NAME=VALUE may be a secret.
-            raise click.UsageError(f"--env needs the name of a variable that is set; export {shown}, and pass its name")
+            raise click.UsageError(f"a variable's value comes from this shell; export {shown}, and pass only its name")
     return {name: shell[name] for name in names}

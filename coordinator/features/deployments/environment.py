@@ -81,7 +81,7 @@ def _check_endpoint(provider: Provider, combined: AppSettings, *, machine: AppSe
         problem = f"the deployed {key_name} would be sent to an address that only this machine names, in {url_name}"
         raise ConfigError([f"{problem}; deploy that address too, or remove it from the machine"])
     problem = f"this machine's {key_name} would be sent to another address than it has for it, in {url_name}"
-    raise ConfigError([f"{problem}; deploy the key for the new address with `--env {key_name}`, even an empty one"])
+    raise ConfigError([f"{problem}; deploy the key with the address, as with `--env {key_name}`, even an empty one"])
 
 
 def check_carried_keys(current: Deployment, new: Deployment, *, named: Collection[str]) -> None:
@@ -100,7 +100,9 @@ def check_carried_keys(current: Deployment, new: Deployment, *, named: Collectio
                 problem = (
                     f"this changes the address for {provider.name}, but the deployed {carried[0]} is for the old one"
                 )
-                raise ConfigError([f"{problem}; add `--env {carried[0]}` with the right key, or --unset it"])
+                raise ConfigError(
+                    [f"{problem}; deploy the right key with it, as with `--env {carried[0]}`, or an empty one"]
+                )
 
 
 def _deployed_settings(deployment: Deployment, pool: str) -> AppSettings:

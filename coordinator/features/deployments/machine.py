@@ -42,7 +42,7 @@ def _add_release(draft: Draft, command: AddRelease) -> None:
         raise Refused(
             RefusalReason.PRECONDITION,
             f"{current.deployed_by} has deployed release {current.number} of {command.app} meanwhile, so this "
-            "deployment has changed nothing; see `clusterctl deploy --list`, and repeat it if you still want it",
+            "deployment has changed nothing; see `clusterctl releases list`, and repeat it if you still want it",
         )
     release.deployed_unix_ms = max(draft.time_ms, current.deployed_unix_ms + 1)
     release.is_rolled_back = False

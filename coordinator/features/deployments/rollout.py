@@ -39,7 +39,7 @@ def describe_failed(app: str, current: Release, instances: Sequence[InstanceRoll
     if failed and current.number:
         yield (
             f"{format_names(failed)} cannot load release {current.number} of {app}; earlier code there gets only the "
-            "tasks that no other instance can run; fix the machine, or run `clusterctl deploy --rollback`"
+            "tasks that no other instance can run; fix the machine, or run `clusterctl releases rollback`"
         )
 
 
@@ -57,7 +57,7 @@ def describe_ahead(app: str, instances: Sequence[InstanceRollout]) -> Iterator[s
     if ahead:
         yield (
             f"the release of {app} on {format_names(ahead)} is newer than the backup; run `clusterctl deploy` with "
-            "the code and the variables that you want, or `clusterctl deploy --release current` for the backup's"
+            "the code and the variables that you want, or `clusterctl releases reload` for the backup's"
         )
 
 
@@ -67,7 +67,7 @@ def describe_hidden_code(app: str, current: Release, instances: Sequence[Instanc
     if hiding:
         yield (
             f"release {current.number} of {app} hides other code on the disk of {format_names(hiding)}; "
-            "to run that code, deploy it, or return to the disks with `clusterctl deploy --remove`"
+            "to run that code, deploy it, or return to the disks with `clusterctl releases remove`"
         )
 
 
@@ -82,7 +82,7 @@ def find_differences(app: str, current: Release, instances: Sequence[InstanceRol
     for names, ids in _group({each.id: ", ".join(each.report.shadowed_variables) for each in serving}).items():
         yield (
             f"on {format_names(ids)}, the machine's value of {names} is shadowed by the deployed one; "
-            "remove it there, usually from worker.env, and run `clusterctl deploy --release current`"
+            "remove it there, usually from worker.env, and run `clusterctl releases reload`"
         )
     for names, ids in _group({each.id: ", ".join(each.report.llm_overrides) for each in serving}).items():
         yield (
@@ -130,7 +130,7 @@ def _missing_variables(serving: Sequence[InstanceRollout]) -> Iterator[str]:
     for names, ids in _group(missing_by_id).items():
         yield (
             f"other machines set {names}, but not the environment file of {format_names(ids)}; "
-            "run `clusterctl deploy --env NAME` to give a variable to all, or add it to that file"
+            "run `clusterctl env set NAME` to give a variable to all, or add it to that file"
         )
 
 

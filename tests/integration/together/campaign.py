@@ -154,7 +154,7 @@ class Campaign:
 
     async def roll_back(self) -> None:
         """The first release takes over again, without that machine, and continues the other turn that has waited."""
-        await self._deploy(FIRST_RELEASE, "--rollback")
+        await self._deploy(FIRST_RELEASE, verb="releases rollback")
         await asyncio.gather(self._approve(self._hesitant[1]), self._await_turn_on_instance(), self._await_answers())
         await self._until("Slack is told", lambda: "masters_unavailable" in str(self._site.slack.received))
 
@@ -254,10 +254,10 @@ class Campaign:
 
     # The operator
 
-    async def _deploy(self, release: str, *arguments: str) -> None:
+    async def _deploy(self, release: str, *, verb: str = "deploy") -> None:
         previous = self._diary.terms[-1]
         self._diary.terms.append(Term(release, time.monotonic()))
-        self._diary.note(await asyncio.to_thread(self._site.deploy, *arguments))
+        self._diary.note(await asyncio.to_thread(self._site.deploy, verb=verb))
         previous.ended_s = time.monotonic()
 
     async def _await_turn_on_instance(self) -> None:

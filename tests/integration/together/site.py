@@ -111,9 +111,9 @@ class Site(Fleet):
         edited = original.replace("You are a personal assistant", f"You are {name}, a personal assistant")
         (self._app / "memory.py").write_text(edited)
 
-    def deploy(self, *arguments: str) -> str:
+    def deploy(self, *arguments: str, verb: str = "deploy") -> str:
         """Run `clusterctl deploy`, and return its output. The rehearsal and each worker import the libraries."""
-        return Deploying(self.first, *arguments).finish(timeout_s=4 * WAIT_S)
+        return Deploying(self.first, *arguments, verb=verb).finish(timeout_s=4 * WAIT_S)
 
     def read_thread(self, thread: str, *, user: str) -> list[ThreadEvent]:
         """Return all its events."""

@@ -84,15 +84,15 @@ class Deployment:
         self._previous_version = self.version
         self.version = self._edits
         self.write()
-        await self._run_command()
+        await self._run_command("deploy")
 
     async def roll_back(self) -> None:
         """Undo the last edit."""
         self.version = self._previous_version
-        await self._run_command("--rollback")
+        await self._run_command("releases", "rollback")
 
-    async def _run_command(self, *options: str) -> None:
-        arguments = [str(program("clusterctl")), "--config", str(self._cluster.config_path), "deploy", *options]
+    async def _run_command(self, *words: str) -> None:
+        arguments = [str(program("clusterctl")), "--config", str(self._cluster.config_path), *words]
         begun_s = time.monotonic()
         command = await asyncio.create_subprocess_exec(
             *arguments, cwd=self._module.parent, stdout=asyncio.subprocess.PIPE

@@ -355,4 +355,4 @@ def test_a_release_that_an_instance_cannot_load(cluster: LocalCluster, url: str,
                 assert "hush" not in page, path
                 assert release.archive_hash not in page, path
     finally:
-        clusterctl("deploy", "--remove", "--force")
+        clusterctl("releases", "remove", "--force")

@@ -158,8 +158,8 @@ def test_repeating_the_installer_disturbs_nothing(site: Site) -> None:
     first.run(f"systemctl reload fleet-master fleet-worker; {INSTALL} 10.0.0.1; {INSTALL}")
     assert "w2: serving" in first.run("journalctl -u fleet-worker")
     second = site.machines[1]
-    second.run("rm /opt/fleet-coordinator/app/my_agent.py; systemctl reload fleet-worker")
-    assert "from release 1" in second.run("journalctl -u fleet-worker")
+    second.run("systemctl reload fleet-worker")
+    assert "w1: serving" in second.run("journalctl -u fleet-worker")
     variables = "/etc/fleet-coordinator/worker.env"
     first.run(f"echo mistake >> {variables}; systemctl reload fleet-worker", 1)
     first.run(f"sed -i /^mistake/d {variables}; systemctl is-active fleet-worker")

@@ -38,7 +38,7 @@ clusterctl() {
     case "$*" in
         "dev --app my_agent:app" | "dev "*"--app my_agent:app --stand-in") ;;  # It is already running.
         dev*|run*) command clusterctl "$@" ;;
-        *"--env "*) command clusterctl "$@" ;;  # It reads this shell's variables.
+        *"--env "* | "env set "*) command clusterctl "$@" ;;  # It reads this shell's variables.
         *) python -ISc "$READER_FORWARD" "$@" ;;
     esac
 }

@@ -79,9 +79,9 @@ class Host(Served):
 class Deploying:
     """A running `clusterctl deploy`, on the operator's host, with a machine's files."""
 
-    def __init__(self, host: Host, *arguments: str) -> None:
+    def __init__(self, host: Host, *arguments: str, verb: str = "deploy") -> None:
         self._log = host.home / f"{unique_name('deploy')}.log"
-        command = [str(program("clusterctl")), "--config", str(host.config), "deploy", *arguments]
+        command = [str(program("clusterctl")), "--config", str(host.config), *verb.split(), *arguments]
         variables = os.environ | {"PYTHONPATH": f"{host.libraries}:{os.environ['PYTHONPATH']}"}
         with self._log.open("w") as log:
             self.process = subprocess.Popen(command, stdout=log, stderr=log, cwd=host.current, env=variables)

@@ -108,15 +108,21 @@ class Site:
             patch.setenv("PYTHONPATH", str(self.libraries), prepend=os.pathsep)
             self.cluster.start()
 
-    def try_deploy(self, *arguments: str, **shell: str) -> tuple[int, str]:
-        """Run the command with some variables in its shell, and return its exit status and output."""
-        command = ["--config", str(self.cluster.config_path), "deploy", *arguments]
+    def try_command(self, *arguments: str, **shell: str) -> tuple[int, str]:
+        """Run clusterctl with some variables in its shell, and return its exit status and output."""
+        command = ["--config", str(self.cluster.config_path), *arguments]
         variables = {"PYTHONPATH": str(self.libraries), **shell}
         done = run_clusterctl(*command, directory=self.current, variables=variables, merges_output=True)
         return done.returncode, done.stdout
 
+    def try_deploy(self, *arguments: str, **shell: str) -> tuple[int, str]:
+        return self.try_command("deploy", *arguments, **shell)
+
     def run_deploy(self, *arguments: str, **shell: str) -> str:
-        status, said = self.try_deploy(*arguments, **shell)
+        return self.run("deploy", *arguments, **shell)
+
+    def run(self, *arguments: str, **shell: str) -> str:
+        status, said = self.try_command(*arguments, **shell)
         assert status == 0, said
         return said
 
@@ -197,7 +203,7 @@ def site(started: Site) -> Site:
     started.write()
     listed = started.listed()
     for variable in listed.variables:
-        started.run_deploy("--release", "current", "--force", "--unset", variable.name, "--pool", variable.pool)
+        started.run("env", "unset", "--force", variable.name, "--pool", variable.pool)
     if list(listed.releases) != list(started.original_releases):
         started.run_deploy("--force", "--grace", "0")
         started.original_releases = started.listed().releases
@@ -248,7 +254,7 @@ def test_no_request_fails_and_no_stream_breaks_during_deployments(site: Site) ->
             site.deploy(SOURCE.replace('"one"', '"three"') + WEBHOOK, "--grace", "0")
             wait_for_answers("three")
             answers.clear()
-            site.run_deploy("--rollback")
+            site.run("releases", "rollback")
             wait_for_answers("two")
         finally:
             is_done.set()
@@ -397,7 +403,7 @@ def test_a_rollback_resumes_paused_tasks(site: Site, changed: str) -> None:
     task.signal("approval")
     wait_until(lambda: "paused" in task.get().waiting_reason, "the task is paused")
     site.write()
-    site.run_deploy("--rollback" if changed == "code" else "--release=current")
+    site.run("releases", "rollback" if changed == "code" else "reload")
     assert task.result(WAIT_S) == "one"
 
 
@@ -547,23 +553,23 @@ def test_a_schedule_of_a_removed_task_refuses(site: Site) -> None:
 
 @pytest.mark.full
 def test_earlier_releases_are_listed_and_can_be_deployed_again(site: Site) -> None:
-    """They come from the cluster. Only --remove serves what is on the disk."""
+    """They come from the cluster. Only a removal serves what is on the disk."""
     site.deploy(SOURCE)
     first = site.listed().releases[0].number
     site.deploy(TWO)
     site.write(SOURCE.replace('"one"', '"disk"'))
-    assert f"from release {first}\n" in site.run_deploy("--rollback")
+    assert f"from release {first}\n" in site.run("releases", "rollback")
     assert site.call("describe") == ["one", 1, "hello"]
-    listing = " ".join(site.run_deploy("--list", COLUMNS="200").split())
+    listing = " ".join(site.run("releases", "list", COLUMNS="200").split())
     for expected in (f"{first + 2} (current)", f"as in release {first}", "rolled back", "operator/", f"w1 {first + 2}"):
         assert expected in listing
 
-    site.run_deploy("--release", str(first + 1))
+    site.run("releases", "rollback", str(first + 1))
     assert site.call("describe") == ["two", 1, "hello"]
-    assert "has no release '9999'" in site.try_deploy("--release", "9999")[1]
-    with pytest.raises(Refused, match="deploy --remove"):
+    assert "has no release 9999" in site.try_command("releases", "rollback", "9999")[1]
+    with pytest.raises(Refused, match="releases remove"):
         list(site.client.deployments.reload("w1"))
-    site.run_deploy("--remove")
+    site.run("releases", "remove")
     assert site.call("describe") == ["disk", 1, "hello"]
 
 
@@ -573,11 +579,11 @@ def test_a_variable_stays_until_it_is_unset(site: Site) -> None:
     site.deploy(SOURCE, "--env", "GREETING", GREETING="first")
     site.deploy(TWO)
     assert site.call("describe") == ["two", 1, "first"]
-    site.run_deploy("--release", "current", "--env", "GREETING", GREETING="second")
-    site.run_deploy("--rollback")
+    site.run("env", "set", "GREETING", GREETING="second")
+    site.run("releases", "rollback")
     assert site.call("describe") == ["one", 1, "second"]
     assert "GREETING is shadowed" in str(site.client.status().problems)
-    site.run_deploy("--release", "current", "--unset", "GREETING")
+    site.run("env", "unset", "GREETING")
     assert site.call("describe") == ["one", 1, "hello"]
     assert "shadowed" not in str(site.client.status().problems)
 
@@ -589,11 +595,11 @@ def test_no_file_and_no_output_has_a_variables_value(site: Site) -> None:
     source = SOURCE + "\n@app.task\ndef key_length():\n    return len(os.environ['SHOP_KEY'])"
     said = site.deploy(source, "--env", "SHOP_KEY", SHOP_KEY=secret)
     assert site.call("key_length") == len(secret)
-    said += site.run_deploy("--list", "-o", "json")
+    said += site.run("releases", "list", "-o", "json")
     certificates = site.directory / "reader"
     certify(site.cluster, certificates, Role.READER, "bob")
     as_reader = ["--config", str(site.cluster.config_path), "--certificate-directory", str(certificates)]
-    for command in ("deploy --list", "status", "nodes list", "events"):
+    for command in ("releases list", "env list", "status", "nodes list", "events"):
         seen = run_clusterctl(*as_reader, "-o", "json", *command.split())
         assert seen.stdout, seen.stderr
         assert site.listed().releases[0].archive_hash not in seen.stdout
@@ -684,8 +690,10 @@ def test_a_python_cron_job_uses_the_release(site: Site) -> None:
 
 
 @pytest.mark.full
-def test_the_reload_of_the_systemd_unit_deploys_and_keeps_its_key_from_the_app(site: Site, tmp_path: Path) -> None:
-    """The script runs with this cluster's paths. Without the code, it deploys the current release again."""
+def test_the_reload_of_the_systemd_unit_keeps_the_release_and_hides_its_key_from_the_app(
+    site: Site, tmp_path: Path
+) -> None:
+    """The script runs with this cluster's paths. It applies worker.env, with a stale checkout or with none."""
     if os.geteuid() or subprocess.call(["runuser", "-u", "nobody", "--", sys.executable, "-Ic", "import worker_agent"]):
         pytest.skip("needs root, and an installation that other accounts can read")
     script = (ROOT / "tools/deploy/systemd/reload").read_text()
@@ -710,8 +718,9 @@ if "IN_UNIT" in os.environ:
     try:
         site.write(TWO + probe)
         (site.current / "pricing.py").write_text("PRICE = 1")  # Only root can read the test's libraries.
-        reload_in(site.current)
+        site.run_deploy()
         site.write(variables="GREETING=edited")
+        reload_in(site.current)
         reload_in(tmp_path)
     finally:
         task.cancel()
@@ -731,7 +740,7 @@ def test_a_trial_that_hangs_changes_nothing(site: Site) -> None:
 @pytest.mark.full
 def test_a_second_reload_waits_and_an_abandoned_one_changes_nothing(site: Site) -> None:
     """These are reloads from the disk, as `clusterctl dev` makes them."""
-    site.run_deploy("--remove")
+    site.run("releases", "remove")
     site.write(TWO + HANGING_HOOK.format(gate=str(site.new_gate())))
     with closing(site.client.deployments.reload("w1")) as first:
         assert [next(first).stage, next(first).stage] == ["importing", "starting"]
@@ -797,7 +806,7 @@ def test_a_handler_cannot_change_the_new_release(site: Site) -> None:
 )
 def test_a_deployment_repairs_a_worker_that_has_started_with_a_broken_app(site: Site, addition: str) -> None:
     """The broken version has other parameters, which must never reach the catalog."""
-    site.run_deploy("--remove", "--force")
+    site.run("releases", "remove", "--force")
     site.cluster.stop(["w1"])
     site.write(SOURCE.replace("crash", "burn") + addition)
     site.start_daemons()

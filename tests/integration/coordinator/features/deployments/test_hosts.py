@@ -66,7 +66,7 @@ def run_scenario(fleet: Fleet, scenario: Callable[[Fleet], None]) -> None:
         scenario(fleet)
         assert not fleet.load.failures, fleet.load.failures
     except Exception as error:
-        for command in ("status", "deploy --list", "scale status"):
+        for command in ("status", "releases list", "scale status"):
             error.add_note(run_clusterctl("--config", fleet.first.config, *command.split(), merges_output=True).stdout)
         raise
     took = f"{time.monotonic() - started_s:.0f} s, {len(fleet.load.turns)} turns so far"
@@ -164,7 +164,7 @@ def edit_and_rollback(fleet: Fleet) -> None:
     print(f"an edit served everywhere after {time.monotonic() - started_s:.1f} s", flush=True)  # noqa: T201
     assert f"to {INSTANCES} of {INSTANCES} instance(s)" in said, said
     fleet.expect("edited")
-    Deploying(fleet.hosts[2], "--rollback").finish()
+    Deploying(fleet.hosts[2], verb="releases rollback").finish()
     fleet.expect(before)
     fleet.expect(DEPLOYED_ANSWER, "ask")
 
@@ -353,5 +353,5 @@ def restore(fleet: Fleet) -> None:
         fleet.clusterctl("resume")
         fleet.expect("restored")
         fleet.expect(DEPLOYED_ANSWER, "ask")
-        Deploying(empty, "--rollback").finish()
+        Deploying(empty, verb="releases rollback").finish()
         fleet.expect(before)

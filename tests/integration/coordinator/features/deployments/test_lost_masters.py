@@ -87,6 +87,6 @@ def test_resume_refuses_while_a_worker_has_a_newer_release(cluster: LocalCluster
     assert warning in clusterctl(cluster, "resume", status=1)
     assert client.status().settings.is_on_hold
 
-    clusterctl(cluster, "deploy", "--release", "current")
+    clusterctl(cluster, "releases", "reload")
     clusterctl(cluster, "resume")
     assert client.tasks.submit("answer", {}).result(WAIT_S) == "saved hello-saved"

@@ -6,7 +6,7 @@ import click
 import pytest
 
 from coordinator.api.v1.release_pb2 import AppReleases, Deployment, Release
-from coordinator.cli.deploy import command, proof
+from coordinator.cli.deploy import command, proof, releases
 from coordinator.common.console.session import Session
 from coordinator.common.model.errors import ConfigError, DefiniteError
 
@@ -33,10 +33,10 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Mock:
     return cluster
 
 
-def deploy(cluster: Mock, **options: bool) -> None:
+def deploy(cluster: Mock, *options: str) -> None:
     session = Mock(spec=Session, client=lambda _: cluster)
-    with click.Context(command.deploy, obj=session) as context:
-        context.invoke(command.deploy, app=APP, release="current", names=(), unset=(), **options)
+    with releases.reload.make_context("reload", ["--app", APP, *options], obj=session) as context:
+        releases.reload.invoke(context)
 
 
 def changes(cluster: Mock) -> list[str]:
@@ -63,7 +63,7 @@ def test_a_release_that_fails_a_proof_is_committed_only_by_force(cluster: Mock, 
     with pytest.raises(ConfigError, match="nothing was deployed"):
         deploy(cluster)
     assert changes(cluster) == ["upload"]
-    deploy(cluster, force=True)
+    deploy(cluster, "--force")
     (committed,) = cluster.commit.call_args.args
     assert committed.release.is_forced
 
@@ -71,5 +71,5 @@ def test_a_release_that_fails_a_proof_is_committed_only_by_force(cluster: Mock, 
 def test_a_dry_run_changes_nothing(cluster: Mock) -> None:
     """It does not even store the archive."""
     with pytest.raises(click.exceptions.Exit):
-        deploy(cluster, dry_run=True)
+        deploy(cluster, "--dry-run")
     assert not changes(cluster)

@@ -8,7 +8,6 @@ from unittest import mock
 import pytest
 
 from coordinator.api.v1.release_pb2 import AppVariable, Deployment, Release
-from coordinator.cli.deploy.command import _find_release
 from coordinator.cli.deploy.plan import (
     change_variables,
     describe_changes,
@@ -16,6 +15,7 @@ from coordinator.cli.deploy.plan import (
     plan_copy,
     plan_directory,
 )
+from coordinator.cli.deploy.releases import choose_target
 from coordinator.common.config.loader import render
 from coordinator.common.console.session import Session
 from coordinator.common.model.errors import DefiniteError
@@ -56,10 +56,8 @@ def test_a_value_that_only_the_env_file_has_is_named(tmp_path: Path, monkeypatch
 
 
 def test_a_rollback_of_the_first_release_says_how_to_restore_the_old_code() -> None:
-    session = mock.Mock()
-    session.client().releases_of().releases = [Release(number=1)]
     with pytest.raises(DefiniteError, match="run `clusterctl deploy` in a directory"):
-        _find_release(session, "shop:app", None)
+        choose_target("shop:app", [Release(number=1)], None)
 
 
 def test_a_rollback_has_the_earlier_code_and_the_current_variables() -> None:

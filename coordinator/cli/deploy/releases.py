@@ -1,0 +1,142 @@
+"""clusterctl releases: list an app's releases, return to one, load the current one again, or remove it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+import click
+
+from coordinator.api.v1.release_pb2 import Release
+from coordinator.cli.deploy.apps import app_of_worker, list_apps, read_current
+from coordinator.cli.deploy.calls import DeployCalls
+from coordinator.cli.deploy.command import roll_out
+from coordinator.cli.deploy.options import (
+    RolloutOptions,
+    app_option,
+    env_file_option,
+    env_option,
+    pool_option,
+    read_variables,
+    rollout_options,
+)
+from coordinator.cli.deploy.plan import plan_copy, plan_current, plan_removal
+from coordinator.cli.deploy.progress import releases_text
+from coordinator.common.console.output import join_sections
+from coordinator.common.console.session import Group, Session, pass_session
+from coordinator.common.console.structure import to_plain
+from coordinator.common.model.errors import DefiniteError
+from coordinator.features.deployments.history import rollback_target
+
+
+@click.group(cls=Group)
+def releases() -> None:
+    """List, roll back, reload or remove the app's releases."""
+
+
+@releases.command("list")
+@app_option
+@pass_session
+def list_releases(session: Session, app: str) -> None:
+    """Show the releases, and which instances run them.
+
+    \b
+    Examples:
+      clusterctl releases list
+    """
+    apps = list_apps(session, app)
+    session.show(
+        {"apps": [to_plain(each) for each in apps]},
+        lambda: join_sections(*map(releases_text, apps)) or "no worker has an app",
+    )
+
+
+@releases.command()
+@click.argument("number", type=click.IntRange(min=1), required=False)
+@app_option
+@env_option
+@env_file_option
+@pool_option
+@rollout_options
+@pass_session
+def rollback(
+    session: Session,
+    *,
+    number: int | None,
+    app: str,
+    names: tuple[str, ...],
+    env_file: Path | None,
+    pool: str,
+    options: RolloutOptions,
+) -> None:
+    """Deploy the previous files and [llm] again, or those of release NUMBER.
+
+    Variables are never rolled back, because an earlier key may have been revoked.
+
+    \b
+    Examples:
+      clusterctl releases rollback
+      clusterctl releases rollback 7 --grace 0
+    """
+    values = read_variables(names, env_file)
+    current = read_current(session, app, options)
+    history = list(reversed(session.client(DeployCalls).releases_of(current.app).releases))
+    target = choose_target(current.app, history, number)
+    plan = plan_copy(session, current, target)
+    roll_out(session, current, plan, options=options, pool=pool, values=values)
+
+
+@releases.command()
+@app_option
+@click.option("--for-worker", default="", hidden=True)  # Set by `systemctl reload`, which knows only its worker's id.
+@rollout_options
+@pass_session
+def reload(session: Session, *, app: str, for_worker: str, options: RolloutOptions) -> None:
+    """Load the current release again, with each machine's libraries and worker.env.
+
+    The deployed files, [llm] and variables stay, whatever this directory holds. `systemctl reload` runs this.
+
+    \b
+    Examples:
+      clusterctl releases reload
+    """
+    if for_worker:
+        app = app_of_worker(session, for_worker)
+    current = read_current(session, app, options)
+    plan = plan_current(session, current)
+    roll_out(session, current, plan, options=options)
+
+
+@releases.command()
+@app_option
+@rollout_options
+@pass_session
+def remove(session: Session, *, app: str, options: RolloutOptions) -> None:
+    """Run the app from each worker's own disk and [llm] again, as for images.
+
+    The history and the deployed variables stay.
+
+    \b
+    Examples:
+      clusterctl releases remove
+    """
+    current = read_current(session, app, options)
+    roll_out(session, current, plan_removal(current), options=options)
+
+
+def choose_target(app: str, history: Sequence[Release], number: int | None) -> Release:
+    """Return the release with a number, or else the previous code. `history` is oldest first. Raises DefiniteError."""
+    if not history:
+        raise DefiniteError(f"{app} has no release yet; run `clusterctl deploy` in its directory")
+    if number:
+        target = next((each for each in history if each.number == number), None)
+        problem = f"{app} has no release {number}"
+    else:
+        target = rollback_target(history)
+        problem = f"{app} has no earlier code to return to"
+    if target is None:
+        advice = "pass a number from `clusterctl releases list`"
+        if len(history) == 1:
+            advice = "it has only one release, so run `clusterctl deploy` in a directory with the code that you want"
+        raise DefiniteError(f"{problem}; {advice}")
+    return target
