@@ -75,6 +75,18 @@ class AlertRule(Record, proto="alert_types.AlertRule"):
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class VariableChange(Record, proto="release.VariableChange"):
+    """A variable was set to another value, or removed."""
+
+    name: str = ""
+    """Its name."""
+    pool: str = ""
+    """Its pool; empty for all."""
+    release: int = 0
+    """The release that changed it."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
 class Release(Record, proto="release.Release"):
     """One deployment of an app. Its files and settings never change."""
 
@@ -104,6 +116,11 @@ class Release(Record, proto="release.Release"):
     """Set by the masters."""
     is_rolled_back: bool = False
     """Set by the masters: a rollback has replaced it, so later rollbacks pass over it."""
+    content_since: int = 0
+    """The release since which the files and settings have been the same; 0 if an older build has deployed this
+    one."""
+    variable_changes: Sequence[VariableChange] = field(default_factory=list)
+    """The last change of each variable. Each release repeats them, because the history has gaps."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -149,9 +166,7 @@ class AppReport(Record, proto="release.AppReport"):
     loaded_unix_ms: int = 0
     """When it loaded them."""
     shadowed_variables: Sequence[str] = field(default_factory=list)
-    """Its machine's variables that deployed ones replace with another value."""
-    llm_overrides: Sequence[str] = field(default_factory=list)
-    """Its machine's CLUSTER__LLM__ variables that replace a setting of the release."""
+    """Its machine's variables that deployed variables or settings replace with another value."""
     machine_variables: Sequence[str] = field(default_factory=list)
     """The variables that it has only from its machine's environment file, and its own keys of model providers."""
     last_failed_tasks: Sequence[str] = field(default_factory=list)
@@ -2747,6 +2762,8 @@ class WorkerApp(Record, proto="app.WorkerApp"):
     hash_seed: int = 0
     """The PYTHONHASHSEED of its handler processes, for a rehearsal. Only GetApp sets it, because progress is
     logged."""
+    llm: str = ""
+    """The version's [llm], as in `Release`. Only GetApp sets it."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

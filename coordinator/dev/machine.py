@@ -83,8 +83,6 @@ class Machine:
         self.worker_id: str = ids["worker"]
         self.detects_host = bool(ids.get("detects_host"))
         """Whether the address is that of the default route, and not one that the operator chose."""
-        self.joined_llm: str = ids.get("joined_llm", "")
-        """The [llm] table that it got when it joined, as `Release.llm`."""
         self.worker_count = int(ids.get("worker_count", 0))
         """The operator's --workers; 0 to follow the machine's size."""
 
@@ -100,7 +98,6 @@ class Machine:
             "master": self.master_id,
             "worker": self.worker_id,
             "detects_host": self.detects_host,
-            "joined_llm": self.joined_llm,
             "worker_count": self.worker_count,
         }
         write_durably(self.directory / MARKER_NAME, json.dumps(ids).encode())

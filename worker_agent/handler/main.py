@@ -29,7 +29,9 @@ if __name__ == "__main__":
     gc.disable()  # Until `main`. The imports leave little garbage, and looking for it takes a quarter of the start.
 
 from coordinator.api.v1 import catalog_pb2, dispatch_pb2, task_pb2
+from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import ConfigError, Forbidden, InvalidRequest
+from coordinator.features.deployments.model_check import ModelCheckJob, run_model_check
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
 from worker_agent.errors import (
     NeedsOwnProcess,
@@ -57,8 +59,10 @@ from worker_agent.protocol.commands import (
     AdmitCall,
     AnnounceMessage,
     AnswerWebhook,
+    CallChangedModels,
     Cancel,
     CheckDependencies,
+    CheckModels,
     Close,
     CollectLatencies,
     CollectMetrics,
@@ -95,6 +99,7 @@ from worker_agent.runtime import metrics
 from worker_agent.runtime.llm import health
 from worker_agent.runtime.llm.metered_http.intercept import meter_clients
 from worker_agent.runtime.llm.outages import classify
+from worker_agent.runtime.llm.trial import call_changed_models
 from worker_agent.runtime.logs import AttemptLog, capture_output, current_logs
 from worker_agent.runtime.metering.attribution import PROCESS
 from worker_agent.runtime.pacing import start_pacing
@@ -194,6 +199,11 @@ class _Service:
                 return command.respond(None)
             case CheckDependencies(timeout_s):
                 return command.respond(await self._runner.check_dependencies(timeout_s))
+            case CallChangedModels():
+                return command.respond(await call_changed_models(self._llm, command))
+            case CheckModels(models):
+                job = ModelCheckJob(llm=self._llm, models=models)
+                return command.respond(await asyncio.to_thread(run_model_check, job))
             case ListWebhooks():
                 return command.respond(list(self._loaded_app().webhooks))
             case VerifyWebhook() | RouteWebhook() | AnswerWebhook() | AdmitCall():
@@ -212,6 +222,7 @@ class _Service:
     def _load(self, settings: SdkSettings) -> tuple[str, dict[str, PoolNeeds]]:
         app = self._loaded_app()
         PROCESS.refuses_unattributed = settings.llm.refuse_unattributed
+        self._llm: LlmSettings = settings.llm
         self._runner = Runner(app, settings)
         tasks = [handler.definition for handler in app.handlers.values()]
         self._pools = {task.name: task.pool for task in tasks}

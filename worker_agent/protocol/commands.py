@@ -8,6 +8,7 @@ from typing import Literal, TypeAlias
 import msgspec
 
 from coordinator.api.v1 import dispatch_pb2, task_pb2
+from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.usage import Usage
 from coordinator.features.tasks.differences import Difference
 from worker_agent.protocol.requests import Changes, Invocation, Request
@@ -147,6 +148,32 @@ class CheckDependencies(Request[dict[str, str]]):
     timeout_s: float
 
 
+@dataclass(frozen=True, kw_only=True)
+class ModelVerdict:
+    """The outcome of a trial's call to a model."""
+
+    model: str
+    problem: str = ""
+    """Empty if it has answered."""
+    is_rejected: bool = False
+    """Whether the problem stops a deployment."""
+
+
+class CallChangedModels(Request[list[ModelVerdict]]):
+    """Call each model of [llm] whose name, key or address differs from that of the version that serves."""
+
+    previous_llm: LlmSettings
+    previous_variables: dict[str, str]
+    """Only those that differ. One that was not set is empty."""
+    serves_all_pools: bool
+
+
+class CheckModels(Request[str]):
+    """Return the findings of `clusterctl models check` as JSON."""
+
+    models: list[str]
+
+
 class Close(Request[None]):
     """Run the shutdown hooks."""
 
@@ -208,6 +235,8 @@ Command: TypeAlias = (
     | CollectLatencies
     | Ping
     | CheckDependencies
+    | CallChangedModels
+    | CheckModels
     | Close
     | ListWebhooks
     | WebhookCommand

@@ -13,13 +13,12 @@ from collections.abc import Awaitable, Callable
 from dataclasses import asdict
 from typing import Any
 
-from pydantic import TypeAdapter
+import msgspec
 
 from coordinator.cli.diagnosis.checks import Finding, Result
-from coordinator.cli.models import ModelCheckJob
-from coordinator.common.config.loader import config_without_cluster
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
+from coordinator.features.deployments.model_check import ModelCheckJob
 from worker_agent import App, Context, ModelError, Reply
 from worker_agent.testing.tester import AppTester
 
@@ -126,11 +125,11 @@ def _cost(costs_usd: list[float | None], *, tokens: float) -> Outcome:
 
 async def check_models(job: ModelCheckJob) -> list[Finding]:
     """Check the job's models, or else those of `[llm]`."""
-    config = job.locator.load_config() or config_without_cluster()
+    config = ClusterConfig(llm=job.llm)
     models = job.models or [config.llm.model, *config.llm.fallback]
     return [finding for model in models for finding in await check_model(config, model)]
 
 
 if __name__ == "__main__":
-    given = TypeAdapter(ModelCheckJob).validate_json(sys.stdin.read())
+    given = msgspec.json.decode(sys.stdin.read(), type=ModelCheckJob)
     json.dump([asdict(each) for each in asyncio.run(check_models(given))], sys.stdout)

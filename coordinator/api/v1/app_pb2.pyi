@@ -86,6 +86,7 @@ class WorkerApp(_message.Message):
     NAMES_FIELD_NUMBER: _builtins.int
     OUTDATED_ATTEMPTS_FIELD_NUMBER: _builtins.int
     HASH_SEED_FIELD_NUMBER: _builtins.int
+    LLM_FIELD_NUMBER: _builtins.int
     worker_id: _builtins.str
     """The worker's id."""
     app: _builtins.str
@@ -98,6 +99,8 @@ class WorkerApp(_message.Message):
     """The attempts that still run in the processes of earlier versions, including residents."""
     hash_seed: _builtins.int
     """The PYTHONHASHSEED of its handler processes, for a rehearsal. Only GetApp sets it, because progress is logged."""
+    llm: _builtins.str
+    """The version's [llm], as in `Release`. Only GetApp sets it."""
     @_builtins.property
     def source_roots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The directories and files that the version was read from."""
@@ -117,10 +120,11 @@ class WorkerApp(_message.Message):
         names: _abc.Iterable[_builtins.str] | None = ...,
         outdated_attempts: _builtins.int = ...,
         hash_seed: _builtins.int = ...,
+        llm: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "hash_seed", b"hash_seed", "main_file", b"main_file", "names", b"names", "outdated_attempts", b"outdated_attempts", "source_roots", b"source_roots", "version", b"version", "worker_id", b"worker_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "hash_seed", b"hash_seed", "llm", b"llm", "main_file", b"main_file", "names", b"names", "outdated_attempts", b"outdated_attempts", "source_roots", b"source_roots", "version", b"version", "worker_id", b"worker_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -182,10 +186,32 @@ class TrialResult(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class ModelProblemsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     NAMES_FIELD_NUMBER: _builtins.int
     POOLS_FIELD_NUMBER: _builtins.int
     SERVED_POOLS_FIELD_NUMBER: _builtins.int
     FAILING_CHECKS_FIELD_NUMBER: _builtins.int
+    ANSWERED_MODELS_FIELD_NUMBER: _builtins.int
+    MODEL_PROBLEMS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Its tasks and pipelines."""
@@ -202,6 +228,14 @@ class TrialResult(_message.Message):
     def failing_checks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The health checks that fail, as they do with the old version."""
 
+    @_builtins.property
+    def answered_models(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The changed models that have answered."""
+
+    @_builtins.property
+    def model_problems(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Why each of the other changed models has not, by name."""
+
     def __init__(
         self,
         *,
@@ -209,14 +243,62 @@ class TrialResult(_message.Message):
         pools: _abc.Iterable[_builtins.str] | None = ...,
         served_pools: _abc.Iterable[_builtins.str] | None = ...,
         failing_checks: _abc.Iterable[_builtins.str] | None = ...,
+        answered_models: _abc.Iterable[_builtins.str] | None = ...,
+        model_problems: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["failing_checks", b"failing_checks", "names", b"names", "pools", b"pools", "served_pools", b"served_pools"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered_models", b"answered_models", "failing_checks", b"failing_checks", "model_problems", b"model_problems", "names", b"names", "pools", b"pools", "served_pools", b"served_pools"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___TrialResult: _TypeAlias = TrialResult  # noqa: Y015
+
+@_typing.final
+class CheckModelsRequest(_message.Message):
+    """Asks for a check of models."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MODELS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def models(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Empty for `llm.model` and `llm.fallback`."""
+
+    def __init__(
+        self,
+        *,
+        models: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["models", b"models"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckModelsRequest: _TypeAlias = CheckModelsRequest  # noqa: Y015
+
+@_typing.final
+class CheckModelsResponse(_message.Message):
+    """The outcome of that check."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FINDINGS_JSON_FIELD_NUMBER: _builtins.int
+    findings_json: _builtins.str
+    """The list that `clusterctl models check -o json` shows."""
+    def __init__(
+        self,
+        *,
+        findings_json: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["findings_json", b"findings_json"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckModelsResponse: _TypeAlias = CheckModelsResponse  # noqa: Y015
 
 @_typing.final
 class GetArchiveRequest(_message.Message):

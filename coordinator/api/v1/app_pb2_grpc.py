@@ -51,6 +51,11 @@ class AppServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_release__pb2.Deployment.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_app__pb2.TrialResult.FromString,
                 _registered_method=True)
+        self.CheckModels = channel.unary_unary(
+                '/coordinator.api.v1.AppService/CheckModels',
+                request_serializer=coordinator_dot_api_dot_v1_dot_app__pb2.CheckModelsRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_app__pb2.CheckModelsResponse.FromString,
+                _registered_method=True)
         self.GetArchive = channel.unary_stream(
                 '/coordinator.api.v1.AppService/GetArchive',
                 request_serializer=coordinator_dot_api_dot_v1_dot_app__pb2.GetArchiveRequest.SerializeToString,
@@ -84,6 +89,13 @@ class AppServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CheckModels(self, request, context):
+        """Tries models with the settings and keys of the version that serves, in a process that gets no task.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def GetArchive(self, request, context):
         """Returns a release's files. Only shard workers serve it.
         """
@@ -108,6 +120,11 @@ def add_AppServiceServicer_to_server(servicer, server):
                     servicer.TryRelease,
                     request_deserializer=coordinator_dot_api_dot_v1_dot_release__pb2.Deployment.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_app__pb2.TrialResult.SerializeToString,
+            ),
+            'CheckModels': grpc.unary_unary_rpc_method_handler(
+                    servicer.CheckModels,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_app__pb2.CheckModelsRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_app__pb2.CheckModelsResponse.SerializeToString,
             ),
             'GetArchive': grpc.unary_stream_rpc_method_handler(
                     servicer.GetArchive,
@@ -197,6 +214,33 @@ class AppService:
             '/coordinator.api.v1.AppService/TryRelease',
             coordinator_dot_api_dot_v1_dot_release__pb2.Deployment.SerializeToString,
             coordinator_dot_api_dot_v1_dot_app__pb2.TrialResult.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CheckModels(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.AppService/CheckModels',
+            coordinator_dot_api_dot_v1_dot_app__pb2.CheckModelsRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_app__pb2.CheckModelsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -42,6 +42,8 @@ class AppServiceStub:
     """
     TryRelease: _grpc.UnaryUnaryMultiCallable[_release_pb2.Deployment, _app_pb2.TrialResult]
     """Imports a release, runs its startup hooks and health checks, and stops it again. It gets no task."""
+    CheckModels: _grpc.UnaryUnaryMultiCallable[_app_pb2.CheckModelsRequest, _app_pb2.CheckModelsResponse]
+    """Tries models with the settings and keys of the version that serves, in a process that gets no task."""
     GetArchive: _grpc.UnaryStreamMultiCallable[_app_pb2.GetArchiveRequest, _app_pb2.ArchivePart]
     """Returns a release's files. Only shard workers serve it."""
 
@@ -58,6 +60,8 @@ class AppServiceAsyncStub(AppServiceStub):
     """
     TryRelease: _aio.UnaryUnaryMultiCallable[_release_pb2.Deployment, _app_pb2.TrialResult]  # type: ignore[assignment]
     """Imports a release, runs its startup hooks and health checks, and stops it again. It gets no task."""
+    CheckModels: _aio.UnaryUnaryMultiCallable[_app_pb2.CheckModelsRequest, _app_pb2.CheckModelsResponse]  # type: ignore[assignment]
+    """Tries models with the settings and keys of the version that serves, in a process that gets no task."""
     GetArchive: _aio.UnaryStreamMultiCallable[_app_pb2.GetArchiveRequest, _app_pb2.ArchivePart]  # type: ignore[assignment]
     """Returns a release's files. Only shard workers serve it."""
 
@@ -89,6 +93,14 @@ class AppServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_app_pb2.TrialResult, _abc.Awaitable[_app_pb2.TrialResult]]:
         """Imports a release, runs its startup hooks and health checks, and stops it again. It gets no task."""
+
+    @_abc_1.abstractmethod
+    def CheckModels(
+        self,
+        request: _app_pb2.CheckModelsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_app_pb2.CheckModelsResponse, _abc.Awaitable[_app_pb2.CheckModelsResponse]]:
+        """Tries models with the settings and keys of the version that serves, in a process that gets no task."""
 
     @_abc_1.abstractmethod
     def GetArchive(

@@ -73,6 +73,8 @@ class Release(_message.Message):
     DEPLOYED_FROM_FIELD_NUMBER: _builtins.int
     DEPLOYED_UNIX_MS_FIELD_NUMBER: _builtins.int
     IS_ROLLED_BACK_FIELD_NUMBER: _builtins.int
+    CONTENT_SINCE_FIELD_NUMBER: _builtins.int
+    VARIABLE_CHANGES_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """It counts the app's deployments, from 1. 0 means that there has been none."""
     archive_hash: _builtins.str
@@ -97,9 +99,15 @@ class Release(_message.Message):
     """Set by the masters."""
     is_rolled_back: _builtins.bool
     """Set by the masters: a rollback has replaced it, so later rollbacks pass over it."""
+    content_since: _builtins.int
+    """The release since which the files and settings have been the same; 0 if an older build has deployed this one."""
     @_builtins.property
     def pools(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The app's pools. Only an instance that may serve one of them gets the release."""
+
+    @_builtins.property
+    def variable_changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___VariableChange]:
+        """The last change of each variable. Each release repeats them, because the history has gaps."""
 
     def __init__(
         self,
@@ -116,14 +124,46 @@ class Release(_message.Message):
         deployed_from: _builtins.str = ...,
         deployed_unix_ms: _builtins.int = ...,
         is_rolled_back: _builtins.bool = ...,
+        content_since: _builtins.int = ...,
+        variable_changes: _abc.Iterable[Global___VariableChange] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive_hash", b"archive_hash", "copy_of", b"copy_of", "deployed_by", b"deployed_by", "deployed_from", b"deployed_from", "deployed_unix_ms", b"deployed_unix_ms", "grace_s", b"grace_s", "is_forced", b"is_forced", "is_removal", b"is_removal", "is_rolled_back", b"is_rolled_back", "llm", b"llm", "number", b"number", "pools", b"pools"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive_hash", b"archive_hash", "content_since", b"content_since", "copy_of", b"copy_of", "deployed_by", b"deployed_by", "deployed_from", b"deployed_from", "deployed_unix_ms", b"deployed_unix_ms", "grace_s", b"grace_s", "is_forced", b"is_forced", "is_removal", b"is_removal", "is_rolled_back", b"is_rolled_back", "llm", b"llm", "number", b"number", "pools", b"pools", "variable_changes", b"variable_changes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Release: _TypeAlias = Release  # noqa: Y015
+
+@_typing.final
+class VariableChange(_message.Message):
+    """A variable was set to another value, or removed."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    POOL_FIELD_NUMBER: _builtins.int
+    RELEASE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Its name."""
+    pool: _builtins.str
+    """Its pool; empty for all."""
+    release: _builtins.int
+    """The release that changed it."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        pool: _builtins.str = ...,
+        release: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "pool", b"pool", "release", b"release"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VariableChange: _TypeAlias = VariableChange  # noqa: Y015
 
 @_typing.final
 class AppVariable(_message.Message):
@@ -164,8 +204,11 @@ class Deployment(_message.Message):
     APP_FIELD_NUMBER: _builtins.int
     RELEASE_FIELD_NUMBER: _builtins.int
     VARIABLES_FIELD_NUMBER: _builtins.int
+    CALLS_MODELS_FIELD_NUMBER: _builtins.int
     app: _builtins.str
     """As "module:attribute"."""
+    calls_models: _builtins.bool
+    """Only for a trial: call each model of [llm] whose name, key or address has changed."""
     @_builtins.property
     def release(self) -> Global___Release:
         """The release."""
@@ -180,10 +223,11 @@ class Deployment(_message.Message):
         app: _builtins.str = ...,
         release: Global___Release | None = ...,
         variables: _abc.Iterable[Global___AppVariable] | None = ...,
+        calls_models: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["release", b"release"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "release", b"release", "variables", b"variables"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "calls_models", b"calls_models", "release", b"release", "variables", b"variables"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -295,7 +339,6 @@ class AppReport(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     LOADED_UNIX_MS_FIELD_NUMBER: _builtins.int
     SHADOWED_VARIABLES_FIELD_NUMBER: _builtins.int
-    LLM_OVERRIDES_FIELD_NUMBER: _builtins.int
     MACHINE_VARIABLES_FIELD_NUMBER: _builtins.int
     LAST_FAILED_TASKS_FIELD_NUMBER: _builtins.int
     NEEDS_RESTART_FIELD_NUMBER: _builtins.int
@@ -322,11 +365,7 @@ class AppReport(_message.Message):
     """The attempts that still run on earlier code."""
     @_builtins.property
     def shadowed_variables(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Its machine's variables that deployed ones replace with another value."""
-
-    @_builtins.property
-    def llm_overrides(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Its machine's CLUSTER__LLM__ variables that replace a setting of the release."""
+        """Its machine's variables that deployed variables or settings replace with another value."""
 
     @_builtins.property
     def machine_variables(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -355,7 +394,6 @@ class AppReport(_message.Message):
         version: _builtins.str = ...,
         loaded_unix_ms: _builtins.int = ...,
         shadowed_variables: _abc.Iterable[_builtins.str] | None = ...,
-        llm_overrides: _abc.Iterable[_builtins.str] | None = ...,
         machine_variables: _abc.Iterable[_builtins.str] | None = ...,
         last_failed_tasks: _abc.Iterable[_builtins.str] | None = ...,
         needs_restart: _abc.Iterable[_builtins.str] | None = ...,
@@ -365,7 +403,7 @@ class AppReport(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "deployed_unix_ms", b"deployed_unix_ms", "failed_release", b"failed_release", "hides_disk", b"hides_disk", "is_ready", b"is_ready", "last_failed_tasks", b"last_failed_tasks", "libraries", b"libraries", "llm_overrides", b"llm_overrides", "loaded_unix_ms", b"loaded_unix_ms", "machine_variables", b"machine_variables", "needs_restart", b"needs_restart", "outdated_attempts", b"outdated_attempts", "release", b"release", "shadowed_variables", b"shadowed_variables", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "deployed_unix_ms", b"deployed_unix_ms", "failed_release", b"failed_release", "hides_disk", b"hides_disk", "is_ready", b"is_ready", "last_failed_tasks", b"last_failed_tasks", "libraries", b"libraries", "loaded_unix_ms", b"loaded_unix_ms", "machine_variables", b"machine_variables", "needs_restart", b"needs_restart", "outdated_attempts", b"outdated_attempts", "release", b"release", "shadowed_variables", b"shadowed_variables", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -132,7 +132,7 @@ def _deployed_llm(saved: LlmSettings, llm_json: str) -> LlmSettings:
     """Return the [llm] that was serving. The master's is as old as its process, and would be deployed next."""
     if not llm_json:
         return saved
-    deployed = read_llm(llm_json, {})
+    deployed = read_llm(llm_json)
     if deployed.base_url != saved.base_url:  # The saved key is for another server.
         return deployed
     return replace(deployed, api_key=saved.api_key, api_key_file=saved.api_key_file)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from typing import TYPE_CHECKING, TypeVar
 
 from coordinator.api.v1 import release_pb2
-from coordinator.api.v1.app_pb2 import TrialResult
+from coordinator.api.v1.app_pb2 import CheckModelsRequest, TrialResult
 from coordinator.api.v1.app_pb2_grpc import AppServiceStub
 from coordinator.api.v1.release_pb2 import AppReleases, Deployment
 from coordinator.api.v1.release_pb2_grpc import ReleaseServiceStub
@@ -13,8 +15,13 @@ from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.connection import Connection
 from coordinator.common.rpc.errors import translate_rpc_errors
 from coordinator.common.rpc.masters import new_request_id
-from coordinator.features.deployments.client import connect_worker, get_deployment
+from coordinator.features.deployments.client import RELOAD_TIMEOUT_S, connect_worker, get_deployment
 from coordinator.features.deployments.storage import ArchiveStorage
+
+if TYPE_CHECKING:
+    from coordinator.api.v1.app_pb2_grpc import AppServiceAsyncStub
+
+T = TypeVar("T")
 
 COMMIT_TIMEOUT_S = 30.0
 """It outlasts an election, so that the proof need not be repeated."""
@@ -54,13 +61,21 @@ class DeployCalls:
 
     def try_on(self, worker_id: str, deployment: Deployment, timeout_s: float) -> TrialResult:
         """Have a worker start and check an uploaded release. Raises Refused if that fails."""
+        return self._call_worker(worker_id, lambda stub: stub.TryRelease(deployment, timeout=timeout_s))
 
-        async def call() -> TrialResult:
+    def check_models(self, worker_id: str, models: Sequence[str]) -> str:
+        """Have a worker try models with its app's settings and keys, and return the findings as JSON."""
+        request = CheckModelsRequest(models=models)
+        response = self._call_worker(worker_id, lambda stub: stub.CheckModels(request, timeout=RELOAD_TIMEOUT_S))
+        return response.findings_json
+
+    def _call_worker(self, worker_id: str, send: Callable[[AppServiceAsyncStub], Awaitable[T]]) -> T:
+        async def call() -> T:
             link = await connect_worker(self._connection, worker_id)
             link.streams += 1
             try:
                 with translate_rpc_errors(link.address):
-                    return await AppServiceStub(link.channel).TryRelease(deployment, timeout=timeout_s)
+                    return await send(AppServiceStub(link.channel))
             finally:
                 link.streams -= 1
 

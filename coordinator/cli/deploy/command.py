@@ -28,10 +28,12 @@ from coordinator.cli.deploy.plan import (
     plan_directory,
 )
 from coordinator.cli.deploy.progress import watch
+from coordinator.cli.deploy.running_llm import find_running_llm
 from coordinator.common.console.output import echo
 from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.model.errors import ConfigError, CoordinatorError, DefiniteError
 from coordinator.features.deployments.environment import check_carried_keys
+from coordinator.features.deployments.history import record_changes
 
 EXIT_WOULD_REFUSE = 5
 
@@ -52,9 +54,9 @@ def deploy(
     several. The release has the files that .gitignore and .deployignore do not exclude, and the [llm] table of your
     configuration. Libraries belong to each machine. See also `clusterctl releases` and `clusterctl env`.
 
-    The command rehearses the unfinished tasks here, and tries the release on one instance of each pool. If that fails,
-    nothing changes. Otherwise every instance changes over by itself, also one that starts later. It exits with 1 if one
-    cannot.
+    The command rehearses the unfinished tasks here, and tries the release on one instance of each pool, which calls a
+    changed model once. If that fails, nothing changes. Otherwise every instance changes over by itself, also one that
+    starts later. It exits with 1 if one cannot.
 
     \b
     Examples:
@@ -65,6 +67,8 @@ def deploy(
     values = read_variables(names, env_file)
     current = read_current(session, app, options)
     plan = plan_directory(session, current, left_out=[env_file] if env_file else [])
+    if not plan.deployment.release.llm:
+        plan.deployment.release.llm = find_running_llm(session, current.app)
     roll_out(session, current, plan, options=options, pool=pool, values=values)
 
 
@@ -117,6 +121,8 @@ def roll_out(
     if pool and values and pool not in pools:
         raise DefiniteError(f"app {app} has no pool {pool!r}; use one of {', '.join(pools)}")
     deployment.release.pools[:] = pools
+    oldest_number = min((each.number for each in calls.releases_of(app).releases), default=deployment.release.number)
+    record_changes(current, deployment, oldest_number=oldest_number)
     calls.commit(deployment)
     session.say(f"release {deployment.release.number} is current; the instances change over by themselves")
     calls.prune(app)

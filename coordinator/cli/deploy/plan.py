@@ -15,7 +15,7 @@ import psutil
 from dotenv import dotenv_values
 
 from coordinator.api import records
-from coordinator.api.v1.release_pb2 import AppVariable, Deployment, Release
+from coordinator.api.v1.release_pb2 import AppVariable, Deployment, Release, VariableChange
 from coordinator.cli.deploy.calls import DeployCalls
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.console.formatting import size
@@ -24,7 +24,6 @@ from coordinator.common.model.errors import DefiniteError
 from coordinator.common.model.formatting import format_names
 from coordinator.common.runtime import lock
 from coordinator.common.runtime.sources import FRAMEWORK, SHARED_DATA_DIRECTORIES
-from coordinator.dev.machine import Machine
 from coordinator.features.deployments.archive import find_import_root, hash_of, make_archive
 from coordinator.features.deployments.client import GRACE_S
 from coordinator.features.deployments.environment import read_llm_table
@@ -46,6 +45,10 @@ class Plan:
     ignored: Mapping[str, Reason] = field(default_factory=dict)
     """The paths of the directory that the archive lacks."""
     warnings: Collection[str] = ()
+    calls_models: bool = True
+    """Whether its trial calls the models that it changes."""
+    first_worker_id: str = ""
+    """The worker to try it on before any other, because its machine has changed."""
 
 
 def plan_directory(session: Session, current: Deployment, *, left_out: Collection[Path] = ()) -> Plan:
@@ -142,7 +145,7 @@ def describe_lost_variables(session: Session, deployment: Deployment) -> str:
     return f"a release has no .env; to use that file's {needed}, run `clusterctl env set --env-file .env`"
 
 
-def label_of(variable: AppVariable | records.AppVariable) -> str:
+def label_of(variable: AppVariable | records.AppVariable | VariableChange) -> str:
     """Name a variable with its pool."""
     return f"{variable.name} (pool {variable.pool})" if variable.pool else variable.name
 
@@ -170,14 +173,8 @@ def _require_installed(current: Deployment, directory: Path) -> None:
 
 
 def _own_llm_table(config_path: Path | None) -> str:
-    """Return a file's [llm] as `Release.llm`, or "" if it says nothing about the models.
-
-    The table that a machine got when it joined counts only once it is edited, or it would undo later deployments.
-    """
-    if config_path is None:
-        return ""
-    table = read_llm_table(config_path.read_text(encoding="utf-8-sig"))
-    return "" if table == Machine(config_path.parent, name="").joined_llm else table
+    """Return a file's [llm] as `Release.llm`, or "" if it says nothing about the models."""
+    return read_llm_table(config_path.read_text(encoding="utf-8-sig")) if config_path else ""
 
 
 def _cluster_paths(session: Session, config: ClusterConfig | None) -> Iterator[Path]:

@@ -39,7 +39,7 @@ def prove(session: Session, plan: Plan, options: RolloutOptions) -> list[str]:
     pools = outline.pools if outline else known_pools(session, deployment)
     # A new pool's variable may be needed for the very import that shows the pool.
     expected_pools = {*pools, *(each.pool for each in deployment.variables if each.pool)}
-    trials = Trials(session, deployment, timeout_s=options.timeout_s)
+    trials = Trials(session, plan, timeout_s=options.timeout_s)
     outline = trials.on_shard_worker(expected_pools) or outline
     if outline is None and not is_removal:
         outline = outline_of(session, plan, options.account)

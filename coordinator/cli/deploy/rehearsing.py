@@ -65,7 +65,7 @@ def rehearse_plan(
                 sample,
                 hash_seed=hash_seed or 0,
                 environment=environment,
-                llm=read_llm(deployment.release.llm, environment),
+                llm=read_llm(deployment.release.llm),
                 account=account,
                 runs_hooks=runs_hooks,
                 moves_running=deployment.release.grace_s == 0,

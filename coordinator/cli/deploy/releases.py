@@ -20,13 +20,13 @@ from coordinator.cli.deploy.options import (
     read_variables,
     rollout_options,
 )
-from coordinator.cli.deploy.plan import plan_copy, plan_current, plan_removal
+from coordinator.cli.deploy.plan import label_of, plan_copy, plan_current, plan_removal
 from coordinator.cli.deploy.progress import releases_text
-from coordinator.common.console.output import join_sections
+from coordinator.common.console.output import echo, join_sections
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.console.structure import to_plain
 from coordinator.common.model.errors import DefiniteError
-from coordinator.features.deployments.history import rollback_target
+from coordinator.features.deployments.history import rollback_target, variables_changed_after
 
 
 @click.group(cls=Group)
@@ -71,7 +71,8 @@ def rollback(
 ) -> None:
     """Deploy the previous files and [llm] again, or those of release NUMBER.
 
-    Variables are never rolled back, because an earlier key may have been revoked.
+    Variables are never rolled back, because an earlier key may have been revoked. If the last change was only to
+    variables, the command needs a NUMBER.
 
     \b
     Examples:
@@ -83,6 +84,15 @@ def rollback(
     history = list(reversed(session.client(DeployCalls).releases_of(current.app).releases))
     target = choose_target(current.app, history, number)
     plan = plan_copy(session, current, target)
+    plan.calls_models = bool(values)  # The way back must not depend on a provider, but a new key can be mistyped.
+    staying = [
+        label_of(each)
+        for each in variables_changed_after(current.release, target.number)
+        if each.name not in values or each.pool != pool
+    ]
+    if staying:
+        problem = f"these variables have changed since release {target.number}, and are not rolled back"
+        echo(f"warning: {problem}: {', '.join(staying)}; change them with `clusterctl env set`", err=True)
     roll_out(session, current, plan, options=options, pool=pool, values=values)
 
 
@@ -104,6 +114,7 @@ def reload(session: Session, *, app: str, for_worker: str, options: RolloutOptio
         app = app_of_worker(session, for_worker)
     current = read_current(session, app, options)
     plan = plan_current(session, current)
+    plan.first_worker_id = for_worker
     roll_out(session, current, plan, options=options)
 
 
@@ -133,6 +144,7 @@ def choose_target(app: str, history: Sequence[Release], number: int | None) -> R
         problem = f"{app} has no release {number}"
     else:
         target = rollback_target(history)
+        _require_changed_content(history[-1], target)
         problem = f"{app} has no earlier code to return to"
     if target is None:
         advice = "pass a number from `clusterctl releases list`"
@@ -140,3 +152,18 @@ def choose_target(app: str, history: Sequence[Release], number: int | None) -> R
             advice = "it has only one release, so run `clusterctl deploy` in a directory with the code that you want"
         raise DefiniteError(f"{problem}; {advice}")
     return target
+
+
+def _require_changed_content(current: Release, target: Release | None) -> None:
+    """Raise DefiniteError if a rollback would keep the last change, and revert an earlier one instead."""
+    changes = variables_changed_after(current, current.content_since)
+    if not changes:
+        return
+    last = max(changes, key=lambda each: each.release)
+    names = " ".join(each.name for each in changes if each.release == last.release)
+    arguments = f"{names} --pool {last.pool}" if last.pool else names
+    problem = f"release {last.release} changed only variables, which a rollback would keep"
+    advice = f"to correct them, run `clusterctl env set {arguments}` or `clusterctl env unset {arguments}`"
+    if target:
+        advice += f"; to return to the earlier code anyway, run `clusterctl releases rollback {target.number}`"
+    raise DefiniteError(f"{problem}; {advice}")

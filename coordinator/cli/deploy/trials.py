@@ -13,6 +13,7 @@ from coordinator.api.v1 import release_pb2
 from coordinator.api.v1.app_pb2 import TrialResult
 from coordinator.api.v1.release_pb2 import Deployment, InstanceRollout
 from coordinator.cli.deploy.calls import DeployCalls
+from coordinator.cli.deploy.plan import Plan
 from coordinator.client import ClusterClient
 from coordinator.common.console.output import echo
 from coordinator.common.console.session import Session
@@ -26,11 +27,12 @@ POLL_S = 0.5
 class Trials:
     """The trials of one deployment. Methods raise CoordinatorError if one fails."""
 
-    def __init__(self, session: Session, deployment: Deployment, *, timeout_s: float) -> None:
+    def __init__(self, session: Session, plan: Plan, *, timeout_s: float) -> None:
         self._session = session
         self._calls = session.client(DeployCalls)
         self._client = session.client(ClusterClient)
-        self._deployment = deployment
+        self._plan = plan
+        self._deployment = plan.deployment
         self._timeout_s = timeout_s
         self._proved_pools: set[str] = set()
 
@@ -51,7 +53,8 @@ class Trials:
         instances = self._calls.releases_of(self._deployment.app).instances
         live = [each for each in instances if each.state != release_pb2.ROLLOUT_STATE_DOWN]
         # A machine that has a fault of its own must not hold up the others.
-        return sorted(live, key=lambda each: each.state != release_pb2.ROLLOUT_STATE_SERVING)
+        live.sort(key=lambda each: each.state != release_pb2.ROLLOUT_STATE_SERVING)
+        return sorted(live, key=lambda each: each.id != self._plan.first_worker_id)
 
     def _instances_of(self, pool: str) -> list[InstanceRollout]:
         # One that cannot load the current release has registered no pool, but its provisioner knows that.
@@ -99,6 +102,10 @@ class Trials:
                 continue
             if result.failing_checks:
                 self._session.say(f"these health checks fail, as they did before: {', '.join(result.failing_checks)}")
+            for model in result.answered_models:
+                self._session.say(f"model {model} answers")
+            for model, problem in sorted(result.model_problems.items()):
+                echo(f"warning: model {model} has not answered {instance.id}: {problem}", err=True)
             self._proved_pools.update(result.served_pools)
             return result
         return None
@@ -106,6 +113,7 @@ class Trials:
     def _part_for(self, instance: InstanceRollout, pools: Collection[str]) -> Deployment:
         """Return the deployment of an app with these pools, without the variables that an instance may not have."""
         part = Deployment(app=self._deployment.app, release=self._deployment.release)
+        part.calls_models = self._plan.calls_models
         part.release.pools[:] = sorted(pools)
         for variable in self._deployment.variables:
             if not variable.pool or not instance.is_stateless or variable.pool in instance.pools:

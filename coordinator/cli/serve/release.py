@@ -17,7 +17,8 @@ from coordinator.common.model.formatting import format_names
 from coordinator.common.rpc.retry import may_retry
 from coordinator.dev.machine import Machine, MachineCluster
 from coordinator.features.deployments.archive import find_import_root
-from coordinator.features.deployments.client import RELOAD_TIMEOUT_S
+from coordinator.features.deployments.client import RELOAD_TIMEOUT_S, DeploymentsClient
+from coordinator.features.deployments.environment import read_llm
 from coordinator.features.deployments.history import has_same_content, is_deployed
 from coordinator.features.deployments.selection import CannotPack
 
@@ -65,6 +66,10 @@ def _deploy(session: Session, current: Deployment, worker_id: str) -> None:
     """No rehearsal is needed, because the worker runs this code. But an ignore file may leave out a part of it."""
     plan = plan_directory(session, current)
     deployment = plan.deployment
+    # The worker's settings include its CLUSTER__LLM__ variables, which count only until there is a release.
+    running_llm = session.client(DeploymentsClient).get(worker_id).llm
+    if not deployment.release.llm or read_llm(deployment.release.llm) != read_llm(running_llm):
+        deployment.release.llm = running_llm
     deployment.release.pools[:] = known_pools(session, deployment)
     calls = session.client(DeployCalls)
     calls.upload(plan.archive, deployment)

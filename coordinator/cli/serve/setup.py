@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import secrets
 from dataclasses import replace
@@ -14,7 +15,8 @@ from coordinator.cli.removal import Daemons, remove_daemons
 from coordinator.cli.serve.release import import_current_release
 from coordinator.client import ClusterClient
 from coordinator.common.config.addresses import LOOPBACK, check_address, join_address, split_address
-from coordinator.common.config.loader import master_settings, render, worker_settings
+from coordinator.common.config.loader import master_settings, worker_settings
+from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.console.output import echo
 from coordinator.common.model.errors import CoordinatorError
@@ -35,7 +37,7 @@ from coordinator.dev.own_address import default_host, is_local, leads_here, reso
 from coordinator.dev.quickstart import check_not_in_use
 from coordinator.dev.service import Service, has_systemd
 from coordinator.features.auth.enrolment.join import STATE_FILE, join_as_master
-from coordinator.features.deployments.environment import read_llm_table
+from coordinator.features.deployments.environment import LLM_PREFIX
 from coordinator.features.deployments.history import SAVED_DEPLOYMENT_NAME
 
 REPLACE_TIMEOUT_S = 120.0
@@ -75,8 +77,9 @@ def prepare(
         _check_saved_host(machine, config)
 
     if join and not saved:
+        if _has_deployed_llm(machine, config):
+            config = _without_llm(machine, config)
         _add_master(machine, config)
-        machine.joined_llm = read_llm_table(render(config))
     if config != saved or host:
         machine.create()
         save_config(directory, config)
@@ -194,6 +197,23 @@ def _joined_config(machine: Machine, *, join: str, token: str, host: str) -> Clu
     own_address = master_at(machine.master_id, host).grpc_address
     others = tuple(master for master in config.masters if master.grpc_address != own_address)
     return machine.at_host(replace(config, masters=others), host)
+
+
+def _has_deployed_llm(machine: Machine, config: ClusterConfig) -> bool:
+    app = worker_settings(config, machine.worker_id).app
+    others = [master.grpc_address for master in config.masters if master.id != machine.master_id]
+    with MachineCluster(machine, config) as cluster, ClusterClient(others, credentials=cluster.credentials()) as client:
+        return any(each.app == app and each.releases and each.releases[0].llm for each in client.deployments.list())
+
+
+def _without_llm(machine: Machine, config: ClusterConfig) -> ClusterConfig:
+    """Keep only the key of [llm]. A copy of the rest would go stale, and the next deployment from here would use it."""
+    llm = config.llm
+    url_variable = f"{LLM_PREFIX}BASE_URL"
+    if llm.base_url and url_variable not in os.environ:
+        # A machine's key is sent only to the address that the machine itself has for it.
+        machine.save_variables({url_variable: llm.base_url})
+    return replace(config, llm=LlmSettings(api_key=llm.api_key, api_key_file=llm.api_key_file))
 
 
 def _add_master(machine: Machine, config: ClusterConfig) -> None:

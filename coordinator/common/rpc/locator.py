@@ -61,6 +61,19 @@ class ClusterLocator:
         path = self.find_config(offline=offline)
         return load(path) if path is not None or defines_masters() else None
 
+    def is_quickstart(self) -> bool:
+        """Return whether the cluster is that of `clusterctl dev`, in its default directory."""
+        return not self.addresses and self.find_config() == quickstart_config()
+
+    def has_cluster(self) -> bool:
+        """Return whether a cluster is configured. A stopped quickstart or a file without certificates is none."""
+        if self.addresses or defines_masters() or self.find_certificates():
+            return True
+        path = self.find_config()
+        if path is None:
+            return False
+        return _is_running(path) if self.is_quickstart() else not _lacks_certificates(path)
+
     def find_certificates(self) -> Path | None:
         """Return the certificate directory given as an argument or in the environment, if any."""
         return _explicit_path(self.certificate_directory, CERTIFICATES_VARIABLE)

@@ -80,6 +80,7 @@ _SERVED_BY_INSTANCES = (
     "/coordinator.api.v1.AppService/GetApp",
     "/coordinator.api.v1.AppService/ReloadApp",
     "/coordinator.api.v1.AppService/TryRelease",
+    "/coordinator.api.v1.AppService/CheckModels",
     "/coordinator.api.v1.DaemonAccessService/",
     "/coordinator.api.v1.UserService/EraseUserCache",
     "/coordinator.api.v1.UserService/PurgeUserRemains",

@@ -1,7 +1,7 @@
 """Combine what is deployed with a machine's own variables and [llm] settings. Pure.
 
 1. A deployed variable replaces the machine's.
-2. A release's [llm] replaces the table in the machine's file, apart from the key. CLUSTER__LLM__ variables still apply.
+2. A release's [llm] replaces the machine's, from its file and its variables, apart from the key.
 3. A provider's key is sent only to the address that goes with it where the key comes from.
 """
 
@@ -14,8 +14,9 @@ from dataclasses import dataclass, field, replace
 
 from coordinator.api.v1.release_pb2 import Deployment
 from coordinator.common.config.diagnostics import Report
-from coordinator.common.config.environment import PREFIX, apply_overrides
+from coordinator.common.config.environment import PREFIX
 from coordinator.common.config.reader import Reader
+from coordinator.common.config.schema import to_table
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.providers import OPENAI, PROVIDERS, Provider
@@ -52,10 +53,10 @@ class AppSettings:
 
 def combine(machine: AppSettings, *, variables: Mapping[str, str], llm_json: str) -> AppSettings:
     """Return what an app runs with, given the deployed variables and `Release.llm`. Raises ConfigError."""
-    deployed = AppSettings(variables, read_llm(llm_json, {}))
+    deployed = AppSettings(variables, read_llm(llm_json))
     llm = machine.llm
     if llm_json:
-        llm = replace(read_llm(llm_json, machine.variables), api_key=llm.api_key, api_key_file=llm.api_key_file)
+        llm = replace(deployed.llm, api_key=llm.api_key, api_key_file=llm.api_key_file)
     with_deployed_key = [each for each in PROVIDERS if any(name in variables for name in each.key_variables)]
     if OPENAI in with_deployed_key:
         llm = replace(llm, api_key="", api_key_file="")
@@ -106,7 +107,7 @@ def check_carried_keys(current: Deployment, new: Deployment, *, named: Collectio
 
 
 def _deployed_settings(deployment: Deployment, pool: str) -> AppSettings:
-    return AppSettings(variables_of_pools(deployment.variables, [pool]), read_llm(deployment.release.llm, {}))
+    return AppSettings(variables_of_pools(deployment.variables, [pool]), read_llm(deployment.release.llm))
 
 
 def read_llm_table(config_text: str) -> str:
@@ -119,25 +120,25 @@ def read_llm_table(config_text: str) -> str:
     return "" if has_only_key else json.dumps(deployed, sort_keys=True)
 
 
-def read_llm(llm_json: str, variables: Mapping[str, str]) -> LlmSettings:
-    """Parse `Release.llm`, with the overrides among some variables. Raises ConfigError."""
-    document = {"llm": json.loads(llm_json or "{}")}
+def read_llm(llm_json: str) -> LlmSettings:
+    """Parse `Release.llm`. Raises ConfigError."""
     report = Report("the release")
-    apply_overrides(document, report, _llm_variables(variables))
-    llm: LlmSettings = Reader(report).read_table(LlmSettings, document["llm"], ("llm",))
+    llm: LlmSettings = Reader(report).read_table(LlmSettings, json.loads(llm_json or "{}"), ("llm",))
     report.raise_if_invalid()
     return llm
 
 
-def find_llm_overrides(llm_json: str, variables: Mapping[str, str]) -> list[str]:
-    """Return the names of the variables that change a setting which the release makes."""
-    table = json.loads(llm_json or "{}")
-    return sorted(
-        name
-        for name, value in _llm_variables(variables).items()
-        if name[len(LLM_PREFIX) :].lower() in table and read_llm(llm_json, {name: value}) != read_llm(llm_json, {})
-    )
+def format_llm(llm: LlmSettings) -> str:
+    """Return settings as `Release.llm`."""
+    return json.dumps(to_table(replace(llm, api_key="", api_key_file="")), sort_keys=True)
 
 
-def _llm_variables(variables: Mapping[str, str]) -> dict[str, str]:
-    return {name: value for name, value in variables.items() if name.upper().startswith(LLM_PREFIX)}
+def find_shadowed(machine: AppSettings, *, variables: Mapping[str, str], llm: LlmSettings) -> list[str]:
+    """Return the machine's variables that have no effect beside the deployed ones and the [llm] that serves."""
+    shadowed = [name for name, value in variables.items() if machine.variables.get(name, value) != value]
+    for name in machine.variables:
+        if name.upper().startswith(LLM_PREFIX):
+            option = name[len(LLM_PREFIX) :].lower().partition("__")[0]
+            if option not in KEY_OPTIONS and getattr(machine.llm, option, None) != getattr(llm, option, None):
+                shadowed.append(name)
+    return sorted(shadowed)

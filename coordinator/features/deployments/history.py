@@ -9,7 +9,8 @@ from collections.abc import Sequence
 from copy import copy
 
 from coordinator.api import records
-from coordinator.api.v1.release_pb2 import Release
+from coordinator.api.v1.release_pb2 import Deployment, Release, VariableChange
+from coordinator.common.model.formatting import format_names
 
 EARLIER_RELEASES_MAX = 10
 SHORT_HASH_CHARS = 10
@@ -58,6 +59,29 @@ def rollback_target(history: Sequence[Release]) -> Release | None:
     return None
 
 
+def record_changes(current: Deployment, new: Deployment, *, oldest_number: int) -> None:
+    """Note in a new release when its content and each variable last changed, since the oldest release that is kept."""
+    release = new.release
+    release.content_since = release.number
+    if has_same_content(release, current.release):
+        release.content_since = current.release.content_since or current.release.number
+
+    numbers = {(each.name, each.pool): each.release for each in current.release.variable_changes}
+    old_values = {(each.name, each.pool): each.value for each in current.variables}
+    new_values = {(each.name, each.pool): each.value for each in new.variables}
+    for variable in {*old_values, *new_values}:
+        if old_values.get(variable) != new_values.get(variable):
+            numbers[variable] = release.number
+    for (name, pool), number in sorted(numbers.items()):
+        if number > oldest_number:
+            release.variable_changes.add(name=name, pool=pool, release=number)
+
+
+def variables_changed_after(current: Release, number: int) -> list[VariableChange]:
+    """Return the variables that deployments after a release have changed."""
+    return [each for each in current.variable_changes if each.release > number]
+
+
 def describe_content(release: records.Release) -> str:
     """Say in a few words what a release is."""
     if release.is_removal:
@@ -68,6 +92,9 @@ def describe_content(release: records.Release) -> str:
         parts = ["the installed package"]
     if release.copy_of:
         parts.append(f"as in release {release.copy_of}")
+    changed_names = [each.name for each in release.variable_changes if each.release == release.number]
+    if changed_names:
+        parts.append(f"changed {format_names(changed_names)}")
     if release.is_forced:
         parts.append("forced")
     if release.is_rolled_back:

@@ -10,6 +10,7 @@ ROLES = {
     "/coordinator.api.v1.AppService/GetApp": _OPERATOR,
     "/coordinator.api.v1.AppService/ReloadApp": _OPERATOR,
     "/coordinator.api.v1.AppService/TryRelease": _OPERATOR,
+    "/coordinator.api.v1.AppService/CheckModels": _OPERATOR,
     "/coordinator.api.v1.AppService/GetArchive": _OPERATOR_AND_WORKERS,
     "/coordinator.api.v1.ReleaseService/ListReleases": READERS,
     "/coordinator.api.v1.ReleaseService/GetDeployment": _OPERATOR_AND_WORKERS,

@@ -84,11 +84,6 @@ def find_differences(app: str, current: Release, instances: Sequence[InstanceRol
             f"on {format_names(ids)}, the machine's value of {names} is shadowed by the deployed one; "
             "remove it there, usually from worker.env, and run `clusterctl releases reload`"
         )
-    for names, ids in _group({each.id: ", ".join(each.report.llm_overrides) for each in serving}).items():
-        yield (
-            f"on {format_names(ids)}, the release's [llm] is shadowed by {names}; "
-            "remove that from the machine, and deploy again"
-        )
     for names, ids in _group({each.id: ", ".join(each.report.needs_restart) for each in serving}).items():
         yield f"restart {format_names(ids)} to apply the change of {names}"
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from pathlib import Path
@@ -104,14 +105,15 @@ class Accounts:
     would send one provider's key to another.
     """
 
-    def __init__(self, settings: LlmSettings) -> None:
+    def __init__(self, settings: LlmSettings, environment: Mapping[str, str] | None = None) -> None:
+        self._environment = os.environ if environment is None else environment
         self._settings = settings
         self._prefixes = PREFIXES | {each.name: (each.provider, Api.CHAT_COMPLETIONS) for each in settings.endpoints}
-        self._stand_in_url = os.environ.get(STAND_IN_URL_VARIABLE, "")
+        self._stand_in_url = self._environment.get(STAND_IN_URL_VARIABLE, "")
         self._replaced_url = ""
         if self._stand_in_url:
             # The stand-in model takes every request, through the API that the real address would get.
-            self._replaced_url = settings.base_url or os.environ.get(REPLACED_URL_VARIABLE, "")
+            self._replaced_url = settings.base_url or self._environment.get(REPLACED_URL_VARIABLE, "")
             self._settings = replace(settings, base_url="", api_key="", api_key_file="")
 
     def parse(self, model: str) -> ModelName:
@@ -149,7 +151,7 @@ class Accounts:
             url = self._stand_in_url + provider.stand_in_path
         else:
             configured = self._settings.base_url if provider is OPENAI else ""
-            url = configured or os.environ.get(provider.url_variable) or provider.default_url
+            url = configured or self._environment.get(provider.url_variable) or provider.default_url
         url = url.rstrip("/")
         if url and not url.endswith("/v1"):
             url += _API_PATHS.get(provider, "")
@@ -168,7 +170,7 @@ class Accounts:
             return True
         if provider is OPENAI and (self._settings.api_key or self._settings.api_key_file):
             return True
-        return bool(_key_in_environment(provider)) or self.url(provider) != provider.default_url
+        return bool(self._key_in_environment(provider)) or self.url(provider) != provider.default_url
 
     def get(self, provider: Provider) -> Account:
         """Return the account at a provider.
@@ -191,16 +193,20 @@ class Accounts:
 
     def _read_key(self, provider: Provider) -> str:
         if self._stand_in_url and not provider.url_variable:  # The stand-in has set no variables for this provider.
-            return _key_in_environment(OPENAI)
+            return self._key_in_environment(OPENAI)
         if provider is not OPENAI:
-            return _key_in_environment(provider)
+            return self._key_in_environment(provider)
         path = self._settings.api_key_file
         if not path:
-            return self._settings.api_key or _key_in_environment(provider)
+            return self._settings.api_key or self._key_in_environment(provider)
         try:
             return Path(path).read_text("utf-8-sig", errors="replace")
         except OSError as error:
             raise ConfigError([f"cannot read llm.api_key_file {path}: {error.strerror}"]) from None
+
+    def _key_in_environment(self, provider: Provider) -> str:
+        keys = (self._environment.get(name, "") for name in provider.key_variables)
+        return next(filter(None, keys), "")
 
 
 def _needs_key(provider: Provider, url: str) -> bool:
@@ -208,11 +214,6 @@ def _needs_key(provider: Provider, url: str) -> bool:
         return False
     is_private_server = url != provider.default_url and provider is not AZURE
     return bool(provider.key_variables) and not is_private_server
-
-
-def _key_in_environment(provider: Provider) -> str:
-    keys = (os.environ.get(name, "") for name in provider.key_variables)
-    return next(filter(None, keys), "")
 
 
 def _missing_key_advice(provider: Provider) -> str:

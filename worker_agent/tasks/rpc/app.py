@@ -11,8 +11,10 @@ from grpc import aio
 
 from coordinator.api.v1 import app_pb2, app_pb2_grpc
 from coordinator.api.v1.release_pb2 import Deployment
+from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import ConfigError, CoordinatorError, InvalidRequest, RefusalReason, Refused
 from coordinator.features.blobs.reference import PART_BYTES
+from coordinator.features.deployments.environment import format_llm
 from coordinator.features.deployments.storage import ArchiveStorage
 from worker_agent.releases.store import ReleaseStore
 
@@ -25,11 +27,16 @@ class ReloadableApp(Protocol):
     @property
     def hash_seed(self) -> int: ...
 
+    @property
+    def llm(self) -> LlmSettings | None: ...
+
     def describe_app(self) -> app_pb2.WorkerApp: ...
 
     def reload(self, grace_s: float) -> AsyncGenerator[app_pb2.ReloadProgress, None]: ...
 
     async def try_release(self, deployment: Deployment) -> app_pb2.TrialResult: ...
+
+    async def check_models(self, models: list[str]) -> str: ...
 
 
 class AppService(app_pb2_grpc.AppServiceServicer):
@@ -49,6 +56,8 @@ class AppService(app_pb2_grpc.AppServiceServicer):
             return app_pb2.WorkerApp(worker_id=self._worker_id)
         app = self._app.describe_app()
         app.hash_seed = self._app.hash_seed
+        if self._app.llm:
+            app.llm = format_llm(self._app.llm)
         return app
 
     async def ReloadApp(
@@ -70,6 +79,14 @@ class AppService(app_pb2_grpc.AppServiceServicer):
             return await self._require_app().try_release(request)
         except ConfigError as error:
             raise Refused(RefusalReason.PRECONDITION, str(error)) from None
+
+    async def CheckModels(self, request: app_pb2.CheckModelsRequest, context: Context) -> app_pb2.CheckModelsResponse:
+        """Try models as the app would call them."""
+        try:
+            findings_json = await self._require_app().check_models(list(request.models))
+        except ConfigError as error:
+            raise Refused(RefusalReason.PRECONDITION, str(error)) from None
+        return app_pb2.CheckModelsResponse(findings_json=findings_json)
 
     async def GetArchive(
         self, request: app_pb2.GetArchiveRequest, context: Context

@@ -6,14 +6,15 @@ Invariants:
 
 1. Until the switch, the old version gets every attempt. An error or a cancellation only discards the new processes.
 2. The switch has no `await`, and every pool already has its new processes. So no pool is ever without one.
-3. One reload runs at a time. A trial runs beside it, and ends after the health checks.
+3. One reload runs at a time. A trial runs beside it, and ends before the catalog.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Protocol
 
@@ -21,12 +22,15 @@ from coordinator.api.v1 import app_pb2
 from coordinator.api.v1.catalog_pb2 import RegisterAppRequest
 from coordinator.api.v1.release_pb2 import Deployment
 from coordinator.common.model.errors import ConfigError, CoordinatorError
+from worker_agent.protocol.channel import ChannelClosed
+from worker_agent.protocol.commands import CheckModels
 from worker_agent.tasks.executor.environment import AppEnvironment
 from worker_agent.tasks.executor.health import AppChecks
 from worker_agent.tasks.executor.processes.candidate import Candidate
 from worker_agent.tasks.executor.processes.process import LoadedApp
 from worker_agent.tasks.executor.processes.supervisor import Supervisor
 from worker_agent.tasks.executor.registration import Registration
+from worker_agent.tasks.executor.reloading.models import call_changed_models
 from worker_agent.tasks.executor.reloading.source import AppSource
 
 _log = logging.getLogger(__name__)
@@ -94,27 +98,47 @@ class AppReloader:
         _log.info("reloaded the app: version %s", app.code.version)
         yield self._progress(app_pb2.RELOAD_STAGE_SERVING)
 
-    async def try_release(self, deployment: Deployment) -> app_pb2.TrialResult:
+    async def try_release(self, deployment: Deployment, serving: AppEnvironment | None) -> app_pb2.TrialResult:
         """Start a release in one process, check it, and stop it. Raises CoordinatorError."""
-        self._trials += 1
-        try:
-            return await self._run_trial(deployment)
-        finally:
-            self._trials -= 1
-
-    async def _run_trial(self, deployment: Deployment) -> app_pb2.TrialResult:
         async with self._source.open(deployment) as environment:
-            with self._supervisor.candidate(replace(environment, is_trial=True)) as candidate:
+            with self._trial(environment) as candidate:
                 app = await candidate.load()
                 request = self._registration.request_for(app)
                 await candidate.first_process.start(loads_models=False)
                 failing_checks = await self._check(candidate)
+                verdicts = []
+                if deployment.calls_models:
+                    serves_all_pools = set(request.instance.slots) >= set(app.pools)
+                    verdicts = await call_changed_models(
+                        candidate.first_process, serving, serves_all_pools=serves_all_pools
+                    )
         return app_pb2.TrialResult(
             names=[task.name for task in request.tasks] + [pipeline.name for pipeline in request.pipelines],
             pools=sorted(app.pools),
             served_pools=sorted(request.instance.slots),
             failing_checks=failing_checks,
+            answered_models=[each.model for each in verdicts if not each.problem],
+            model_problems={each.model: each.problem for each in verdicts if each.problem},
         )
+
+    async def check_models(self, models: list[str], serving: AppEnvironment) -> str:
+        """Run `CheckModels` in a further process of the version that serves. Raises CoordinatorError."""
+        with self._trial(serving) as candidate:
+            # The app's import or its hooks may set a key.
+            await candidate.load()
+            await candidate.first_process.start(loads_models=False)
+            return await candidate.first_process.request(CheckModels(models))
+
+    @contextmanager
+    def _trial(self, environment: AppEnvironment) -> Iterator[Candidate]:
+        self._trials += 1
+        try:
+            with self._supervisor.candidate(replace(environment, is_trial=True)) as candidate:
+                yield candidate
+        except ChannelClosed:
+            raise ConfigError(["the app's process ended while it called a model; see the worker's log"]) from None
+        finally:
+            self._trials -= 1
 
     async def _check(self, candidate: Candidate) -> list[str]:
         """Return the names of the failing health checks. Raises ConfigError unless the old version fails them too.

@@ -20,7 +20,7 @@ from coordinator.common.runtime.files import named_working_directory
 from coordinator.common.runtime.sources import RELEASE_VARIABLE
 from coordinator.common.runtime.threads import in_thread
 from coordinator.features.deployments.archive import find_import_root
-from coordinator.features.deployments.environment import LLM_PREFIX, AppSettings, combine, find_llm_overrides
+from coordinator.features.deployments.environment import LLM_PREFIX, AppSettings, combine, find_shadowed
 from coordinator.features.deployments.variables import variables_of_pools
 from worker_agent.process.environment import without_secrets
 from worker_agent.protocol.settings import SdkSettings
@@ -91,13 +91,13 @@ class AppSource:
             variables=variables,
             sdk=replace(self._sdk, llm=combined.llm),
             deployment=deployment,
-            report=self._compare(machine, deployed, release.llm),
+            report=self._compare(machine, deployed, combined.llm),
         )
 
-    def _compare(self, machine: AppSettings, deployed: Mapping[str, str], llm_json: str) -> AppReport:
+    def _compare(self, machine: AppSettings, deployed: Mapping[str, str], llm: LlmSettings) -> AppReport:
         """Name the machine's variables that the operator should know about."""
         own = machine.variables
-        shadowed = sorted(name for name, value in deployed.items() if own.get(name, value) != value)
+        shadowed = find_shadowed(machine, variables=deployed, llm=llm)
         configured_key = machine.llm.api_key_file or machine.llm.api_key
         if configured_key and deployed.get("OPENAI_API_KEY", configured_key) != configured_key:
             shadowed.append("llm.api_key_file" if machine.llm.api_key_file else "llm.api_key")
@@ -108,7 +108,6 @@ class AppSource:
         changed = overrides.items() ^ self._first_overrides.items()
         return AppReport(
             shadowed_variables=shadowed,
-            llm_overrides=find_llm_overrides(llm_json, own),
             machine_variables=sorted(for_app.difference(deployed)),
             needs_restart=sorted({name for name, _ in changed}),
         )

@@ -304,7 +304,7 @@ def test_a_deployment_brings_libraries_and_variables_and_nothing_else_does(site:
 
 @pytest.mark.full
 def test_a_deployment_changes_the_model_and_names_the_variables_that_need_a_restart(site: Site) -> None:
-    """The model comes from the file or from a variable, and a failed deployment changes nothing."""
+    """The model comes from the file and not from a variable, and a failed deployment changes nothing."""
     config_path = site.cluster.config_path
     original = config_path.read_text()
 
@@ -321,13 +321,13 @@ def test_a_deployment_changes_the_model_and_names_the_variables_that_need_a_rest
             )
             assert status == 0, said
             assert "warning: restart w1 to apply the change of CLUSTER__LOGGING__LEVEL\n" in said
-            assert "[llm] is shadowed by CLUSTER__LLM__MODEL" in said
-            assert site.call("ask") == "claude-sonnet-4-5"
+            assert "CLUSTER__LLM__MODEL is shadowed" in said
+            assert site.call("ask") == "from-the-file"
 
             for variable, reason in ("CLUSTER__LLM__MODLE=x", "MODLE"), ("CLUSTER__LLM__API_KEY_FILE=key", "restart"):
                 status, said = deploy_with(variable)
                 assert (status, reason in said) == (1, True), said
-            assert site.call("ask") == "claude-sonnet-4-5"
+            assert site.call("ask") == "from-the-file"
 
             status, said = deploy_with()
             assert (status, "restart" in said) == (0, False), said
@@ -577,10 +577,11 @@ def test_earlier_releases_are_listed_and_can_be_deployed_again(site: Site) -> No
 def test_a_variable_stays_until_it_is_unset(site: Site) -> None:
     """It carries over, is not rolled back, and shadows the machine's, which the status says."""
     site.deploy(SOURCE, "--env", "GREETING", GREETING="first")
+    first = site.listed().releases[0].number
     site.deploy(TWO)
     assert site.call("describe") == ["two", 1, "first"]
     site.run("env", "set", "GREETING", GREETING="second")
-    site.run("releases", "rollback")
+    site.run("releases", "rollback", str(first))
     assert site.call("describe") == ["one", 1, "second"]
     assert "GREETING is shadowed" in str(site.client.status().problems)
     site.run("env", "unset", "GREETING")

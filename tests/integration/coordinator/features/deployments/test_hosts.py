@@ -18,6 +18,7 @@ import pyrage
 import pytest
 
 from coordinator.client import connect
+from coordinator.common.config.sdk import LlmSettings
 from coordinator.dev.machine import load_config, save_config
 from coordinator.features.backups.location import Location
 from coordinator.features.backups.settings import BackupSettings
@@ -85,7 +86,7 @@ def model_for_all_hosts() -> Iterator[str]:
 
 
 def write_environment_file(fleet: Fleet, age: str) -> None:
-    lines = [f"OPENAI_BASE_URL={fleet.model_url}", f"OPENAI_API_KEY={age}-key", f"CLUSTER__LLM__MODEL={age}-model"]
+    lines = [f"OPENAI_BASE_URL={fleet.model_url}", f"OPENAI_API_KEY={age}-key"]
     (fleet.first.directory / "worker.env").write_text("\n".join(lines))
 
 
@@ -123,13 +124,13 @@ def first_machine(fleet: Fleet) -> None:
 
 
 def changed_environment_file(fleet: Fleet) -> None:
-    """A key and a model in worker.env reach the machine's instances, also one that starts later."""
+    """A key in worker.env reaches the machine's instances, also one that starts later."""
     fleet.scale(2)
-    fleet.expect("old-model old-key", "ask")
+    fleet.expect(f"{LlmSettings().model} old-key", "ask")
     write_environment_file(fleet, "new")
-    Deploying(fleet.first).finish()
+    Deploying(fleet.first, verb="releases reload").finish()
     fleet.scale(3)
-    fleet.expect("new-model new-key", "ask")
+    fleet.expect(f"{LlmSettings().model} new-key", "ask")
 
 
 def empty_machines_join(fleet: Fleet) -> None:

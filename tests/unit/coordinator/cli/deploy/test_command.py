@@ -1,5 +1,6 @@
 """A release becomes current only after it has been stored and proved."""
 
+from pathlib import Path
 from unittest.mock import MagicMock, Mock
 
 import click
@@ -29,6 +30,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Mock:
     monkeypatch.setattr(proof, "report_to_plain", Mock(return_value={}))
     monkeypatch.setattr(proof, "find_dependents", cluster.find_dependents)
     monkeypatch.setattr(proof, "Trials", Mock(return_value=cluster))
+    monkeypatch.setattr(command, "show_paths", Mock())
     monkeypatch.setattr(command, "watch", Mock())
     return cluster
 
@@ -66,6 +68,22 @@ def test_a_release_that_fails_a_proof_is_committed_only_by_force(cluster: Mock, 
     deploy(cluster, "--force")
     (committed,) = cluster.commit.call_args.args
     assert committed.release.is_forced
+
+
+@pytest.mark.parametrize("release", [Release(), Release(number=1, llm="{}"), Release(number=1, archive_hash="a")])
+def test_a_reload_takes_nothing_from_its_machine(
+    cluster: Mock, release: Release, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its checkout may be stale. An app without a release stays without one."""
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "shop.py").write_text("stale = True")
+    release.pools[:] = ["chat"]
+    cluster.current.return_value = Deployment(app=APP, release=release)
+    deploy(cluster)
+    (committed,) = cluster.commit.call_args.args
+    assert committed.release.archive_hash == release.archive_hash
+    assert committed.release.llm == release.llm
+    assert committed.release.is_removal == (not release.number)
 
 
 def test_a_dry_run_changes_nothing(cluster: Mock) -> None:

@@ -31,15 +31,13 @@ DEPLOYED = '{"model": "deployed"}'
     [
         ("", DEPLOYED),
         ('[llm]\napi_key = "secret"', DEPLOYED),
-        ('[llm]\nmodel = "from the join"', DEPLOYED),
         ('[llm]\nmodel = "edited"\napi_key = "secret"', '{"model": "edited"}'),
         ("[llm]", "{}"),
     ],
 )
 def test_only_a_table_that_the_operator_wrote_changes_the_model(tmp_path: Path, table: str, expected: str) -> None:
-    """A deployment from a laptop or from a machine that joined long ago must not undo a change."""
+    """A deployment from a laptop must not undo a change."""
     machine = Machine(tmp_path, "2")
-    machine.joined_llm = '{"model": "from the join"}'
     machine.create()
     machine.config_path.write_text(render(machine.at_host(new_cluster(), "127.0.0.1")) + table)
     current = Deployment(app=EXAMPLE_APP, release=Release(number=1, llm=DEPLOYED))

@@ -6,6 +6,7 @@ import pytest
 
 from coordinator.api.v1.app_pb2 import TrialResult
 from coordinator.api.v1.release_pb2 import AppVariable, Deployment, InstanceRollout
+from coordinator.cli.deploy.plan import Plan
 from coordinator.cli.deploy.trials import Trials
 from coordinator.common.model.errors import DefiniteError, RefusalReason, Refused, TimedOut, Unreachable
 
@@ -25,7 +26,7 @@ class Cluster:
         client.releases_of().instances = [
             InstanceRollout(id=name, pools=pools, is_stateless=True) for name, pools in pools_by_id.items()
         ]
-        self.trials = Trials(Mock(client=lambda _: client), DEPLOYMENT, timeout_s=1)
+        self.trials = Trials(Mock(client=lambda _: client), Plan(DEPLOYMENT, archive=b"", origin=""), timeout_s=1)
 
     def _try_on(self, instance_id: str, deployment: Deployment, timeout_s: float) -> TrialResult:
         self.tried.append(instance_id)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 
 import pytest
 
@@ -10,7 +11,14 @@ from coordinator.api.v1.release_pb2 import AppVariable, Deployment, Release
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import ConfigError, InvalidRequest
 from coordinator.common.model.providers import GOOGLE, OPENAI
-from coordinator.features.deployments.environment import AppSettings, check_carried_keys, combine, find_llm_overrides
+from coordinator.features.deployments.environment import (
+    AppSettings,
+    check_carried_keys,
+    combine,
+    find_shadowed,
+    format_llm,
+    read_llm,
+)
 from coordinator.features.deployments.variables import check_variables, variables_of_pools
 
 URL = "https://models.example/v1"
@@ -42,13 +50,20 @@ def test_a_deployed_key_goes_only_to_the_deployed_address() -> None:
     combine(machine, variables={"ANTHROPIC_API_KEY": "new", "ANTHROPIC_BASE_URL": URL}, llm_json="")
 
 
-def test_a_release_replaces_the_files_table_but_not_an_override() -> None:
-    """Only an override that changes a deployed setting is reported."""
-    table = json.dumps({"model": "deployed", "batch_size": 2})
-    variables = {"CLUSTER__LLM__MODEL": "own", "CLUSTER__LLM__BATCH_SIZE": "2", "CLUSTER__LLM__EFFORT": "low"}
-    combined = combine(AppSettings(variables, LlmSettings(timeout_s=1)), variables={}, llm_json=table)
-    assert combined.llm == LlmSettings(model="own", batch_size=2, effort="low")
-    assert find_llm_overrides(table, variables) == ["CLUSTER__LLM__MODEL"]
+def test_all_of_llm_but_the_key_comes_from_the_release() -> None:
+    """A machine's variable that would have changed it is reported like any other."""
+    variables = {"CLUSTER__LLM__MODEL": "own", "CLUSTER__LLM__BATCH_SIZE": "2", "CLUSTER__LLM__API_KEY": "key"}
+    machine = AppSettings(variables, LlmSettings(model="own", batch_size=2, api_key="key", timeout_s=1))
+    combined = combine(machine, variables={}, llm_json=json.dumps({"batch_size": 2}))
+    assert combined.llm == LlmSettings(batch_size=2, api_key="key")
+    assert find_shadowed(machine, variables={}, llm=combined.llm) == ["CLUSTER__LLM__MODEL"]
+
+
+def test_a_workers_settings_become_a_release_without_their_key() -> None:
+    """Nested tables survive."""
+    llm = read_llm(json.dumps({"base_url": URL, "fallback": ["gpu:a"], "endpoints": {"gpu": {"base_url": URL}}}))
+    assert read_llm(format_llm(replace(llm, api_key="secret"))) == llm
+    assert format_llm(LlmSettings()) == "{}"
 
 
 def test_pools_on_one_instance_cannot_have_different_values() -> None:

@@ -95,7 +95,7 @@ async def test_a_cancellation_cannot_split_the_switch(instance: Instance) -> Non
 async def test_one_reload_runs_at_a_time(instance: Instance) -> None:
     """A trial runs beside it."""
     instance.stages["hooks"].side_effect = take_a_minute
-    loading = asyncio.gather(instance.reload(), instance.reload(), instance.reloader.try_release(Deployment()))
+    loading = asyncio.gather(instance.reload(), instance.reload(), instance.reloader.try_release(Deployment(), None))
     await asyncio.sleep(1)
     assert [each.is_trial for each in instance.candidates] == [False, True]
     await loading
@@ -104,7 +104,7 @@ async def test_one_reload_runs_at_a_time(instance: Instance) -> None:
 
 async def test_a_trial_changes_nothing_that_serves(instance: Instance) -> None:
     """It ends after the health checks."""
-    await instance.reloader.try_release(Deployment())
+    await instance.reloader.try_release(Deployment(), None)
     instance.stages["checks"].assert_awaited_once()
     instance.stages["catalog"].assert_not_called()
     instance.switch.assert_not_called()

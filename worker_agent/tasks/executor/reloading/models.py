@@ -1,0 +1,29 @@
+"""The part of a trial that calls the changed models. runtime/llm/trial.py is the handler process's side."""
+
+from __future__ import annotations
+
+from coordinator.common.config.sdk import LlmSettings
+from coordinator.common.model.errors import ConfigError
+from coordinator.common.runtime.sources import RELEASE_VARIABLE
+from worker_agent.protocol.commands import CallChangedModels, ModelVerdict
+from worker_agent.tasks.executor.environment import AppEnvironment
+from worker_agent.tasks.executor.processes.process import HandlerProcess
+
+
+async def call_changed_models(
+    process: HandlerProcess, serving: AppEnvironment | None, *, serves_all_pools: bool
+) -> list[ModelVerdict]:
+    """Have a trial's process call the models that differ from those that serve. Raises ConfigError for a rejection."""
+    old = serving.variables if serving else {}
+    new = process.environment.variables
+    names = {*old, *new} - {RELEASE_VARIABLE}
+    command = CallChangedModels(
+        previous_llm=serving.sdk.llm if serving else LlmSettings(),
+        previous_variables={name: old.get(name, "") for name in names if old.get(name) != new.get(name)},
+        serves_all_pools=serves_all_pools,
+    )
+    verdicts = await process.request(command)
+    rejections = [f"model {each.model}: {each.problem}" for each in verdicts if each.is_rejected]
+    if rejections:
+        raise ConfigError(rejections)
+    return verdicts
