@@ -9,7 +9,7 @@ import pytest
 from coordinator.api.v1.release_pb2 import AppVariable, Deployment, Release
 from coordinator.common.config.environment import PREFIX
 from coordinator.common.config.sdk import LlmSettings
-from coordinator.common.config.settings import WorkerSettings
+from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.model.errors import ConfigError
 from worker_agent.protocol.settings import SdkSettings
 from worker_agent.tasks.executor.environment import AppEnvironment
@@ -28,7 +28,7 @@ async def open_release(files: Path, *, new_key_file: str = "") -> AppEnvironment
     """Return the environment on a worker of the pool `chat`."""
     source = AppSource(
         WorkerSettings(app="shop:app", pools=("chat",)),
-        SdkSettings.from_config(Mock(llm=LlmSettings()), files),
+        SdkSettings.from_config(ClusterConfig(), files),
         store=Mock(use=lambda _: nullcontext(files)),
         env_file=None,
         load_config=lambda _: Mock(llm=LlmSettings(api_key_file=new_key_file)),
