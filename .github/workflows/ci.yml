@@ -55,7 +55,7 @@ jobs:
           XDG_CACHE_HOME: C:\cache # Service accounts cannot read the user's profile.
         run: python tools/dev/bootstrap.py test -m windows --basetemp=C:\cache\tests
       - name: Quickstart
-        run: python tools/dev/bootstrap.py quickstart --check
+        run: python tools/dev/bootstrap.py quickstart check
       - name: Installer
         if: runner.os == 'Windows'
         shell: powershell

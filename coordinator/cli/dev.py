@@ -11,7 +11,7 @@ import signal
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import click
@@ -19,7 +19,7 @@ import click
 from coordinator.common.config.environment import CONFIG_VARIABLE
 from coordinator.common.config.loader import CONFIG_NAME, load
 from coordinator.common.console.output import echo, join_lines
-from coordinator.common.console.session import Session, pass_session
+from coordinator.common.console.session import RunnableGroup, Session, pass_session
 from coordinator.common.console.table import paragraph
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.extras import check_extra
@@ -49,8 +49,13 @@ CHAT_LINK_TTL_S = 7 * DAY_S
 KEYS_MIN = 1_000
 """With fewer keys, sampling error alone could fail the balance check."""
 
+_consul_option = click.option("--consul", is_flag=True, help="Also start Consul, from PATH, and use it for discovery.")
+_new_directory_option = click.option(
+    "--dir", "directory", type=click.Path(path_type=Path), help="Keep the data and logs in this new directory."
+)
 
-@click.command()
+
+@click.group(cls=RunnableGroup, invoke_without_command=True, subcommand_metavar="[demo|check]")
 @click.option(
     "--app",
     metavar="MODULE:APP",
@@ -64,24 +69,12 @@ KEYS_MIN = 1_000
     is_flag=True,
     help="Answer model calls with a local stand-in for OpenAI, Anthropic and Gemini. Needs no key, and uses none.",
 )
-@click.option("--consul", is_flag=True, help="Also start Consul, from PATH, and use it for discovery.")
+@_consul_option
 @click.option(
     "--dir",
     "directory",
     type=click.Path(path_type=Path),
     help="Directory for configuration, data and logs (default: ~/.local/state/coordinator/quickstart).",
-)
-@click.option(
-    "--demo",
-    "is_demo",
-    is_flag=True,
-    help="Narrate a five-minute tour of a temporary cluster: loops, scaling, balancing, moves and failover.",
-)
-@click.option("--check", "is_check", is_flag=True, help="Test a temporary cluster on free ports, then exit 0 or 1.")
-@click.option(
-    "--keys",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="With --check: user ids to locate, one per line, optionally gzipped (default: generated ids).",
 )
 @pass_session
 def dev(
@@ -92,10 +85,7 @@ def dev(
     uses_stand_in: bool,
     consul: bool,
     directory: Path | None,
-    is_demo: bool,
-    is_check: bool,
-    keys: Path | None,
-) -> int:
+) -> None:
     """Run a cluster on this machine until Ctrl-C.
 
     Prints links that sign you in to the chat page and the dashboard.
@@ -115,42 +105,74 @@ def dev(
     Examples:
       clusterctl dev --app my_agent:app --workers 5
       clusterctl dev --app my_agent:app --stand-in
-      clusterctl dev --demo
-      clusterctl dev --check
     """
+    if click.get_current_context().invoked_subcommand:
+        return
+    # The stand-in starts first, because an app may create its clients when it is imported.
+    stand_in = running_stand_in() if uses_stand_in else contextlib.nullcontext("")
+    with _running_locally(session), stand_in as stand_in_url:
+        _run_cluster(
+            _absolute(directory) or quickstart_config().parent,
+            app=app,
+            workers=workers,
+            use_consul=consul,
+            is_full=full,
+            stand_in_url=stand_in_url,
+        )
+
+
+@dev.command()
+@_consul_option
+@_new_directory_option
+@pass_session
+def demo(session: Session, consul: bool, directory: Path | None) -> None:
+    """Narrate a five-minute tour of a temporary cluster: loops, scaling, balancing, moves and failover.
+
+    \b
+    Examples:
+      clusterctl dev demo
+    """
+    with _running_locally(session):
+        _run_demo(_absolute(directory), use_consul=consul)
+
+
+@dev.command("check")
+@_new_directory_option
+@click.option(
+    "--keys",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="User ids to locate, one per line, optionally gzipped (default: generated ids).",
+)
+@pass_session
+def check_cluster(session: Session, directory: Path | None, keys: Path | None) -> int:
+    """Test a temporary cluster on free ports, then exit with 0 or 1.
+
+    \b
+    Examples:
+      clusterctl dev check
+    """
+    with _running_locally(session):
+        return 0 if _run_check(_absolute(directory), _read_keys(keys)) else 1
+
+
+def _absolute(directory: Path | None) -> Path | None:
+    return directory.expanduser().absolute() if directory else None
+
+
+@contextlib.contextmanager
+def _running_locally(session: Session) -> Iterator[None]:
+    """Prepare this process to run a cluster, and report the system's errors in one line."""
     check_extra("server", "a local cluster")
     if session.config_path or session.addresses:
         raise click.UsageError("dev creates its own cluster; use --dir instead of --config or --address")
-    if is_check and (app or consul or uses_stand_in or workers):
-        raise click.UsageError("--check cannot be combined with --app, --consul, --stand-in or --workers")
-    if is_demo and (app or is_check or uses_stand_in or workers):
-        raise click.UsageError("--demo cannot be combined with --app, --check, --stand-in or --workers")
-    if keys and not is_check:
-        raise click.UsageError("--keys requires --check")
-    directory = directory.expanduser().absolute() if directory else None
     for number in stop_signals():
         signal.signal(number, signal.default_int_handler)
     try:
-        if is_check:
-            return 0 if _run_check(directory, _read_keys(keys)) else 1
-        if is_demo:
-            _run_demo(directory, use_consul=consul)
-            return 0
-        # It starts first, because an app may create its clients when it is imported.
-        with running_stand_in() if uses_stand_in else contextlib.nullcontext("") as stand_in_url:
-            _run_cluster(
-                directory or quickstart_config().parent,
-                app=app,
-                workers=workers,
-                use_consul=consul,
-                is_full=full,
-                stand_in_url=stand_in_url,
-            )
+        yield
     except WaitTimeout as error:
         raise LocalError(str(error)) from None
     except OSError as error:
         raise LocalError(f"{error}; choose another directory with --dir" if error.filename else str(error)) from None
-    return 0
 
 
 def stop_signals() -> list[int]:
@@ -236,7 +258,7 @@ def _own_consul(directory: Path, ports: Sequence[int] = ()) -> ConsulAgent:
 def _run_demo(directory: Path | None, *, use_consul: bool) -> None:
     """Run the tour on free ports. Its cluster must be new, because the tour changes it."""
     if directory and directory.exists() and any(directory.iterdir()):
-        raise LocalError(f"{directory} is not empty; --demo needs a new directory")
+        raise LocalError(f"{directory} is not empty; the demo needs a new directory")
     advice = f"see {directory / 'logs'}" if directory else "run with --dir DIR to keep the logs"
     with contextlib.ExitStack() as stack:
         directory = directory or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="coordinator-demo-")))
@@ -349,7 +371,7 @@ def _read_keys(path: Path | None) -> list[str]:
 def _run_check(directory: Path | None, keys: Sequence[str]) -> bool:
     """Run the steps up to the first failure, print their results, and return whether all passed."""
     if directory and directory.exists() and any(directory.iterdir()):
-        raise LocalError(f"{directory} is not empty; --check needs a new directory")
+        raise LocalError(f"{directory} is not empty; the check needs a new directory")
     started_s, passed = time.monotonic(), 0
     with (
         tempfile.TemporaryDirectory(prefix="coordinator-check-") as scratch,

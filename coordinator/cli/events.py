@@ -10,7 +10,7 @@ from coordinator.api import records
 from coordinator.client import ClusterClient
 from coordinator.common.console.formatting import local_time
 from coordinator.common.console.output import join_lines
-from coordinator.common.console.session import Command, Group, Session, pass_session
+from coordinator.common.console.session import RunnableGroup, Session, pass_session
 from coordinator.common.console.table import WIDTH, paragraph
 from coordinator.common.console.times import period_options
 from coordinator.common.feature_list import FEATURES
@@ -35,11 +35,7 @@ def event_text(event: records.Event) -> str:
     return join_lines(head.rstrip(), paragraph(event.message, INDENT))
 
 
-class EventsGroup(Command, Group):
-    """A group that also runs without a subcommand, and so accepts -o."""
-
-
-@click.group(cls=EventsGroup, commands=[audit], invoke_without_command=True, subcommand_metavar="[audit]")
+@click.group(cls=RunnableGroup, commands=[audit], invoke_without_command=True, subcommand_metavar="[audit]")
 @click.option("--follow", "-f", is_flag=True, help="Print new events until interrupted.")
 @click.option("--kind", type=click.Choice(KINDS), metavar="KIND", help=f"Only this kind: {', '.join(KINDS)}.")
 @click.option(
@@ -69,8 +65,6 @@ def events(
       clusterctl events -n 1000 -o json | jq -r 'select(.subject == "w1") | .message'
     """
     if click.get_current_context().invoked_subcommand:
-        if any((follow, kind, latest, from_sequence, since_ms, until_ms)):
-            raise click.UsageError("the options of `events` do not apply to `audit`; see its --help")
         return
     stream = session.client(ClusterClient).events(
         from_sequence=from_sequence or 0,

@@ -1,4 +1,4 @@
-"""Start or stop a worker on this machine, for `clusterctl nodes join` and `clusterctl nodes remove --drain`.
+"""Start or stop a worker on this machine, for `clusterctl nodes join` and `clusterctl nodes leave`.
 
 Both are idempotent. Each step first checks whether it is done, so an interrupted command can be repeated.
 """
@@ -19,6 +19,7 @@ from coordinator.cli.drain import DrainMonitor
 from coordinator.client import ClusterClient
 from coordinator.common.config.loader import load, worker_settings
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
+from coordinator.common.console.completion import NODE
 from coordinator.common.console.formatting import duration, percent
 from coordinator.common.console.output import join_lines
 from coordinator.common.console.progress import Progress, wait_until
@@ -45,6 +46,14 @@ directory_option = click.option(
     "directory",
     type=click.Path(file_okay=False, path_type=Path),
     help="The worker's directory (default: ~/.local/state/coordinator/workers/NODE).",
+)
+drain_timeout_option = click.option(
+    "--wait-timeout",
+    "timeout_s",
+    type=click.FloatRange(min=0),
+    default=3600.0,
+    show_default=True,
+    help="Seconds for the drain.",
 )
 dry_run_option = click.option("--dry-run", is_flag=True, help="Show what would happen without changing anything.")
 
@@ -137,10 +146,22 @@ def join(
         _wait_for_share(session, worker, process, wait_timeout)
 
 
+@click.command(cls=Command)
+@click.argument("node", type=NODE)
+@click.option("--force", is_flag=True, help="Interrupt its tasks and cron runs instead of waiting for them.")
+@directory_option
+@dry_run_option
+@drain_timeout_option
+@pass_session
 def leave(session: Session, node: str, *, directory: Path | None, timeout_s: float, force: bool, dry_run: bool) -> None:
     """Drain and stop a worker on this machine, and deregister it from the masters and, if possible, from Consul.
 
-    Points the session at the configuration that `nodes join` saved, unless --config was given. Raises LocalError.
+    Uses the configuration that `nodes join` saved, unless --config is given. Refuses if a shard would fall below its
+    replica count. Safe to repeat. The worker keeps its certificate and can join again, until `clusterctl nodes remove`.
+
+    \b
+    Examples:
+      clusterctl nodes leave w4
     """
     worker = _local_worker(node, directory)
     cluster, source = _connect(session, worker, prefer_saved=not session.config_path)
@@ -158,7 +179,7 @@ def leave(session: Session, node: str, *, directory: Path | None, timeout_s: flo
             raise LocalError(
                 f"{node} is running at {view.node.grpc_address}, but its process was not found here; "
                 "run this on its machine, or give its directory with --dir; if a service runs it, run "
-                f"`clusterctl nodes drain {node} --wait`, stop the service, and repeat this command without --drain"
+                f"`clusterctl nodes drain {node} --wait`, stop the service, and run `clusterctl nodes remove {node}`"
             )
         session.say(
             f"{node} has {view.replicas} shards, {view.jobs} jobs and {view.metrics.running_launches} running "
@@ -303,7 +324,7 @@ def _wait_for_share(session: Session, worker: LocalWorker, process: psutil.Proce
         app_errors = client.status().app_errors
         if node in app_errors:
             reason = app_errors[node] or f"see {worker.log}"
-            removal = f"clusterctl nodes remove {node} --drain --keep-certificate"
+            removal = f"clusterctl nodes leave {node}"
             advice = f"it keeps trying, so fix the cause, or run `{removal}`"
             raise LocalError(f"{node} has joined, but its app cannot start: {reason}; {advice}")
         if view.node.drain_requested:
@@ -324,7 +345,7 @@ def _wait_for_share(session: Session, worker: LocalWorker, process: psutil.Proce
     load = f"{view.replicas} shards, {view.primaries} as primary ({percent(view.key_share)} of the keys)"
     session.show(view, lambda: f"{node} joined in {elapsed}: {load}, {view.jobs} jobs")
     if client.shards.plan_rebalance().paused:
-        session.say("rebalancing is paused; run `clusterctl rebalance --resume` to move shards to it")
+        session.say("rebalancing is paused; run `clusterctl rebalance resume` to move shards to it")
 
 
 def wait_drained(client: ClusterClient, node: str, timeout_s: float, force: bool) -> str:

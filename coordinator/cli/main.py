@@ -23,7 +23,8 @@ COMMANDS = (
         "status", "coordinator.cli.status:status", "Show the cluster's problems and resources, or check every daemon."
     ),
     CliCommand("models", "coordinator.cli.models:models", "Check that a model and its key work."),
-    CliCommand("nodes", "coordinator.cli.nodes:nodes", "Inspect and admit workers, or remove a worker or a machine."),
+    CliCommand("nodes", "coordinator.cli.nodes:nodes", "Inspect, admit, drain or remove workers."),
+    CliCommand("machines", "coordinator.cli.removal:machines", "Remove a machine with its master and its workers."),
     CliCommand("shards", "coordinator.cli.shards:shards", "Inspect, locate, split and merge shards."),
     CliCommand("rebalance", "coordinator.cli.rebalance:rebalance", "Inspect, pause or tune shard balancing."),
     CliCommand("moves", "coordinator.cli.moves:moves", "Inspect or abort shard moves."),
@@ -54,14 +55,14 @@ COMMANDS = (
 )
 
 SECTIONS = {
-    "Everyday": ("dev", "run", "chat", "tasks", "deploy", "releases", "env", "status", "ui"),
+    "Everyday": ("dev", "run", "replay", "chat", "tasks", "deploy", "releases", "env", "status", "ui"),
     "Users and their data": (
         "users", "threads", "state", "blobs", "secrets", "connections", "schedules", "channels", "residents", "quota",
     ),
     "Work and scaling": ("queues", "cron", "pools", "scale", "capacity", "bottlenecks"),
     "Monitoring": ("events", "alerts", "metrics", "models"),
     "Machines and shards": (
-        "nodes", "masters", "shards", "moves", "rebalance", "backup", "restore", "resume", "wait",
+        "machines", "nodes", "masters", "shards", "moves", "rebalance", "backup", "restore", "resume", "wait",
     ),
     "Installation and access": ("serve", "init", "config", "certs", "tokens", "lb", "service", "completion"),
 }  # fmt: skip

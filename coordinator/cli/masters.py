@@ -128,7 +128,7 @@ def remove(session: Session, master: str) -> None:
 
     Refuses if the others would have no quorum. MASTER knows the CA's key, so unless you erase its disk, also run
     `clusterctl certs rotate start`, and revoke the token serve-MASTER-... if `clusterctl tokens list` shows one.
-    To remove its machine's workers too, use `clusterctl nodes remove --machine` instead.
+    To remove its machine's workers too, use `clusterctl machines remove` instead.
 
     \b
     Examples:

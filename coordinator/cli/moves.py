@@ -174,7 +174,7 @@ def show_move(session: Session, move: int) -> None:
 def abort(session: Session, move: int, reason: str) -> None:
     """Roll back a move that has not reached its cutover.
 
-    The planner may start the move again. To prevent that, first run `clusterctl rebalance --pause`.
+    The planner may start the move again. To prevent that, first run `clusterctl rebalance pause`.
 
     \b
     Example:

@@ -9,7 +9,7 @@ import click
 
 from coordinator.api import records
 from coordinator.cli.drain import DrainMonitor, runs_of
-from coordinator.cli.join_leave import join
+from coordinator.cli.join_leave import join, leave
 from coordinator.cli.moves import planned_moves_table
 from coordinator.cli.removal import remove
 from coordinator.cli.worker_health import health_report, health_text
@@ -133,9 +133,9 @@ def summarize_moves(moves: Sequence[records.PlannedMove]) -> str:
     return f"{targets.total()} moves ({now} at once): {listed}"
 
 
-@click.group(cls=Group, commands=[join, remove, join_tokens])
+@click.group(cls=Group, commands=[join, leave, remove, join_tokens])
 def nodes() -> None:
-    """Inspect and admit workers, or remove a worker or a machine."""
+    """Inspect, admit, drain or remove workers."""
 
 
 @nodes.command("list")
@@ -254,11 +254,11 @@ def undrain(session: Session, node: str) -> None:
 def set_weight(session: Session, node: str, weight: float) -> None:
     """Set a worker's relative share of the load.
 
-    Weight 2 gets twice the load of weight 1. `clusterctl rebalance --dry-run` shows the resulting moves.
+    Weight 2 gets twice the load of weight 1. `clusterctl rebalance plan` shows the resulting moves.
 
     \b
     Example:
       clusterctl nodes set-weight w1 2
     """
     session.client(ClusterClient).nodes.set_weight(node, weight)
-    session.show({}, lambda: f"{node} has weight {weight:g} now; `clusterctl rebalance` shows the moves")
+    session.show({}, lambda: f"{node} has weight {weight:g} now; `clusterctl rebalance status` shows the moves")

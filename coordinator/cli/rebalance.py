@@ -12,7 +12,7 @@ from coordinator.client import ClusterClient
 from coordinator.common.console.formatting import duration, percent, size
 from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.progress import Progress, wait_until
-from coordinator.common.console.session import Command, Session, pass_session
+from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.console.structure import to_plain
 from coordinator.common.console.table import Column, paragraph, table
 
@@ -103,66 +103,102 @@ def left_to_move(client: ClusterClient) -> str | None:
     return f"{len(running)} moves in progress, {len(plan.moves)} planned, balance {plan.peak_to_average_before:.3f}"
 
 
-@click.command(cls=Command)
-@click.option("--dry-run", is_flag=True, help="Show the planned moves and their effect on the balance.")
-@click.option("--pause", "paused", flag_value="yes", help="Pause balancing. Repairs and drains continue.")
-@click.option("--resume", "paused", flag_value="no", help="Resume balancing.")
-@click.option(
-    "--copy-rate",
-    type=click.IntRange(min=0),
-    default=None,
-    metavar="BYTES",
-    help="Limit each worker's copy rate, in bytes per second. 0 means unlimited.",
-)
-@click.option(
-    "--replicas", type=click.IntRange(min=1), default=None, metavar="N", help="Set the number of replicas per shard."
-)
-@click.option("--wait", is_flag=True, help="Wait until no moves are active or planned.")
-@click.option("--wait-timeout", type=float, default=3600.0, show_default=True, help="Seconds to wait with --wait.")
-@pass_session
-def rebalance(
-    session: Session,
-    dry_run: bool,
-    paused: str | None,
-    copy_rate: int | None,
-    replicas: int | None,
-    wait: bool,
-    wait_timeout: float,
-) -> int:
-    """Inspect, pause or tune shard balancing.
+@click.group(cls=Group)
+def rebalance() -> None:
+    """Inspect, pause or tune shard balancing, which is automatic."""
 
-    The cluster rebalances automatically. While paused, it still repairs under-replicated shards and drains workers.
+
+@rebalance.command()
+@pass_session
+def status(session: Session) -> None:
+    """Show the balance, each worker's traffic and the active moves.
 
     \b
     Examples:
-      clusterctl rebalance                show the current activity
-      clusterctl rebalance --dry-run      show the plan
-      clusterctl rebalance --pause        for example before an upgrade of many workers
-      clusterctl rebalance --resume --wait
-      clusterctl rebalance --copy-rate 20000000    limit each worker to 20 MB/s
-      clusterctl rebalance --replicas 3 --wait     wait for three replicas per shard
+      clusterctl rebalance status
     """
-    changes_something = paused is not None or copy_rate is not None or replicas is not None
-    if dry_run and (changes_something or wait):
-        raise click.UsageError(
-            "--dry-run changes nothing and cannot be used with --pause, --resume, --copy-rate, --replicas or --wait"
-        )
     client = session.client(ClusterClient)
-    if changes_something:
-        response = client.change_settings(
-            rebalance_paused=None if paused is None else paused == "yes", copy_bytes_per_s=copy_rate, replicas=replicas
-        )
-        session.show(response, lambda: settings_text(response.settings))
-    if wait:
-        with Progress() as progress:
-            if not wait_until(lambda: left_to_move(client), wait_timeout, progress):
-                echo(f"error: {left_to_move(client)} after {duration(wait_timeout)}; rebalancing continues", err=True)
-                return 1
-            session.say(f"no moves are active or planned, after {duration(progress.elapsed_s)}")
-    elif dry_run:
-        plan = client.shards.plan_rebalance()
-        session.show(plan, lambda: plan_text(plan))
-    elif not changes_something:
-        plan, moves = client.shards.plan_rebalance(), client.moves.list(with_progress=True)
-        session.show({"plan": to_plain(plan), **to_plain(moves)}, lambda: activity_text(plan, moves))
+    plan = client.shards.plan_rebalance()
+    moves = client.moves.list(with_progress=True)
+    session.show({"plan": to_plain(plan), **to_plain(moves)}, lambda: activity_text(plan, moves))
+
+
+@rebalance.command("plan")
+@pass_session
+def show_plan(session: Session) -> None:
+    """Show the planned moves and their effect on the balance.
+
+    \b
+    Examples:
+      clusterctl rebalance plan
+    """
+    plan = session.client(ClusterClient).shards.plan_rebalance()
+    session.show(plan, lambda: plan_text(plan))
+
+
+@rebalance.command()
+@pass_session
+def pause(session: Session) -> None:
+    """Pause balancing, for example before an upgrade of many workers. Repairs and drains continue.
+
+    \b
+    Examples:
+      clusterctl rebalance pause
+    """
+    response = session.client(ClusterClient).change_settings(rebalance_paused=True)
+    session.show(response, lambda: settings_text(response.settings))
+
+
+@rebalance.command()
+@pass_session
+def resume(session: Session) -> None:
+    """Resume balancing.
+
+    \b
+    Examples:
+      clusterctl rebalance resume
+    """
+    response = session.client(ClusterClient).change_settings(rebalance_paused=False)
+    session.show(response, lambda: settings_text(response.settings))
+
+
+@rebalance.command("set")
+@click.option(
+    "--copy-rate",
+    type=click.IntRange(min=0),
+    metavar="BYTES",
+    help="Limit each worker's copy rate, in bytes per second. 0 means unlimited.",
+)
+@click.option("--replicas", type=click.IntRange(min=1), metavar="N", help="The number of replicas per shard.")
+@pass_session
+def change(session: Session, copy_rate: int | None, replicas: int | None) -> None:
+    """Change the number of replicas or the copy rate.
+
+    \b
+    Examples:
+      clusterctl rebalance set --replicas 3
+      clusterctl rebalance set --copy-rate 20000000    limit each worker to 20 MB/s
+    """
+    if copy_rate is None and replicas is None:
+        raise click.UsageError("nothing to change; give --replicas or --copy-rate")
+    response = session.client(ClusterClient).change_settings(copy_bytes_per_s=copy_rate, replicas=replicas)
+    session.show(response, lambda: settings_text(response.settings))
+
+
+@rebalance.command()
+@click.option("--wait-timeout", type=float, default=3600.0, show_default=True, help="Seconds to wait.")
+@pass_session
+def wait(session: Session, wait_timeout: float) -> int:
+    """Wait until no moves are active or planned.
+
+    \b
+    Examples:
+      clusterctl rebalance wait
+    """
+    client = session.client(ClusterClient)
+    with Progress() as progress:
+        if not wait_until(lambda: left_to_move(client), wait_timeout, progress):
+            echo(f"error: {left_to_move(client)} after {duration(wait_timeout)}; rebalancing continues", err=True)
+            return 1
+        session.say(f"no moves are active or planned, after {duration(progress.elapsed_s)}")
     return 0

@@ -1,4 +1,4 @@
-"""clusterctl nodes remove: remove one worker, or the master and the workers of one host together.
+"""`nodes remove` and `machines remove`: remove one worker, or the master and the workers of one host together.
 
 Every step can be repeated, so the command continues a removal that was interrupted or refused halfway.
 """
@@ -8,12 +8,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 
 import click
 
 from coordinator.cli.drain import DrainMonitor
-from coordinator.cli.join_leave import directory_option, dry_run_option, find_node, leave
+from coordinator.cli.join_leave import drain_timeout_option
 from coordinator.client import ClusterClient
 from coordinator.common.config.addresses import split_address
 from coordinator.common.console.completion import NODE
@@ -21,9 +20,9 @@ from coordinator.common.console.formatting import duration
 from coordinator.common.console.nodes import get_node
 from coordinator.common.console.output import join_lines
 from coordinator.common.console.progress import Progress, wait_until
-from coordinator.common.console.session import Command, Session, pass_session
+from coordinator.common.console.session import Command, Group, Session, pass_session
 from coordinator.common.console.table import paragraph
-from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidRequest
+from coordinator.common.model.errors import CoordinatorError, InvalidRequest
 
 _STOPPED = ("down", "left")
 
@@ -85,89 +84,56 @@ def _describe_unless_stopped(client: ClusterClient, worker_id: str) -> str | Non
 
 def _daemons_by_host(client: ClusterClient) -> dict[str, Daemons]:
     """Group the masters and the shard workers by the host that they advertise."""
-    machines: dict[str, Daemons] = {}
+    by_host: dict[str, Daemons] = {}
 
     def at(address: str) -> Daemons:
-        return machines.setdefault(split_address(address)[0], Daemons(masters=[], workers=[]))
+        return by_host.setdefault(split_address(address)[0], Daemons(masters=[], workers=[]))
 
     for master in client.status().masters:
         at(master.grpc_address).masters.append(master.id)
     for view in client.nodes.list().nodes:
         if not view.node.is_stateless:
             at(view.node.grpc_address).workers.append(view.node.id)
-    return machines
+    return by_host
 
 
 @click.command(cls=Command)
-@click.argument("node", type=NODE, required=False)
-@click.option("--machine", "host", metavar="HOST", help="Remove the master and the workers at this address.")
-@click.option("--drain", is_flag=True, help="If it is running, drain and stop it first.")
-@click.option("--keep-certificate", is_flag=True, help='List NODE as "left", so that it can join again as it is.')
-@click.option("--force", is_flag=True, help="Interrupt the tasks and cron runs of NODE instead of waiting for them.")
-@directory_option
-@dry_run_option
-@click.option(
-    "--wait-timeout", type=click.FloatRange(min=0), default=3600.0, show_default=True, help="Seconds for the drain."
-)
+@click.argument("node", type=NODE)
 @pass_session
-def remove(
-    session: Session,
-    *,
-    node: str | None,
-    host: str | None,
-    drain: bool,
-    keep_certificate: bool,
-    force: bool,
-    directory: Path | None,
-    dry_run: bool,
-    wait_timeout: float,
-) -> None:
-    """Remove a worker or a whole machine, and revoke its certificates.
+def remove(session: Session, node: str) -> None:
+    """Remove a worker that is down or has left, and revoke its certificates.
 
-    A running worker is refused without --drain. With it, the worker first hands over its shards and finishes its tasks
-    and cron runs. The command refuses to lose the quorum or the last copy of a shard. If it is interrupted, repeat it.
-
-    Run NODE --drain on the worker's machine, because it stops the process. It uses the configuration that `nodes join`
-    saved, unless --config is given, and refuses if a shard would fall below its replica count. --keep-certificate,
-    --force, --dir and --dry-run apply only to this form.
-
-    --machine works from anywhere. `clusterctl serve` stops on the removed machine, and disables its service.
+    Refuses a running worker, and the holder of a shard's last copy. Stop a running one with `clusterctl nodes leave`,
+    or remove its whole machine with `clusterctl machines remove`.
 
     \b
     Examples:
-      clusterctl nodes remove w9                            a worker that is down or has left
-      clusterctl nodes remove w4 --drain                    a worker that runs on this machine
-      clusterctl nodes remove --machine 10.0.0.3 --drain    a machine, running or not
+      clusterctl nodes remove w9
     """
-    stops_local_worker = bool(node) and drain
-    if (keep_certificate or force or directory or dry_run) and not stops_local_worker:
-        raise click.UsageError("--keep-certificate, --force, --dir and --dry-run require NODE and --drain")
-    if host and not node:
-        _remove_machine(session, host, may_drain=drain, timeout_s=wait_timeout)
-        return
-    if host or not node:
-        raise click.UsageError("give either NODE or --machine")
-    if drain:
-        leave(session, node, directory=directory, timeout_s=wait_timeout, force=force, dry_run=dry_run)
-        if dry_run or keep_certificate:
-            return
-        _remove_after_leaving(session.client(ClusterClient), node)
-    else:
-        session.client(ClusterClient).nodes.remove(node)
+    session.client(ClusterClient).nodes.remove(node)
     session.show({}, lambda: f"{node} was removed; to return, it needs a new certificate or a join token")
 
 
-def _remove_after_leaving(client: ClusterClient, node: str) -> None:
-    try:
-        # An earlier run of the command may have removed it.
-        if find_node(client, node) is not None:
-            client.nodes.remove(node)
-    except Forbidden:
-        advice = f"run `clusterctl nodes remove {node}` as an operator"
-        raise CoordinatorError(f"{node} has left, but this machine's certificate may not remove it; {advice}") from None
+@click.group(cls=Group)
+def machines() -> None:
+    """Remove a machine with its master and its workers."""
 
 
-def _remove_machine(session: Session, host: str, *, may_drain: bool, timeout_s: float) -> None:
+@machines.command("remove")
+@click.argument("host")
+@click.option("--drain", "may_drain", is_flag=True, help="Proceed although it is running: drain and stop it first.")
+@drain_timeout_option
+@pass_session
+def remove_machine(session: Session, host: str, may_drain: bool, timeout_s: float) -> None:
+    """Remove the master and the workers at HOST, and revoke their certificates.
+
+    Works from any machine. `clusterctl serve` stops on the removed one, and disables its service. The command refuses
+    to lose the quorum or the last copy of a shard. If it is interrupted, repeat it.
+
+    \b
+    Examples:
+      clusterctl machines remove 10.0.0.3 --drain
+    """
     client = session.client(ClusterClient)
     known = _daemons_by_host(client)
     daemons = known.get(host)

@@ -17,7 +17,7 @@ from coordinator.cli.masters import masters_table
 from coordinator.client import ClusterClient
 from coordinator.common.console.formatting import local_time
 from coordinator.common.console.output import echo, join_lines
-from coordinator.common.console.session import Command, Session, pass_session
+from coordinator.common.console.session import RunnableGroup, Session, pass_session
 from coordinator.common.console.table import facts, paragraph
 from coordinator.common.model.errors import CoordinatorError, Expired, IndefiniteError, NoLeader, NotLeader, Overloaded
 from coordinator.common.model.formatting import format_names
@@ -109,44 +109,46 @@ def _tasks_text(pools: Sequence[PoolSummary]) -> str:
     return f"{counts}; the busiest instance is at {busiest_percent:.0f}% utilization"
 
 
-@click.command(cls=Command)
-@click.option(
-    "--check", is_flag=True, help="Check every daemon from this machine. Exit with status 1 if a check fails."
-)
-@click.option(
-    "--report",
-    "report_path",
-    type=click.Path(dir_okay=False, path_type=Path),
-    help="Like --check, and write this JSON file for a bug report. It has no secrets, logs or users' text.",
-)
+@click.group(cls=RunnableGroup, invoke_without_command=True, subcommand_metavar="[check]")
 @pass_session
-def status(session: Session, check: bool, report_path: Path | None) -> int:
+def status(session: Session) -> int:
     """Show the cluster's problems and resources, or check every daemon.
 
     Lists the problems first, including the alerts: critical ones before warnings, and causes before symptoms.
     If there is no leader, shows one master's view with a warning and exits with status 1. It also exits with 1 if the
     app cannot start on some worker, and shows an operator the error. Otherwise the status is 0, even with problems, so
-    a script should use --check, or read `critical_problems` from the JSON.
-
-    --check connects to every daemon, so run it where your applications or workers run. After the problems, it lists
-    checks of reachability, the workers' health, clocks, certificates, confinement, disks, queues, and the versions of
-    the daemons and of your apps. It exits with 1 if a check fails, but not for a warning or an alert. It changes
-    nothing, and works without a leader.
+    a script should use `status check`, or read `critical_problems` from the JSON.
 
     \b
     Examples:
       clusterctl status
       clusterctl status -o json | jq '.problems'
-      clusterctl status --check
-      clusterctl status --check -o json | jq '.findings[] | select(.result != "ok")'
-      clusterctl status --report report.json
     """
-    if check or report_path:
-        return _check(session, report_path)
+    if click.get_current_context().invoked_subcommand:
+        return 0
     return _summarize(session)
 
 
-def _check(session: Session, report_path: Path | None) -> int:
+@status.command()
+@click.option(
+    "--report",
+    "report_path",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="Also write this JSON file for a bug report. It has no secrets, logs or users' text.",
+)
+@pass_session
+def check(session: Session, report_path: Path | None) -> int:
+    """Check every daemon from this machine.
+
+    Run it where your applications or workers run. After the problems, it lists checks of reachability, the workers'
+    health, clocks, certificates, confinement, disks, queues, and the versions of the daemons and of your apps. It exits
+    with 1 if a check fails, but not for a warning or an alert. It changes nothing, and works without a leader.
+
+    \b
+    Examples:
+      clusterctl status check -o json | jq '.findings[] | select(.result != "ok")'
+      clusterctl status check --report report.json
+    """
     survey = take_survey(session)
     findings = evaluate(survey)
     if report_path:

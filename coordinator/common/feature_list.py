@@ -120,7 +120,10 @@ FEATURES: tuple[Feature, ...] = (
         roles="coordinator.features.tasks.roles:ROLES",
         commands=(
             CliCommand("tasks", "coordinator.features.tasks.cli.tasks:tasks", "Submit, inspect and cancel tasks."),
-            CliCommand("run", "coordinator.features.tasks.cli.run:run", "Run or replay one task in the foreground."),
+            CliCommand("run", "coordinator.features.tasks.cli.run:run", "Run one task in the foreground."),
+            CliCommand(
+                "replay", "coordinator.features.tasks.cli.run:replay", "Replay a task of the cluster in the foreground."
+            ),
             CliCommand(
                 "queues",
                 "coordinator.features.tasks.cli.queues:queues",

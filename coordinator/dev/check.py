@@ -1,4 +1,4 @@
-"""The end-to-end check behind `clusterctl dev --check`.
+"""The end-to-end check behind `clusterctl dev check`.
 
 The steps run in order on one cluster and build on each other. Each returns a summary of what it measured, or raises.
 """

@@ -1,4 +1,4 @@
-"""Simulated users who talk to the example agent during `clusterctl dev --check`."""
+"""Simulated users who talk to the example agent during `clusterctl dev check`."""
 
 from __future__ import annotations
 

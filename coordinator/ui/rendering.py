@@ -41,7 +41,7 @@ _DEFAULT_STEPS = {
     "no owner": "start a worker with the job's required labels",
     "alert channel": "check its URL, then run `clusterctl alerts test`",
     "pool": "run `clusterctl pools list` and `clusterctl scale instances`",
-    "shard": "run `clusterctl rebalance --dry-run` to see what is planned",
+    "shard": "run `clusterctl rebalance plan` to see what is planned",
     "": "run `clusterctl events` to see what changed",
 }
 

@@ -130,7 +130,7 @@ def test_run_and_replay(client: ClusterClient, project: Path) -> None:
     drawn = next(iter(task.stream(WAIT_S)))
     with pytest.raises(TaskFailed):
         task.result(WAIT_S)
-    assert f"ValueError: {drawn}" in clusterctl(project, "run", "mine:app", "--replay", task.id)
+    assert f"ValueError: {drawn}" in clusterctl(project, "replay", "mine:app", task.id)
 
 
 def test_an_edit_reloads_the_app(client: ClusterClient, project: Path) -> None:

@@ -49,8 +49,11 @@ TOOLS = ("quickstart", "node-join", "node-leave", "install", "install-consul", "
 def clusterctl_arguments(tool: str, arguments: list[str]) -> list[str]:
     """Translate the arguments of quickstart, node-join or node-leave into those of clusterctl."""
     if tool == "quickstart":
-        keys = ["--keys", str(ROOT / "tools" / "data" / "words.txt.gz")] if "--check" in arguments else []
-        return ["dev", "--full", *keys, *arguments]
+        if arguments[:1] == ["check"]:
+            return ["dev", "check", "--keys", str(ROOT / "tools" / "data" / "words.txt.gz"), *arguments[1:]]
+        if arguments[:1] == ["demo"]:
+            return ["dev", *arguments]
+        return ["dev", "--full", *arguments]
     parser = argparse.ArgumentParser(prog=f"tools/{tool}", add_help=False, allow_abbrev=False)
     global_options = ("--config", "--certificate-directory", "--as")
     for option in (*global_options, "--id", "--timeout"):
@@ -59,8 +62,7 @@ def clusterctl_arguments(tool: str, arguments: list[str]) -> list[str]:
     given = vars(parsed)
     before = [f"{option}={value}" for option in global_options for value in given[option]]
     timeout = [f"--wait-timeout={value}" for value in given["--timeout"]]
-    command = ["join"] if tool == "node-join" else ["remove", "--drain", "--keep-certificate"]
-    return [*before, "nodes", *command, *given["--id"], *timeout, *rest]
+    return [*before, "nodes", tool.removeprefix("node-"), *given["--id"], *timeout, *rest]
 
 
 def update_lock(arguments: list[str]) -> None:

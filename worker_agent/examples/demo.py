@@ -1,4 +1,4 @@
-"""The agent of `clusterctl dev --demo`. It streams a reply as a model would, and needs no key."""
+"""The agent of `clusterctl dev demo`. It streams a reply as a model would, and needs no key."""
 
 import asyncio
 

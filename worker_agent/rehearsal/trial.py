@@ -3,7 +3,7 @@
 The invariant: a trial changes nothing, and reports a difference only if the replay itself raises `NonDeterministic`.
 Where a trial has to stop before the end of the journal, the task is not checked.
 
-Unlike `clusterctl run --replay`, which shows a past attempt, a trial reads the user's current state where the journal
+Unlike `clusterctl replay`, which shows a past attempt, a trial reads the user's current state where the journal
 has no answer, because the next attempt would.
 """
 

@@ -1,4 +1,4 @@
-"""Show findings, for `clusterctl status --check` and `clusterctl models check`."""
+"""Show findings, for `clusterctl status check` and `clusterctl models check`."""
 
 from collections.abc import Sequence
 from dataclasses import asdict

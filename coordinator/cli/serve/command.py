@@ -215,7 +215,7 @@ def _unreachable_advice(machine: Machine, client: ClusterClient) -> str:
             host = split_address(master.grpc_address)[0]
             return (
                 f"the other machines cannot reach this one at {master.grpc_address}; open ports 7101 to 7501 to them; "
-                f"if the address is wrong, run `clusterctl nodes remove --machine {host} --drain`, "
+                f"if the address is wrong, run `clusterctl machines remove {host} --drain`, "
                 f"erase {machine.directory}, and join again with --host"
             )
     return ""

@@ -161,7 +161,7 @@ def _check_saved_host(machine: Machine, config: ClusterConfig) -> None:
 
 
 def _rejoin_advice(machine: Machine, host: str) -> str:
-    command = f"clusterctl nodes remove --machine {host}"
+    command = f"clusterctl machines remove {host}"
     return f"run `{command}` on another machine, erase {machine.directory}, and join again"
 
 

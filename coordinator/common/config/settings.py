@@ -176,7 +176,7 @@ class PlacementSettings:
     """Initial shard count, and the lower limit for automatic merges. Eight shards per worker are enough for an even
     load, and more of them use more CPU time."""
     replicas: Annotated[int, Range(1, 7)] = 2
-    """Initial number of replicas per shard. Change it later with `clusterctl rebalance --replicas`."""
+    """Initial number of replicas per shard. Change it later with `clusterctl rebalance set --replicas`."""
     replicas_follow_workers: bool = False
     """Let the number of replicas grow with the number of machines, up to `replicas`. Only a new cluster reads this. Up
     to three machines each have a replica of every shard. With more, all but one have. Once there are three replicas, a

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 import click
+from click.core import ParameterSource
 
 from coordinator.api.conversion import Record
 from coordinator.common.console.options import output_option
@@ -121,6 +122,21 @@ class Group(click.Group):
 
     def get_short_help_str(self, limit: int = 45) -> str:
         return short_help(self.help or "", limit)
+
+
+class RunnableGroup(Command, Group):
+    """A command that also has subcommands. It refuses its own options before one, instead of ignoring them."""
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        name, command, rest = super().resolve_command(ctx, args)
+        for option in self.params:
+            is_given = ctx.get_parameter_source(option.name or "") is ParameterSource.COMMANDLINE
+            if is_given and option.name != "output" and not ctx.resilient_parsing:
+                advice = f"see `{ctx.command_path} {name} --help`"
+                raise click.UsageError(f"{option.opts[0]} cannot come before `{name}`; {advice}", ctx)
+        return name, command, rest
 
 
 pass_session = click.make_pass_decorator(Session, ensure=True)

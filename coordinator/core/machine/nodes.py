@@ -242,7 +242,7 @@ def remove_node(draft: Draft, command: command_pb2.RemoveNode) -> None:
         raise Refused(
             RefusalReason.PRECONDITION,
             f"worker {node.id} is {node.state.name.lower()}; only one that is down or has left can be removed: "
-            "use `clusterctl nodes remove --drain`, or if it has just died, try again in a few seconds",
+            "first use `clusterctl nodes leave`, or if it has just died, try again in a few seconds",
         )
     held = [shard.id for shard in shards_naming(draft, node.id) if node.id in shard.replicas]
     if quarantined := [shard_id for shard_id in held if draft.shard(shard_id).quarantine]:

@@ -169,7 +169,7 @@ class _Balancer:
         for name in stalled:
             projection.refusals.add(
                 f"{name} receives no shards because the last copy to it stalled; check its address and disk with "
-                "`clusterctl status --check`, and see `clusterctl events`"
+                "`clusterctl status check`, and see `clusterctl events`"
             )
         total = sum(projection.load[name] for name in projection.eligible)
         if total < sum(projection.bands[name].low for name in projection.eligible):

@@ -1,1 +1,1 @@
-"""`clusterctl dev --demo`: a narrated tour of a real cluster under load."""
+"""`clusterctl dev demo`: a narrated tour of a real cluster under load."""

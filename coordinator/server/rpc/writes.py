@@ -152,7 +152,7 @@ class ClusterWrites:
         if others is None:
             raise precondition(
                 f"balancing would move shard {shard.id} back, because {target.id} has no shard to give in return; "
-                "choose another worker, or first run `clusterctl rebalance --pause`"
+                "choose another worker, or first run `clusterctl rebalance pause`"
             )
         return start_together(move, *others)
 

@@ -25,6 +25,6 @@ def machine_problems(state: State, masters: Sequence[cluster_pb2.Master], now_ms
         if host in hosts_down:
             found.append(
                 f"machine {host} is down; start it, or if it was reinstalled, run `clusterctl serve --join` on it "
-                f"with a new token; if it is gone, run `clusterctl nodes remove --machine {host}`"
+                f"with a new token; if it is gone, run `clusterctl machines remove {host}`"
             )
     return found

@@ -627,7 +627,7 @@ def _replica_problems(state: State, inputs: StatusInputs) -> list[str]:
         return []
     return [
         f"the cluster uses {wanted} replicas, but cluster.toml has [placement] replicas = {in_file}, which "
-        f"applies only at bootstrap; run `clusterctl rebalance --replicas {in_file}`, or set it to {wanted} in "
+        f"applies only at bootstrap; run `clusterctl rebalance set --replicas {in_file}`, or set it to {wanted} in "
         "the file"
     ]
 
@@ -641,7 +641,7 @@ def _pauses(state: State) -> list[str]:
         )
     if state.settings.rebalance_paused:
         found.append(
-            "rebalancing is paused, except for repairs and drains; resume it with `clusterctl rebalance --resume`"
+            "rebalancing is paused, except for repairs and drains; resume it with `clusterctl rebalance resume`"
         )
     return found
 

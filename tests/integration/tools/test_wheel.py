@@ -211,7 +211,7 @@ def test_an_installation_works(wheel: Path, version: str) -> None:
         assert f"pip install 'fleet-coordinator[{extra}]'" in line
 
     clusterctl = account.install(python, "server", f"{wheel}[server]") / "clusterctl"
-    account.run(clusterctl, "dev", "--check")
+    account.run(clusterctl, "dev", "check")
 
     (account.home / "app" / "my_agent.py").write_text(AGENT)
     with account.running(clusterctl, "dev", "--app=my_agent:app", until=r"(http://\S+)/login#(\S+)\s") as link:
@@ -235,7 +235,7 @@ def test_the_lowest_versions_work(wheel: Path) -> None:
     account = Account(wheel.parent / "lowest")
     python = install_python(PYTHONS[0], wheel.parent)
     commands = account.install(python, "server", f"{wheel}[server]", f"--constraint={pins}")
-    account.run(commands / "clusterctl", "dev", "--check")
+    account.run(commands / "clusterctl", "dev", "check")
     check_metered_call(account, commands, PLAIN_CLIENT)
 
 

@@ -178,8 +178,8 @@ class Operator:
             self._forgotten_token = None
 
     def renew_certificate_if_told(self) -> None:
-        """Issue the operator's own certificate again when `status --check` warns of it. The daemons renew theirs."""
-        if "the certificate of this client expires" in clusterctl("status", "--check", "-o", "json"):
+        """Issue the operator's own certificate again when `status check` warns of it. The daemons renew theirs."""
+        if "the certificate of this client expires" in clusterctl("status", "check", "-o", "json"):
             self._issue_own_certificate()
             self.certificate_renewals += 1
 

@@ -1,4 +1,4 @@
-"""Record the replies that an attempt got but did not journal, for `clusterctl run --replay`. Pure.
+"""Record the replies that an attempt got but did not journal, for `clusterctl replay`. Pure.
 
 The executor keeps them in memory. If the attempt fails, they become one entry of its line log, which no retry reads.
 That entry is written with the traceback, and is deleted with the rest of the journal.
@@ -46,10 +46,10 @@ class InputRecorder:
         self._answers: list[tuple[tuple[Any, ...], object]] = []
         self._chars = 0
         self._log_ends: dict[str, int] = {}
-        """The end of each log that an adapter reads without journaling it. `--replay` fetches the log up to there."""
+        """The end of each log that an adapter reads without journaling it. A replay fetches the log up to there."""
 
     def observe(self, request: object, answer: object) -> None:
-        """Record a served request and its reply, if `--replay` needs them."""
+        """Record a served request and its reply, if `clusterctl replay` needs them."""
         if isinstance(request, ReadLog) and request.is_fresh and answer:
             # The answer is [first, end, start, entries] as JSON. Parsing it all would block the worker's loop.
             _first, end, _rest = str(answer).split(",", 2)

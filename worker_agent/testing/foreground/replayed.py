@@ -60,8 +60,6 @@ async def replay_task(app: App, config: ClusterConfig, job: Job, printer: ReplyP
     reader.start()
     try:
         task = await reader.call(cluster.task_router.get(job.replayed_id))
-        if job.name not in ("", task.name) or job.user not in ("", task.user):
-            raise InvalidRequest(f"task {task.id} is {task.name!r} of user {task.user!r}; omit TASK and --user")
         if task.name not in app.handlers:
             raise UnknownTask(f"{job.app} has no task {task.name!r}; name the app that ran it")
         if not task.attempts:

@@ -58,7 +58,7 @@ _CAUSES = (
         "pool",
         1,
         "Tasks wait, but the pool has no healthy instance. Start a worker with --app, "
-        "or see `clusterctl status --check`.",
+        "or see `clusterctl status check`.",
         pages=True,
         inhibited_by=["app_failing"],
     ),
@@ -333,7 +333,7 @@ _BUILT_IN = (
         "healthy_instances < (desired_instances - pending_instances) * 0.8",
         "pool",
         1,
-        "Too few instances are healthy. See `clusterctl status --check`.",
+        "Too few instances are healthy. See `clusterctl status check`.",
         pages=True,
         inhibited_by=["pool_without_instances", _APP_FAILING.name],
     ),

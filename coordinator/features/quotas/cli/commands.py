@@ -39,9 +39,8 @@ def quota() -> None:
 @quota.command()
 @click.argument("user", default="")
 @click.option("--instance", metavar="NODE", default="", help="Include this worker's usage.")
-@click.option("--rules", is_flag=True, help="List what `quota set` has changed instead.")
 @pass_session
-def show(session: Session, user: str, instance: str, rules: bool) -> None:
+def show(session: Session, user: str, instance: str) -> None:
     """Show the limits and usage of the cluster, and of USER.
 
     \b
@@ -49,13 +48,22 @@ def show(session: Session, user: str, instance: str, rules: bool) -> None:
       clusterctl quota show
       clusterctl quota show ann --instance w1
     """
-    if rules:
-        policy = session.client(QuotasClient).policy()
-        rows = [[rule.scope, rule.name or "-", rule_settings(rule)] for rule in policy.rules]
-        session.show(policy, lambda: table(RULE_COLUMNS, rows) if rows else "No rules. See `clusterctl quota set`.")
-    else:
-        response = session.client(QuotasClient).usage(user, instance)
-        session.show(response, lambda: _describe(response, with_allocations=bool(user)))
+    response = session.client(QuotasClient).usage(user, instance)
+    session.show(response, lambda: _describe(response, with_allocations=bool(user)))
+
+
+@quota.command()
+@pass_session
+def rules(session: Session) -> None:
+    """List what `quota set` has changed.
+
+    \b
+    Examples:
+      clusterctl quota rules
+    """
+    policy = session.client(QuotasClient).policy()
+    rows = [[rule.scope, rule.name or "-", rule_settings(rule)] for rule in policy.rules]
+    session.show(policy, lambda: table(RULE_COLUMNS, rows) if rows else "No rules. See `clusterctl quota set`.")
 
 
 @quota.command("set")
@@ -63,11 +71,8 @@ def show(session: Session, user: str, instance: str, rules: bool) -> None:
 @click.argument("arguments", nargs=-1, metavar="[NAME] [LIMIT=VALUE]...")
 @click.option("--tier", type=click.Choice(list(TIERS)), help="Multiply user limits by 0.5, 1, 2 or 4.")
 @click.option("--profile", type=click.Choice(list(PROFILES)), help="The limits that rules start from.")
-@click.option("--reset", is_flag=True, help="Discard the earlier settings of SCOPE or NAME.")
 @pass_session
-def set_quota(
-    session: Session, scope: str, arguments: tuple[str, ...], tier: str | None, profile: str | None, reset: bool
-) -> None:
+def set_quota(session: Session, scope: str, arguments: tuple[str, ...], tier: str | None, profile: str | None) -> None:
     """Change limits, a user's tier or the cluster's profile.
 
     A daily or monthly budget for users replaces the built-in one of $10 a day.
@@ -101,11 +106,29 @@ def set_quota(
         if not name or name.rstrip("=") in LIMITS:
             raise click.UsageError(f"{name!r} is not a name or a limit; use NAME or LIMIT=VALUE")
     limits = dict(map(_parse_limit, arguments))
-    if not (limits or tier or profile or reset):
-        raise click.UsageError("nothing to change; give LIMIT=VALUE, --tier, --profile or --reset")
+    if not (limits or tier or profile):
+        raise click.UsageError("nothing to change; give LIMIT=VALUE, --tier or --profile")
     quotas = session.client(QuotasClient)
-    quotas.set(scope, name, limits=limits, tier=tier or "", profile=profile or "", reset=reset)
+    quotas.set(scope, name, limits=limits, tier=tier or "", profile=profile or "")
     session.show({}, lambda: f"Quota of {scope_label(scope, name)} updated.")
+
+
+@quota.command()
+@click.argument("scope", type=click.Choice(SCOPES), metavar="SCOPE")
+@click.argument("name", required=False)
+@pass_session
+def reset(session: Session, scope: str, name: str | None) -> None:
+    """Discard what `quota set` has changed for SCOPE, or for NAME in it.
+
+    \b
+    Examples:
+      clusterctl quota reset user ann
+    """
+    if name == "":  # An unset variable of a script must not reset the limits of everyone.
+        raise click.UsageError("NAME is empty; omit it to reset the whole scope")
+    session.client(QuotasClient).set(scope, name or "", reset=True)
+    label = scope_label(scope, name or "")
+    session.show({}, lambda: f"Quota of {label} reset.")
 
 
 @quota.command()

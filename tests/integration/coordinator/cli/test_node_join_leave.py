@@ -138,15 +138,16 @@ def test_join_and_leave(cluster: LocalCluster, worker: LocalWorker) -> None:
     assert "has already left" in again.stdout
 
 
-def test_a_running_worker_is_removed_only_with_drain(cluster: LocalCluster, worker: LocalWorker) -> None:
-    """Without the flag, nothing changes. With it, the worker stops and the masters forget it."""
+def test_a_running_worker_is_removed_only_after_it_leaves(cluster: LocalCluster, worker: LocalWorker) -> None:
+    """The refusal changes nothing. Once the worker has left, the masters forget it."""
     assert tool("node-join", *arguments(cluster, worker)).returncode == 0
     remove = ["--config", str(cluster.config_path), "nodes", "remove", "w9"]
     refused = run_clusterctl(*remove)
     assert refused.returncode == 1
-    assert "--drain" in refused.stderr
+    assert "leave" in refused.stderr
     assert state_of(cluster, "w9") == "active"
-    removed = run_clusterctl(*remove, "--drain", "--dir", worker.directory, timeout_s=2 * WAIT_S)
+    assert run_clusterctl("nodes", "leave", "w9", "--dir", worker.directory, timeout_s=2 * WAIT_S).returncode == 0
+    removed = run_clusterctl(*remove)
     assert removed.returncode == 0, removed.stderr
     assert state_of(cluster, "w9") is None
     assert worker.process() is None
@@ -166,9 +167,9 @@ def test_leave_is_refused_if_too_few_replicas_would_remain(cluster: LocalCluster
 @pytest.mark.parametrize(
     "command",
     [
-        "nodes remove typo --drain",
-        "nodes remove typo --drain --dry-run",
-        "nodes remove typo --drain --force",
+        "nodes leave typo",
+        "nodes leave typo --dry-run",
+        "nodes leave typo --force",
         "nodes drain typo",
         "nodes drain typo --dry-run",
         "nodes undrain typo",
@@ -185,7 +186,7 @@ def test_unknown_worker_is_an_error(cluster: LocalCluster, command: str, capsys:
 
 def test_leave_never_stops_a_master(cluster: LocalCluster) -> None:
     """A master's id is rejected, although a local process has that id."""
-    assert run(["--config", str(cluster.config_path), "nodes", "remove", "--drain", "m1"]) == 1
+    assert run(["--config", str(cluster.config_path), "nodes", "leave", "m1"]) == 1
     assert cluster.process("m1").process_id is not None
 
 
@@ -193,7 +194,7 @@ def test_wrong_directory_is_rejected(cluster: LocalCluster, tmp_path: Path, caps
     """Neither command uses the directory of another worker or cluster, or overwrites the cluster's configuration."""
     nodes = ["--config", str(cluster.config_path), "nodes"]
     LocalWorker("w8", tmp_path).save_config(dataclasses.replace(cluster.config, name="other"))
-    for command in (["join"], ["remove", "--drain"]):
+    for command in (["join"], ["leave"]):
         for node, message in (("typo", "belongs to worker 'w8'"), ("w8", "belongs to cluster 'other'")):
             assert run([*nodes, *command, node, "--dir", str(tmp_path)]) == 1
             assert message in capsys.readouterr().err
@@ -204,7 +205,7 @@ def test_wrong_directory_is_rejected(cluster: LocalCluster, tmp_path: Path, caps
 def test_leave_can_be_repeated_after_removal(cluster: LocalCluster, tmp_path: Path) -> None:
     """A stopped worker that joined from this machine counts as left once the masters have forgotten it."""
     LocalWorker("w8", tmp_path).save_config(cluster.config)
-    assert run(["--config", str(cluster.config_path), "nodes", "remove", "--drain", "w8", "--dir", str(tmp_path)]) == 0
+    assert run(["--config", str(cluster.config_path), "nodes", "leave", "w8", "--dir", str(tmp_path)]) == 0
 
 
 @pytest.mark.full

@@ -174,7 +174,7 @@ def test_a_replay_sees_what_the_failed_attempt_saw_and_changes_nothing(project: 
         "write": (1, "stopped: a change to effects"),
         "wait": (1, "stopped: the handler begins a wait"),
     }
-    outcomes = {then: project.ctl("run", "mine:app", "--replay", task.id, THEN=then) for then in endings}
+    outcomes = {then: project.ctl("replay", "mine:app", task.id, THEN=then) for then in endings}
     for then, (status, said) in outcomes.items():
         assert (status, endings[then][1] in said) == (endings[then][0], True), said
     assert len((project.directory / "effects").read_text().splitlines()) == 1
@@ -182,7 +182,7 @@ def test_a_replay_sees_what_the_failed_attempt_saw_and_changes_nothing(project: 
     assert project.ctl("tasks", "list", "--user", "di")[1].count("lazy") == 2
     assert not any("ReadState" in line.text for line in task.logs())
     client.users.erase("di")
-    assert "not found" in project.ctl("run", "mine:app", "--replay", task.id)[1]
+    assert "not found" in project.ctl("replay", "mine:app", task.id)[1]
 
 
 @pytest.mark.full
@@ -193,7 +193,7 @@ def test_a_replay_gets_the_messages_that_the_attempt_took(project: Project) -> N
     (project.directory / "both-submitted").touch()
     with pytest.raises(TaskFailed, match="second"):
         task.result(WAIT_S)
-    assert "ValueError: ['first', 'second']" in project.ctl("run", "mine:app", "--replay", task.id)[1]
+    assert "ValueError: ['first', 'second']" in project.ctl("replay", "mine:app", task.id)[1]
 
 
 @pytest.mark.full
@@ -204,8 +204,8 @@ def test_a_replay_enters_a_failed_graph_and_its_unfinished_step(project: Project
     with pytest.raises(TaskFailed, match="node inner"):
         (task := project.client.tasks.submit("think", user="gil")).result(WAIT_S)
     (project.directory / "effects").unlink()
-    assert "raise ValueError(said)\nValueError: node inner" in project.ctl("run", "mine:app", "--replay", task.id)[1]
-    status, said = project.ctl("run", "mine:app", "--replay", task.id, THEN="return")
+    assert "raise ValueError(said)\nValueError: node inner" in project.ctl("replay", "mine:app", task.id)[1]
+    status, said = project.ctl("replay", "mine:app", task.id, THEN="return")
     assert (status, said.splitlines()[-1]) == (0, "node inner"), said
 
 

@@ -108,7 +108,7 @@ class Fleet:
         """Follow the guide. A machine that runs must stop by itself."""
         assert machine.process is not None
         was_running = machine.process.poll() is None
-        removal = ["nodes", "remove", "--machine", machine.host]
+        removal = ["machines", "remove", machine.host]
         if was_running:
             assert "add --drain" in self.clusterctl(machine, *removal).stderr
         done = self.clusterctl(machine, *removal, "--drain")
@@ -169,7 +169,7 @@ def test_one_machine_grows_to_three_and_outlives_the_first(tmp_path: Path, monke
         with pytest.raises(Refused, match="only master"):
             fleet.client.masters.remove("m1")
         for host, refusal in ((first.host, "only machine"), ("10.0.0.9", f"use one of {first.host}")):
-            assert refusal in run_clusterctl("--config", first.config, "nodes", "remove", "--machine", host).stderr
+            assert refusal in run_clusterctl("--config", first.config, "machines", "remove", host).stderr
         token, addresses = fleet.client.join_tokens.create(role="worker")
         fleet.start(second, "--join", addresses, "--token", token.encode())
         assert second.process is not None
@@ -316,7 +316,7 @@ def _addresses(directory: Path) -> None:
         second.start(*join, "--host", "172.17.0.1")
         wait_until(lambda: "cannot reach this one at 172.17.0.1:7101" in second.log.read_text(), "the error")
         assert "Serving" not in second.log.read_text()
-        removal = ["nodes", "remove", "--machine", "172.17.0.1", "--drain"]
+        removal = ["machines", "remove", "172.17.0.1", "--drain"]
         subprocess.run([program("clusterctl"), "--config", first.config, *removal], check=True)
         second.wait_exit(0)
         shutil.rmtree(second.directory)
@@ -327,7 +327,7 @@ def _addresses(directory: Path) -> None:
         second.kill()
         _change_address(2, "10.9.0.22")
         second.start()
-        assert "restore the address, or run `clusterctl nodes remove --machine 10.9.0.2`" in second.wait_exit(1)
+        assert "restore the address, or run `clusterctl machines remove 10.9.0.2`" in second.wait_exit(1)
 
 
 if __name__ == "__main__":

@@ -54,7 +54,7 @@ class Running:
         self.directory = directory
         self.log = log
         with open(log, "ab") as output:
-            command = [CLUSTERCTL, "dev", "--dir", str(directory), *arguments]
+            command = [CLUSTERCTL, "dev", *arguments, "--dir", str(directory)]
             self.process = subprocess.Popen(command, stdout=output, stderr=subprocess.STDOUT, cwd=log.parent)
 
     def wait_for(self, text: str, timeout_s: float = WAIT_S) -> str:
@@ -127,9 +127,9 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
 @pytest.mark.cpu_bound
 @pytest.mark.full
 def test_check_option_passes_every_step(tmp_path: Path) -> None:
-    """--check passes every step on real processes, exits with status 0, and leaves nothing running."""
+    """The check passes every step on real processes, exits with status 0, and leaves nothing running."""
     directory = tmp_path / "check"
-    done = run_quickstart("--check", "--dir", str(directory), timeout_s=5 * WAIT_S)
+    done = run_quickstart("check", "--dir", str(directory), timeout_s=5 * WAIT_S)
     assert done.returncode == 0, done.stdout + done.stderr
     assert re.findall(r"^passed +(.*?) +[\d.]+ s$", done.stdout, re.MULTILINE) == list(STEPS)
     assert "exactly once and in order" in done.stdout
@@ -290,8 +290,8 @@ def test_usage_errors_exit_with_status_2(tmp_path: Path) -> None:
     for arguments in (
         ["--workers", "0"],
         ["--workers", "many"],
-        ["--check", "--consul"],
-        ["--check", "--app=a:b"],
+        ["check", "--consul"],
+        ["check", "--app=a:b"],
         ["--nosuch"],
     ):
         assert run_quickstart(*arguments, "--dir", str(tmp_path / "x")).returncode == 2
@@ -332,8 +332,8 @@ def test_clusterctl_against_a_running_cluster(running: Running, tmp_path: Path) 
         "shards show 1",
         "shards locate alice bob",
         "moves list --all",
-        "rebalance",
-        "rebalance --dry-run",
+        "rebalance status",
+        "rebalance plan",
         f"cron apply {tmp_path}/jobs.yaml --dry-run",
         f"cron apply {tmp_path}/jobs.yaml",
         "cron list",
@@ -364,8 +364,9 @@ def test_clusterctl_against_a_running_cluster(running: Running, tmp_path: Path) 
     assert unsafe.returncode == 1, "two workers cannot keep two replicas without one of them"
     assert "w1" in unsafe.stderr
     assert running.ctl("nodes", "show", "w9").returncode == 1
-    assert running.ctl("rebalance", "--pause").returncode == 0
-    assert running.ctl("rebalance", "--resume", "--wait").returncode == 0
+    assert running.ctl("rebalance", "pause").returncode == 0
+    assert running.ctl("rebalance", "resume").returncode == 0
+    assert running.ctl("rebalance", "wait").returncode == 0
 
 
 @pytest.mark.full

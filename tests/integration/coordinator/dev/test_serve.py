@@ -114,7 +114,7 @@ def test_a_worker_with_a_broken_app_serves_its_shards(machine: Served, tmp_path:
         wait_until(lambda: "app_failing" in [each.alert.rule for each in client.alerts.list().alerts], "an alert")
 
         run_clusterctl("--config", machine.config, "certs", "issue", "--role", "reader", "--id", "bob")
-        commands = ("status", "status --check", "nodes list", "alerts list", "events", "tasks list", "releases list")
+        commands = ("status", "status check", "nodes list", "alerts list", "events", "tasks list", "releases list")
         for command in commands:
             seen = run_clusterctl("--config", machine.config, "--as", "bob", "-o", "json", *command.split())
             assert seen.stdout, seen.stderr

@@ -125,7 +125,7 @@ def test_a_bug_report_names_each_build_and_no_secret(machine: Served, client: Cl
     assert "+" in version
     assert version in run_clusterctl("--config", machine.config, "status").stdout
     path = tmp_path / "report.json"
-    run_clusterctl("--config", machine.config, "status", "--report", path)
+    run_clusterctl("--config", machine.config, "status", "check", "--report", path)
     assert "hush" not in path.read_text()
     report = json.loads(path.read_text())
     assert [each["version"] for each in report["masters"] + report["workers"]] == [version] * 3

@@ -157,7 +157,7 @@ def test_two_workers_on_each_of_three_machines(machines: list[Served], tmp_path:
         first.start()
         first.wait_serving()
         wait_placed(client, machines, workers=6)
-        removed = run_clusterctl("--config", second.config, "nodes", "remove", "--machine", third.host, "--drain")
+        removed = run_clusterctl("--config", second.config, "machines", "remove", third.host, "--drain")
         assert removed.returncode == 0, removed.stderr
         assert "was removed from the cluster" in third.wait_exit(0)
         wait_placed(client, [first, second], workers=4)

@@ -129,7 +129,7 @@ def test_empty_pages_and_bad_input_are_explained(url: str, secret: str) -> None:
     for path, expected in {
         "/workers": "Algorithm: ",
         "/cron": "clusterctl cron apply",
-        "/scaling": "clusterctl dev --demo",
+        "/scaling": "clusterctl dev demo",
         "/scaling?users=1e99": "invalid users",
         "/scaling?users=1.5": "whole number",
         "/scaling?peak=0": "invalid peak factor",
@@ -322,7 +322,7 @@ def test_a_long_journal_is_shown_in_parts(url: str, secret: str, client: Cluster
 
 
 def test_a_release_that_an_instance_cannot_load(cluster: LocalCluster, url: str, secret: str, tmp_path: Path) -> None:
-    """Every role and `status --check` see who deployed it and who is behind, but only an operator sees the error."""
+    """Every role and `status check` see who deployed it and who is behind, but only an operator sees the error."""
     client = cluster.client()
     operator = Visitor(url).sign_in(secret)
     assert "No release yet" in operator.get("/releases").text
@@ -335,13 +335,13 @@ def test_a_release_that_an_instance_cannot_load(cluster: LocalCluster, url: str,
     (package / "app.py").write_text(Path(__file__).with_name("app.py").read_text())
     deployed = clusterctl("deploy", "--force", "--env", "SHOP_KEY", variables={"SHOP_KEY": "<hush>"})
     assert deployed.returncode == 0, deployed.stderr
-    assert "run release 1" in clusterctl("status", "--check", "-o", "json").stdout
+    assert "run release 1" in clusterctl("status", "check", "-o", "json").stdout
 
     (package / "app.py").write_text("import os\nraise ValueError(os.environ['SHOP_KEY'])")
     try:
         assert "cannot load it" in clusterctl("deploy", "--force").stderr
         wait_until(lambda: "&lt;hush&gt;" in operator.get("/releases").text, "the operator sees the error")
-        assert "w1 cannot load release 2" in clusterctl("status", "--check", "-o", "json").stdout
+        assert "w1 cannot load release 2" in clusterctl("status", "check", "-o", "json").stdout
         release = client.deployments.list()[0].releases[0]
         assert "hush" in release.llm
         for role in ("reader", "service"):

@@ -90,7 +90,7 @@ def test_the_guide_builds_a_secure_cluster(site: Site) -> None:
     """The services start at boot, and each account reads only its own keys."""
     first = site.machines[0]
     assert json.loads(site.run("clusterctl status -o json"))["settings"]["replicas"] == 3
-    site.run("clusterctl status --check")
+    site.run("clusterctl status check")
     assert "<server " in site.run(block("deploy/proxy.md", "IIS"))
     assert site.run("curl -so /dev/null -w '%{http_code}' 10.0.0.2:7501/v1/tasks") == "401"
     assert first.run("systemctl is-enabled fleet-master fleet-worker").split() == ["enabled"] * 2

@@ -496,12 +496,14 @@ class TestCommands:
             ["nodes", "remove"],
             ["nodes", "remove", "w1", "--machine", "10.0.0.3"],
             ["nodes", "remove", "w1", "--dry-run"],
-            ["nodes", "remove", "--machine", "10.0.0.3", "--drain", "--dry-run"],
+            ["machines", "remove", "10.0.0.3", "--drain", "--dry-run"],
             ["-o", "xml", "status"],
             ["shards", "show", "x"],
             ["events", "--follow", "audit"],
-            ["rebalance", "--dry-run", "--wait"],
-            ["rebalance", "--dry-run", "--replicas", "3"],
+            ["rebalance", "set"],
+            ["dev", "--app", "a:b", "check"],
+            ["quota", "reset", "user", ""],
+            ["rebalance", "plan", "--replicas", "3"],
         ],
     )
     def test_usage_errors_exit_with_status_2(self, arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
@@ -543,9 +545,9 @@ def test_rebalance_changes_the_number_of_replicas() -> None:
     """Only the given setting is changed, and the output shows the resulting settings."""
     client = mock.Mock()
     client.change_settings.return_value.settings = records.Settings(replicas=3)
-    result = CliRunner().invoke(cli_main.cli, ["rebalance", "--replicas", "3"], obj=FakeSession(client))
+    result = CliRunner().invoke(cli_main.cli, ["rebalance", "set", "--replicas", "3"], obj=FakeSession(client))
     assert result.output == "rebalancing is on; each shard gets 3 replicas; the copy rate is not limited\n"
-    client.change_settings.assert_called_once_with(rebalance_paused=None, copy_bytes_per_s=None, replicas=3)
+    client.change_settings.assert_called_once_with(copy_bytes_per_s=None, replicas=3)
 
 
 def test_an_event_with_a_long_name_stays_readable() -> None:

@@ -1,4 +1,4 @@
-"""The checks of `clusterctl status --check`."""
+"""The checks of `clusterctl status check`."""
 
 import json
 from dataclasses import replace

@@ -269,7 +269,7 @@ def test_replica_count_mismatch_with_the_file_is_explained() -> None:
     assert problems(whole_cluster(), replace(ALL_WELL, replicas_in_file=2)) == []
     assert problems(whole_cluster(), replace(ALL_WELL, replicas_in_file=3)) == [
         "the cluster uses 2 replicas, but cluster.toml has [placement] replicas = 3, which applies only at "
-        "bootstrap; run `clusterctl rebalance --replicas 3`, or set it to 2 in the file"
+        "bootstrap; run `clusterctl rebalance set --replicas 3`, or set it to 2 in the file"
     ]
 
 
@@ -424,6 +424,6 @@ def test_a_machine_that_is_down_gets_the_commands_to_rejoin_or_remove_it() -> No
     only_master = with_node(growing, node("w3", grpc_address="m3.example:7301"))
     (advice,) = (each for each in problems(growing, inputs) if each.startswith("machine "))
     assert "`clusterctl serve --join`" in advice
-    assert "`clusterctl nodes remove --machine m3.example`" in advice
+    assert "`clusterctl machines remove m3.example`" in advice
     for state in (fixed, only_master):
-        assert "nodes remove --machine" not in " ".join(problems(state, inputs))
+        assert "machines remove" not in " ".join(problems(state, inputs))

@@ -130,7 +130,7 @@ def test_a_token_is_revoked_and_rotated(consul: SecureConsul, tmp_path: Path, to
         expect("coordinator_consul_token_rejected", "degraded", "token rejected")
         assert (
             "token rejected: m1"
-            in CliRunner().invoke(cli, ["--config", str(cluster.config_path), "status", "--check"]).output
+            in CliRunner().invoke(cli, ["--config", str(cluster.config_path), "status", "check"]).output
         )
         consul.create_token(token_file)
         expect("coordinator_consul_up", "healthy", "connected")

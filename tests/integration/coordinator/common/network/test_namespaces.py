@@ -39,7 +39,7 @@ env ${M}_GRPC_BIND=0.0.0.0:7101 ${M}_PEER_BIND=0.0.0.0:7151 ${M}_HTTP_BIND=0.0.0
 on_beta worker-agent --id w1 &
 until token=$(clusterctl nodes tokens create --role worker); do :; done
 on_beta worker-agent --id w2 --join alpha:7201 --token "$token" --dir w2 &
-until clusterctl status --check | tee check.txt | grep 'all 3 daemons answer'; do :; done
+until clusterctl status check | tee check.txt | grep 'all 3 daemons answer'; do :; done
 clusterctl nodes list -o json > nodes.json
 """
 

@@ -102,9 +102,9 @@ class Cluster:
 
 
 def run_checks(*options: str) -> dict[tuple[str, str], str]:
-    """Run `clusterctl status --check` and return the details by check and result."""
+    """Run `clusterctl status check` and return the details by check and result."""
     result = CliRunner().invoke(
-        cli, [*options, "status", "--check", "-o", "json"], catch_exceptions=False, standalone_mode=False
+        cli, [*options, "status", "check", "-o", "json"], catch_exceptions=False, standalone_mode=False
     )
     found: dict[tuple[str, str], str] = {}
     for each in json.loads(result.stdout)["findings"]:

@@ -111,7 +111,7 @@ def test_an_operator_finds_busy_shards_and_moves_them(cluster: LocalCluster, tmp
     with streaming(client, users, tmp_path / "end"):
         wait_until(lambda: len(find_busiest(client.shards.list(with_stats=True)).shards) > 1, "rates are reported")
         assert set(ctl(cluster, "shards", "top").split()) & set(users)
-        assert "which is uneven" in ctl(cluster, "rebalance")
+        assert "which is uneven" in ctl(cluster, "rebalance", "status")
         with instance_client(cluster) as instance:
             all_stats = instance.shards.list(with_stats=True).stats
         assert any(stats.operations_per_s for stats in all_stats)

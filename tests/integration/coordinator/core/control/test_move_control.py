@@ -55,7 +55,7 @@ def test_move_can_be_observed_throttled_and_rolled_back(tmp_path: Path) -> None:
             for outcome in state.execute([Write(user, [Put("value", VALUE)]) for user in USERS]):
                 assert not isinstance(outcome, CoordinatorError), outcome
             [shard] = client.shards.list().shards
-            ctl("rebalance", "--copy-rate", "300000")
+            ctl("rebalance", "set", "--copy-rate", "300000")
             ctl("nodes", "drain", shard.primary)
             move = wait_until(running, "the move begins")
             told = r"copied +[1-9]\d* of about \d+ rows \([\d.]+%\), .*/s, .* left"
@@ -65,7 +65,7 @@ def test_move_can_be_observed_throttled_and_rolled_back(tmp_path: Path) -> None:
             assert row.split()[:3] == [str(move.id), str(shard.id), "drain"]
             assert re.search(r" [\d.]+% +[\d.]+ (KiB|MiB|B)/s +\d+\S*s ", row), f"copied, rate and what is left: {row}"
 
-            ctl("rebalance", "--copy-rate", "1")
+            ctl("rebalance", "set", "--copy-rate", "1")
             time.sleep(3)  # Let the data already read be sent, and wait for two stats reports.
             before = copied_bytes()
             time.sleep(5)
@@ -78,7 +78,7 @@ def test_move_can_be_observed_throttled_and_rolled_back(tmp_path: Path) -> None:
             ended = ctl(*show)
             assert re.search(r"phase +aborted", ended)
             assert "too slow for me" in ended
-            ctl("rebalance", "--copy-rate", "0")
+            ctl("rebalance", "set", "--copy-rate", "0")
             wait_until(lambda: client.shards.list().shards[0].primary != shard.primary, "the drain has gone on")
             wait_until(lambda: running() is None, "it is done")
             workers = [view.node.http_address for view in client.nodes.list().nodes]

@@ -190,8 +190,6 @@ def test_node_join_and_leave_without_operator_key(
         assert "nodes drain w9" in tool("node-leave")
         client.nodes.drain("w9")
         assert "is deregistered" in tool("node-leave")
-        removal = run_clusterctl("nodes", "remove", "w9", "--drain", "--dir", worker.directory, directory=tmp_path)
-        assert "`clusterctl nodes remove w9` as an operator" in " ".join(removal.stderr.split())
         assert "w9 joined" in tool("node-join", cwd=tmp_path.parent)
         wait_until(lambda: "hello" in client.tasks.catalog().tasks, "the app is registered")
         assert client.tasks.submit("hello", {}).result(timeout_s=WAIT_S) == "hi"

@@ -195,7 +195,7 @@ def test_clusterctl_sets_shows_and_ranks_quotas(
     assert "user zoe tokens_per_month 12,345 1,000,000" in shown
     assert "P0 2/8 16/16" in shown
     assert "each user tokens_per_min - 2,000,000" in clusterctl("quota show")
-    assert "tier=enterprise" in clusterctl("quota show --rules")
+    assert "tier=enterprise" in clusterctl("quota rules")
     assert "OPEN CALLS zoe enterprise 12,345" in clusterctl("quota top")
     assert json.loads(clusterctl("-o json quota top"))["accounts"][0]["name"] == "zoe"
 

@@ -186,7 +186,7 @@ def test_a_failed_dependency_diverts_every_balancer(fleet: Fleet, capsys: pytest
         assert routing_app.SECRET not in str(document) + fleet.cluster.process("w1").log.read_text()
         fleet.wait_verdict("degraded", "w1")
         assert (run([*command, "w1"]), run([*command, "w2"])) == (1, 0)
-        assert run(["--config", str(fleet.cluster.config_path), "status", "--check"]) == 1
+        assert run(["--config", str(fleet.cluster.config_path), "status", "check"]) == 1
         output = " ".join(capsys.readouterr().out.split())
         assert (
             "degraded; dependencies: gmail_api failed (tcp ok, http ok, application ok, dependencies failed)" in output

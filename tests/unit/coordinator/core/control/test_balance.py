@@ -288,7 +288,7 @@ def test_plan_blames_an_unreachable_new_worker() -> None:
     assert plan is not None
     [problem] = set(plan.refusals) - set(plan.deferred)
     assert problem.startswith("w3 receives no shards")
-    assert "clusterctl status --check" in problem
+    assert "clusterctl status check" in problem
 
 
 def test_unreadable_shard_does_not_delay_other_repairs() -> None:
