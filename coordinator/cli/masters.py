@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import contextmanager
 
 import click
 
@@ -11,11 +12,12 @@ from coordinator.client import ClusterClient
 from coordinator.common.config.loader import master_settings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.console.formatting import NOTHING, age, size
-from coordinator.common.console.output import join_lines
+from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
 from coordinator.common.console.table import Column, paragraph, table
 from coordinator.common.model.clock import format_offset
-from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.model.errors import CoordinatorError, InvalidRequest
+from coordinator.features.backups.client import BackupsClient
 
 COLUMNS = (
     Column("MASTER"),
@@ -60,6 +62,19 @@ def clock_skew_text(master: records.Master) -> str:
     """Describe a master's clock skew."""
     what = f"its wall clock is {format_offset(master.clock_offset_ms / 1_000)} the other masters'"
     return f"{what}, so it refuses to lead" if master.refuses_to_lead else what
+
+
+@contextmanager
+def warning_of_ended_backups(session: Session, master_ids: Collection[str]) -> Iterator[None]:
+    """Warn after a block that removes these masters, if only they took the scheduled backups."""
+    try:
+        takers = {each.master_id for each in session.client(BackupsClient).destinations()}
+    except CoordinatorError:  # An older leader cannot say, which is no reason to refuse the removal.
+        takers = set()
+    yield
+    if takers and takers.issubset(master_ids):
+        problem = f"the scheduled backups have ended, because only {', '.join(sorted(takers))} had a [backup] url"
+        echo(f"warning: {problem}; copy that table into another master's cluster.toml, and restart it", err=True)
 
 
 @click.group(cls=Group)
@@ -137,7 +152,8 @@ def remove(session: Session, master: str) -> None:
     client = session.client(ClusterClient)
     if master not in (known := [each.id for each in client.masters.list().masters]):
         raise InvalidRequest(f"unknown master {master!r}; use one of {', '.join(known)}")
-    client.masters.remove(master)
+    with warning_of_ended_backups(session, [master]):
+        client.masters.remove(master)
     session.show({}, lambda: f"{master} was removed")
 
 

@@ -13,6 +13,7 @@ import click
 
 from coordinator.cli.drain import DrainMonitor
 from coordinator.cli.join_leave import drain_timeout_option
+from coordinator.cli.masters import warning_of_ended_backups
 from coordinator.client import ClusterClient
 from coordinator.common.config.addresses import split_address
 from coordinator.common.console.completion import NODE
@@ -144,7 +145,8 @@ def remove_machine(session: Session, host: str, may_drain: bool, timeout_s: floa
     running = [worker_id for worker_id in daemons.workers if get_node(client, worker_id).connected]
     if running and not may_drain:
         raise InvalidRequest(f"{host} is still running {', '.join(running)}; add --drain to drain and stop it first")
-    remove_daemons(client, daemons, timeout_s)
+    with warning_of_ended_backups(session, daemons.masters):
+        remove_daemons(client, daemons, timeout_s)
 
     lines = [f"{host} was removed ({', '.join(daemons.ids)})."]
     if daemons.masters:

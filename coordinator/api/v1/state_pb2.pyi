@@ -926,29 +926,65 @@ Global___ExportUsersRequest: _TypeAlias = ExportUsersRequest  # noqa: Y015
 
 @_typing.final
 class ExportGap(_message.Message):
-    """Data that an export lacks, because its only copy is corrupt."""
+    """Data that an export lacks, because its only copy is corrupt or unavailable."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     USER_FIELD_NUMBER: _builtins.int
     KEY_FIELD_NUMBER: _builtins.int
+    SHARD_FIELD_NUMBER: _builtins.int
     user: _builtins.str
     """Empty if the list of users is corrupt, so that whole users are missing."""
     key: _builtins.str
     """Empty if the list of the user's keys is corrupt."""
+    @_builtins.property
+    def shard(self) -> Global___MissingShard:
+        """Only in a backup file: no user of this shard could be exported. `user` and `key` are empty."""
+
     def __init__(
         self,
         *,
         user: _builtins.str = ...,
         key: _builtins.str = ...,
+        shard: Global___MissingShard | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["shard", b"shard"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "shard", b"shard", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ExportGap: _TypeAlias = ExportGap  # noqa: Y015
+
+@_typing.final
+class MissingShard(_message.Message):
+    """A shard that was unavailable during a backup."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    FROM_HASH_FIELD_NUMBER: _builtins.int
+    THROUGH_HASH_FIELD_NUMBER: _builtins.int
+    id: _builtins.int
+    """Its id at that time."""
+    from_hash: _builtins.int
+    """The lowest key hash that is missing."""
+    through_hash: _builtins.int
+    """The highest."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.int = ...,
+        from_hash: _builtins.int = ...,
+        through_hash: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_hash", b"from_hash", "id", b"id", "through_hash", b"through_hash"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MissingShard: _TypeAlias = MissingShard  # noqa: Y015
 
 @_typing.final
 class ExportUsersResponse(_message.Message):

@@ -88,9 +88,9 @@ def create(session: Session, file: Path, keys: tuple[str, ...], masters_only: bo
     """Back up the masters' state and all user state to FILE.
 
     The cluster stays online. The backup contains every write acknowledged before it started, and each user's keys are
-    from one point in time. It fails if a shard is unavailable. An existing FILE is replaced only after the new backup
-    has been verified. It includes all blobs, also those in a bucket. If some data is corrupt, the rest
-    is saved with ".partial" in its name, and the command fails.
+    from one point in time. An existing FILE is replaced only after the new backup has been verified. It includes all
+    blobs, also those in a bucket. If a shard is unavailable or some data is corrupt, the rest is saved with ".partial"
+    in its name, and the command fails.
 
     A backup holds users' data and secrets. With --recipient it is encrypted with age, and the private key of any one
     recipient can restore it.
@@ -114,8 +114,8 @@ def create(session: Session, file: Path, keys: tuple[str, ...], masters_only: bo
     _show(session, result)
     if result.gaps:
         raise CoordinatorError(
-            f"the backup lacks data that is corrupt, so it was saved as {result.path} instead of {file}; "
-            "keep your last complete backup, and restore the named users from it"
+            f"the backup lacks corrupt or unavailable data, so it was saved as {result.path} instead of {file}; "
+            "keep your last complete backup, and see `clusterctl status`"
         )
 
 

@@ -6,10 +6,11 @@ import errno
 import shutil
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import BinaryIO
 
+from coordinator.api import records
 from coordinator.api.v1 import snapshot_pb2, state_pb2
 from coordinator.cli.backup.encryption import Recipient
 from coordinator.cli.backup.file import BackupFile, FullBackupWriter, Report, ignore_progress, write_backup
@@ -25,9 +26,11 @@ from coordinator.common.model.errors import (
     Refused,
     UpgradeRequired,
 )
+from coordinator.common.rpc.retry import may_retry
 from coordinator.common.runtime.build import build_version
 from coordinator.common.runtime.lock import DirectoryLock, DirectoryLocked
 from coordinator.core.machine.backup import decode_backup, encode_backup
+from coordinator.core.machine.state import State
 from coordinator.core.raft.storage.files import ADVICE
 from coordinator.core.raft.storage.recovery import recover_state
 from coordinator.core.raft.storage.vote import VOTE_NAME
@@ -48,8 +51,10 @@ def back_up_cluster(
 ) -> BackupFile:
     """Back up a running cluster. The backup contains every write acknowledged before this call, and `files`.
 
+    An unavailable shard is recorded as a gap, which makes the backup partial.
+
     Raises:
-        CoordinatorError: The masters or a shard are unavailable. An existing file at `path` is unchanged.
+        CoordinatorError: The masters or all shards are unavailable. An existing file at `path` is unchanged.
     """
     try:
         masters = b"".join(part.data for part in client.backup())
@@ -62,35 +67,74 @@ def back_up_cluster(
     if files:
         decoded.header.files.update(files)
         masters = encode_backup(decoded.header, decoded.state)
-    shards = decoded.state.shards.values()
-    # Shards that have never served hold no data, and may have no worker to ask.
-    empty = {shard.lo: shard.hi for shard in shards if not shard.is_initialized and not shard.restoring_from}
 
-    def export(writer: FullBackupWriter) -> Iterator[state_pb2.ExportUsersResponse]:
-        if (lo := writer.next_hash) in empty:
-            yield state_pb2.ExportUsersResponse(through_hash=empty[lo] - 1)
-            return
+    def write(file: BinaryIO) -> None:
+        try:
+            _export_shards(client, FullBackupWriter(file, masters), decoded.state, report)
+        except CoordinatorError as error:
+            raise CoordinatorError(f"{path} was not written: {error}") from None
+
+    return write_backup(path, write, recipients, report)
+
+
+def _export_shards(client: ClusterClient, writer: FullBackupWriter, state: State, report: Report) -> None:
+    """Walk the hash space, which unlike a list of shards tolerates concurrent splits and merges."""
+    # Shards that have never served hold no data, and may have no worker to ask.
+    empty = {each.lo: each.hi for each in state.shards.values() if not each.is_initialized and not each.restoring_from}
+    has_exported = False
+    failure = ""
+    while writer.next_hash < HASH_SPACE:
+        lo = writer.next_hash
+        if lo in empty:
+            writer.add_section([state_pb2.ExportUsersResponse(through_hash=empty[lo] - 1)])
+            continue
+        # The first failure has left time for a failover. Waiting for each shard of a dead worker would take minutes.
+        if failure:
+            shard = _shard_at(client, lo)
+            if not _has_running_primary(client, shard):
+                _add_gap(writer, shard)
+                continue
+        try:
+            _export_shard(client, writer, report)
+            has_exported = True
+        except CoordinatorError as error:
+            if not may_retry(error):  # Not an outage, but for example a missing permission or a full disk.
+                raise
+            shard = _shard_at(client, lo)
+            failure = f"cannot export shard {shard.id} ({error})"
+            _add_gap(writer, shard)
+    if failure and not has_exported:
+        raise CoordinatorError(f"{failure}, nor any other; see `clusterctl status`, or use --masters-only")
+
+
+def _export_shard(client: ClusterClient, writer: FullBackupWriter, report: Report) -> None:
+    lo = writer.next_hash
+
+    def batches() -> Iterator[state_pb2.ExportUsersResponse]:
         for batch in client.internal.export_shard(lo):
             yield batch
             report(f"backing up user state: {lo / HASH_SPACE:.0%}, {writer.size_bytes / (1 << 20):.1f} MiB")
 
-    def write(file: BinaryIO) -> None:
-        writer, failures = FullBackupWriter(file, masters), 0
-        # Walking the hash space instead of a list of shards tolerates concurrent splits and merges.
-        while writer.next_hash < HASH_SPACE:
-            try:
-                writer.add_section(export(writer))
-                failures = 0
-            except CoordinatorError as error:
-                failures += 1
-                if not isinstance(error, OutcomeUnknown) or failures == EXPORT_ATTEMPTS:
-                    shard_id = next(shard.id for shard in shards if shard.lo <= writer.next_hash < shard.hi)
-                    raise CoordinatorError(
-                        f"{path} was not written: cannot export shard {shard_id} ({error}); "
-                        "try again when the shard is available, or use --masters-only"
-                    ) from None
+    for _ in range(EXPORT_ATTEMPTS - 1):
+        with suppress(OutcomeUnknown):
+            writer.add_section(batches())
+            return
+    writer.add_section(batches())
 
-    return write_backup(path, write, recipients, report)
+
+def _shard_at(client: ClusterClient, key_hash: int) -> records.Shard:
+    return next(each for each in client.shards.list().shards if each.lo <= key_hash < (each.hi or HASH_SPACE))
+
+
+def _has_running_primary(client: ClusterClient, shard: records.Shard) -> bool:
+    return any(view.connected for view in client.nodes.list().nodes if view.node.id == shard.primary)
+
+
+def _add_gap(writer: FullBackupWriter, shard: records.Shard) -> None:
+    through_hash = (shard.hi or HASH_SPACE) - 1
+    missing = state_pb2.MissingShard(id=shard.id, from_hash=writer.next_hash, through_hash=through_hash)
+    gap = state_pb2.ExportGap(shard=missing)
+    writer.add_section([state_pb2.ExportUsersResponse(gaps=[gap], through_hash=through_hash)])
 
 
 def back_up_directory(directory: Path, path: Path, recipients: Sequence[Recipient] = ()) -> BackupFile:

@@ -85,7 +85,7 @@ class BackupFile:
     keys: int = 0
     is_compressed: bool = False
     gaps: tuple[state_pb2.ExportGap, ...] = ()
-    """What it lacks, because the only copy was corrupt."""
+    """What it lacks, because the only copy was corrupt or unavailable."""
 
     @property
     def warnings(self) -> list[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from coordinator.api.v1.state_pb2 import ExportGap, UserItems
+from coordinator.common.model import HASH_SPACE
 from coordinator.common.model.keys import BLOB_PREFIX, JOURNAL_PREFIX, LOG_PREFIX, SYSTEM_PREFIX, THREAD_PREFIX
 from coordinator.features.users.access import ACCESS_PREFIXES
 
@@ -32,7 +33,14 @@ def summarize_gaps(gaps: Sequence[ExportGap]) -> str:
     return text
 
 
+def missing_shards(gaps: Sequence[ExportGap], lo: int = 0, hi: int = HASH_SPACE) -> list[ExportGap]:
+    """Return the gaps of whole shards that overlap the key hashes in [lo, hi)."""
+    return [gap for gap in gaps if gap.HasField("shard") and gap.shard.from_hash < hi and lo <= gap.shard.through_hash]
+
+
 def _describe(gap: ExportGap) -> str:
+    if gap.HasField("shard"):
+        return f"all users of shard {gap.shard.id}"
     if not gap.user:
         return "one or more users whose ids were unreadable"
     if gap.user.startswith(SYSTEM_PREFIX):

@@ -23,7 +23,7 @@ PART_BYTES = 16 << 20
 PARTS_MAX = 10_000
 """S3's limit for one upload. A file of over 168 GB needs larger parts."""
 PARTIAL_SUFFIX = ".partial"
-"""Comes before the extension of a backup that lacks corrupt data."""
+"""Comes before the extension of a backup that lacks corrupt or unavailable data."""
 _TIME_FORMAT = "%Y%m%dT%H%M%SZ"
 _NAME = re.compile(r"(?P<cluster>[^.].*)-(?P<time>\d{8}T\d{6}Z)(?P<partial>\.partial)?\.backup")
 

@@ -4,6 +4,9 @@
 2. The master with the newest backup is asked first, so backups stay in one place when the leader changes. If it fails,
    the others that have a destination are asked in turn.
 3. The end of the term abandons a running backup, and the next leader begins again.
+4. A partial backup is repeated as soon as every shard is served, or a short outage would cost a whole interval. That
+   happens once for each outage, because corrupt data does not come back.
+5. Every master remembers that the cluster has had a destination, so any leader can report that the last one is gone.
 """
 
 from __future__ import annotations
@@ -13,11 +16,14 @@ import logging
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from itertools import chain
+from pathlib import Path
 
 from coordinator.api.v1.backup_pb2 import BackupDestination, ScheduledBackup
 from coordinator.api.v1.cluster_pb2 import CONSISTENCY_STALE
 from coordinator.common.model.errors import CoordinatorError, RefusalReason, Refused
 from coordinator.common.runtime.backoff import backoff_s
+from coordinator.common.runtime.files import write_durably
+from coordinator.core.machine.shard_summary import summarize_shards, unserved_primaries
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Master, Problem, wait_out_hold
 from coordinator.features.backups.destination import OwnDestination, RemoteDestination, cluster_label
@@ -30,6 +36,8 @@ SURVEY_S = 5.0
 WAIT_S_MAX = 300.0
 """The longest time between two listings of the destinations, and between two attempts."""
 OVERDUE_INTERVALS = 1.5
+EXPECTED_NAME = "backups-expected"
+"""An empty file in a master's data directory, from the time that it first learns of a destination."""
 
 _log = logging.getLogger(__name__)
 
@@ -53,8 +61,36 @@ class BackupScheduler:
         self._stored: list[ScheduledBackup] | None = None
         """This cluster's finished backups as last seen, oldest first. None before this term's first attempt."""
         self._failure = ""
+        self._has_repeated = False
+        """Whether a partial backup was repeated since the last outage or complete backup."""
+        self._expects_backups = False
 
     # The destinations
+
+    async def remember_destinations(self) -> None:
+        """Wait until some master has a destination, and record that on this one's disk."""
+        config = self._master.config
+        if not config.backup.warn_if_missing:
+            return
+        marker = Path(config.data_directory, self._master.self_id, EXPECTED_NAME)
+        if await asyncio.to_thread(marker.exists):
+            self._expects_backups = True
+            return
+        while not config.backup.url and not any(self._described.values()):
+            await asyncio.sleep(SURVEY_S)
+            await self.survey()
+        self._expects_backups = True
+        try:
+            await asyncio.to_thread(write_durably, marker, b"")
+        except OSError as error:
+            _log.warning("cannot write %s: %s", marker, error)
+
+    @property
+    def _have_ended(self) -> bool:
+        """Whether the cluster had scheduled backups, and no master is known to take them now."""
+        masters = self._master.config.masters
+        has_asked_all = all(each.id in self._described or each.id in self._unreachable for each in masters)
+        return self._expects_backups and has_asked_all and not self.destinations
 
     @property
     def destinations(self) -> list[BackupDestination]:
@@ -152,6 +188,16 @@ class BackupScheduler:
             await self.survey()
             if self._available() != known or clock.monotonic() >= until_s:
                 return
+            if await self._is_repeat_due() and not self._failure:
+                return
+
+    async def _is_repeat_due(self) -> bool:
+        """Return whether the newest backup is partial, and another may now be complete."""
+        is_partial = bool(self.destinations and self._stored and self._stored[-1].is_partial)
+        if not is_partial or not _is_every_shard_served(await self._master.read(CONSISTENCY_STALE, None)):
+            self._has_repeated = False
+            return False
+        return not self._has_repeated
 
     async def _back_up_if_due(self, interval_s: float) -> None:
         """Raise CoordinatorError if a backup is due and no master can take it."""
@@ -161,7 +207,8 @@ class BackupScheduler:
         stored = {master_id: _finished(backups, cluster) for master_id, backups in listing.backups.items()}
         if stored:
             self._stored = oldest_first(chain.from_iterable(stored.values()))
-        if self._age_s < interval_s:
+        is_repeat = await self._is_repeat_due()
+        if self._age_s < interval_s and not is_repeat:
             return
         errors = dict(listing.errors)
         for master_id in sorted(stored, key=lambda each: (-_newest_ms(stored[each]), each)):
@@ -173,6 +220,8 @@ class BackupScheduler:
             if errors:
                 _log.warning("%s took the backup, which others could not: %s", master_id, _join(errors))
             self._stored.append(backup)
+            if is_repeat:
+                self._has_repeated = True
             return
         raise CoordinatorError(_join(errors))
 
@@ -189,7 +238,7 @@ class BackupScheduler:
                 is_overdue = age_ms > 1_000 * OVERDUE_INTERVALS * self.destinations[0].interval_s
                 monitor.publish(CLUSTER, backup_age=age_ms if complete_ms else None, backup_overdue=float(is_overdue))
             else:
-                monitor.publish(CLUSTER, backup_age=None, backup_overdue=None)
+                monitor.publish(CLUSTER, backup_age=None, backup_overdue=1.0 if self._have_ended else None)
 
     def problems(self, state: State) -> Iterator[Problem]:
         """Yield that the only copy has no backup, or what is wrong with the latest. Only the leader knows either."""
@@ -197,7 +246,13 @@ class BackupScheduler:
             return
         settings = self._master.config.backup
         has_one_copy = bool(state.shards) and state.settings.replicas == 1
-        if has_one_copy and not settings.url and not self.destinations and settings.warn_if_missing:
+        if self._have_ended:
+            yield Problem(
+                "the scheduled backups have ended, because no running master has a [backup] url; set it in a master's "
+                "cluster.toml, and restart that; if this is intended, set [backup] warn_if_missing = false on each",
+                is_critical=False,
+            )
+        elif has_one_copy and not settings.url and not self.destinations and settings.warn_if_missing:
             yield Problem(
                 "the data has one copy and no scheduled backup, so it is lost with its disk; set [backup] url in "
                 "cluster.toml, or add machines; if you take backups yourself, set [backup] warn_if_missing = false",
@@ -221,9 +276,15 @@ def _problems_of_newest(stored: list[ScheduledBackup]) -> Iterator[Problem]:
         complete = [each.name for each in stored if not each.is_partial]
         fallback = f"the last complete one, {complete[-1]}, is kept" if complete else "there is no complete one"
         yield Problem(
-            f"the backup {newest.name} lacks unreadable data, which `clusterctl backup verify` names; {fallback}",
+            f"the backup {newest.name} lacks corrupt or unavailable data, which `clusterctl backup verify` names; "
+            f"{fallback}",
             is_critical=False,
         )
+
+
+def _is_every_shard_served(state: State) -> bool:
+    is_recovering = any(shard.restoring_from or shard.recovery for shard in summarize_shards(state).impaired)
+    return not is_recovering and not unserved_primaries(state)
 
 
 def _finished(backups: list[ScheduledBackup], cluster: str) -> list[ScheduledBackup]:

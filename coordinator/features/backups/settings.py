@@ -32,8 +32,9 @@ class BackupSettings:
     keep: Annotated[int, Range(1, 10_000)] = 7
     """Backups to keep. Older ones are deleted after each new one, except for the last complete one."""
     warn_if_missing: bool = True
-    """Report a problem while the data has one copy and `url` is empty, or while the backups are on the data's disk.
-    Turn it off if you take or copy backups yourself. `clusterctl dev` turns it off, because its data is disposable."""
+    """Report a problem while the data has one copy and `url` is empty, while the backups are on the data's disk, and
+    once the last master with a `url` is gone. Turn it off if you take or copy backups yourself. `clusterctl dev` turns
+    it off, because its data is disposable."""
 
     def check(self, report: Report, path: KeyPath) -> None:
         """Refuse unencrypted backups."""

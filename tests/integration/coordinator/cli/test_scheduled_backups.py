@@ -13,6 +13,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from coordinator.api import records
+from coordinator.cli.backup.file import read_backup
 from coordinator.cli.main import cli
 from coordinator.client import ClusterClient
 from coordinator.common.config.loader import load, parse, render
@@ -20,8 +21,10 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import SystemClock
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.tls.certificates import create_ca
+from coordinator.core.machine.backup import NONCE_DIGITS
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.backups.location import Location, new_backup
+from coordinator.features.backups.schedule import EXPECTED_NAME
 from coordinator.features.backups.settings import BackupSettings
 from coordinator.features.cron.model import CronJobSpec
 from tests.support.cluster import Cluster
@@ -153,6 +156,73 @@ def test_a_master_with_a_destination_backs_up_whichever_leads(tmp_path: Path) ->
         cluster.kill("m3")
         wait_until(lambda: any("m3: unreachable" in each for each in client.status().problems), "the gap is reported")
         wait_until(lambda: client.metrics.current()[""].get("backup_overdue") == 1, "the alert's condition holds")
+
+
+def test_the_end_of_the_backups_is_reported(tmp_path: Path) -> None:
+    """The removal of the only master with a destination warns, and so do the others, even after their restart."""
+
+    def change(config: ClusterConfig) -> ClusterConfig:
+        return replace(config, backup=BackupSettings(), monitoring=replace(config.monitoring, interval_s=1.0))
+
+    with Cluster(tmp_path / "cluster", masters=3, workers=1, change=change) as cluster:
+        cluster.start(["m1", "m2", "w1"])
+        own_file = cluster.directory / "m3.toml"
+        backup = BackupSettings(str(tmp_path), (str(KEY.to_public()),))
+        own_file.write_text(render(replace(cluster.config, backup=backup)))
+        cluster.restart_with("m3", "--config", str(own_file))
+        client = cluster.client()
+        wait_until(lambda: client.status().master_failures_survived, "all masters vote")
+        markers = [cluster.data_directory / each / EXPECTED_NAME for each in ("m1", "m2")]
+        wait_until(lambda: all(map(Path.exists, markers)), "the others know of the backups")
+        assert not any("have ended" in each for each in client.status().problems)
+
+        assert "backups have ended" in clusterctl("--config", cluster.config_path, "masters", "remove", "m3").output
+        cluster.stop(["m1", "m2"])
+        cluster.start(["m1", "m2"])
+        wait_until(lambda: any("backups have ended" in each for each in client.status().problems), "it is reported")
+        wait_until(lambda: client.metrics.current()[""].get("backup_overdue") == 1, "the alert's condition holds")
+
+
+def test_an_unavailable_shard_makes_a_backup_partial(tmp_path: Path) -> None:
+    """It is reported, the last complete one outlasts `keep`, and a complete one follows without waiting for a day."""
+    directory = tmp_path / "backups"
+    location = Location(str(directory))
+
+    def change(config: ClusterConfig) -> ClusterConfig:
+        return replace(
+            config,
+            backup=BackupSettings(str(directory), (str(KEY.to_public()),), keep=1, warn_if_missing=False),
+            placement=replace(config.placement, shards=4, replicas=1),
+            state=replace(config.state, min_in_sync=1),
+        )
+
+    with Cluster(tmp_path / "cluster", masters=1, workers=2, change=change) as cluster:
+        cluster.start()
+        cluster.wait_ready()
+        client = cluster.client()
+        wait_until(lambda: {each.primary for each in client.shards.list().shards} == {"w1", "w2"}, "both have shards")
+        users = [f"user{number}" for number in range(20)]
+        for user in users:
+            client.state.put(user, "name", b"1")
+        lost = [each.id for each in client.shards.list().shards if each.primary == "w2"]
+        places = client.shards.locate(users).locations
+        lost_users = [user for user, place in zip(users, places, strict=True) if place.shard_id in lost]
+        cluster.kill("w2")
+        old = new_backup(f"{cluster.config.name}-{client.status().cluster_id[:NONCE_DIGITS]}", now_ms=1_000)
+        directory.mkdir()
+        (directory / old.name).touch()
+
+        wait_until(lambda: any(f"{old.name}, is kept" in each for each in client.status().problems), "it is reported")
+        assert (directory / old.name).exists()
+        key = tmp_path / "key"
+        key.write_text(str(KEY))
+        partial = read_backup(directory / location.backups()[-1].name, identity_path=key)
+        assert {gap.shard.id for gap in partial.gaps} == set(lost)
+        assert partial.users == len(users) - len(lost_users)
+
+        cluster.start(["w2"])
+        wait_until(lambda: not (directory / old.name).exists(), "a complete backup replaces the old one")
+        assert read_backup(directory / location.backups()[-1].name, identity_path=key).users == len(users)
 
 
 def test_other_files_do_not_disturb_the_backups(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
