@@ -34,8 +34,8 @@ COMMANDS = (
         "masters", "coordinator.cli.masters:masters", "List, add, remove or replace masters, or transfer leadership."
     ),
     CliCommand("backup", "coordinator.cli.backup.commands:backup", "Create, list or verify backups."),
-    CliCommand("restore", "coordinator.cli.backup.commands:restore", "Restore a cluster from a backup."),
-    CliCommand("resume", "coordinator.cli.backup.commands:resume", "Let a restored cluster start to work."),
+    CliCommand("restore", "coordinator.cli.backup.restore:restore", "Restore a cluster from a backup."),
+    CliCommand("resume", "coordinator.cli.backup.restore:resume", "Let a restored cluster start to work."),
     CliCommand("init", "coordinator.cli.init:init", "Create the files for a new production cluster."),
     CliCommand("wait", "coordinator.cli.wait:wait", "Wait until all daemons are up and all shards are replicated."),
     CliCommand(

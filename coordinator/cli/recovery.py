@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import click
 
 from coordinator.api import records
-from coordinator.cli.backup.options import identity_option
+from coordinator.cli.backup.options import Choice, choice_options
 from coordinator.client import ClusterClient
 from coordinator.common.console.completion import NODE
 from coordinator.common.console.formatting import local_time
@@ -16,6 +14,7 @@ from coordinator.common.console.progress import Progress
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.console.structure import to_plain
 from coordinator.common.console.table import paragraph
+from coordinator.common.model import HASH_SPACE
 
 
 def describe_copy(copy: records.ShardCopy) -> str:
@@ -29,12 +28,11 @@ def describe_copy(copy: records.ShardCopy) -> str:
 @click.option("--from", "worker", type=NODE, default="", metavar="WORKER", help="Use this worker's newest copy.")
 @click.option(
     "--from-backup",
-    "backup_path",
-    type=click.Path(dir_okay=False, path_type=Path),
-    metavar="PATH",
-    help="Load the shard's users from this backup.",
+    "location",
+    metavar="LOCATION",
+    help="Load the shard's users from this backup file, or from the cluster's backup.url.",
 )
-@identity_option
+@choice_options
 @click.option("--empty", is_flag=True, help="Start the shard with no data.")
 @click.option("--dry-run", is_flag=True, help="Show what would happen and change nothing.")
 @click.option("--accept-data-loss", is_flag=True, help="Proceed although acknowledged writes may be lost.")
@@ -43,8 +41,8 @@ def recover(
     session: Session,
     shard: int,
     worker: str,
-    backup_path: Path | None,
-    identity_path: Path | None,
+    location: str | None,
+    choice: Choice,
     empty: bool,
     dry_run: bool,
     accept_data_loss: bool,
@@ -61,14 +59,12 @@ def recover(
       clusterctl shards recover 17 --from w2 --accept-data-loss
       clusterctl shards recover 17 --from-backup state.backup --accept-data-loss
     """
-    if bool(worker) + bool(backup_path) + empty != 1:
+    if bool(worker) + bool(location) + empty != 1:
         raise click.UsageError("give exactly one of --from, --from-backup and --empty")
-    if identity_path and not backup_path:
-        raise click.UsageError("--identity requires --from-backup")
-    if backup_path is not None:
-        _recover_from_backup(
-            session, shard, backup_path, identity_path, dry_run=dry_run, accept_data_loss=accept_data_loss
-        )
+    if choice.flags and not location:
+        raise click.UsageError("--name, --identity, --ca and --trust require --from-backup")
+    if location:
+        _recover_from_backup(session, shard, location, choice, dry_run=dry_run, accept_data_loss=accept_data_loss)
         return
     response = session.client(ClusterClient).shards.recover(
         shard, node_id=worker, empty=empty, dry_run=dry_run, accept_data_loss=accept_data_loss
@@ -77,16 +73,16 @@ def recover(
 
 
 def _recover_from_backup(
-    session: Session, shard: int, path: Path, identity_path: Path | None, *, dry_run: bool, accept_data_loss: bool
+    session: Session, shard: int, location: str, choice: Choice, *, dry_run: bool, accept_data_loss: bool
 ) -> None:
     # These modules import the state machine, which would slow down every `shards` command.
-    from coordinator.cli.backup.file import read_backup
+    from coordinator.cli.backup.choice import open_chosen
     from coordinator.cli.backup.load import load_user_state
 
     client = session.client(ClusterClient)
-    with Progress() as progress:
-        backup = read_backup(path, progress.update, identity_path)
-        backup.require_user_state()
+    with Progress() as progress, open_chosen(session, location, choice, report=progress.update) as backup:
+        for each in client.shards.list(shard_ids=[shard]).shards:
+            backup.require_shards(each.lo, each.hi or HASH_SPACE)
         loading_on = _find_unfinished_load(client, shard, backup.id)
         if loading_on:  # Starting again would set the loaded part aside, as if it had newer writes.
             response = records.RecoverShardResponse(node_id=loading_on)

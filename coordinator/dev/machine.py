@@ -25,7 +25,7 @@ from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.tasks.settings import TaskSettings
 
 RECOVERING_NAME = "backup-recover.unfinished"
-"""A file that exists until `clusterctl backup recover` has finished."""
+"""A file that exists until `clusterctl restore cluster` has finished."""
 MARKER_NAME = "serve.json"
 ENV_NAME = "worker.env"
 MASTER_PORTS = (7101, 7151, 7201)
@@ -139,7 +139,7 @@ def load_config(directory: Path, marker_name: str = MARKER_NAME) -> ClusterConfi
     """Return the saved configuration, or None before the setup is complete. Raises LocalError, ConfigError, OSError."""
     names = {path.name for path in directory.iterdir()} - {"lost+found", ENV_NAME} if directory.exists() else set()
     if RECOVERING_NAME in names:
-        raise LocalError(f"the restore into {directory} is unfinished; repeat `clusterctl backup recover`")
+        raise LocalError(f"the restore into {directory} is unfinished; repeat `clusterctl restore cluster`")
     if names and marker_name not in names:
         raise LocalError(f"{directory} is not empty and has no {marker_name}; choose another with --dir")
     # Not `load`: this may be written back, and must not gain environment overrides or absolute paths.

@@ -33,7 +33,7 @@ from xxhash import xxh3_64_intdigest
 from coordinator.api.v1 import state_pb2
 from coordinator.cli.backup import encryption
 from coordinator.cli.backup.encryption import Identity, Recipient
-from coordinator.cli.backup.gaps import summarize_gaps
+from coordinator.cli.backup.gaps import missing_shards, summarize_gaps
 from coordinator.common.model import HASH_SPACE, key_hash
 from coordinator.common.model.errors import CoordinatorError, CorruptData, InvalidRequest, OutcomeUnknown
 from coordinator.common.model.keys import is_reserved
@@ -86,21 +86,31 @@ class BackupFile:
     is_compressed: bool = False
     gaps: tuple[state_pb2.ExportGap, ...] = ()
     """What it lacks, because the only copy was corrupt or unavailable."""
+    is_authentic: bool = False
+    """Whether its origin was checked too."""
 
     @property
     def warnings(self) -> list[str]:
         """The lines that every restore of it must show."""
-        return [f"warning: the backup is partial, and lacks {summarize_gaps(self.gaps)}"] if self.gaps else []
+        lines = [] if self.is_authentic else ["note: the backup is intact, but who wrote it was not checked"]
+        if self.gaps:
+            lines.append(f"warning: the backup is partial, and lacks {summarize_gaps(self.gaps)}")
+        return lines
 
     @property
     def id(self) -> str:
         """The ID by which restoring shards refer to this backup."""
         return self.masters.digest
 
-    @property
-    def restore_command(self) -> str:
-        """The start of a command that restores this file, for advice."""
-        return f"clusterctl restore {self.path}{' --identity FILE' if self.identities else ''}"
+    def require_shards(self, lo: int = 0, hi: int = HASH_SPACE, *, otherwise: str = "") -> None:
+        """Raise InvalidRequest unless it has the shards of the key hashes in [lo, hi). `otherwise` is more advice."""
+        self.require_user_state()
+        missing = summarize_gaps(missing_shards(self.gaps, lo, hi))
+        if missing:
+            advice = "use a complete backup (see `clusterctl backup list` and --name)"
+            if otherwise:
+                advice += f", or {otherwise}"
+            raise InvalidRequest(f"{self.path.name} lacks {missing}; {advice}")
 
     def require_user_state(self) -> None:
         """Raise InvalidRequest if this is a masters-only backup."""

@@ -52,7 +52,7 @@ def load_user_state(
                 _finish(client, shard)
             except CoordinatorError as error:
                 raise CoordinatorError(
-                    f"cannot load shard {shard.id} ({error}); resume with `{backup.restore_command} --load`"
+                    f"cannot load shard {shard.id} ({error}); resume with the same command"
                 ) from None
     return len(shards), keys
 

@@ -1,4 +1,4 @@
-"""Build a cluster of one master and one worker from a scheduled backup, in an empty directory.
+"""Build a cluster of one master and one worker from a backup, in an empty directory.
 
 Only a running cluster can load user state. So the daemons run for that time, without the parts of the configuration
 that would reach out: the app, sources, provisioners, alerts and backups. The cluster is on hold, and stays so.
@@ -7,7 +7,6 @@ that would reach out: the app, sources, provisioners, alerts and backups. The cl
 from __future__ import annotations
 
 import secrets
-import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -16,7 +15,6 @@ from pathlib import Path
 
 import psutil
 
-from coordinator.cli.backup.choice import read_chosen
 from coordinator.cli.backup.file import BackupFile, Report
 from coordinator.cli.backup.load import load_user_state
 from coordinator.common.config.addresses import LOOPBACK
@@ -30,31 +28,32 @@ from coordinator.core.machine.backup import RestoreOptions, make_nonce, restored
 from coordinator.core.raft.storage.restore import IGNORED_NAMES, require_empty, restore_data_directory
 from coordinator.dev.daemons import STOP_TIMEOUT_S, running_with
 from coordinator.dev.local_cluster import LocalCluster, make_config, wait_until
-from coordinator.dev.machine import RECOVERING_NAME, Machine
+from coordinator.dev.machine import RECOVERING_NAME, Machine, new_cluster
 from coordinator.features.deployments.environment import read_llm
 from coordinator.features.deployments.machine import current_release, history_of
 
 OPTIONS = RestoreOptions(user_state=True)
 
 
-def recover(
-    url: str, name: str, identity_path: Path | None, ca_path: Path | None, directory: Path, report: Report
-) -> BackupFile:
-    """Restore a file, or the named or newest backup in a directory or bucket. A failure leaves `directory` empty."""
-    with _claiming(directory), tempfile.TemporaryDirectory(dir=directory) as scratch:
-        machine = Machine(directory, "1")
-        machine.create()
-        backup = read_chosen(
-            url, name, scratch=Path(scratch), identity_path=identity_path, ca_path=ca_path, report=report
-        )
-        config = _write_master(backup, machine)
-        _load(backup, config, directory, report)
-        write_durably(machine.config_path, render(config, all_secrets=True).encode())
-    return backup
+def build_machine(backup: BackupFile, directory: Path, *, fallback: ClusterConfig | None, report: Report) -> None:
+    """Fill a directory that the caller has claimed. `fallback` has the settings and CA, if the backup lacks them."""
+    machine = Machine(directory, "1")
+    machine.create()
+    files = dict(backup.masters.header.files)
+    if CONFIG_NAME in files:
+        old = parse(files.pop(CONFIG_NAME).decode(), f"{CONFIG_NAME} in the backup")
+    elif fallback:
+        old = fallback
+        files = {path.name: path.read_bytes() for path in Path(old.security.directory).glob("authority*")}
+    else:
+        old = replace(new_cluster(), name=backup.masters.header.cluster_name)
+    config = _write_master(backup, machine, old=old, files=files)
+    _load(backup, config, directory, report)
+    write_durably(machine.config_path, render(config, all_secrets=True).encode())
 
 
 @contextmanager
-def _claiming(directory: Path) -> Iterator[None]:
+def claiming(directory: Path) -> Iterator[None]:
     """Mark a directory as unfinished during a block. It must be empty, or have the mark of a run that was killed."""
     marker = directory / RECOVERING_NAME
     if not marker.exists():
@@ -94,12 +93,11 @@ def _clear(directory: Path) -> None:
             path.unlink()
 
 
-def _write_master(backup: BackupFile, machine: Machine) -> ClusterConfig:
+def _write_master(
+    backup: BackupFile, machine: Machine, *, old: ClusterConfig, files: dict[str, bytes]
+) -> ClusterConfig:
     """Write the CA's files and the master's data. Return the configuration, reduced to this machine."""
-    files = dict(backup.masters.header.files)
-    if CONFIG_NAME not in files:
-        raise InvalidRequest(f"{backup.path} is not a scheduled backup, and has no keys; use `clusterctl restore`")
-    old, new = parse(files.pop(CONFIG_NAME).decode(), f"{CONFIG_NAME} in the backup"), ClusterConfig()
+    new = ClusterConfig()
     worker = next((each for each in old.workers if not each.stateless), old.worker)
     release = current_release(history_of(backup.masters.state, worker.app))
     config = replace(

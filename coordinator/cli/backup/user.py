@@ -17,17 +17,17 @@ import click
 
 from coordinator.api.v1.state_pb2 import Item, UserItems
 from coordinator.api.v1.user_pb2 import UserGeneration
-from coordinator.cli.backup.choice import read_chosen
+from coordinator.cli.backup.choice import open_chosen
 from coordinator.cli.backup.file import BackupFile, UserReader
 from coordinator.cli.backup.gaps import summarize_gaps
-from coordinator.cli.backup.options import identity_option
+from coordinator.cli.backup.options import Choice, choice_options
 from coordinator.common.console.formatting import local_time
 from coordinator.common.console.output import join_lines
 from coordinator.common.console.progress import Progress
 from coordinator.common.console.session import Session, pass_session
 from coordinator.common.model.errors import CoordinatorError, RefusalReason, Refused
 from coordinator.common.model.keys import GENERATION_KEY, IMPORT_KEY, key_hash
-from coordinator.features.users.cli.commands import FILE, imported_text, replace_option, users, with_links_option
+from coordinator.features.users.cli.commands import imported_text, replace_option, users, with_links_option
 from coordinator.features.users.client import UsersClient
 from coordinator.features.users.export import export_rows
 
@@ -64,8 +64,8 @@ class _UserRows:
 
 def _export(backup: BackupFile, user: str, scratch: Path) -> Path:
     """Write a user's export into a directory, and return its path. Raises CoordinatorError."""
-    backup.require_user_state()
     place = key_hash(user)
+    backup.require_shards(place, place + 1)
     path = scratch / "export"
     with closing(sqlite3.connect(scratch / "rows")) as database, closing(UserReader(backup)) as reader:
         rows = _UserRows(database)
@@ -89,9 +89,7 @@ def _export(backup: BackupFile, user: str, scratch: Path) -> Path:
 @users.command("restore", short_help="Bring back the data of USER from a backup.")
 @click.argument("user")
 @click.argument("location")
-@identity_option
-@click.option("--name", default="", metavar="FILE", help="Use this backup in LOCATION instead of the newest.")
-@click.option("--ca", type=FILE, help="Your copy of the cluster's authority.crt. Refuses a forged scheduled backup.")
+@choice_options
 @click.option("--to", "target", default="", metavar="USER", help="Create this user instead, and leave USER as it is.")
 @replace_option
 @with_links_option
@@ -100,9 +98,7 @@ def restore_user(
     session: Session,
     user: str,
     location: str,
-    identity_path: Path | None,
-    name: str,
-    ca: Path | None,
+    choice: Choice,
     target: str,
     replace: bool,
     with_links: bool,
@@ -123,16 +119,16 @@ def restore_user(
     target = target or user
     client = session.client(UsersClient)
     try:
-        with tempfile.TemporaryDirectory() as directory, Progress() as progress:
-            scratch = Path(directory)
-            backup = read_chosen(
-                location, name, scratch=scratch, identity_path=identity_path, ca_path=ca, report=progress.update
-            )
+        with (
+            tempfile.TemporaryDirectory() as scratch,
+            Progress() as progress,
+            open_chosen(session, location, choice, report=progress.update) as backup,
+        ):
             missing = summarize_gaps([gap for gap in backup.gaps if gap.user == user])
             if missing and replace:
                 advice = "use a complete backup (see `clusterctl backup list` and --name), or restore --to a new user"
                 raise Refused(RefusalReason.PRECONDITION, f"{backup.path.name} lacks {missing}; {advice}")
-            path = _export(backup, user, scratch)
+            path = _export(backup, user, Path(scratch))
             progress.update("importing the user")
             contents = client.import_(target, path, replace=replace, with_links=with_links)
     except (OSError, sqlite3.Error) as error:

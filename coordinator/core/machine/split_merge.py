@@ -150,7 +150,7 @@ def _require_idle(draft: Draft, shard: Shard) -> None:
     if move is not None:
         raise precondition(f"shard {shard.id} is moving (move {move.id}); wait for it, or abort it")
     if shard.restoring_from:
-        raise precondition(f"shard {shard.id} is being restored; finish with `clusterctl restore FILE --load` first")
+        raise precondition(f"shard {shard.id} is being restored; finish with `clusterctl restore shards FILE` first")
     if shard.quarantine:
         raise precondition(
             f"shard {shard.id} is in quarantine: {shard.quarantine}; run `clusterctl shards release {shard.id}` first"

@@ -439,7 +439,7 @@ def _restore_problems(state: State) -> list[str]:
         by_backup.setdefault(shard.restoring_from, []).append(shard)
     return [
         f"{_count(shards, 'shard')} unavailable until backup {backup_id} is loaded: {_ids(shards)}; "
-        "start or resume the load with `clusterctl restore FILE --load`"
+        "start or resume the load with `clusterctl restore shards FILE`"
         for backup_id, shards in by_backup.items()
     ]
 

@@ -203,7 +203,15 @@ class Campaign:
         """The backup from the peak can be loaded into an empty cluster."""
         site = self._site
         target = site.root / "recovered"
-        command: list[str | Path] = ["backup", "recover", site.backups, target, "--identity", site.backup_key]
+        command: list[str | Path] = [
+            "restore",
+            "cluster",
+            site.backups,
+            target,
+            "--identity",
+            site.backup_key,
+            "--trust",
+        ]
         self._diary.note(await asyncio.to_thread(site.clusterctl, *command))
 
     # The people

@@ -431,10 +431,10 @@ def test_a_restored_copy_neither_sends_nor_answers_until_it_is_resumed(world: Wo
             done = run_clusterctl("--config", cluster.config_path, *arguments)
             assert done.returncode == 0, done.stderr
 
-        clusterctl("restore", backup, "--all", "--user-state")
+        clusterctl("restore", "masters", backup, "--all", "--user-state")
         cluster.start()
         cluster.wait_leader()
-        clusterctl("restore", backup, "--load")
+        clusterctl("restore", "shards", backup)
         cluster.wait_ready()
         wait_for_instances(cluster)
         url = f"http://{gateway_address(cluster, 'w1')}"

@@ -116,7 +116,9 @@ class Operator:
 
     def restore_user(self, user: str, *, to: str) -> None:
         """Copy a user out of the newest scheduled backup."""
-        clusterctl("users", "restore", user, self._site.directory / "backups", "--identity", self._key, "--to", to)
+        clusterctl(
+            "users", "restore", user, self._site.directory / "backups", "--identity", self._key, "--trust", "--to", to
+        )
 
     def back_up(self) -> Path:
         """Take a backup by hand."""
@@ -134,10 +136,10 @@ class Operator:
     def restore(self, backup: Path) -> None:
         """Create the cluster again. It is then on hold."""
         config = self._site.cluster.config_path
-        clusterctl("restore", backup, "--config", config, "--all", "--user-state")
+        clusterctl("restore", "masters", backup, "--config", config, "--all", "--user-state")
         self._site.cluster.start()
         self._site.cluster.wait_leader(WAIT_S)
-        clusterctl("restore", backup, "--config", config, "--load")
+        clusterctl("restore", "shards", backup, "--config", config)
         for old_backup in (self._site.directory / "backups").iterdir():  # The new cluster never deletes them.
             old_backup.unlink()
 

@@ -167,7 +167,7 @@ def test_backup_while_writes_run_and_restore_into_a_new_cluster(cluster: LocalCl
     check_disks_have_everything(cluster, tmp_path, splitter.acknowledged)
     for master_id in cluster.master_ids:
         shutil.move(cluster.directory / "data" / master_id, tmp_path / "old" / master_id)
-    assert cli_main.run(["restore", str(file), "--config", config, "--all"]) == 0
+    assert cli_main.run(["restore", "masters", str(file), "--config", config, "--all"]) == 0
     cluster.start(cluster.master_ids)
     cluster.wait_leader()
     new_id = DiskIdentity(cluster.directory / "data" / "m1").cluster_id

@@ -72,7 +72,7 @@ def test_restore_into_a_cluster_with_more_workers(tmp_path: Path, capsys: pytest
         assert "40 users, 80 keys" in capsys.readouterr().out
         assert file.stat().st_mode & 0o777 == 0o600
         lost_version = client.state.put(USERS[0], "name", b"after the backup").version
-        assert clusterctl(old, "restore", file, "--identity", key, "--load") == 1
+        assert clusterctl(old, "restore", "shards", file, "--identity", key, "--trust") == 1
         assert clusterctl(old, "backup", "create", tmp_path / "masters", "--masters-only") == 0
     truncated.write_bytes(file.read_bytes()[:-1])
 
@@ -81,10 +81,10 @@ def test_restore_into_a_cluster_with_more_workers(tmp_path: Path, capsys: pytest
             raise KeyboardInterrupt
 
     with make_cluster(tmp_path / "new", 3) as new:
-        for unusable in ([truncated, "--identity", key], [file], [tmp_path / "masters"]):
-            assert clusterctl(new, "restore", *unusable, "--all", "--user-state") == 1
+        for unusable in ([truncated, "--identity", key, "--trust"], [file], [tmp_path / "masters"]):
+            assert clusterctl(new, "restore", "masters", *unusable, "--all", "--user-state") == 1
         assert not (new.directory / "data").exists()
-        assert clusterctl(new, "restore", file, "--identity", key, "--all", "--user-state") == 0
+        assert clusterctl(new, "restore", "masters", file, "--identity", key, "--trust", "--all", "--user-state") == 0
         new.start()
         new.wait_leader()
         client, backup = new.client(timeout_s=WAIT_S), read_backup(file, identity_path=key)
@@ -98,15 +98,15 @@ def test_restore_into_a_cluster_with_more_workers(tmp_path: Path, capsys: pytest
                 call(USERS[-1], "name", timeout_s=1)
         with pytest.raises(Refused, match="being restored"):
             client.shards.split(last.id)
-        assert any(str(last.id) in line and "--load" in line for line in client.status().problems)
+        assert any(str(last.id) in line and "restore shards" in line for line in client.status().problems)
 
         entry = client.state.get(USERS[0], "name")
         assert entry is not None
         assert entry.version > lost_version
         client.state.put(USERS[0], "name", b"new", expected_version=entry.version)
-        assert clusterctl(new, "restore", truncated, "--identity", key, "--load") == 1
+        assert clusterctl(new, "restore", "shards", truncated, "--identity", key, "--trust") == 1
         new.kill(last.primary)
-        assert clusterctl(new, "restore", file, "--identity", key, "--load") == 0
+        assert clusterctl(new, "restore", "shards", file, "--identity", key, "--trust") == 0
         expected = CONTENTS | {USERS[0]: {"name": b"new", "empty": b""}}
         assert contents(client) == expected
         with pytest.raises(Refused, match="not being restored"):
@@ -161,7 +161,7 @@ def test_restore_keeps_newer_data_on_a_surviving_worker(tmp_path: Path) -> None:
         def restore(*flags: str, commits: int = 0) -> str:
             cluster.stop()
             shutil.rmtree(cluster.directory / "data" / "m1")
-            assert clusterctl(cluster, "restore", file, "--all", *flags) == 0
+            assert clusterctl(cluster, "restore", "masters", file, "--all", *flags) == 0
             cluster.start(["m1"])
             cluster.wait_leader()
             cluster_id = cluster.client().status().cluster_id
@@ -174,7 +174,7 @@ def test_restore_keeps_newer_data_on_a_surviving_worker(tmp_path: Path) -> None:
         restore(commits=50)  # The worker's generation is then ahead of the second restore's log.
         assert contents(cluster.client(timeout_s=WAIT_S)) == CONTENTS | {"newer": {"key": b"written after the backup"}}
         aside = cluster.directory / "data" / "w1" / "shards" / f"before-{restore('--user-state')}"
-        assert clusterctl(cluster, "restore", file, "--load") == 0
+        assert clusterctl(cluster, "restore", "shards", file) == 0
         assert contents(cluster.client()) == CONTENTS
         assert any(b"written after the backup" in path.read_bytes() for path in aside.iterdir())
 

@@ -149,15 +149,15 @@ def test_a_cluster_and_its_shards_are_restored_on_two_of_three_machines(degraded
     file = tmp_path / "backup"
     clusterctl(degraded, f"backup create {file}")
     with three_machines(tmp_path / "new") as new:
-        restore = f"restore {file} --all --user-state"
+        restore = f"restore masters {file} --all --user-state"
         kill_at(new, restore, "coordinator.core.raft.storage.restore.encode_file", after_calls=1)
         assert "move the directory away" in clusterctl(new, restore, exit_code=1)
         shutil.rmtree(new.data_directory)
         clusterctl(new, restore)
         new.start(["m1", "m2", "w1", "w2"])
         new.wait_leader()
-        kill_at(new, f"restore {file} --load", OPENING_A_SHARD, after_calls=1)
-        clusterctl(new, f"restore {file} --load")
+        kill_at(new, f"restore shards {file}", OPENING_A_SHARD, after_calls=1)
+        clusterctl(new, f"restore shards {file}")
         clusterctl(new, "resume")
         client = new.client()
         assert contents(client) == CONTENTS
@@ -231,7 +231,7 @@ def test_one_machine_gets_over_corruption(tmp_path: Path) -> None:
         wait_until(lambda: client.schedules.get("tick", user="bob").last_run != last_run, "the schedule runs")
 
     new = tmp_path / "new"
-    recover = f"backup recover {partial} {new} {identity}"
+    recover = f"restore cluster {partial} {new} {identity}"
     try:
         kill_at(cluster, recover, OPENING_A_SHARD, after_calls=1)
         with pytest.raises(LocalError, match="unfinished"):

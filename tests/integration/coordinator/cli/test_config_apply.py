@@ -145,7 +145,7 @@ def test_the_policy_survives_a_failover_a_restart_and_a_restore(tmp_path: Path) 
 
     (tmp_path / "key").write_text(str(key))
     served = Served(tmp_path / "new", *loopback_hosts(1))
-    clusterctl(cluster.config_path, "backup", "recover", url, served.directory, "--identity", tmp_path / "key")
+    clusterctl(cluster.config_path, "restore", "cluster", url, served.directory, "--identity", tmp_path / "key")
     try:
         served.start("--host", served.host, "--app", APP)
         served.wait_serving()

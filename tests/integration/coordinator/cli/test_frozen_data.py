@@ -87,10 +87,10 @@ def test_the_last_data_directory_continues(cluster: Cluster, model: ScriptedMode
 def test_every_backup_and_export_continues(cluster: Cluster, model: ScriptedModel, release: str) -> None:
     """A restored cluster goes on like the original, and an imported user keeps the thread and the schedules."""
     backup = FROZEN / release / "state.backup"
-    clusterctl(cluster, f"restore {backup} --all --user-state")
+    clusterctl(cluster, f"restore masters {backup} --all --user-state")
     cluster.start()
     cluster.wait_leader()
-    clusterctl(cluster, f"restore {backup} --load")
+    clusterctl(cluster, f"restore shards {backup}")
     clusterctl(cluster, "resume")
     client = cluster.client()
     check_work_continues(client, model, release)

@@ -77,11 +77,11 @@ def test_a_restored_copy_is_idle_until_it_is_resumed(tmp_path: Path) -> None:
 
         with Cluster(tmp_path / "copy", masters=1, workers=1, change=change) as copy:
             command = ["--config", str(copy.config_path)]
-            assert run([*command, "restore", backup, "--all", "--user-state"]) == 0
+            assert run([*command, "restore", "masters", backup, "--all", "--user-state"]) == 0
             ticks.unlink()
             copy.start()
             copy.wait_leader()
-            assert run([*command, "restore", backup, "--load"]) == 0
+            assert run([*command, "restore", "shards", backup]) == 0
             for daemon_id in ("w1", "m1"):
                 copy.kill(daemon_id)
             copy.start()

@@ -219,6 +219,15 @@ def test_an_unavailable_shard_makes_a_backup_partial(tmp_path: Path) -> None:
         partial = read_backup(directory / location.backups()[-1].name, identity_path=key)
         assert {gap.shard.id for gap in partial.gaps} == set(lost)
         assert partial.users == len(users) - len(lost_users)
+        for command in (
+            ["restore", "cluster", directory, tmp_path / "new"],
+            ["restore", "masters", directory, "--all", "--user-state", "--into", tmp_path / "new"],
+            ["users", "restore", lost_users[0], directory, "--replace"],
+            ["shards", "recover", lost[0], "--from-backup", directory, "--accept-data-loss"],
+        ):
+            refused = clusterctl("--config", cluster.config_path, *command, "--identity", key)
+            assert refused.exit_code == 1
+            assert "lacks all users of shard" in " ".join(refused.output.split())
 
         cluster.start(["w2"])
         wait_until(lambda: not (directory / old.name).exists(), "a complete backup replaces the old one")
@@ -236,7 +245,7 @@ def test_other_files_do_not_disturb_the_backups(tmp_path: Path, monkeypatch: pyt
         cluster.start()
         first = wait_for_backup(str(url))
         (future := url / re.sub(r"-\d{8}T", "-29990101T", first)).touch()
-        refused = clusterctl("backup", "recover", url, tmp_path / "new").output
+        refused = clusterctl("restore", "cluster", url, tmp_path / "new").output
         assert all(text in refused for text in ("--name", foreign.name, future.name))
         wait_until(lambda: not future.exists(), "the postdated one is deleted")
         assert foreign.exists()
@@ -247,10 +256,12 @@ def test_other_files_do_not_disturb_the_backups(tmp_path: Path, monkeypatch: pyt
     (tmp_path / "key").write_text(str(KEY))
     name = Location(str(url)).backups()[-1].name
     monkeypatch.undo()
-    assert name in clusterctl("backup", "recover", url, tmp_path / "new", "--name", foreign.name).output
+    assert name in clusterctl("restore", "cluster", url, tmp_path / "new", "--name", foreign.name).output
     assert (
         name
-        in clusterctl("backup", "recover", url, tmp_path / "new", "--name", name, "--identity", tmp_path / "key").output
+        in clusterctl(
+            "restore", "cluster", url, tmp_path / "new", "--name", name, "--trust", "--identity", tmp_path / "key"
+        ).output
     )
 
 
@@ -265,7 +276,7 @@ def test_backups_go_to_a_bucket(tmp_path: Path) -> None:
             wait_until(lambda: f"blobs/{first}" not in s3.objects(), "the first is deleted")
         assert PASSWORD not in cluster.process("m1").log.read_text()
         check_recovery(cluster, s3.url, tmp_path, photo)
-        failed = clusterctl("backup", "recover", s3.url.replace(ENCODED_PASSWORD, "wrong-secret"), tmp_path / "other")
+        failed = clusterctl("restore", "cluster", s3.url.replace(ENCODED_PASSWORD, "wrong-secret"), tmp_path / "other")
         assert "cannot list backups" in failed.output
         assert "wrong-secret" not in failed.output
 

@@ -173,10 +173,10 @@ def test_exports_and_backups_have_the_checkpoints(cluster: LocalCluster, tmp_pat
         return replace(config, placement=cluster.config.placement, workers=workers)
 
     with Cluster(tmp_path / "new", masters=1, workers=2, change=change) as new:
-        clusterctl(new, f"restore {tmp_path / 'backup'} --all --user-state")
+        clusterctl(new, f"restore masters {tmp_path / 'backup'} --all --user-state")
         new.start()
         new.wait_leader()
-        clusterctl(new, f"restore {tmp_path / 'backup'} --load")
+        clusterctl(new, f"restore shards {tmp_path / 'backup'}")
         clusterctl(new, "resume")
         wait_for_instances(new)
         assert tell(new.client(), user)["messages"] == ["notes"]

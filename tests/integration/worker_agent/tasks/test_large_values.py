@@ -302,10 +302,10 @@ def test_blobs_survive_a_failover_collection_and_a_restore(tmp_path: Path, has_b
             for daemon_id in (*cluster.worker_ids, "m1"):
                 cluster.kill(daemon_id)
             shutil.rmtree(cluster.directory / "data")
-            clusterctl(cluster, "restore", backup, "--all", "--user-state")
+            clusterctl(cluster, "restore", "masters", backup, "--all", "--user-state")
             cluster.start()
             cluster.wait_leader()
-            clusterctl(cluster, "restore", backup, "--load")
+            clusterctl(cluster, "restore", "shards", backup)
             client = cluster.client()
             wait_for_instances(cluster)
             assert (client.blobs.get("ann", "film"), client.tasks.handle(done.id).result(WAIT_S)) == (film, TEXT)

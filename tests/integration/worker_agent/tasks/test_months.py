@@ -80,10 +80,10 @@ def test_a_wait_survives_a_restore_and_a_deployment_that_moves_its_task(tmp_path
             cluster.kill(daemon_id)
         shutil.rmtree(cluster.directory / "data")
         module.write_text(VERSION.format(pool="new"))
-        assert run([*command, "restore", backup, "--all", "--user-state"]) == 0
+        assert run([*command, "restore", "masters", backup, "--all", "--user-state"]) == 0
         cluster.start()
         cluster.wait_leader()
-        assert run([*command, "restore", backup, "--load"]) == 0
+        assert run([*command, "restore", "shards", backup]) == 0
         assert run([*command, "resume"]) == 0
         task = cluster.client(timeout_s=WAIT_S).tasks.handle(task.id)
         task.signal("go")
@@ -211,10 +211,10 @@ def test_waits_and_schedules_survive_shard_moves_and_are_erased_after_a_restore(
         for daemon_id in (*cluster.worker_ids, "m1"):
             cluster.kill(daemon_id)
         shutil.rmtree(cluster.directory / "data")
-        assert run([*command, "restore", backup, "--all", "--user-state"]) == 0
+        assert run([*command, "restore", "masters", backup, "--all", "--user-state"]) == 0
         cluster.start()
         cluster.wait_leader()
-        assert run([*command, "restore", backup, "--load"]) == 0
+        assert run([*command, "restore", "shards", backup]) == 0
         assert run([*command, "resume"]) == 0
         client = cluster.client(timeout_s=WAIT_S)
         wait_for_beat("late")

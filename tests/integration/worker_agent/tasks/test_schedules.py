@@ -241,10 +241,10 @@ def test_a_restored_schedule_runs_once(tmp_path: Path) -> None:
         for daemon_id in ("w1", "m1"):
             cluster.kill(daemon_id)
         shutil.rmtree(cluster.directory / "data")
-        assert main.run([*command, "restore", file, "--all", "--user-state"]) == 0
+        assert main.run([*command, "restore", "masters", file, "--all", "--user-state"]) == 0
         cluster.start()
         cluster.wait_leader()
-        assert main.run([*command, "restore", file, "--load"]) == 0
+        assert main.run([*command, "restore", "shards", file]) == 0
         assert main.run([*command, "resume"]) == 0
         wait_until(lambda: count(cluster.client(), "ann") and count(cluster.client(), "ann", "reminder"), "both run")
         assert wait_for_run(cluster.client(), "ann", "once", "succeeded").state == "finished"

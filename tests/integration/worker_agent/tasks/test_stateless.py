@@ -241,10 +241,10 @@ def test_a_secret_outlives_its_machines_and_its_cluster(tmp_path: Path) -> None:
         return replace(config, placement=replace(config.placement, shards=4, replicas=1), workers=workers)
 
     with Cluster(tmp_path / "new", masters=1, workers=1, change=change) as new:
-        clusterctl(new, "restore", tmp_path / "backup", "--all", "--user-state")
+        clusterctl(new, "restore", "masters", tmp_path / "backup", "--all", "--user-state")
         new.start()
         new.wait_leader()
-        clusterctl(new, "restore", tmp_path / "backup", "--load")
+        clusterctl(new, "restore", "shards", tmp_path / "backup")
         clusterctl(new, "resume")
         wait_for_instances(new)
         assert has_value(new.client(), "ann", VALUE)

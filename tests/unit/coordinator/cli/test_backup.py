@@ -385,12 +385,12 @@ class TestCommands:
         self, config: Path, file: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
     ) -> None:
         """The first restore prints the id that the others take; all get the same state; none is overwritten."""
-        assert cli_main.run(["restore", str(file), "--config", str(config), "--id", "m1"]) == 0
+        assert cli_main.run(["restore", "masters", str(file), "--config", str(config), "--id", "m1"]) == 0
         said = capsys.readouterr().out
         cluster_id = DiskIdentity(tmp_path / "data" / "m1").cluster_id
         assert f"--id m2 --id m3 --cluster-id {cluster_id}" in said
         assert f"worker-agent --accept-cluster {cluster_id}" in said
-        arguments = ["restore", str(file), "--config", str(config), "--cluster-id", cluster_id]
+        arguments = ["restore", "masters", str(file), "--config", str(config), "--cluster-id", cluster_id]
         assert cli_main.run([*arguments, "--id", "m2", "--id", "m3"]) == 0
         snapshots = {(tmp_path / "data" / f"m{n}" / "snapshot").read_bytes() for n in (1, 2, 3)}
         assert len(snapshots) == 1
@@ -404,7 +404,7 @@ class TestCommands:
         """When the last directory has state, the first one is not written either."""
         (tmp_path / "elsewhere" / "m3").mkdir(parents=True)
         (tmp_path / "elsewhere" / "m3" / "snapshot").write_text("")
-        arguments = ["restore", str(file), "--config", str(config), "--all"]
+        arguments = ["restore", "masters", str(file), "--config", str(config), "--all"]
         assert cli_main.run([*arguments, "--into", str(tmp_path / "elsewhere")]) == 1
         assert "restore never overwrites data" in " ".join(capsys.readouterr().err.split())
         assert not (tmp_path / "elsewhere" / "m1").exists()
@@ -430,6 +430,6 @@ class TestCommands:
         capsys: pytest.CaptureFixture[str],
     ) -> None:
         """Each is refused with a message before anything is written."""
-        assert cli_main.run(["restore", str(file), "--config", str(config), *arguments]) == status
+        assert cli_main.run(["restore", "masters", str(file), "--config", str(config), *arguments]) == status
         assert said in " ".join(capsys.readouterr().err.split())
         assert not (config.parent / "data").exists()

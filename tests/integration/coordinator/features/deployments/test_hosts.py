@@ -342,7 +342,7 @@ def restore(fleet: Fleet) -> None:
     empty = Host(fleet.root, 4)
     empty.install("pricing", "1.0")
     key = fleet.root / "backup.key"
-    fleet.clusterctl("backup", "recover", fleet.root / "backups", empty.directory, "--identity", key)
+    fleet.clusterctl("restore", "cluster", fleet.root / "backups", empty.directory, "--identity", key)
     fleet.hosts = [empty]
     empty.boot("--app", APP)
     said = empty.wait_serving()

@@ -77,7 +77,7 @@ def test_resume_refuses_while_a_worker_has_a_newer_release(cluster: LocalCluster
     cluster.kill("m1")
     cluster.kill("w1")
     shutil.rmtree(cluster.directory / "data" / "m1")
-    clusterctl(cluster, "restore", tmp_path / "backup", "--all")
+    clusterctl(cluster, "restore", "masters", tmp_path / "backup", "--all")
     cluster.start(["m1"])
     cluster.wait_leader()
     client = cluster.client()

@@ -66,10 +66,10 @@ def test_a_backup_has_lines_signals_delays_and_dead_letters(
     for daemon_id in ("w1", "m1"):
         cluster.kill(daemon_id)
     shutil.rmtree(cluster.directory / "data")
-    clusterctl(cluster, f"restore {tmp_path / 'backup'} --all --user-state")
+    clusterctl(cluster, f"restore masters {tmp_path / 'backup'} --all --user-state")
     cluster.start()
     cluster.wait_leader()
-    clusterctl(cluster, f"restore {tmp_path / 'backup'} --load")
+    clusterctl(cluster, f"restore shards {tmp_path / 'backup'}")
     clusterctl(cluster, "resume")
     wait_for_instances(cluster)
 
