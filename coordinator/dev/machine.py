@@ -27,6 +27,9 @@ from coordinator.features.tasks.settings import TaskSettings
 RECOVERING_NAME = "backup-recover.unfinished"
 """A file that exists until `clusterctl restore cluster` has finished."""
 MARKER_NAME = "serve.json"
+TOKEN_NAME = "token"
+INITIALIZED_NAME = "initialized"
+"""An empty file beside `data/`, which tells a machine that has lost its data from a new one."""
 ENV_NAME = "worker.env"
 MASTER_PORTS = (7101, 7151, 7201)
 """gRPC, Raft and HTTP."""
@@ -85,6 +88,19 @@ class Machine:
         """Whether the address is that of the default route, and not one that the operator chose."""
         self.worker_count = int(ids.get("worker_count", 0))
         """The operator's --workers; 0 to follow the machine's size."""
+        self.is_joining = False
+        """Whether this process has added it to its cluster."""
+
+    @property
+    def is_initialized(self) -> bool:
+        """Whether its master has had data. Older versions left only the token as a sign of that."""
+        return any((self.directory / name).exists() for name in (INITIALIZED_NAME, TOKEN_NAME))
+
+    def mark_initialized(self) -> None:
+        """Record that its master has data. Raises OSError."""
+        marker = self.directory / INITIALIZED_NAME
+        if not marker.exists():
+            write_durably(marker, b"")
 
     @property
     def has_joined(self) -> bool:

@@ -49,6 +49,7 @@ def build_machine(backup: BackupFile, directory: Path, *, fallback: ClusterConfi
         old = replace(new_cluster(), name=backup.masters.header.cluster_name)
     config = _write_master(backup, machine, old=old, files=files)
     _load(backup, config, directory, report)
+    machine.mark_initialized()
     write_durably(machine.config_path, render(config, all_secrets=True).encode())
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import secrets
-import shlex
 import signal
 import time
 from collections.abc import Iterator, Sequence
@@ -16,15 +15,14 @@ import click
 from coordinator.api import records
 from coordinator.cli.dev import stop_cluster, stop_signals
 from coordinator.cli.removal import first_token_prefix
-from coordinator.cli.serve.release import settle_release
+from coordinator.cli.serve.readiness import TOKEN_DAYS, AppFails, NotServing, describe_serving
 from coordinator.cli.serve.roster import WORKERS_MAX
-from coordinator.cli.serve.setup import detected_move, prepare, was_removed
-from coordinator.cli.serve.workers import CAN_SHARE_SOCKETS, FurtherWorkers, awaits_upgrade, staying_worker_ids
-from coordinator.cli.status import survival_text
+from coordinator.cli.serve.setup import detected_move, prepare, require_data, was_removed
+from coordinator.cli.serve.workers import CAN_SHARE_SOCKETS, FurtherWorkers
 from coordinator.client import ClusterClient
-from coordinator.common.config.addresses import LOOPBACK, join_address, split_address
+from coordinator.common.config.addresses import LOOPBACK
 from coordinator.common.config.env_file import read_env_file
-from coordinator.common.config.loader import load, with_masters, worker_settings
+from coordinator.common.config.loader import load, with_masters
 from coordinator.common.console.options import pick_variables
 from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import Session, pass_session
@@ -35,18 +33,14 @@ from coordinator.common.rpc.locator import state_directory
 from coordinator.common.runtime.files import write_durably
 from coordinator.dev.apparmor import prepare_sandbox
 from coordinator.dev.errors import LocalError
-from coordinator.dev.machine import ENV_NAME, Machine, MachineCluster, load_config, save_config
+from coordinator.dev.machine import ENV_NAME, TOKEN_NAME, Machine, MachineCluster, load_config, save_config
 from coordinator.dev.quickstart import READY_TIMEOUT_S
 from coordinator.dev.service import Service, has_systemd
-from coordinator.features.quotas.policy import describe_user_budget
-from coordinator.features.tasks.balancing.pool import SERVING
 
 POLL_S = 0.5
 RESTART_DELAY_S = 2.0
-UNREACHABLE_AFTER_S = 15.0
-"""How long the master may take to start, before its silence is blamed on the network."""
-TOKEN_NAME = "token"
-TOKEN_DAYS = 365
+EXPLAIN_AFTER_S = 15.0
+"""After this long, a start says what it is waiting for."""
 
 
 @click.command()
@@ -158,6 +152,7 @@ def _open(machine: Machine, shell: dict[str, str]) -> Iterator[tuple[MachineClus
     """Yield the machine's daemons, which are not started yet, and a client."""
     config = load(machine.config_path)
     with MachineCluster(machine, config) as cluster:
+        require_data(machine, cluster)
         # Each daemon reads the file itself, so that a variable is gone once its line is.
         master = cluster.process(machine.master_id)
         master.arguments = ("--env-file", str(machine.env_path), "--worker", machine.worker_id)
@@ -176,20 +171,7 @@ def _install(machine: Machine, cluster: MachineCluster, client: ClusterClient) -
     sandbox = prepare_sandbox(machine.directory)
     service = Service()
     service.install(machine, sandbox.prefix)
-    deadline_s = time.monotonic() + READY_TIMEOUT_S
-    while not (summary := _summary(machine, cluster, client)):
-        app_error = _app_error(staying_worker_ids(machine, cluster), client)
-        if app_error:
-            raise LocalError(
-                f"the service is installed, but its worker reports: {app_error}; the service has none of this shell's "
-                f"variables, so if the app needs one, put it into {machine.env_path}, or repeat this with --env NAME"
-            )
-        if time.monotonic() > deadline_s:
-            echo(join_lines(*service.recent_log().splitlines()), err=True)
-            problem = f"the service is installed, but not serving after {READY_TIMEOUT_S:g} s"
-            next_step = _unreachable_advice(machine, client) or f"see `{service.log_command}`"
-            raise LocalError(f"{problem}; {next_step}")
-        time.sleep(POLL_S)
+    summary = _wait_for_service(machine, cluster, client)
     advice = [
         f"The service starts at boot. For its log, run `{service.log_command}`.",
         f"It has the variables in {machine.env_path}, and none of this shell's.",
@@ -200,46 +182,35 @@ def _install(machine: Machine, cluster: MachineCluster, client: ClusterClient) -
         echo(f"warning: {sandbox.problem}", err=True)
 
 
+def _wait_for_service(machine: Machine, cluster: MachineCluster, client: ClusterClient) -> str:
+    deadline_s = time.monotonic() + READY_TIMEOUT_S
+    while True:
+        try:
+            return describe_serving(machine, cluster, client)
+        except AppFails as error:
+            raise LocalError(
+                f"the service is installed, but its worker reports: {error}; the service has none of this shell's "
+                f"variables, so if the app needs one, put it into {machine.env_path}, or repeat this with --env NAME"
+            ) from None
+        except NotServing as reason:
+            if time.monotonic() > deadline_s:
+                service = Service()
+                echo(join_lines(*service.recent_log().splitlines()), err=True)
+                problem = f"the service is installed, but not serving after {READY_TIMEOUT_S:g} s: {reason}"
+                raise LocalError(f"{problem}; it keeps trying, so follow `{service.log_command}`") from None
+        time.sleep(POLL_S)
+
+
 def _describe_removal(machine: Machine) -> str:
     return f"this machine was removed from the cluster; erase {machine.directory}, and then it can join again"
-
-
-def _unreachable_advice(machine: Machine, client: ClusterClient) -> str:
-    """Say what to do if the leader cannot reach this machine's master. Return "" if it can, or that is not known."""
-    try:
-        masters = client.status().masters
-    except CoordinatorError:
-        return ""
-    for master in masters:
-        if master.id == machine.master_id and master.role == "unreachable":
-            host = split_address(master.grpc_address)[0]
-            return (
-                f"the other machines cannot reach this one at {master.grpc_address}; open ports 7101 to 7501 to them; "
-                f"if the address is wrong, run `clusterctl machines remove {host} --drain`, "
-                f"erase {machine.directory}, and join again with --host"
-            )
-    return ""
-
-
-def _app_error(worker_ids: Sequence[str], client: ClusterClient) -> str:
-    """Return why one of these workers cannot start the app, or "" if all can or that is not known yet."""
-    try:
-        errors = client.status().app_errors
-    except CoordinatorError:
-        return ""
-    failed = [each for each in worker_ids if each in errors]
-    if not failed:
-        return ""
-    if len(failed) < len(worker_ids):
-        return f"{errors[failed[0]]} (if the app can run only once on a machine, use --workers 1)"
-    return errors[failed[0]]
 
 
 def _run(machine: Machine, cluster: MachineCluster, client: ClusterClient) -> bool:
     """Run the daemons until a signal, their clean exit, or the machine's removal. Return True for a new address."""
     daemons = [cluster.process(each) for each in (machine.master_id, machine.worker_id)]
     summary = ""
-    advice = ""
+    explanation = ""
+    is_app_failing = False
     started_s = time.monotonic()
     further = FurtherWorkers(machine, cluster, client)
     try:
@@ -252,20 +223,25 @@ def _run(machine: Machine, cluster: MachineCluster, client: ClusterClient) -> bo
                 if daemon.exit_status:
                     echo(f"{daemon.id} exited with status {daemon.exit_status}; restarting it", err=True)
                     time.sleep(RESTART_DELAY_S)
+                    require_data(machine, cluster)
                     daemon.start()
             if not summary:
-                summary = _finish_start(machine, cluster, client)
-                if summary:
+                try:
+                    summary = _finish_start(machine, cluster, client)
                     echo(summary)
-                elif not advice and time.monotonic() > started_s + UNREACHABLE_AFTER_S:
-                    worker_ids = staying_worker_ids(machine, cluster)
-                    advice = _unreachable_advice(machine, client) or _app_error(worker_ids, client)
-                    if advice:
-                        echo(f"error: not serving: {advice}", err=True)
+                except NotServing as reason:
+                    if str(reason) != explanation and time.monotonic() > started_s + EXPLAIN_AFTER_S:
+                        explanation = str(reason)
+                        is_app_failing = is_app_failing or isinstance(reason, AppFails)
+                        heading = "error: not serving" if isinstance(reason, AppFails) else "not serving yet"
+                        echo(f"{heading}: {reason}", err=True)
             # The workers that stay can now take the shards. Their app may need a port that a retiring one holds.
-            if summary or advice:
+            if summary or is_app_failing:
                 further.retire()
             has_leader = _follow_masters(machine, client)
+            if has_leader:
+                with suppress(OSError):  # A full disk is no reason to stop the daemons.
+                    machine.mark_initialized()
             if not has_leader and was_removed(machine, cluster.credentials()):
                 echo(_describe_removal(machine))
                 if Service().is_this_process():
@@ -283,10 +259,10 @@ def _run(machine: Machine, cluster: MachineCluster, client: ClusterClient) -> bo
 
 
 def _finish_start(machine: Machine, cluster: MachineCluster, client: ClusterClient) -> str:
-    """Create the first token and release. Return what to tell the operator, or "" to be called again."""
+    """Create the first token and release. Return what to tell the operator. Raises NotServing."""
     try:
         _create_first_token(machine, client)
-        return _summary(machine, cluster, client)
+        return describe_serving(machine, cluster, client)
     except (LocalError, OSError) as error:  # The daemons serve without either.
         return (
             f"warning: cannot create the first token or check the release: {error}; the cluster keeps running; "
@@ -335,41 +311,3 @@ def _create_first_token(machine: Machine, client: ClusterClient) -> None:
         # Wait for a leader first. A creation that times out may still commit, and its secret would be lost.
         client.tokens.list()
         write_durably(path, client.tokens.create(name, ttl_s=TOKEN_DAYS * DAY_S).encode())
-
-
-def _summary(machine: Machine, cluster: MachineCluster, client: ClusterClient) -> str:
-    """Describe the cluster once this machine serves the app and has its token, and return "" until then."""
-    token, worker = machine.directory / TOKEN_NAME, worker_settings(cluster.config, machine.worker_id)
-    if not token.exists():
-        return ""
-    try:
-        # A worker is "starting" until the app's startup hooks have run, and they may yet fail.
-        views = client.nodes.list().nodes
-        connected = {view.node.id for view in views if view.connected and view.metrics.health in SERVING}
-        instance, status = client.tasks.catalog().instances.get(worker.id), client.status()
-        if any(each.id == machine.master_id and each.role == "unreachable" for each in status.masters):
-            return ""
-        worker_ids = [worker.id] if awaits_upgrade(status) else staying_worker_ids(machine, cluster)
-        if not connected.issuperset(worker_ids) or not (instance and instance.is_alive) or status.shards_unavailable:
-            return ""
-        user_limits = client.quotas.usage().accounts[0].limits
-        table_errors = [each.table_error for each in client.scaling.status().pools if each.table_error]
-        release = settle_release(machine, cluster, worker.app)
-    except CoordinatorError:
-        return ""
-    if not release:
-        return ""
-    scheme, address = "https" if worker.gateway_tls else "http", instance.gateway_address
-    if worker.gateway_tls and worker.gateway_bind:  # The certificate does not name this machine.
-        address = join_address("localhost", split_address(worker.gateway_bind)[1])
-    return join_lines(
-        f"Serving {worker.app} from {machine.directory}.",
-        f"  release  {release}",
-        *([f"  workers  {len(worker_ids)}, behind one gateway port"] if len(worker_ids) > 1 else []),
-        f"  survives {survival_text(status)}",
-        f"  gateway  {scheme}://{address}/v1/tasks (CA: {cluster.certificates / 'authority.crt'})",
-        f"  token    in {token}, valid for {TOKEN_DAYS} days from the first start",
-        f"  budget   {describe_user_budget(user_limits)}",
-        f"  manage   export CLUSTER_CONFIG={shlex.quote(str(machine.config_path))}; clusterctl status",
-        *(f"error: {error}" for error in table_errors),
-    )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import secrets
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -15,12 +16,14 @@ from coordinator.cli.removal import Daemons, remove_daemons
 from coordinator.cli.serve.release import import_current_release
 from coordinator.client import ClusterClient
 from coordinator.common.config.addresses import LOOPBACK, check_address, join_address, split_address
-from coordinator.common.config.loader import master_settings, worker_settings
+from coordinator.common.config.loader import load, master_settings, worker_settings
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.console.output import echo
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.tls.credentials import Credentials
+from coordinator.core.raft.storage.identity import FILE_NAME as IDENTITY_NAME
+from coordinator.core.raft.storage.vote import VOTE_NAME
 from coordinator.dev.app import inspect_app
 from coordinator.dev.errors import LocalError
 from coordinator.dev.machine import (
@@ -59,6 +62,7 @@ def prepare(
     address = host or detected_host
     machine = Machine(directory, _joining_name(address) if join else "1")
     saved = load_config(directory)
+    machine.is_joining = bool(join) and not saved
     is_service_running = _check_service(machine, install=install)
     if host and not (saved and host == machine.host(saved)):
         _check_new_host(host, detected_host)
@@ -131,6 +135,32 @@ def _joining_name(host: str) -> str:
     """Return the end of the daemons' ids. It is new at each join, so a reinstalled machine inherits nothing."""
     readable = re.sub(r"[^A-Za-z0-9]+", "-", host)[:40]
     return f"-{readable}-{secrets.token_hex(2)}"
+
+
+# Lost data
+
+
+def require_data(machine: Machine, cluster: MachineCluster) -> None:
+    """Raise LocalError if the master has lost its data, and could found an empty cluster in place of the old one."""
+    data = cluster.data_directory / machine.master_id
+    if not machine.is_initialized or any((data / name).exists() for name in (IDENTITY_NAME, VOTE_NAME)):
+        return
+    others = [each.grpc_address for each in load(machine.config_path).masters if each.id != machine.master_id]
+    advice = "If its disk is not mounted, mount it."
+    if others:
+        with suppress(CoordinatorError), ClusterClient(others, credentials=cluster.credentials()) as client:
+            client.status()  # Only a leader answers, and an empty master then learns from it.
+            command = f"clusterctl masters replace {machine.master_id}"
+            echo(f"warning: {data} was lost, and is copied from the other machines; then run `{command}`", err=True)
+            return
+        advice += " If most other machines have their data, start them first."
+    old = f"{machine.directory}.old"
+    restore = f"clusterctl restore cluster BACKUP {machine.directory} --config {old}/{machine.config_path.name}"
+    raise LocalError(
+        f"this machine has served before, but {data} is missing or empty. {advice} To restore a backup, move "
+        f"{machine.directory} to {old}, run `{restore}` (with --identity KEY if it is encrypted), and copy "
+        f"{machine.env_path.name} back. To start an empty cluster instead, only move the directory away"
+    )
 
 
 # The address

@@ -65,6 +65,33 @@ def test_one_machine_serves_and_keeps_its_data(machine: Served) -> None:
     assert not machine.daemons()
 
 
+def test_a_machine_without_its_data_founds_no_empty_cluster(machine: Served, tmp_path: Path) -> None:
+    """Neither the master's restart nor a new start does. The advice restores the data, the token and the CA."""
+    machine.start("--app", APP, "--host", machine.host)
+    machine.wait_serving()
+    assert machine.chat("ann", "first")[0] == 200
+    token = (machine.directory / "token").read_text()
+    assert run_clusterctl("--config", machine.config, "backup", "create", tmp_path / "BACKUP").returncode == 0
+    (machine.directory / "data" / "m1").rename(tmp_path / "lost")
+    os.kill(machine.daemons()["m1"], signal.SIGKILL)
+    assert "has served before" in machine.wait_exit(1)
+    shutil.rmtree(machine.directory / "data")
+    (machine.directory / "token").unlink()
+    machine.start()
+    advice = machine.wait_exit(1).split("`")[1]
+
+    old = machine.directory.rename(f"{machine.directory}.old")
+    restored = run_clusterctl(*advice.split()[1:], directory=tmp_path)
+    assert restored.returncode == 0, restored.stderr
+    ca = "certificates/authority.crt"
+    assert (machine.directory / ca).read_text() == (old / ca).read_text()
+    machine.start("--host", machine.host)
+    machine.wait_serving()
+    assert run_clusterctl("--config", machine.config, "resume").returncode == 0
+    assert "Message 2" in machine.chat("ann", "second", token)[1]
+    assert "the CA is new" in run_clusterctl("restore", "cluster", "BACKUP", "copy", directory=tmp_path).stdout
+
+
 def test_only_the_first_start_deploys_the_directory(machine: Served, tmp_path: Path) -> None:
     """A later one says that the directory differs, and serves the release until the edit is deployed."""
     source = "from worker_agent import App\napp = App()\n@app.task\ndef word(): return 'one'\n"

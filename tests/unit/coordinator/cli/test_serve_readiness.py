@@ -1,0 +1,49 @@
+"""What `clusterctl serve` says while it starts."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from coordinator.api import records
+from coordinator.cli.serve import readiness
+from coordinator.common.model.errors import InvalidRequest, Unreachable
+from coordinator.dev.machine import Machine, new_cluster
+
+
+def describe(machine: Machine, role: str) -> str:
+    """Describe a machine with a healthy worker. Its leader is too old for all calls that only supply details."""
+    (machine.directory / "token").touch()
+    cluster = mock.MagicMock(config=machine.at_host(new_cluster(), "10.0.0.1"), data_directory=machine.directory)
+    client = mock.Mock()
+    master = records.Master(id="m1", role=role, grpc_address="10.0.0.1:7101")
+    client.status.return_value = records.GetStatusResponse(masters=[master])
+    view = mock.Mock(node=records.Node(id="w1"), metrics=mock.Mock(health="healthy"))
+    client.nodes.list.return_value.nodes = [view]
+    too_old = InvalidRequest("m2 does not implement this RPC")
+    client.quotas.usage.side_effect = too_old
+    client.scaling.status.side_effect = too_old
+    with mock.patch.object(readiness, "settle_release", side_effect=too_old):
+        return readiness.describe_serving(machine, cluster, client)
+
+
+def test_an_older_leader_does_not_delay_the_summary(tmp_path: Path) -> None:
+    """What it cannot answer is left open."""
+    summary = describe(Machine(tmp_path, "1"), "follower")
+    assert summary.startswith("Serving")
+    assert "release  unknown" in summary
+
+
+@pytest.mark.parametrize("is_joining", [False, True])
+@pytest.mark.parametrize("has_started", [False, True])
+def test_only_a_joining_machine_is_told_to_start_over(tmp_path: Path, is_joining: bool, has_started: bool) -> None:
+    """The network is blamed only if the master answers on its own machine."""
+    machine = Machine(tmp_path, "1")
+    machine.is_joining = is_joining
+    direct = mock.MagicMock(side_effect=None if has_started else Unreachable("refused"))
+    with mock.patch.object(readiness, "ClusterClient", direct), pytest.raises(readiness.NotServing) as caught:
+        describe(machine, "unreachable")
+    assert ("cannot reach" in str(caught.value)) == has_started
+    assert ("erase" in str(caught.value)) == (is_joining and has_started)
