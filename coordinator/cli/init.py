@@ -98,7 +98,7 @@ def machines(session: Session, directory: Path, hosts: tuple[str, ...], masters:
         lambda: join_lines(
             f"{'Kept' if is_repeat else 'Created'} {path}. "
             f"Copy each bundle in {directory / 'machines'} to its machine, and run there:",
-            "  sudo tools/deploy/systemd/install BUNDLE",
+            "  sudo VENV/bin/clusterctl serve install --separate-accounts --bundle BUNDLE",
             "Then run here:",
             f"  clusterctl --config {path} wait",
         ),

@@ -69,7 +69,7 @@ class MachineCluster(LocalCluster):
         return super().stop(daemon_ids)
 
     def _kill_instances(self) -> None:
-        """Leave them at `close`, because `serve --install` also opens the directory of a running service."""
+        """Leave them at `close`, because `serve install` also opens the directory of a running service."""
 
 
 class Machine:

@@ -1,4 +1,4 @@
-"""Install `clusterctl serve` as a systemd service: the system's for root, and the user's own for anyone else."""
+"""The systemd services of `clusterctl serve install`: the system's for root, and the user's own for anyone else."""
 
 from __future__ import annotations
 
@@ -23,39 +23,51 @@ LINGERING_USERS = Path("/var/lib/systemd/linger")
 MANAGER_TIMEOUT_S = 30.0
 POLL_S = 0.1
 LOG_LINES = 20
-# The reasons for these settings are in tools/deploy/systemd/fleet-worker.service.
 _UNIT = """\
 [Unit]
-Description=Fleet Coordinator
+Description=Fleet Coordinator (%N)
 Wants=network-online.target
-After=network-online.target time-sync.target
+After=network-online.target time-sync.target {after}
 StartLimitIntervalSec=0
 
 [Service]
 Type=exec
+# This also limits a reload, which rehearses, and may then wait ten minutes each for the trial and the instances.
+TimeoutStartSec=1500
+Restart=on-failure
+RestartSec=5
+# Running steps may finish: first those of the instances, and then those of the workers.
+TimeoutStopSec=225
+LimitNOFILE=65536
+UMask=0077
+
+{settings}
+[Install]
+WantedBy={target}
+"""
+TASK_SETTINGS = """\
+# Only the main process gets SIGTERM, so that steps can finish.
+KillMode=mixed
+# A task that runs out of memory must not stop the worker.
+OOMPolicy=continue
+# The sandbox needs its own cgroups, user namespaces and a /proc with nothing mounted over it. So do not add
+# ProtectControlGroups, ProtectKernelTunables, ProtectKernelLogs, ProtectHostname, ProcSubset or RestrictNamespaces.
+Delegate=yes
+"""
+"""For every service with a worker."""
+_SERVE_SETTINGS = """\
 WorkingDirectory={app_directory}
 Environment={named_directory}
 ExecStart={start}
 ExecReload={reload}
-TimeoutStartSec=900
-Restart=on-failure
-RestartSec=5
-KillMode=mixed
-TimeoutStopSec=225
-OOMPolicy=continue
-LimitNOFILE=65536
-UMask=0077
-Delegate=yes
-
-[Install]
-WantedBy={target}
 """
 
 
 class Service:
-    """The service `fleet` of this account, whether or not it is installed."""
+    """A service of this account, whether or not it is installed."""
 
-    def __init__(self) -> None:
+    def __init__(self, name: str = NAME) -> None:
+        self.name = name
         self._is_root = os.geteuid() == 0
         self._scope = [] if self._is_root else ["--user"]
         self._environment = dict(os.environ)
@@ -67,11 +79,11 @@ class Service:
     @property
     def log_command(self) -> str:
         """The shell command that shows the service's log."""
-        return " ".join(["journalctl", *self._scope, "-u", NAME])
+        return " ".join(["journalctl", *self._scope, "-u", self.name])
 
     def command(self, verb: str) -> str:
         """Return the `systemctl` command for a verb, in a form that works in the current shell."""
-        words = ["systemctl", *self._scope, verb, NAME]
+        words = ["systemctl", *self._scope, verb, self.name]
         runtime_directory = self._environment.get("XDG_RUNTIME_DIR")
         if runtime_directory != os.environ.get("XDG_RUNTIME_DIR"):
             words.insert(0, f"XDG_RUNTIME_DIR={runtime_directory}")
@@ -80,22 +92,22 @@ class Service:
     def is_running(self, machine: Machine) -> bool:
         """Return whether the service has started the daemons that run from a machine's directory."""
         try:
-            parents = {str(psutil.Process(process_id).ppid()) for process_id, _ in running_with(machine.config_path)}
+            parents = {psutil.Process(process_id).ppid() for process_id, _ in running_with(machine.config_path)}
         except psutil.Error:
             return False
-        return bool(parents) and parents == {self._ask("systemctl", "show", "--value", "--property=MainPID", NAME)}
+        return bool(parents) and parents == {self.process_id()}
 
     def recent_log(self) -> str:
         """Return the end of the service's log, or "" if this account may not read it."""
-        return self._ask("journalctl", "--quiet", "--output=cat", f"--lines={LOG_LINES}", "-u", NAME)
+        return self._ask("journalctl", "--quiet", "--output=cat", f"--lines={LOG_LINES}", "-u", self.name)
 
     def disable(self) -> None:
         """Keep the service from starting at boot."""
-        subprocess.call(["systemctl", *self._scope, "disable", NAME], env=self._environment)
+        subprocess.call(["systemctl", *self._scope, "disable", self.name], env=self._environment)
 
     def is_this_process(self) -> bool:
         """Return whether the caller is the service's main process."""
-        return self._ask("systemctl", "show", "--value", "--property=MainPID", NAME) == str(os.getpid())
+        return self.process_id() == os.getpid()
 
     def install(self, machine: Machine, prefix: Sequence[str] = ()) -> None:
         """Write the unit for this Python environment and directory, and restart it. Raises LocalError or OSError.
@@ -104,25 +116,41 @@ class Service:
             prefix: A command that executes `clusterctl serve`.
         """
         app_directory = named_working_directory()
-        unit = _UNIT.format(
+        settings = _SERVE_SETTINGS.format(
             app_directory=app_directory,
             named_directory=json.dumps(f"PWD={app_directory}", ensure_ascii=False),
             reload=_clusterctl_line(
                 "--config", str(machine.config_path), "releases", "reload", "--for-worker", machine.worker_id
             ),
             start=_clusterctl_line("serve", "--dir", str(machine.directory), prefix=prefix),
-            target="multi-user.target" if self._is_root else "default.target",
         )
+        self.enable(settings + TASK_SETTINGS)
+        self.restart()
+
+    def enable(self, settings: str, *, after: str = "") -> None:
+        """Write the unit with these lines of [Service], and start it at boot. Raises LocalError or OSError."""
+        target = "multi-user.target" if self._is_root else "default.target"
+        unit = _UNIT.format(settings=settings.replace("%", "%%"), after=after, target=target)
         user_units = Path(os.environ.get("XDG_CONFIG_HOME") or "~/.config", "systemd/user").expanduser()
         units = SYSTEM_UNITS if self._is_root else user_units
         units.mkdir(parents=True, exist_ok=True)
-        (units / f"{NAME}.service").write_text(unit.replace("%", "%%"), encoding="utf-8")
+        (units / f"{self.name}.service").write_text(unit, encoding="utf-8")
         if not self._is_root:
             self._start_user_manager()
-        for verb in ("enable", "restart"):  # The first also makes systemd read the unit again.
-            if subprocess.call(["systemctl", *self._scope, verb, NAME], env=self._environment):
-                advice = f"see above and `{self.log_command}`, then repeat this command"
-                raise LocalError(f"`{self.command(verb)}` failed; {advice}")
+        self._control("enable")  # This also makes systemd read the unit again.
+
+    def restart(self) -> None:
+        """Start the service anew. Unlike `systemctl start`, this does not wait for a pending automatic restart."""
+        self._control("restart")
+
+    def process_id(self) -> int:
+        """Return the id of the main process, or 0 if there is none."""
+        return int(self._ask("systemctl", "show", "--value", "--property=MainPID", self.name) or 0)
+
+    def _control(self, verb: str) -> None:
+        if subprocess.call(["systemctl", *self._scope, verb, self.name], env=self._environment):
+            advice = f"see above and `{self.log_command}`, then repeat this command"
+            raise LocalError(f"`{self.command(verb)}` failed; {advice}")
 
     def _start_user_manager(self) -> None:
         """Enable lingering, without which a user's services stop at logout and do not start at boot."""

@@ -21,7 +21,7 @@ if __name__ == "__main__":
     sys.dont_write_bytecode = True
     sys.path[0] = str(Path(__file__).resolve().parents[2])
 
-from tools.dev import debian_package, systemd_install
+from tools.dev import debian_package
 from tools.dev.environment import (
     LOCK_NAME,
     ROOT,
@@ -43,7 +43,7 @@ MODULES = {
     "docs": "tools.docs.site.main",
 }
 """The tools that run in the development environment."""
-TOOLS = ("quickstart", "node-join", "node-leave", "install", "install-consul", "lock", systemd_install.TOOL, *MODULES)
+TOOLS = ("quickstart", "node-join", "node-leave", "install", "install-consul", "lock", *MODULES)
 
 
 def clusterctl_arguments(tool: str, arguments: list[str]) -> list[str]:
@@ -131,8 +131,6 @@ def main(arguments: list[str]) -> int:
             update_lock(arguments)
         elif tool == "install":
             install_here(arguments)
-        elif tool == systemd_install.TOOL:
-            systemd_install.main(arguments)
         elif tool == "install-consul":
             description = "Find or download Consul and print its path."
             argparse.ArgumentParser(prog="tools/install-consul", description=description).parse_args(arguments)

@@ -1,11 +1,10 @@
-"""Exit with status 0 if the launchers may choose this interpreter for a tool: `check_python.py TOOL`."""
+"""Exit with status 0 if the launchers may choose this interpreter."""
 
 import importlib
 import importlib.util
 import shutil
 import sys
 import sysconfig
-from pathlib import Path
 
 PYTHON_MIN = (3, 11)
 PYTHON_MAX = (3, 14)
@@ -14,18 +13,11 @@ MODULES = ("ctypes", "sqlite3", "ssl", "venv", "zlib")
 """A distribution's minimal package, or a build without the system's headers, lacks some of these."""
 
 
-def is_in_home_directory() -> bool:
-    """Return whether this interpreter is where systemd's `ProtectHome` hides it from services."""
-    return Path(sys.executable).resolve().parts[1] in ("home", "root")
-
-
-def is_usable(tool: str) -> bool:
+def is_usable() -> bool:
     """Return whether this interpreter can install and run the locked packages."""
     if not PYTHON_MIN <= sys.version_info[:2] <= PYTHON_MAX:
         return False
     if sys.implementation.name != "cpython" or sysconfig.get_config_var("Py_GIL_DISABLED"):
-        return False
-    if tool == "deploy/systemd/install" and is_in_home_directory():
         return False
     try:
         for name in MODULES:
@@ -36,4 +28,4 @@ def is_usable(tool: str) -> bool:
 
 
 if __name__ == "__main__":
-    sys.exit(0 if is_usable(sys.argv[1]) else 1)
+    sys.exit(0 if is_usable() else 1)

@@ -6,9 +6,11 @@ import os
 import secrets
 import signal
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -25,12 +27,13 @@ from coordinator.common.config.env_file import read_env_file
 from coordinator.common.config.loader import load, with_masters
 from coordinator.common.console.options import pick_variables
 from coordinator.common.console.output import echo, join_lines
-from coordinator.common.console.session import Session, pass_session
+from coordinator.common.console.session import RunnableGroup, Session, pass_session
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.extras import check_extra
 from coordinator.common.model.options import DAY_S
 from coordinator.common.rpc.locator import state_directory
 from coordinator.common.runtime.files import write_durably
+from coordinator.dev import separate_accounts
 from coordinator.dev.apparmor import prepare_sandbox
 from coordinator.dev.errors import LocalError
 from coordinator.dev.machine import ENV_NAME, TOKEN_NAME, Machine, MachineCluster, load_config, save_config
@@ -43,50 +46,67 @@ EXPLAIN_AFTER_S = 15.0
 """After this long, a start says what it is waiting for."""
 
 
-@click.command()
-@click.option("--app", metavar="MODULE:APP", help="The app to run, which may be in the current directory. Remembered.")
-@click.option(
-    "--dir",
-    "directory",
-    type=click.Path(file_okay=False, path_type=Path),
-    help="Directory for configuration, keys and data (default: ~/.local/state/coordinator/serve).",
+_OPTIONS = (
+    click.option(
+        "--app", metavar="MODULE:APP", help="The app to run, which may be in the current directory. Remembered."
+    ),
+    click.option(
+        "--dir",
+        "directory",
+        type=click.Path(file_okay=False, path_type=Path),
+        help="Directory for configuration, keys and data (default: ~/.local/state/coordinator/serve).",
+    ),
+    click.option(
+        "--host", help="This machine's name or IP address. Remembered. By default, that of its default route."
+    ),
+    click.option(
+        "--workers",
+        "worker_count",
+        type=click.IntRange(0, WORKERS_MAX),
+        metavar="N",
+        help="Workers on this machine, behind one gateway port. Remembered. The default, 0, follows the usable cores.",
+    ),
+    click.option("--join", metavar="HOST:PORT,...", help="Add this machine to the cluster at this HTTP address."),
+    click.option(
+        "--token",
+        default="",
+        envvar="CLUSTER_JOIN_TOKEN",
+        show_envvar=True,
+        help="With --join: a token from `clusterctl nodes tokens create --role master`.",
+    ),
+    click.option(
+        "--env",
+        "variable_names",
+        multiple=True,
+        metavar="NAME",
+        help="Save this variable of the shell in DIR/worker.env, where the service finds it. Repeatable.",
+    ),
 )
-@click.option("--host", help="This machine's name or IP address. Remembered. By default, that of its default route.")
-@click.option(
-    "--workers",
-    "worker_count",
-    type=click.IntRange(0, WORKERS_MAX),
-    metavar="N",
-    help="Workers on this machine, behind one gateway port. Remembered. The default, 0, follows the usable cores.",
-)
-@click.option("--join", metavar="HOST:PORT,...", help="Add this machine to the cluster at this HTTP address.")
-@click.option(
-    "--token",
-    default="",
-    envvar="CLUSTER_JOIN_TOKEN",
-    show_envvar=True,
-    help="With --join: a token from `clusterctl nodes tokens create --role master`.",
-)
-@click.option(
-    "--env",
-    "variable_names",
-    multiple=True,
-    metavar="NAME",
-    help="Save this variable of the shell in DIR/worker.env, where the service finds it. Repeatable.",
-)
-@click.option("--install", is_flag=True, help="Install and start it as the systemd service `fleet`, then exit.")
+
+
+@dataclass(frozen=True, slots=True)
+class _Options:
+    """The values of the options that `serve` and `serve install` share."""
+
+    app: str | None
+    directory: Path | None
+    host: str | None
+    worker_count: int | None
+    join: str | None
+    token: str
+    variable_names: tuple[str, ...]
+
+
+def _machine_options(command: Callable[..., None]) -> Callable[..., None]:
+    for option in reversed(_OPTIONS):
+        command = option(command)
+    return command
+
+
+@click.group(cls=RunnableGroup, invoke_without_command=True, subcommand_metavar="[install]")
+@_machine_options
 @pass_session
-def serve(
-    session: Session,
-    app: str | None,
-    directory: Path | None,
-    host: str | None,
-    worker_count: int | None,
-    join: str | None,
-    token: str,
-    variable_names: tuple[str, ...],
-    install: bool,
-) -> None:
+def serve(session: Session, /, **values: Any) -> None:
     """Run a durable cluster on this machine: one master, and a worker for about every four cores.
 
     Every write is on disk before it is acknowledged, but one machine has only one copy. All connections use TLS, and
@@ -100,46 +120,105 @@ def serve(
     \b
     Examples:
       clusterctl serve --app my_agent:app
-      clusterctl serve --install --env OPENAI_API_KEY
-      clusterctl serve --join 10.0.0.1:7201 --token TOKEN --install
+      clusterctl serve --join 10.0.0.1:7201 --token TOKEN
     """
-    check_extra("server", "a cluster")
     if session.config_path or session.addresses:
         raise click.UsageError("serve keeps its own configuration; use --dir instead of --config or --address")
-    if directory is None and os.environ.get("SUDO_USER") and os.geteuid() == 0:
-        raise click.UsageError("under sudo, the default directory would be root's; omit sudo, or name one with --dir")
-    if token and not join:
-        raise click.UsageError("--token requires --join")
-    if worker_count and worker_count > 1 and not CAN_SHARE_SOCKETS:
-        raise click.UsageError(f"--workers {worker_count} needs Linux or macOS; omit it to run one worker")
-    if install and not has_systemd():
-        raise LocalError("--install needs systemd; have your service manager run this command without --install")
+    if click.get_current_context().invoked_subcommand:
+        return
+    check_extra("server", "a cluster")
     shell = dict(os.environ)
-    variables = pick_variables(shell, variable_names)
-    _stop_on_signals()
     try:
-        directory = (directory or state_directory() / "serve").expanduser().absolute()
-        if (directory / ENV_NAME).exists():
-            # For the app's first import, and for overrides of the configuration.
-            os.environ.update(read_env_file(directory / ENV_NAME) | variables)
-        machine = prepare(directory, app=app, host=host, join=join, token=token, install=install)
-        machine.save_variables(variables)
-        if worker_count is not None and worker_count != machine.worker_count:
-            machine.worker_count = worker_count
-            machine.create()
-        if install:
-            with _open(machine, shell) as (cluster, client):
-                _install(machine, cluster, client)
-            return
+        machine = _set_up(_Options(**values), is_installation=False)
         while True:
             with _open(machine, shell) as (cluster, client):
                 has_moved = _run(machine, cluster, client)
             if not has_moved:
                 return
             _stop_on_signals()
-            machine = prepare(directory)
+            machine = prepare(machine.directory)
     except OSError as error:
         raise LocalError(str(error)) from None
+
+
+@serve.command()
+@_machine_options
+@click.option("--separate-accounts", "is_separate", is_flag=True, help="Give each daemon its own account and service.")
+@click.option(
+    "--bundle",
+    type=click.Path(file_okay=False, path_type=Path),
+    help="With --separate-accounts: this machine's directory from `clusterctl init machines`.",
+)
+@click.option("--id", "worker_id", help="With --separate-accounts and --join: the id of the worker to add.")
+def install(*, is_separate: bool, bundle: Path | None, worker_id: str | None, **values: Any) -> None:
+    """Install this machine as a systemd service, start it, and exit.
+
+    The service `fleet` runs `clusterctl serve` under your account. It uses this Python environment, so to upgrade,
+    repeat the command from a new one.
+
+    With --separate-accounts, which needs root, the services are `fleet-master` and `fleet-worker`. Their keys and
+    settings come from --bundle, or --join adds a worker with a worker's token. Running ones are not restarted.
+    See tools/docs/deploy/machines.md.
+
+    \b
+    Examples:
+      clusterctl serve install --env OPENAI_API_KEY
+      clusterctl serve install --join 10.0.0.1:7201 --token TOKEN
+      clusterctl serve install --separate-accounts --bundle 10.0.0.1
+    """
+    check_extra("server", "a cluster")
+    if (bundle or worker_id) and not is_separate:
+        raise click.UsageError("--bundle and --id require --separate-accounts")
+    if not has_systemd():
+        raise LocalError("this machine has no systemd; have your service manager run `clusterctl serve`")
+    options = _Options(**values)
+    try:
+        if is_separate:
+            _install_separately(options, bundle, worker_id)
+            return
+        machine = _set_up(options, is_installation=True)
+        with _open(machine, dict(os.environ)) as (cluster, client):
+            _install(machine, cluster, client)
+    except OSError as error:
+        raise LocalError(str(error)) from None
+
+
+def _install_separately(options: _Options, bundle: Path | None, worker_id: str | None) -> None:
+    if options.app or options.directory or options.host or options.worker_count:
+        advice = "give the app and the hosts to `clusterctl init machines`, and its result to --bundle"
+        raise click.UsageError(f"--separate-accounts takes no --app, --dir, --host or --workers; {advice}")
+    joining = None
+    if options.join and options.token and worker_id and not bundle:
+        joining = separate_accounts.JoiningWorker(worker_id, options.join, options.token)
+    elif options.join or worker_id:
+        raise click.UsageError("use either --bundle, or --join with --id and --token")
+    variables = pick_variables(dict(os.environ), options.variable_names)
+    separate_accounts.install(bundle=bundle, joining=joining, variables=variables)
+
+
+def _set_up(options: _Options, *, is_installation: bool) -> Machine:
+    """Check the options, and apply them to the machine's directory."""
+    worker_count = options.worker_count
+    if options.directory is None and os.environ.get("SUDO_USER") and os.geteuid() == 0:
+        raise click.UsageError("under sudo, the default directory would be root's; omit sudo, or name one with --dir")
+    if options.token and not options.join:
+        raise click.UsageError("--token requires --join")
+    if worker_count and worker_count > 1 and not CAN_SHARE_SOCKETS:
+        raise click.UsageError(f"--workers {worker_count} needs Linux or macOS; omit it to run one worker")
+    variables = pick_variables(dict(os.environ), options.variable_names)
+    _stop_on_signals()
+    directory = (options.directory or state_directory() / "serve").expanduser().absolute()
+    if (directory / ENV_NAME).exists():
+        # For the app's first import, and for overrides of the configuration.
+        os.environ.update(read_env_file(directory / ENV_NAME) | variables)
+    machine = prepare(
+        directory, app=options.app, host=options.host, join=options.join, token=options.token, install=is_installation
+    )
+    machine.save_variables(variables)
+    if worker_count is not None and worker_count != machine.worker_count:
+        machine.worker_count = worker_count
+        machine.create()
+    return machine
 
 
 def _stop_on_signals() -> None:
@@ -301,7 +380,7 @@ def _save_masters(machine: Machine, masters: Sequence[records.Master]) -> None:
 def _create_first_token(machine: Machine, client: ClusterClient) -> None:
     """Create DIR/token if it is missing and the masters answer.
 
-    Only the process that runs the daemons does this. If `--install` did too, they would race and create two.
+    Only the process that runs the daemons does this. If `serve install` did too, they would race and create two.
     """
     path = machine.directory / TOKEN_NAME
     if path.exists():

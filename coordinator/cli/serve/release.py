@@ -28,7 +28,7 @@ _FROM_DISK = "none, so each machine runs the app from its disk"
 def settle_release(machine: Machine, cluster: MachineCluster, app: str) -> str:
     """Deploy an app that has never been deployed. Say what the machine serves, or return "" to be called again.
 
-    The worker must be serving the app already. `--install` and its service may both call this. Raises CoordinatorError.
+    The worker must already serve the app. The installer and its service may both call this. Raises CoordinatorError.
     """
     with closing(Session(config_path=machine.config_path)) as session:
         session.connect([master.grpc_address for master in cluster.config.masters], cluster.credentials())

@@ -94,7 +94,7 @@ def _check_service(machine: Machine, *, install: bool) -> bool:
     """Return whether the service runs from the directory. Raises LocalError if so, unless it is to be replaced."""
     is_running = has_systemd() and Service().is_running(machine)
     if is_running and not install:
-        advice = f"add --install to replace it, or run `{Service().command('stop')}`"
+        advice = f"replace it with `clusterctl serve install`, or run `{Service().command('stop')}`"
         raise LocalError(f"{machine.directory} is in use by the service; {advice}")
     return is_running
 

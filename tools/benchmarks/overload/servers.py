@@ -109,7 +109,7 @@ async def our_server(setup: Setup) -> AsyncIterator[Server]:
 
         async def is_serving() -> bool:
             if process.status() == psutil.STATUS_ZOMBIE:
-                raise TurnError(f"clusterctl serve has exited; see {LOG}")
+                raise TurnError(f"`clusterctl serve` has exited; see {LOG}")
             return "Serving agent:app" in LOG.read_text()
 
         async def has_instances() -> bool:

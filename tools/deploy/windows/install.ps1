@@ -54,7 +54,7 @@ function Find-Python {
         if ($line -notmatch '[A-Z]:\\.*\.exe') { continue }
         $candidate = $Matches[0]
         if ($candidate -like $inProfile -or -not (Test-Path -LiteralPath $candidate)) { continue }
-        $null = & $candidate -B (Join-Path $checkout 'tools\dev\check_python.py') install
+        $null = & $candidate -B (Join-Path $checkout 'tools\dev\check_python.py')
         if (-not $LASTEXITCODE) { return $candidate }
     }
     throw 'found no Python 3.11 to 3.14 that is installed for all users; install one, or name it with -Python'

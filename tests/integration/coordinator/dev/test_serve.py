@@ -15,7 +15,7 @@ import pytest
 
 from coordinator.client import connect
 from coordinator.common.config.loader import load
-from coordinator.dev import apparmor, service
+from coordinator.dev import apparmor, separate_accounts, service
 from coordinator.dev.errors import LocalError
 from coordinator.dev.machine import Machine
 from tests.support.forking import run_clusterctl
@@ -248,6 +248,19 @@ def test_the_service_is_valid(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
             service.Service().install(Machine(tmp_path / "50% of $HOME", "1"), prefix=["/usr/bin/env", "--"])
     done = subprocess.run(["systemd-analyze", "verify", tmp_path / "fleet.service"], capture_output=True, check=True)
     assert b"fleet.service" not in done.stderr
+
+
+@pytest.mark.parametrize("role", ["master", "worker"])
+def test_a_daemons_own_service_is_valid(role: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """systemd finds no fault but that the programs are not installed."""
+    if not shutil.which("systemd-analyze"):
+        pytest.skip("needs systemd")
+    monkeypatch.setattr(service, "SYSTEM_UNITS", tmp_path)
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setattr(subprocess, "call", lambda command, env: 0)
+    service.Service("own").enable(separate_accounts.unit_settings(role))
+    done = subprocess.run(["systemd-analyze", "verify", tmp_path / "own.service"], capture_output=True, text=True)
+    assert all("is not executable" in line for line in done.stderr.splitlines() if "own.service" in line)
 
 
 def test_the_service_enters_the_apparmor_profile(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -19,7 +19,7 @@ from tools.dev.environment import ROOT
 
 pytestmark = [pytest.mark.campaign, pytest.mark.timeout(3 * INSTALL_S)]
 
-INSTALL = "fleet/tools/deploy/systemd/install"
+INSTALL = "clusterctl serve install --separate-accounts"
 _PREPARE = """
 # A real machine has nothing mounted over /proc. After the boot, nothing here writes to it.
 while mount=$(findmnt -nlo target | grep ^/proc/ | head -1); [ "$mount" ]; do umount -l $mount; done
@@ -129,7 +129,9 @@ def test_the_runbooks_repair_the_cluster(site: Site) -> None:
     for _ in range(2):
         site.run(block("operate/recovery.md", "A master lost its data"))
     # "A machine is lost"
-    site.machines[2].run(f"systemctl stop fleet-worker fleet-master; rm -r /var/lib/fleet-*; {INSTALL} 10.0.0.3")
+    site.machines[2].run(
+        f"systemctl stop fleet-worker fleet-master; rm -r /var/lib/fleet-*; {INSTALL} --bundle 10.0.0.3"
+    )
     site.workstation.wait_for("clusterctl masters list | grep learner")
     site.run("clusterctl masters replace m3; clusterctl wait")
     site.check_chat()
@@ -155,7 +157,7 @@ def test_repeating_the_installer_disturbs_nothing(site: Site) -> None:
     """Neither does a reload, or another machine's bundle."""
     first = site.machines[0]
     running = process_ids(first)
-    first.run(f"systemctl reload fleet-master fleet-worker; {INSTALL} 10.0.0.1; {INSTALL}")
+    first.run(f"systemctl reload fleet-master fleet-worker; {INSTALL} --bundle 10.0.0.1; {INSTALL}")
     assert "w2: serving" in first.run("journalctl -u fleet-worker")
     second = site.machines[1]
     second.run("systemctl reload fleet-worker")
@@ -164,5 +166,5 @@ def test_repeating_the_installer_disturbs_nothing(site: Site) -> None:
     first.run(f"echo mistake >> {variables}; systemctl reload fleet-worker", 1)
     first.run(f"sed -i /^mistake/d {variables}; systemctl is-active fleet-worker")
     site.run("tar -C ~/prod/machines -c 10.0.0.2 | ssh 10.0.0.1 tar -x")
-    assert "already has master m1" in first.run(f"{INSTALL} 10.0.0.2", 1)
+    assert "already has master m1" in first.run(f"{INSTALL} --bundle 10.0.0.2", 1)
     assert process_ids(first) == running

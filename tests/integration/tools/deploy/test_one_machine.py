@@ -165,10 +165,10 @@ def test_an_app_with_variables_under_sudo(network: Network) -> None:
         # From within a session, so that sudo does not open one for the account.
         return root.run("chmod 644 /srv/script; sudo -iu ann bash -e /srv/script", status)
 
-    failure = as_ann("GREETING=hush clusterctl serve --app mine:app --install", 1)
+    failure = as_ann("GREETING=hush clusterctl serve install --app mine:app", 1)
     assert "mine.py:5: KeyError: 'GREETING'" in failure
     assert "--env NAME" in failure
-    said = as_ann("GREETING=hush clusterctl serve --install --env GREETING")
+    said = as_ann("GREETING=hush clusterctl serve install --env GREETING")
     assert "XDG_RUNTIME_DIR=/run/user/" in said
     greet = "clusterctl tasks submit greet --wait"
     assert "hush" in as_ann(greet)
@@ -211,7 +211,7 @@ def test_a_lost_machine_is_restored_from_its_backup(network: Network) -> None:
     backup_table = f'[backup]\nurl = "/mnt/backups/fleet"\nrecipients = ["{key.to_public()}"]'
     old = Account(network, "old", "root", "")
     old.host.write("/root/my_agent.py", _APP_WITH_A_VARIABLE)
-    old.run("GREETING=hush clusterctl serve --app my_agent:app --env GREETING --install")
+    old.run("GREETING=hush clusterctl serve install --app my_agent:app --env GREETING")
     order_id = old.run(f"{CONFIG}; clusterctl tasks submit order --user ann").strip()
     old.run(f"{CONFIG}; until clusterctl tasks list --state waiting | grep order; do sleep 1; done")
     old.run(f"{CONFIG}; mkdir -p /mnt/backups/fleet; echo {shlex.quote(backup_table)} >> $CLUSTER_CONFIG")
@@ -239,7 +239,7 @@ def test_a_public_address_with_caddy(network: Network) -> None:
     root = Account(network, "public", "root", "pebble")
     host = root.host
     host.write("/root/mine.py", _PUBLIC_APP)
-    root.run("clusterctl serve --app mine:app --install")
+    root.run("clusterctl serve install --app mine:app")
     host.run(_PEBBLE)
     host.wait_for("curl -f --cacert /srv/pebble.crt https://localhost:15000/roots/0 -o /srv/root.crt")
     install, configure = block("deploy/serve.md", "A public HTTPS address").split("\n", 1)

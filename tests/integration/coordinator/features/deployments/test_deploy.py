@@ -697,7 +697,7 @@ def test_the_reload_of_the_systemd_unit_keeps_the_release_and_hides_its_key_from
     """The script runs with this cluster's paths. It applies worker.env, with a stale checkout or with none."""
     if os.geteuid() or subprocess.call(["runuser", "-u", "nobody", "--", sys.executable, "-Ic", "import worker_agent"]):
         pytest.skip("needs root, and an installation that other accounts can read")
-    script = (ROOT / "tools/deploy/systemd/reload").read_text()
+    script = (ROOT / "coordinator/dev/reload.sh").read_text()
     script = script.replace("/opt/fleet-coordinator/current/bin/clusterctl", str(program("clusterctl")))
     script = script.replace("/var/lib/fleet-master/certificates", str(site.cluster.certificates))
     script = script.replace("fleet-worker", "nobody")
