@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import sys
 from pathlib import Path
 
@@ -42,6 +43,38 @@ async def order(ctx: Context) -> dict:
 async def remember(ctx: Context, note: str) -> None:
     await ctx.state.append("orders", note)
 """
+
+
+def test_a_machine_serves_under_an_older_leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """That leader has no releases. A machine without its data may start, but only while the others have a leader."""
+    monkeypatch.setenv("CLUSTER__PLACEMENT__SHARDS", "4")
+    (tmp_path / "previous").mkdir()
+    prefix = ["env", f"PYTHONPATH={extract_sources(BASELINE, tmp_path / 'previous')}"]
+    first, second = (Served(tmp_path / host, host, prefix, workers=0) for host in loopback_hosts(2))
+    upgraded = Served(second.directory, second.host)
+    try:
+        first.start("--app", "worker_agent.examples.agent:app", "--host", first.host)
+        first.wait_serving()
+        with connect(config=first.config) as client:
+            token, addresses = client.join_tokens.create(role="master")
+        second.start("--join", addresses, "--token", token.encode(), "--host", second.host)
+        second.wait_serving()
+        assert second.stop() == 0
+        upgraded.start()
+        assert "release  unknown" in upgraded.wait_serving()
+
+        assert upgraded.stop() == 0
+        shutil.rmtree(upgraded.directory / "data")
+        upgraded.start()
+        assert "is copied from the other machines" in upgraded.wait_serving()
+        first.kill()
+        upgraded.kill()
+        shutil.rmtree(upgraded.directory / "data")
+        upgraded.start()
+        assert "start them first" in upgraded.wait_exit(1)
+    finally:
+        for machine in (first, second, upgraded):
+            machine.kill()
 
 
 def test_waiting_tasks_threads_and_state_outlast_an_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
