@@ -120,7 +120,7 @@ class Transaction:
     async def _store(self, scope: CallScope, attempt: TransactionAttempt, result: str) -> bool:
         replay = self._replay
         seen = replay.commits.seen
-        stored = StoredTransaction(result, seen.after_transaction(scope.name, attempt.texts, attempt.changes))
+        stored = StoredTransaction(result, seen.reads_of_transaction(scope.name, attempt.texts, attempt.changes))
         record = CallRecord(
             "value",
             path=entry_name(scope.path),
@@ -132,8 +132,8 @@ class Transaction:
         if not await self._write(attempt.number, attempt.changes, record):
             return False
         replay.journal.values[record.path] = record
-        seen.transaction_reads |= stored.reads
-        seen.forget_versions(attempt.changes.writes)
+        seen.add_transaction(record.number, stored.reads)
+        seen.versions.forget(attempt.changes.writes)
         replay.conflicts.verified.difference_update(attempt.changes.writes)
         return True
 

@@ -244,8 +244,7 @@ class Commits:
         self._pass_commit_point(record, uncommitted)
 
     def _pass_commit_point(self, record: CallRecord, uncommitted: Changes) -> None:
-        renews_reads = record.name != EARLY_COMMIT
-        self.seen.pass_commit(self.changes, read_keys=self.branch_writes.readers, renews_reads=renews_reads)
+        self.seen.pass_commit(record, self.changes, read_keys=self.branch_writes.readers)
         self._conflicts.verified.clear()
         self.changes = uncommitted
         self.has_open_take = False

@@ -110,7 +110,8 @@ class Conflicts:
             inner = self._seen.inner_reads(key)
             if own is None and not inner:
                 continue
-            is_left_to_owner = key in self._seen.fetched and key != WORKSPACE_KEY and not inner and not transaction
+            has_version = key in self._seen.versions.keys
+            is_left_to_owner = has_version and key != WORKSPACE_KEY and not inner and not transaction
             self.verified.add(key)
             if not is_left_to_owner:
                 has_fetched = True

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from worker_agent import App, BlockingContext, Context, InvalidRequest, StaleRead
+from worker_agent import App, BlockingContext, Context, InvalidRequest, StaleRead, Step
 from worker_agent.testing import AppTester
 
 pytestmark = pytest.mark.filterwarnings("error")
@@ -190,3 +190,75 @@ async def test_a_retry_has_the_entries_that_its_own_transaction_has_removed(remo
         with pytest.raises(ConnectionError):
             await tester.run("task", user="ann", task_id="retried")
         assert await tester.run("task", user="ann", task_id="retried") == ["a", "b"]
+
+
+async def read_count(ctx: Context) -> int:
+    count: int = await ctx.state.get("count", 0)
+    return count
+
+
+async def read_in_step(ctx: Context) -> None:
+    await ctx.step("read", read_count, ctx)
+
+
+async def rewrite_count(ctx: Context) -> None:
+    await ctx.state.put("count", await read_count(ctx))
+
+
+async def count_in_tool(ctx: Context) -> None:
+    await ctx.step("tool", next_in_nested, ctx)
+
+
+async def overwrite_count(ctx: Context) -> None:
+    await ctx.transaction(Step("set", inputs=[]), ctx.state.put, "count", 1)
+
+
+@pytest.mark.parametrize("is_retried", [False, True])
+@pytest.mark.parametrize("change", [next_in_nested, count_in_tool, overwrite_count])
+@pytest.mark.parametrize("read", [read_count, read_in_step, rewrite_count])
+async def test_a_read_after_a_transaction_replaces_the_earlier_ones(
+    read: Function, change: Function, is_retried: bool
+) -> None:
+    async def handler(ctx: Context) -> None:
+        await read(ctx)
+        await change(ctx)
+        count = await read_count(ctx)
+        await ctx.now()  # It stores the read.
+        if is_retried and ctx.attempt == 1:
+            raise ConnectionError
+        await ctx.state.put("count", count + 10)
+
+    tester = running(handler)
+    if is_retried:
+        with pytest.raises(ConnectionError):
+            await tester.run("task", user="ann", task_id="t")
+    await tester.run("task", user="ann", task_id="t")
+    assert tester.state["ann"] == {"count": 11}
+
+
+async def test_rivals_that_read_again_after_their_transactions_lose_nothing() -> None:
+    async def handler(ctx: Context) -> None:
+        for _ in range(2):
+            await read_count(ctx)
+            await next_in_nested(ctx)
+            await next_in_value(ctx)
+
+    async with running(handler) as tester:
+        await asyncio.gather(*(tester.run("task", user="ann") for _ in range(3)))
+    assert tester.state["ann"] == {"count": 12}
+
+
+async def read_in_branch(ctx: Context) -> None:
+    await asyncio.create_task(read_count(ctx))
+
+
+@pytest.mark.parametrize("read_elsewhere", [read_in_step, read_in_branch])
+async def test_the_read_of_a_tool_or_another_branch_does_not_excuse_an_older_value(read_elsewhere: Function) -> None:
+    async def handler(ctx: Context) -> None:
+        count = await read_count(ctx)
+        await count_in_tool(ctx)
+        await read_elsewhere(ctx)
+        await ctx.state.put("count", count + 10)
+
+    with pytest.raises(StaleRead, match="'count'"):
+        await running(handler).run("task", user="ann")

@@ -78,7 +78,7 @@ class Reads:
             return text
 
         recorded = self._journal.unmatched.get(path, call)
-        forgettings = self._commits.seen.forgettings
+        epoch = self._commits.seen.versions.epoch
         self._waits.open_reads += 1
         try:
             text = await self._matcher.replay_or_run(call, run=fetch_and_record, decode=_decode)
@@ -92,8 +92,12 @@ class Reads:
         if scope.step:
             seen.add_step_read(key, text, step_name=scope.name)
         else:
-            is_fetched = call.number > 0 and forgettings == seen.forgettings
-            seen.add_own_read(key, text, number=self.last_number, is_fetched=is_fetched)
+            is_fetched = call.number > 0 and epoch == seen.versions.epoch
+            replaces_read = seen.add_own_read(key, text, number=self.last_number, is_fetched=is_fetched)
+            if replaces_read:
+                # After a transaction, the commit checks only this read. Another branch may still hold an older value,
+                # so for that one, the transaction counts as a write that it has missed.
+                self._commits.branch_writes.add_write(key, current_caller())
         return text
 
     # The branches of one handler; see ../state/branch_writes.py

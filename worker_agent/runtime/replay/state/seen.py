@@ -1,16 +1,36 @@
-"""Keep the values on which a handler's later writes may rest. Pure.
+"""Keep the reads on which a handler's later writes may rest. Pure.
 
-The invariant: for each key, this has the value that the task first read or last committed. A write conflicts if the key
-no longer has that value. Only after a wait or `ctx.commit` does a new read replace the earlier ones.
+Nothing shows from which read a handler has computed a value. So a write of a key conflicts unless the key still has the
+value of every read that *counts*. ../conflicts.py compares them. A key has up to three, one for each kind of reader:
 
-A replay repeats the handler's own reads. It skips those in finished steps and transactions, although the handler may
-write their results back. So these *inner reads* are stored in the journal, as digests.
+    the handler      An `OwnRead`. It is only in memory, because a replay repeats the read.
+    its steps        An `InnerRead`. It is in the journal, because a replay skips a finished step.
+    its transactions Likewise.
+
+Which reads count:
+
+1. Of each kind, the first. The handler may still hold that value, whatever it has read since.
+2. A stored write takes the place of the writer's read. A commit also ends the inner reads of the keys that it writes,
+   because it has just checked them.
+3. After a *full commit*, which is a wait or `ctx.commit`, a new read replaces the older one of its kind, and all older
+   inner reads.
+4. After a transaction on a key, the handler's next read of it replaces all reads up to that transaction.
+
+Rules 3 and 4 trust a handler that reads again to use the new value. Only its own read can replace its own, because it
+may never see what a tool has read.
+
+The workspace is one key for many files, and a commit or a transaction covers only some of them. So rule 4 does not
+apply to it, and nor does rule 2 to its commits.
+
+Rules 2 and 3 order events by `commits_passed`, and rule 4 by the numbers of their journal entries. A replay has the
+same values for both, although it knows all inner reads from its start.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Callable, Container, Mapping
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 import msgspec
@@ -18,7 +38,8 @@ import msgspec
 from coordinator.features.blobs.reference import WORKSPACE_KEY
 from worker_agent.protocol.requests import Changes
 from worker_agent.runtime.replay.entries.identity import digest
-from worker_agent.runtime.replay.entries.records import CallRecord
+from worker_agent.runtime.replay.entries.records import EARLY_COMMIT, CallRecord
+from worker_agent.runtime.replay.state.versions import FetchedVersions
 
 
 class OwnRead(msgspec.Struct):
@@ -27,12 +48,14 @@ class OwnRead(msgspec.Struct):
     text: str | None
     """None if the key does not exist."""
     number: int
-    """That of its journal entry, or 0 for a committed value."""
+    """That of the read's journal entry, or 0 for a committed value."""
     commits_passed: int
+    commit_number: int = 0
+    """For a committed value, the number of the commit's journal entry."""
 
 
 class InnerRead(NamedTuple):
-    """A value that a step or a transaction has seen."""
+    """A value that a step or a transaction has seen. Journals have these fields, in this order."""
 
     step_name: str
     value_digest: str
@@ -40,92 +63,149 @@ class InnerRead(NamedTuple):
     commits_passed: int
 
 
+@dataclass
+class _Transactions:
+    """The stored transactions that have used one key."""
+
+    numbers: list[int] = field(default_factory=list)
+    """Those of their journal entries, in ascending order."""
+    read: InnerRead | None = None
+    """None if the key has become a log."""
+
+
 class SeenValues:
     """What one task has seen of its user's keys. `recorded` is `Journal.values`, to which `remember` adds."""
 
     def __init__(self, recorded: Mapping[str, CallRecord], remember: Callable[[str, InnerRead], object]) -> None:
         self.own_reads: dict[str, OwnRead] = {}
-        self.transaction_reads: dict[str, InnerRead | None] = {}
-        self.fetched: set[str] = set()
-        """The keys whose own read came from the worker, which makes the next commit conditional on their versions."""
-        self.forgettings = 0
-        """How often the worker has forgotten versions. A read that was in flight meanwhile is not `fetched`."""
+        self.versions = FetchedVersions()
         self.last_commits: dict[str, int] = {}
-        """For each key that the task has written, the number of the last commit point that did, from 1."""
+        """For each key that the handler has written, `commits_passed` just after the last commit that did."""
         self._commits_passed = 0
-        self._renewed_at = 0
-        """The number of the last commit point after which a new read replaces the earlier ones."""
+        self._last_full_commit = 0
+        """`commits_passed` just after it."""
+        self._transactions: dict[str, _Transactions] = {}
         self._recorded = recorded
         self._remember = remember
 
-    def add_own_read(self, key: str, text: str | None, *, number: int, is_fetched: bool) -> None:
-        """Take note of a read outside steps."""
+    # What the task does
+
+    def add_own_read(self, key: str, text: str | None, *, number: int, is_fetched: bool) -> bool:
+        """Take note of a read outside steps. Return whether it replaces that of the handler or a step by rule 4."""
         earlier = self.own_reads.get(key)
-        if earlier is None or earlier.commits_passed < self._renewed_at:
+        earlier_number = (earlier.number or earlier.commit_number) if earlier else 0
+        follows_transaction = self._has_transaction(key, since=earlier_number, before=number)
+        replaces_read = follows_transaction and bool(earlier or self._step_read(key))
+        if earlier is None or self._precedes_full_commit(earlier) or follows_transaction:  # Rules 1, 3 and 4.
             self.own_reads[key] = OwnRead(text, number, self._commits_passed)
             if is_fetched:
-                self.fetched.add(key)
+                self.versions.keys.add(key)
+        return replaces_read
 
     def add_step_read(self, key: str, text: str | None, *, step_name: str) -> None:
         """Record a read inside a step."""
-        if self._may_replace(key, self._step_read(key)):
+        earlier = self._step_read(key)
+        if earlier is None or self._precedes_full_commit(earlier):  # Rules 1 and 3.
             self._remember(_step_read_name(key), InnerRead(step_name, digest(text), self._commits_passed))
 
-    def after_transaction(
-        self, name: str, texts: dict[str, str | None], changes: Changes
+    def reads_of_transaction(
+        self, name: str, texts: Mapping[str, str | None], changes: Changes
     ) -> dict[str, InnerRead | None]:
-        """Return the update of `transaction_reads` for a transaction that has read `texts` and makes `changes`."""
-        latest = {key: text for key, text in texts.items() if self._may_replace(key, self.transaction_reads.get(key))}
-        latest |= {key: text for key, text in changes.writes.items() if key in texts or key in self.transaction_reads}
-        update: dict[str, InnerRead | None] = {}
-        for key, text in latest.items():
-            value_digest = (text or "") if key == WORKSPACE_KEY else digest(text)
-            has_become_log = key in changes.logs
-            update[key] = None if has_become_log else InnerRead(name, value_digest, self._commits_passed)
-        return update
+        """Return the reads to store with a transaction that has read `texts` and makes `changes`."""
+        reads: dict[str, InnerRead | None] = {}
+        for key, text in texts.items():
+            earlier = self._transaction_read(key)
+            if earlier is None or self._precedes_full_commit(earlier):  # Rules 1 and 3.
+                reads[key] = InnerRead(name, _value_digest(key, text), self._commits_passed)
+            else:
+                reads[key] = earlier
 
-    def inner_reads(self, key: str) -> list[InnerRead]:
-        """Return the reads in steps and transactions on which a write of a key may rest."""
-        if not self._recorded:  # Most turns record no value, and are spared a digest of each key.
-            return []
-        reads = [each for each in (self._step_read(key), self.transaction_reads.get(key)) if each]
-        is_renewed = self._has_new_own_read(key) or any(each.commits_passed >= self._renewed_at for each in reads)
-        oldest = self._renewed_at if is_renewed else 0
-        if key != WORKSPACE_KEY:  # A commit has verified the reads of its keys, but not those of other files.
-            oldest = max(oldest, self.last_commits.get(key, 0))
-        return [each for each in reads if each.commits_passed >= oldest]
+        for key, text in changes.writes.items():  # Rule 2.
+            was_read = key in texts or key in self._transactions or key in self.own_reads or self._step_read(key)
+            if was_read:
+                reads[key] = InnerRead(name, _value_digest(key, text), self._commits_passed)
+
+        for key in reads.keys() & changes.logs.keys():
+            reads[key] = None  # A log has no value to compare.
+        return reads
+
+    def add_transaction(self, number: int, reads: Mapping[str, InnerRead | None]) -> None:
+        """Take note of a transaction that this attempt or an earlier one has stored, with its entry's number."""
+        for key, read in reads.items():
+            transactions = self._transactions.setdefault(key, _Transactions())
+            transactions.numbers.append(number)
+            transactions.read = read
+
+    def pass_commit(self, commit: CallRecord, changes: Changes, *, read_keys: Container[str]) -> None:
+        """Move past a commit point. `read_keys` also has the keys of which the handler has only read its own write."""
+        for key, text in changes.writes.items():  # Rule 2.
+            self.last_commits[key] = self._commits_passed + 1
+            was_read = key in self.own_reads or key in read_keys
+            if key in changes.logs:
+                self.own_reads.pop(key, None)
+            elif was_read and key != WORKSPACE_KEY:
+                self.own_reads[key] = OwnRead(
+                    text, number=0, commits_passed=self._commits_passed, commit_number=commit.number
+                )
+        self.versions.forget(list(self.versions.keys))
+        self._commits_passed += 1
+        if commit.name != EARLY_COMMIT:
+            self._last_full_commit = self._commits_passed
+
+    # Which reads count
 
     def updated_keys(self, changes: Changes) -> list[str]:
         """Return the keys that were read and are written. Only they can conflict."""
         return [key for key in changes.writes if key in self.own_reads or self.inner_reads(key)]
 
-    def pass_commit(self, changes: Changes, *, read_keys: Container[str], renews_reads: bool) -> None:
-        """Move past a commit point. `read_keys` also has the keys of which the handler has only read its own write."""
-        for key, text in changes.writes.items():
-            self.last_commits[key] = self._commits_passed + 1
-            if key in changes.logs:
-                self.own_reads.pop(key, None)
-            elif key != WORKSPACE_KEY and (key in self.own_reads or key in read_keys):
-                self.own_reads[key] = OwnRead(text, 0, self._commits_passed)
-        self.forget_versions(list(self.fetched))
-        self._commits_passed += 1
-        if renews_reads:
-            self._renewed_at = self._commits_passed
-
-    def forget_versions(self, keys: Iterable[str]) -> None:
-        """Take note that the worker no longer has the versions of some keys, because it must show their new values."""
-        self.fetched.difference_update(keys)
-        self.forgettings += 1
-
-    def _has_new_own_read(self, key: str) -> bool:
-        return key in self.own_reads and self.own_reads[key].commits_passed >= self._renewed_at
-
-    def _may_replace(self, key: str, earlier: InnerRead | None) -> bool:
-        return earlier is None or earlier.commits_passed < max(self._renewed_at, self.last_commits.get(key, 0))
+    def inner_reads(self, key: str) -> list[InnerRead]:
+        """Return the reads in steps and transactions that count for a write of a key."""
+        if not self._recorded:  # Most turns record no value, and are spared a digest of each key.
+            return []
+        reads = [each for each in (self._step_read(key), self._transaction_read(key)) if each]
+        new_reads = [each for each in reads if not self._precedes_full_commit(each)]
+        own = self.own_reads.get(key)
+        has_new_own_read = own is not None and not self._precedes_full_commit(own)
+        if new_reads or has_new_own_read:  # Rule 3.
+            return new_reads
+        return reads
 
     def _step_read(self, key: str) -> InnerRead | None:
         record = self._recorded.get(_step_read_name(key))
-        return InnerRead(*json.loads(record.value)) if record else None
+        if record is None:
+            return None
+        read = InnerRead(*json.loads(record.value))
+        return None if self._has_ended(key, read, record.number) else read
+
+    def _transaction_read(self, key: str) -> InnerRead | None:
+        transactions = self._transactions.get(key)
+        if transactions is None or transactions.read is None:
+            return None
+        return None if self._has_ended(key, transactions.read, transactions.numbers[-1]) else transactions.read
+
+    def _has_ended(self, key: str, read: InnerRead, number: int) -> bool:
+        """Return whether an inner read, whose entry has this number, no longer counts by rule 2 or 4."""
+        if key == WORKSPACE_KEY:
+            return False
+        if read.commits_passed < self.last_commits.get(key, 0):
+            return True
+        own = self.own_reads.get(key)
+        return own is not None and self._has_transaction(key, since=number, before=own.number)
+
+    def _precedes_full_commit(self, read: OwnRead | InnerRead) -> bool:
+        return read.commits_passed < self._last_full_commit
+
+    def _has_transaction(self, key: str, *, since: int, before: int) -> bool:
+        """Return whether rule 4 applies between two entries of the journal."""
+        if key == WORKSPACE_KEY or key not in self._transactions:
+            return False
+        return any(since <= number < before for number in self._transactions[key].numbers)
+
+
+def _value_digest(key: str, text: str | None) -> str:
+    if key == WORKSPACE_KEY:
+        return text or ""
+    return digest(text)
 
 
 def _step_read_name(key: str) -> str:

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.runtime.replay.entries.records import PART, CallRecord
-from worker_agent.runtime.replay.state.seen import InnerRead
+from worker_agent.runtime.replay.state.seen import InnerRead, SeenValues
 
 _PREFIX = "transaction "
 
@@ -19,7 +19,7 @@ class StoredTransaction(NamedTuple):
     result: str
     """JSON, or a reference to it."""
     reads: dict[str, InnerRead | None]
-    """From `SeenValues.after_transaction`."""
+    """From `SeenValues.reads_of_transaction`."""
 
 
 def entry_name(step_path: str) -> str:
@@ -33,10 +33,8 @@ def decode_transaction(record: CallRecord) -> StoredTransaction:
     return StoredTransaction(result, {key: InnerRead(*read) if read else None for key, read in reads.items()})
 
 
-def load_transaction_reads(recorded: Mapping[str, CallRecord]) -> dict[str, InnerRead | None]:
-    """Return what the transactions of earlier attempts have seen, given `Journal.values`."""
-    reads: dict[str, InnerRead | None] = {}
+def load_transactions(recorded: Mapping[str, CallRecord], seen: SeenValues) -> None:
+    """Add the transactions of earlier attempts to `seen`, given `Journal.values`."""
     for name, record in recorded.items():
         if name.startswith(_PREFIX):
-            reads |= decode_transaction(record).reads
-    return reads
+            seen.add_transaction(record.number, decode_transaction(record).reads)
