@@ -46,4 +46,4 @@ app.pipeline("share", width, invert)
 
 @app.task
 async def approve(ctx: Context) -> list[object]:
-    return [await ctx.wait_for("approval", senders="user") for _ in range(2)]
+    return [await ctx.wait_for("approval", senders="user", prompt="Go on?") for _ in range(2)]

@@ -89,14 +89,14 @@ async def multi_input(ctx: Context) -> list[Any]:
 
     async def ask(name: str) -> Any:
         with Adapter(ctx).acting_for_handler():
-            return await ctx.wait_for(name, senders="user")
+            return await ctx.wait_for(name, senders="user", prompt=f"{name}?")
 
     return list(await asyncio.gather(ask("first"), ask("second")))
 
 
 @app.task(mcp="quick")
 async def test_tool_with_task(ctx: Context) -> str:
-    return f"Hello, {await ctx.wait_for('name', senders='user')}!"
+    return f"Hello, {await ctx.wait_for('name', senders='user', prompt='Your name?')}!"
 
 
 @app.task(mcp="quick")

@@ -55,5 +55,5 @@ async def heartbeat(ctx: Context, text: str) -> None:
 @app.task
 async def refund(ctx: Context, senders: list[str] | None = None) -> str:
     """Return who has approved."""
-    selected = await ctx.select("approval", senders=senders)
+    selected = await ctx.select("approval", senders=senders, prompt="Go on?")
     return selected.sender if selected else ""

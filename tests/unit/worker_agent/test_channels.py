@@ -40,7 +40,7 @@ class Pigeon(Channel):
         @app.task(serial="thread")
         async def chat(ctx: Context, messages: list[dict[str, Any]]) -> str:
             if (text := messages[-1]["content"]) == "ask":
-                return str(await ctx.wait_for("ok", senders="user"))
+                return str(await ctx.wait_for("ok", senders="user", prompt="ok"))
             if text == "draw":
                 await ctx.threads.get("pigeon").say("", [File(b"png", "image/png", "a.png")])
             return json.dumps([each["content"] for each in messages[-3:]]) if text == "history" else str(text)

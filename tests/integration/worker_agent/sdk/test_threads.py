@@ -263,7 +263,7 @@ async def test_deleting_a_thread_stops_its_turns_and_leaves_no_row() -> None:
         assert ctx.thread
         await ctx.state.append(ctx.thread.key("notes"), message)
         if message == "wait":
-            await ctx.wait_for("never", senders="user")
+            await ctx.wait_for("never", senders="user", prompt="Go on?")
         return await ctx.state.length(ctx.thread.key("notes"))
 
     @app.task

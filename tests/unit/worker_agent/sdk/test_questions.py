@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coordinator.features.tasks.waits import new_answer
-from worker_agent import App, Context, TaskFailed
+from worker_agent import Adapter, App, Context, InvalidRequest, TaskFailed
 from worker_agent.testing import AppTester
 
 
@@ -61,7 +61,7 @@ async def start_asking(*prompts: str, in_steps: bool = False) -> tuple[AppTester
     app = App()
 
     async def ask(ctx: Context, prompt: str) -> object:
-        return await ctx.wait_for("ok", senders="user", prompt=prompt, timeout_s=60)
+        return await ctx.wait_for("ok", senders="user" if prompt else None, prompt=prompt, timeout_s=60)
 
     @app.task
     async def buy(ctx: Context) -> list[object]:
@@ -131,3 +131,35 @@ async def test_one_timeout_casts_no_doubt_beyond_the_next_answer() -> None:
     await tester.advance(15)
     await tester.signal(task, "ok", "yes")
     assert await tester.result(task) == [None, True, "yes"]
+
+
+@pytest.mark.parametrize("prompt", ["", " "])
+@pytest.mark.parametrize("senders", ["user", ["token/finance", "user"]])
+@pytest.mark.parametrize("selects", [False, True])
+async def test_a_question_to_the_user_needs_a_prompt(selects: bool, senders: str | list[str], prompt: str) -> None:
+    app = App()
+
+    @app.task
+    async def buy(ctx: Context) -> None:
+        await ctx.emit("Charge 10?")
+        wait = ctx.select if selects else ctx.wait_for
+        await wait("ok", senders=senders, prompt=prompt)
+
+    with pytest.raises(InvalidRequest, match="ok lets the user answer, but has no prompt"):
+        await AppTester(app).run(buy, user="ann")
+
+
+@pytest.mark.parametrize("prompt", ["", "Charge 10?"])
+async def test_a_wait_that_was_recorded_without_a_prompt_goes_on(prompt: str) -> None:
+    app = App()
+
+    @app.task
+    async def buy(ctx: Context) -> bool:
+        if ctx.attempt == 1:  # It records what `wait_for` once did.
+            await Adapter(ctx).approval("ok", [])
+        return bool(await ctx.wait_for("ok", senders="user", prompt=prompt))
+
+    tester = AppTester(app)
+    task = await tester.start(buy, user="ann")
+    await tester.signal(task, "ok", sender="user")
+    assert await tester.result(task) is True

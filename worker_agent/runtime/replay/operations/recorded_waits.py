@@ -14,6 +14,7 @@ from contextlib import nullcontext
 from functools import partial
 from typing import NamedTuple, Protocol
 
+from coordinator.common.model.errors import InvalidRequest
 from worker_agent.protocol.requests import ForgetReads, JournalEntry, Now, Signal
 from worker_agent.runtime.replay.commits import Commits
 from worker_agent.runtime.replay.entries.identity import digest
@@ -86,11 +87,12 @@ class RecordedWaits:
         senders: Sequence[str] = (),
         approvals: Approvals | None = None,
         prompt: str = "",
+        needs_prompt: bool = False,
     ) -> WaitEnd | None:
         """Wait for a signal, for one of `children` to end, or for a time. Return what ended the wait, or None on time.
 
         `until_ms` computes the end time from the current time. A replay uses the recorded end time. It must have the
-        same `prompt`; see questions.py.
+        same `prompt`; see questions.py. With `needs_prompt`, a new wait without one fails the task.
         """
         await asyncio.sleep(0)  # A handler that swallows Suspended in a loop must not block the other tasks.
         self._scopes.refuse_in_other_branch(name)
@@ -99,7 +101,7 @@ class RecordedWaits:
         path = scope.next_path("w" + digest([name, signals, children])[:16])
 
         start = self._matcher.begin("wait", scope, path=path, name=name, role="effect")
-        record_start = partial(self._record_start, start, until_ms, approvals, prompt=prompt)
+        record_start = partial(self._record_start, start, until_ms, approvals, prompt=prompt, needs_prompt=needs_prompt)
         period = await self._matcher.replay_or_run(start, run=record_start, decode=_decode_start)
 
         pending = Pending(
@@ -121,11 +123,21 @@ class RecordedWaits:
         return result
 
     async def _record_start(
-        self, start: CallRecord, until_ms: Callable[[int], int], approvals: Approvals | None, *, prompt: str
+        self,
+        start: CallRecord,
+        until_ms: Callable[[int], int],
+        approvals: Approvals | None,
+        *,
+        prompt: str,
+        needs_prompt: bool,
     ) -> _Period:
         await self._order.catch_up(f"calls {start.name}")
         # Only a new wait is refused, so that a deployment does not fail the tasks that are waiting already.
         self._scopes.refuse_in_timeout(start.name)
+        if needs_prompt and not prompt.strip():
+            problem = f"{start.name} lets the user answer, but has no prompt, so a yes would count for anything"
+            advice = 'pass the whole question instead of emitting it, as in prompt=f"Charge {price}?"'
+            self._fatal.fail(InvalidRequest(f"{problem}; {advice}"))
         now_ms = await self._requests.call(Now())
         start.started_ms = now_ms
         start.finished_ms = now_ms

@@ -123,7 +123,7 @@ async def test_a_tool_loop_survives_an_edit_and_its_rollback(edit: dict[str, Any
         options = {"tools": tools, "model": deployed["model"], "temperature": deployed.get("temperature", 0.1)}
         messages = [{"role": "system", "content": deployed["system"]()}, *messages]
         while (reply := await ctx.llm.chat(messages, stream=True, **options)).tool_calls:
-            await ctx.wait_for("approval", senders="user")
+            await ctx.wait_for("approval", senders="user", prompt="Go on?")
             messages += [
                 reply.message,
                 *[await ctx.step(Step("tool", inputs=[]), run_tool, call) for call in reply.tool_calls],
