@@ -5,6 +5,8 @@ read is still current. Otherwise the function runs again.
 
 The step's own entry follows in a later write, like that of any step. If the attempt ends in between, the next one
 enters the step again, and finds the result.
+
+Inside a step, an append or a change of a schedule is a transaction by itself; see `make_change`.
 """
 
 from __future__ import annotations
@@ -22,9 +24,10 @@ from coordinator.features.blobs.reference import VALUE_BYTES_MAX
 from coordinator.features.blobs.transfer import load_value, store_value
 from worker_agent.errors import StaleRead
 from worker_agent.protocol.requests import Changes, Runtime
-from worker_agent.runtime.invoke import to_end
+from worker_agent.runtime.invoke import current_caller, to_end
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.conflicts import describe_key
+from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.runtime.replay.entries.records import CallRecord
 from worker_agent.runtime.replay.scopes import CallScope
 from worker_agent.runtime.replay.state.attempt import TransactionAttempt
@@ -37,6 +40,25 @@ PAID_TRIES_MAX = 5
 BACKOFF_S = 0.005
 BACKOFF_S_MAX = 0.5
 """Without a random delay, n transactions on one key would take n * n / 2 tries."""
+
+
+async def make_change(
+    replay: Replay, runtime: Runtime, *, call: str, key: str, change: Callable[[], Awaitable[None]]
+) -> None:
+    """Make a change that rests on no read. Inside a step, which a replay skips, store it at once.
+
+    It is identified by the `call`, the `key` and its order within the step. Its value may hold the time, and so differ
+    when the step runs again. It has no entry to match either, because the step may then take another way.
+    """
+    outer = replay.scope
+    if outer.transaction or not outer.name:
+        await change()
+        return
+    replay.refuse_in_transaction(f"calls {call} in a cache loader")
+    path = outer.next_path(digest([call, key]))
+    scope = CallScope(owner=current_caller(), parent=outer, name=call, path=path)
+    await replay.commits.until_answered()
+    await Transaction(replay, runtime, function=change, result_type=ResultType()).store_once(scope)
 
 
 class Transaction:
@@ -57,11 +79,14 @@ class Transaction:
         step = replay.scope
         assert replay.work is not None
         replay.work.may_repeat = True
-        name = entry_name(step.path)
-        if name not in replay.journal.values:
-            await self._try_until_stored(step)
-        stored = decode_transaction(replay.journal.values[name])
+        await self.store_once(step)
+        stored = decode_transaction(replay.journal.values[entry_name(step.path)])
         return self._result_type.decode(await load_value(TaskBlobs(self._runtime), stored.result))
+
+    async def store_once(self, step: CallScope) -> None:
+        """Run the function and store its changes, unless that has been done for the same path."""
+        if entry_name(step.path) not in self._replay.journal.values:
+            await self._try_until_stored(step)
 
     async def _try_until_stored(self, step: CallScope) -> None:
         replay = self._replay
@@ -151,8 +176,12 @@ class Transaction:
     def _refuse_uncommitted(self, name: str, attempt: TransactionAttempt) -> None:
         """Fail the task if the transaction has used something whose latest change it could not see."""
         handler = self._replay.commits.changes
-        used_keys = {*attempt.texts, *attempt.log_keys, *attempt.changes.writes, *attempt.changes.logs}
-        shared = [describe_key(key) for key in (*handler.writes, *handler.logs) if key in used_keys]
+        logs = attempt.changes.logs
+        trimmed_keys = [key for key, change in logs.items() if change.trim_before or change.keep is not None]
+        used_keys = {*attempt.texts, *attempt.log_keys, *attempt.changes.writes, *trimmed_keys}
+        shared = [describe_key(key) for key in handler.writes if key in used_keys or key in logs]
+        # Both may append to one log, like any two writers. The handler's entries follow when it commits.
+        shared += [describe_key(key) for key in handler.logs if key in used_keys]
         shared += [f"schedule {each!r}" for each in handler.schedules if each in attempt.changes.schedules]
         if shared:
             problem = f"transaction {name!r} uses {shared[0]}, which the handler has changed and not committed"

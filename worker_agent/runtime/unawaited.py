@@ -58,8 +58,26 @@ def refuse_unawaited(running: Iterable[asyncio.Task[Any]]) -> None:
         call.close()  # Otherwise Python would also warn that it was never awaited.
     if forgotten:
         label = label_of(forgotten[0])
-        advice = f"write `await {label}(...)`, or call its `close()` to drop it on purpose"
+        correction = _advice(label, is_in_thread=forgotten[0].is_from_thread)
+        advice = f"{correction}, or call its `close()` to drop it on purpose"
         raise InvalidRequest(f"{label}(...) was never awaited, so it did nothing; {advice}")
+
+
+def _is_in_thread() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return True
+    return False
+
+
+def _advice(label: str, *, is_in_thread: bool) -> str:
+    """Say how to make a call. A plain function runs in a thread, and cannot await."""
+    if not is_in_thread:
+        return f"write `await {label}(...)`"
+    if label.startswith("ctx."):
+        return f"in a plain function, write `ctx.blocking.{label.removeprefix('ctx.')}(...)`"
+    return f"declare the function with `async def`, and write `await {label}(...)`"
 
 
 class _Method:
@@ -79,6 +97,7 @@ class _Method:
         call = _Call(self._function(*args, **kwargs), self._label)
         calls = made_calls.get()
         if calls is not None:
+            call.is_from_thread = _is_in_thread()
             calls.append(call)
         return call
 
@@ -90,6 +109,8 @@ class _Call(Coroutine[Any, Any, Any]):
     """A coroutine that cannot be mistaken for its result."""
 
     __class__ = CoroutineType  # type: ignore[assignment]
+    is_from_thread = False
+    """Set only for one of `made_calls`."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, Any], label: str) -> None:
         self._coroutine = coroutine
@@ -108,7 +129,8 @@ class _Call(Coroutine[Any, Any, Any]):
 
     def _refuse(self, action: str) -> NoReturn:
         self._coroutine.close()  # Otherwise Python would also warn that it was never awaited.
-        raise InvalidRequest(f"{self._label}(...) was {action} without being awaited; write `await {self._label}(...)`")
+        advice = _advice(self._label, is_in_thread=_is_in_thread())
+        raise InvalidRequest(f"{self._label}(...) was {action} without being awaited; {advice}")
 
     def __await__(self) -> Generator[Any, None, Any]:
         return self._coroutine.__await__()

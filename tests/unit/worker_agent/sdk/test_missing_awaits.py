@@ -170,3 +170,20 @@ async def test_a_call_can_be_printed_and_closed() -> None:
         return await ctx.state.get("key")
 
     assert await run(serve(handler)) is None
+
+
+def drop_call(ctx: Any) -> None:
+    ctx.state.append("refunds", 5)
+
+
+def branch_on_call(ctx: Any) -> bool:
+    return bool(ctx.state.get("is_paid"))
+
+
+@pytest.mark.parametrize("tool", [drop_call, branch_on_call])
+async def test_a_plain_function_is_told_to_use_the_blocking_form(tool: Callable[[Any], Any]) -> None:
+    async def handler(ctx: Context) -> None:
+        await ctx.step("tool", tool, ctx)
+
+    with pytest.raises(InvalidRequest, match=r"in a plain function, write `ctx\.blocking\.state\."):
+        await run(serve(handler))

@@ -88,9 +88,9 @@ async def hold(ctx: Context) -> None:
 
 
 @app.task
-async def in_step(ctx: Context, call: str) -> None:
+async def in_step(ctx: Context) -> None:
     async def change() -> None:
-        await (ctx.submit("tick", delay_s=1) if call == "submit" else ctx.schedule("a", "tick", every_s=1))
+        await ctx.submit("tick", delay_s=1)
 
     await ctx.step(Step("change", inputs=[]), change)
 
@@ -171,8 +171,7 @@ async def test_a_parent_can_wait_for_its_delayed_child(sleep_s: float) -> None:
         ("start", {"task": "missing"}, "ann", UnknownTask),
         ("start", {"arguments": {"unknown": 1}}, "ann", InvalidArguments),
         ("start", {}, "", InvalidRequest),
-        ("in_step", {"call": "submit"}, "ann", InvalidRequest),
-        ("in_step", {"call": "schedule"}, "ann", InvalidRequest),
+        ("in_step", {}, "ann", InvalidRequest),
     ],
 )
 async def test_a_bad_call_changes_nothing(

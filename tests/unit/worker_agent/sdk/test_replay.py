@@ -323,9 +323,9 @@ def test_a_failure_keeps_its_class_and_message(error: Exception) -> None:
     "write",
     [
         lambda ctx: ctx.state.put("key", 1),
-        lambda ctx: ctx.state.append("log", 1),
+        lambda ctx: ctx.state.trim("log", keep=1),
         lambda ctx: ctx.blobs.delete("file"),
-        lambda ctx: ctx.unschedule("beat"),
+        lambda ctx: ctx.state.delete("key"),
         lambda ctx: ctx.workspace().__aenter__(),
     ],
 )

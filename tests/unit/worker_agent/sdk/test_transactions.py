@@ -262,3 +262,71 @@ async def test_the_read_of_a_tool_or_another_branch_does_not_excuse_an_older_val
 
     with pytest.raises(StaleRead, match="'count'"):
         await running(handler).run("task", user="ann")
+
+
+def refund_and_fail_once(ctx: BlockingContext) -> int:
+    ctx.state.append("refunds", f"first of attempt {ctx.attempt}")
+    ctx.state.append("refunds", f"second of attempt {ctx.attempt}")
+    ctx.schedule("survey", "task", every_s=3600)
+    if ctx.attempt == 1:
+        ctx.state.append("errors", "no mail")  # The next attempt takes another way.
+        raise ConnectionError
+    ctx.unschedule("survey")
+    return ctx.state.length("refunds")
+
+
+async def test_a_step_stores_each_append_and_schedule_at_once_and_only_once() -> None:
+    def handler(ctx: BlockingContext) -> list[int]:
+        before = ctx.state.length("refunds")
+        return [before, ctx.step("refund", refund_and_fail_once, ctx), ctx.state.length("refunds")]
+
+    tester = running(handler)
+    with pytest.raises(ConnectionError):
+        await tester.run("task", user="ann", task_id="t")
+    assert list(tester.schedules("ann")) == ["survey"]
+    assert await tester.run("task", user="ann", task_id="t") == [0, 2, 2]
+    assert tester.state["ann"] == {"refunds": ["first of attempt 1", "second of attempt 1"], "errors": ["no mail"]}
+    assert not tester.schedules("ann")
+
+
+async def test_a_step_keeps_its_own_retries_after_an_append() -> None:
+    errors = [ConnectionError()]
+
+    async def tool(ctx: Context) -> None:
+        await ctx.state.append("log", len(errors))
+        if errors:
+            raise errors.pop()
+
+    async def handler(ctx: Context) -> None:
+        await ctx.step(Step("tool", retries=1, inputs=[]), tool, ctx)
+
+    tester = running(handler)
+    await tester.run("task", user="ann")
+    assert tester.state["ann"] == {"log": [1]}
+
+
+async def append_to_log(ctx: Context, entry: str) -> None:
+    await ctx.state.append("log", entry)
+
+
+async def test_a_handler_and_its_concurrent_steps_append_to_one_log() -> None:
+    async def handler(ctx: Context) -> list[str]:
+        await append_to_log(ctx, "handler")
+        await ctx.state.tail("log", 10)
+        await asyncio.gather(*(ctx.step(name, append_to_log, ctx, "tool") for name in "abc"))
+        entries = await ctx.state.tail("log", 10)
+        await ctx.sleep(60)
+        return entries
+
+    tester = running(handler)
+    assert await tester.run("task", user="ann") == ["tool", "tool", "tool", "handler"]
+    assert tester.state["ann"] == {"log": ["tool", "tool", "tool", "handler"]}
+
+
+async def test_a_step_cannot_append_to_a_log_that_the_handlers_commit_would_delete() -> None:
+    async def handler(ctx: Context) -> None:
+        await ctx.state.delete("log")
+        await ctx.step("tool", append_to_log, ctx, "tool")
+
+    with pytest.raises(InvalidRequest, match="state key 'log', which the handler has changed"):
+        await running(handler).run("task", user="ann")

@@ -7,7 +7,7 @@ import importlib
 import json
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import aclosing, asynccontextmanager, nullcontext
+from contextlib import aclosing, asynccontextmanager
 from typing import Any
 
 import agents
@@ -271,37 +271,33 @@ async def test_a_framework_trims_a_full_history(
 
 @pytest.mark.full
 @pytest.mark.parametrize(
-    ("kind", "advice"),
-    [
-        ("pydantic_ai", "ctx.transaction"),
-        ("openai_agents", "ctx.transaction"),
-        ("langgraph", "ctx.transaction"),
-        ("pydantic_ai outside a step", ""),
-        ("openai_agents outside a step", ""),
-    ],
+    "kind", ["pydantic_ai", "openai_agents", "langgraph", "pydantic_ai outside a step", "openai_agents outside a step"]
 )
-async def test_a_tool_is_told_how_to_change_a_schedule(kind: str, advice: str, job: str) -> None:
+async def test_a_tool_can_append_and_schedule(kind: str, job: str) -> None:
+    is_step = "outside" not in kind
+
     async def remind() -> str:
         """Set a reminder."""
         await current_context().schedule("reminder", "chat", {"message": "wake up"}, every_s=3_600)
+        await current_context().state.append("reminders", "wake up")
         return "set"
 
     async def chat(ctx: Context, message: str) -> None:
         if "pydantic_ai" in kind:
-            tools = [pydantic_ai.Tool(remind) if advice else pydantic_ai.Tool(remind, durable=False, sequential=True)]
+            tools = [pydantic_ai.Tool(remind) if is_step else pydantic_ai.Tool(remind, durable=False, sequential=True)]
             agent = pydantic_ai.Agent("openai:gpt-4o", name="a", tools=tools, capabilities=[Durability()])
             await agent.run(message, **await with_history())
         elif "openai_agents" in kind:
             plain = agents.function_tool(remind)
-            reminder = threads.openai_agent.clone(tools=[plain if advice else repeatable(plain)])
+            reminder = threads.openai_agent.clone(tools=[plain if is_step else repeatable(plain)])
             await run(ctx, reminder, message, session=StateSession(ctx))
         else:
             await durable(create_agent(chat_model(), [tool(remind)])).ainvoke(ask(message))
 
     async with running(chat) as tester:
-        with pytest.raises(TaskFailed, match=f"changes a schedule.*{advice}") if advice else nullcontext():
-            await reply(tester, "chat", script(job, [call("remind")], "done"))
-        assert advice or "tool set" in shown(tester)
+        await reply(tester, "chat", script(job, [call("remind"), call("remind")], [call("remind")], "done"))
+        assert list(tester.schedules("ann")) == ["reminder"]
+        assert tester.state["ann"]["reminders"] == ["wake up"] * 3
 
 
 @pytest.mark.parametrize("framework", ["pydantic_ai", "openai_agents"])
