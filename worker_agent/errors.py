@@ -6,7 +6,7 @@ import math
 from contextvars import ContextVar
 from dataclasses import replace
 
-from coordinator.common.model.errors import PayloadTooLarge, QuotaTooSmall
+from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge, QuotaTooSmall
 from coordinator.common.model.errors import WaitCycle as WaitCycle
 from coordinator.features.tasks.differences import Difference
 from coordinator.features.tasks.notices import QUOTA_TOO_SMALL
@@ -37,6 +37,24 @@ class NotConnected(UserFacingError):
 
     def __init__(self, message: str) -> None:
         super().__init__(message, "not_connected")
+
+
+class Refuse(PermanentError):
+    """Raise it in a task's `guard` to keep a message from the handler and from every model.
+
+    Args:
+        reply: What to tell the user.
+    """
+
+    def __init__(self, reply: str) -> None:
+        if not isinstance(reply, str) or not reply.strip():
+            raise InvalidRequest(f"Refuse got {reply!r:.100}; pass the reply that the user should read")
+        super().__init__(reply)
+        self.reply = reply
+
+    def __str__(self) -> str:
+        # Nobody reads this unless it has failed a task.
+        return f"{self.reply} (this hides a message only if a guard raises it; see @app.task(guard=...))"
 
 
 def user_facing(error: BaseException) -> tuple[str, str] | None:

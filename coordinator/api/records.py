@@ -412,7 +412,7 @@ class TaskTraits(Record, proto="catalog.TaskTraits"):
     """A request for it at /v1/chat/completions is never a turn. Chat clients send X-Thread-Id with side requests
     too."""
     is_guarded: bool = False
-    """Its handler checks each message before it replies. See TurnRow.is_unchecked."""
+    """It has a guard, and so runs only in a thread. See TurnRow.is_unchecked."""
     is_listener: bool = False
     """It waits for outside events, as a long poll does. Its duration is left out of the metrics, and a deployment
     or a stopping worker moves it at once, without waiting for its step."""
@@ -2878,7 +2878,7 @@ class OpenTurn(Record, proto="thread.OpenTurn"):
     """It runs, is about to, or waits for a child task. False while it waits for anything else, or is being
     cancelled."""
     is_unchecked: bool = False
-    """Its task is guarded and has not accepted its message yet, so other tasks do not read this turn."""
+    """Its task has a guard, which has not answered yet, so other tasks do not read this turn."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -2928,6 +2928,18 @@ class ToolCall(Record, proto="thread.ToolCall"):
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class GuardVerdict(Record, proto="thread.GuardVerdict"):
+    """What a task's guard has decided about a message."""
+
+    task: str = ""
+    """The name of that task."""
+    text: str | None = None
+    """If the guard has changed the text: what tasks and models read in its place."""
+    refusal: str = ""
+    """If it has refused the message: the reply to the user."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
 class ThreadSpan(Record, proto="thread.ThreadSpan"):
     """The events from `start` until before `end`, except for those in `kept`. Turns can overlap, so a span of
     whole turns may have to leave some events out."""
@@ -2964,12 +2976,12 @@ class ThreadEvent(Record, proto="thread.ThreadEvent"):
     "notice": a text for the user that is not the assistant's words, such as a channel's answer to a command.
     "tool": the result of a tool call. "approval": the turn waits for the user's answer. "answer": that wait has
     ended. "end": the turn has ended. "rewind": the events that it `covers` are superseded, as by an edit of a
-    message. "reset": the same for the whole conversation before it. "refusal": the handler has refused its
-    turn's message. The user still sees that turn, but no model reads it. "summary": its text stands for the
-    events that it `covers` in a model's history. "heard": a caller has interrupted its turn. In a model's
-    history, its text replaces all that the turn has said. "draft": more of an assistant's message that is still
-    being written. It is not stored. "waiting": the turn waits for a provider or is paused, and the text says
-    so. It is not stored either."""
+    message. "reset": the same for the whole conversation before it. "refusal": a guard has refused its turn's
+    message. The user still sees that turn, but no model reads it. "summary": its text stands for the events
+    that it `covers` in a model's history. "heard": a caller has interrupted its turn. In a model's history, its
+    text replaces all that the turn has said. "draft": more of an assistant's message that is still being
+    written. It is not stored. "waiting": the turn waits for a provider or is paused, and the text says so. It
+    is not stored either."""
     position: int = 0
     """Starts at 1. It is the cursor for reading on. A draft has none."""
     id: str = ""
@@ -3018,7 +3030,9 @@ class ThreadEvent(Record, proto="thread.ThreadEvent"):
     is_refused: bool = False
     """Its turn has a "refusal". A read sets this, so a follower does not get it."""
     is_automatic: bool = False
-    """On "refusal": the handler has not asked for it. The turn has failed or was stopped while it was unchecked."""
+    """On "refusal": no guard has asked for it. The turn has failed or was stopped while it was unchecked."""
+    verdict: GuardVerdict = field(default_factory=GuardVerdict._absent)
+    """On "user", once its guard has answered. A user's token does not get it."""
     covers: ThreadSpan = field(default_factory=ThreadSpan._absent)
     """The events that a rewind, a reset or a summary applies to."""
     previous_summary: int = 0

@@ -50,11 +50,14 @@ from worker_agent.runtime.thread_context import carry_context
 from worker_agent.runtime.tracing import FIRST_SPAN_VALUE, attempt_span
 from worker_agent.runtime.unawaited import made_calls, refuse_unawaited
 from worker_agent.runtime.values.blobs import TaskBlobs, store_changes
+from worker_agent.runtime.values.payloads import encode
 from worker_agent.runtime.workspace.copies import Copies
 from worker_agent.sdk.app import App
 from worker_agent.sdk.browser import user_owner
 from worker_agent.sdk.caller_history import without_authority
 from worker_agent.sdk.context import Context
+from worker_agent.sdk.guard import Guard
+from worker_agent.sdk.handler import Handler
 from worker_agent.sdk.internals import Internals
 
 _DELIBERATE = (PermanentError, RetryAfter, QuotaTooSmall)
@@ -188,7 +191,6 @@ class Runner:
             meter=meter,
             definition=handler.definition,
             parameter_name=handler.context_parameter,
-            warn=self._warn,
         )
         self._contexts[asyncio.current_task()] = context
         tracing = ExitStack() if "opentelemetry.trace" in sys.modules else None
@@ -213,6 +215,14 @@ class Runner:
                 tracing.enter_context(attempt_span(invocation, first_span, replay.remember))
             text = await load_value(blobs := TaskBlobs(runtime), invocation.arguments)
             try:
+                if handler.guard or invocation.may_resume:
+                    guard = Guard(context, handler.guard)
+                    inbox.guard = guard
+                    verdict = await guard.check_own()
+                    if verdict and verdict.refusal:
+                        return await _answer_refused(context, handler, verdict.refusal), replay.changes
+                    if verdict:
+                        text = verdict.apply(text)
                 try:
                     arguments = handler.bind(context, await decode(text, invocation.user))
                     if invocation.thread and (thread := context.thread):
@@ -312,6 +322,14 @@ class Runner:
                 if refusal := _wrapped_refusal(error):
                     raise refusal from None
                 raise
+
+
+async def _answer_refused(context: Context, handler: Handler, reply: str) -> str:
+    """End a turn with its guard's reply, and return its JSON result."""
+    await context.emit(reply)
+    await Internals(context).replay.finish()
+    # A typed caller could not decode a text as the result of a handler that returns nothing.
+    return encode(None if handler.returns_nothing else reply, "the guard's reply")
 
 
 def _wrapped_refusal(error: BaseException) -> BaseException | None:

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from coordinator.api.v1.thread_pb2 import ThreadEvent, ThreadPage
 from coordinator.features.threads.budget import HistoryLimits, first_kept, shorten, text_tokens
 from coordinator.features.threads.history import LEFT_OUT, SUMMARY_OPENING, VIEW_VERSION, Turn, latest_turn, turns_of
-from coordinator.features.threads.model import PAGE_EVENTS_MAX, View
+from coordinator.features.threads.model import PAGE_EVENTS_MAX, View, checked_text
 from worker_agent.errors import StaleRead
 from worker_agent.protocol.requests import ReadThread
 from worker_agent.runtime.llm.windows import history_limits
@@ -69,8 +69,6 @@ class ThreadHistory:
     version: int = VIEW_VERSION
     latest_position: int = 0
     """Of the turn before the reader's. The new message is probably about that one, so it may take more room."""
-    is_guarded: bool = False
-    """Whether the reader's task is. A turn that is missing here may then have a message that no model may read."""
 
     @property
     def taken_back(self) -> list[Turn]:
@@ -166,6 +164,9 @@ class ThreadReading:
         return ThreadPage.FromString(base64.b64decode(self._replay.admit(encoded)))
 
     def _add(self, page: ThreadPage) -> None:
+        for event in page.events:
+            if event.HasField("verdict"):  # Every history and summary is read here, so none has the original.
+                event.text = checked_text(event)
         self.events[:0] = page.events
         self.summary = page.summary
         self.has_more = page.has_more

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 F = TypeVar("F", bound=Callable[..., Any])
 Hook = Callable[[], Any]
 Summarizer = Callable[[Context, str, list[dict[str, Any]]], Awaitable[str]]
+GuardFunction = Callable[[Any, str, list[Any]], Awaitable[str] | str]
 
 
 class TaskOptions(TypedDict, total=False):
@@ -57,9 +58,9 @@ class TaskOptions(TypedDict, total=False):
     notices: Mapping[NoticeKind, str]
     """Your own texts for a user whose turn waits for a "provider", waits for their other model calls ("busy"), is
     "paused", or ends "over_budget". In the last, "{renews}" stands for the time at which the budget renews."""
-    guarded: bool
-    """Its handler checks each message before it emits anything, and calls `ctx.thread.accept_message` or
-    `refuse_message`. Until then, other turns do not read the message."""
+    guard: GuardFunction
+    """A function `(ctx, message, attachments)` that checks each message first. It returns the text that the handler and
+    all models read, or raises `Refuse(reply)`. The task then runs only in a thread."""
     summarize: bool | Summarizer
     """Whether its long threads are summarized in the background, with `llm.model`. Default: only with
     `serial="thread"`. An async function `(ctx, summary, messages)` replaces the model call: it gets the summary so far
@@ -495,7 +496,9 @@ class App:
             attempts_max=options.get("attempts_max", 0),
             timeout_s=options.get("timeout_s", 0),
         )
-        if options.get("guarded"):
+        guard = options.get("guard")
+        if guard is not None:
+            _check_guard(guard, definition, is_batch=batch_size > 0)
             definition.traits.is_guarded = True
         if "notices" in options:
             definition.notices.CopyFrom(parse_notices(options["notices"]))
@@ -506,7 +509,7 @@ class App:
             raise TypeError(f"summarize must be True, False or an async function, got {summarize!r}")
         self._check_new(definition.name)
         _check_name("pool", definition.pool)
-        self.handlers[definition.name] = Handler(function, definition, batch_size, batch_wait_s)
+        self.handlers[definition.name] = Handler(function, definition, batch_size, batch_wait_s, guard=guard)
         if summarize:
             self._add_summary_task(definition, None if summarize is True else summarize)
         return function
@@ -533,6 +536,15 @@ class App:
         _check_name("task", name)
         if name in self.handlers or name in self.pipelines:
             raise ValueError(f"a task or pipeline named {name!r} already exists; choose another name")
+
+
+def _check_guard(guard: GuardFunction, task: TaskDefinition, *, is_batch: bool) -> None:
+    try:
+        inspect.signature(guard).bind("ctx", "message", "attachments")
+    except (TypeError, ValueError):
+        raise TypeError(f"guard must be a function that takes (ctx, message, attachments), got {guard!r}") from None
+    if is_batch or task.loop:
+        raise ValueError(f"task {task.name!r} has a guard, so it runs only in a thread, and not as a batch or a loop")
 
 
 def _check_name(kind: str, name: str) -> None:

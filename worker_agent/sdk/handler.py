@@ -147,11 +147,18 @@ class Handler:
     """A function registered as a task. In a batch handler, each parameter and the result have one item per task."""
 
     def __init__(
-        self, function: Callable[..., Any], definition: TaskDefinition, batch_size: int = 0, batch_wait_s: float = 0
+        self,
+        function: Callable[..., Any],
+        definition: TaskDefinition,
+        batch_size: int = 0,
+        batch_wait_s: float = 0,
+        *,
+        guard: Callable[..., Any] | None = None,
     ) -> None:
         """Inspect the function and complete `definition`. Raises TypeError if it cannot be a handler."""
         self.function = function
         self.definition = definition
+        self.guard = guard
         self.batch_size = batch_size
         """0 unless this is a batch handler."""
         self.batch_wait_s = batch_wait_s
@@ -199,6 +206,7 @@ class Handler:
         if problem := find_ambiguity(model.__pydantic_core_schema__):
             raise TypeError(f"task {definition.name!r} has a parameter in which {problem}")
         returned = _without_errors(hints.get("return", Any)) if batch_size else hints.get("return", Any)
+        self.returns_nothing = returned is type(None)
         self._returns_objects = self._returns_times = self._restores_keys = False
         with contextlib.suppress(pydantic.PydanticUserError):  # Callers by name do not need the result's type.
             result = pydantic.TypeAdapter(returned)

@@ -70,6 +70,11 @@ class Internals:
         """Upload a file for a message, and return the fields of its Attachment. Raises InvalidRequest."""
         return await self._ctx.threads.get(thread_id)._store(file)
 
+    async def refuse_turn(self) -> None:
+        """Keep this turn from every later model, because a framework's own guard has tripped. This is a step."""
+        assert self._ctx.thread is not None
+        await self._ctx.thread._refuse_turn()
+
     def browser_tab(self, name: str, *, revision: str = "") -> AbstractAsyncContextManager[Tab]:
         """Borrow an agent's tab, inside a step. See `Tabs.take`."""
         return self._ctx.browser._tab(name, revision)

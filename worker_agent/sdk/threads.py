@@ -6,7 +6,7 @@ import base64
 import builtins
 import json
 import math
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from coordinator.api import records
@@ -224,8 +224,6 @@ class Threads:
         replay: Replay,
         inbox: Inbox,
         meter: Meter,
-        is_guarded: bool,
-        warn: Callable[[str], None],
     ) -> None:
         if not invocation.user:
             raise InvalidRequest("threads belong to a user; submit the task with one")
@@ -234,8 +232,6 @@ class Threads:
         self._replay = replay
         self._inbox = inbox
         self._meter = meter
-        self._is_guarded = is_guarded
-        self._warn = warn
 
     def get(self, thread: str) -> Thread:
         """Return a thread, which need not exist yet.
@@ -477,49 +473,6 @@ class Thread:
         entry = thread_entry(self.id, type="title", text=title)
         await write_entries(self._replay, "ctx.thread.set_title", [self.id, title], [entry])
 
-    async def accept_message(self) -> None:
-        """Let other turns read this turn's message, and those that it has taken so far. Call it once they have passed.
-
-        It is for a task with `guarded=True`. If such a turn is stopped or fails before it has accepted its message or
-        stored a reply, no model ever reads that message.
-
-        Raises:
-            InvalidRequest: The task is not a turn of this thread.
-        """
-        if not self._is_own:
-            raise InvalidRequest(f"this task is not a turn of thread {self.id!r}; only a turn can accept its message")
-        entry = thread_entry(self.id, type="acceptance")
-        await write_entries(self._replay, "ctx.thread.accept_message", self._own_turns(), [entry])
-
-    async def refuse_message(self) -> None:
-        """Keep this turn from every later history, summary, search and `events`. Call it when a guard rejects it.
-
-        That covers the user's message, any that the turn has taken, and the reply. The user still sees them all. The
-        handler goes on, so return or raise what the user should read.
-
-        Declare the task with `guarded=True`, so that other turns do not read a message before its guard has run.
-
-        Raises:
-            InvalidRequest: The task is not a turn of this thread.
-
-        Examples:
-            ```python
-            if ctx.thread and "password" in message:
-                await ctx.thread.refuse_message()
-                await ctx.emit("Please do not send passwords.")
-            ```
-        """
-        if not self._is_own:
-            raise InvalidRequest(f"this task is not a turn of thread {self.id!r}; only a turn can refuse its message")
-        self._inbox.note_effect()
-        entry = thread_entry(self.id, type="refusal")
-        await write_entries(self._replay, "ctx.thread.refuse_message", self.id, [entry])
-        if not self._threads._is_guarded:
-            self._threads._warn(
-                f"task {self._invocation.name!r} has refused a message, but a user who stops a turn in time gets past "
-                "its guard; declare it with @app.task(guarded=True)"
-            )
-
     async def reset(self) -> None:
         """Start the conversation anew at once: supersede its events, and cancel its turns. Nothing is deleted.
 
@@ -562,6 +515,12 @@ class Thread:
         self._inbox.note_effect()
         await write_entries(self._replay, "ctx.thread.delete", self.id, [thread_entry(self.id)])
 
+    async def _refuse_turn(self) -> None:
+        """See `Internals.refuse_turn`."""
+        self._inbox.note_effect()
+        entry = thread_entry(self.id, type="refusal")
+        await write_entries(self._replay, "ctx.thread.refuse_message", self.id, [entry])  # Journals have this name.
+
     async def _status(self) -> ThreadPage:
         """Return the `thread` with its turns, and all open `approvals`, as they are now. It is not recorded."""
         return await self._page(before=0, limit=1)  # Every page has those, so this is the smallest.
@@ -573,7 +532,7 @@ class Thread:
 
     def _own_turns(self) -> builtins.list[str]:
         """Return the ids of this task and of those whose messages it has taken, if it is a turn of this thread."""
-        return [self._invocation.task_id, *self._inbox.known_ids] if self._is_own else []
+        return [self._invocation.task_id, *self._inbox.readable_ids] if self._is_own else []
 
     async def _history(self) -> ThreadHistory:
         """See `Adapter.thread_history`."""
@@ -584,7 +543,6 @@ class Thread:
             own_turns=self._own_turns(),
             own_position=self._invocation.thread_position if self._is_own else 0,
         )
-        history.is_guarded = self._threads._is_guarded
         if history.is_cut or history.tokens > history.limits.summary_tokens:
             self._ask_for_summary(history.limits.summary_tokens)
         parts = ThreadParts(self.id, history.turns, summary=history.summary, summary_position=history.last_summary)
@@ -648,8 +606,6 @@ class BlockingThread(BlockingView[Thread]):
     say = blocking(Thread.say)
     search = blocking(Thread.search)
     set_title = blocking(Thread.set_title)
-    accept_message = blocking(Thread.accept_message)
-    refuse_message = blocking(Thread.refuse_message)
     reset = blocking(Thread.reset)
     stop = blocking(Thread.stop)
     delete = blocking(Thread.delete)

@@ -121,7 +121,7 @@ class TaskTraits(_message.Message):
     ignores_thread_header: _builtins.bool
     """A request for it at /v1/chat/completions is never a turn. Chat clients send X-Thread-Id with side requests too."""
     is_guarded: _builtins.bool
-    """Its handler checks each message before it replies. See TurnRow.is_unchecked."""
+    """It has a guard, and so runs only in a thread. See TurnRow.is_unchecked."""
     is_listener: _builtins.bool
     """It waits for outside events, as a long poll does. Its duration is left out of the metrics, and a deployment or a
     stopping worker moves it at once, without waiting for its step.

@@ -49,6 +49,7 @@ class ThreadEvent(_message.Message):
     SUPERSEDED_BY_FIELD_NUMBER: _builtins.int
     IS_REFUSED_FIELD_NUMBER: _builtins.int
     IS_AUTOMATIC_FIELD_NUMBER: _builtins.int
+    VERDICT_FIELD_NUMBER: _builtins.int
     COVERS_FIELD_NUMBER: _builtins.int
     PREVIOUS_SUMMARY_FIELD_NUMBER: _builtins.int
     TOOL_NAMES_FIELD_NUMBER: _builtins.int
@@ -71,7 +72,7 @@ class ThreadEvent(_message.Message):
     "end": the turn has ended.
     "rewind": the events that it `covers` are superseded, as by an edit of a message.
     "reset": the same for the whole conversation before it.
-    "refusal": the handler has refused its turn's message. The user still sees that turn, but no model reads it.
+    "refusal": a guard has refused its turn's message. The user still sees that turn, but no model reads it.
     "summary": its text stands for the events that it `covers` in a model's history.
     "heard": a caller has interrupted its turn. In a model's history, its text replaces all that the turn has said.
     "draft": more of an assistant's message that is still being written. It is not stored.
@@ -122,7 +123,7 @@ class ThreadEvent(_message.Message):
     is_refused: _builtins.bool
     """Its turn has a "refusal". A read sets this, so a follower does not get it."""
     is_automatic: _builtins.bool
-    """On "refusal": the handler has not asked for it. The turn has failed or was stopped while it was unchecked."""
+    """On "refusal": no guard has asked for it. The turn has failed or was stopped while it was unchecked."""
     previous_summary: _builtins.int
     """On "summary": the position of the summary that it continues, or 0."""
     is_withdrawn: _builtins.bool
@@ -144,6 +145,10 @@ class ThreadEvent(_message.Message):
     @_builtins.property
     def attachments(self) -> _containers.RepeatedCompositeFieldContainer[Global___Attachment]:
         """The files of a message."""
+
+    @_builtins.property
+    def verdict(self) -> Global___GuardVerdict:
+        """On "user", once its guard has answered. A user's token does not get it."""
 
     @_builtins.property
     def covers(self) -> Global___ThreadSpan:
@@ -193,6 +198,7 @@ class ThreadEvent(_message.Message):
         superseded_by: _builtins.int = ...,
         is_refused: _builtins.bool = ...,
         is_automatic: _builtins.bool = ...,
+        verdict: Global___GuardVerdict | None = ...,
         covers: Global___ThreadSpan | None = ...,
         previous_summary: _builtins.int = ...,
         tool_names: _abc.Iterable[_builtins.str] | None = ...,
@@ -206,13 +212,45 @@ class ThreadEvent(_message.Message):
         elapsed_ms: _builtins.int = ...,
         usage: Global___TurnUsage | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["covers", b"covers", "usage", b"usage"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["covers", b"covers", "usage", b"usage", "verdict", b"verdict"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "attachments", b"attachments", "covers", b"covers", "elapsed_ms", b"elapsed_ms", "error_code", b"error_code", "finish_reason", b"finish_reason", "held_call_ids", b"held_call_ids", "id", b"id", "is_automatic", b"is_automatic", "is_error", b"is_error", "is_front_end_call", b"is_front_end_call", "is_notice", b"is_notice", "is_refused", b"is_refused", "is_reset", b"is_reset", "is_withdrawn", b"is_withdrawn", "outlasts_messages", b"outlasts_messages", "position", b"position", "previous_summary", b"previous_summary", "reasoning", b"reasoning", "sender", b"sender", "signal", b"signal", "state", b"state", "step_names", b"step_names", "superseded_by", b"superseded_by", "taker", b"taker", "takes_code", b"takes_code", "text", b"text", "tool_call_id", b"tool_call_id", "tool_calls", b"tool_calls", "tool_names", b"tool_names", "turn", b"turn", "turn_position", b"turn_position", "type", b"type", "unix_ms", b"unix_ms", "usage", b"usage", "value", b"value", "waiting_reason", b"waiting_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "attachments", b"attachments", "covers", b"covers", "elapsed_ms", b"elapsed_ms", "error_code", b"error_code", "finish_reason", b"finish_reason", "held_call_ids", b"held_call_ids", "id", b"id", "is_automatic", b"is_automatic", "is_error", b"is_error", "is_front_end_call", b"is_front_end_call", "is_notice", b"is_notice", "is_refused", b"is_refused", "is_reset", b"is_reset", "is_withdrawn", b"is_withdrawn", "outlasts_messages", b"outlasts_messages", "position", b"position", "previous_summary", b"previous_summary", "reasoning", b"reasoning", "sender", b"sender", "signal", b"signal", "state", b"state", "step_names", b"step_names", "superseded_by", b"superseded_by", "taker", b"taker", "takes_code", b"takes_code", "text", b"text", "tool_call_id", b"tool_call_id", "tool_calls", b"tool_calls", "tool_names", b"tool_names", "turn", b"turn", "turn_position", b"turn_position", "type", b"type", "unix_ms", b"unix_ms", "usage", b"usage", "value", b"value", "verdict", b"verdict", "waiting_reason", b"waiting_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ThreadEvent: _TypeAlias = ThreadEvent  # noqa: Y015
+
+@_typing.final
+class GuardVerdict(_message.Message):
+    """What a task's guard has decided about a message."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TASK_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    REFUSAL_FIELD_NUMBER: _builtins.int
+    task: _builtins.str
+    """The name of that task."""
+    text: _builtins.str
+    """If the guard has changed the text: what tasks and models read in its place."""
+    refusal: _builtins.str
+    """If it has refused the message: the reply to the user."""
+    def __init__(
+        self,
+        *,
+        task: _builtins.str = ...,
+        text: _builtins.str | None = ...,
+        refusal: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_text", b"_text", "text", b"text"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_text", b"_text", "refusal", b"refusal", "task", b"task", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__text: _TypeAlias = _typing.Literal["text"]  # noqa: Y015
+    _WhichOneofArgType__text: _TypeAlias = _typing.Literal["_text", b"_text"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__text) -> _WhichOneofReturnType__text | None: ...
+
+Global___GuardVerdict: _TypeAlias = GuardVerdict  # noqa: Y015
 
 @_typing.final
 class TurnUsage(_message.Message):
@@ -509,7 +547,7 @@ class OpenTurn(_message.Message):
     is_working: _builtins.bool
     """It runs, is about to, or waits for a child task. False while it waits for anything else, or is being cancelled."""
     is_unchecked: _builtins.bool
-    """Its task is guarded and has not accepted its message yet, so other tasks do not read this turn."""
+    """Its task has a guard, which has not answered yet, so other tasks do not read this turn."""
     def __init__(
         self,
         *,
@@ -966,7 +1004,7 @@ class TurnRow(_message.Message):
     is_withdrawn: _builtins.bool
     """A later message has withdrawn its approval, and cancelled it."""
     is_unchecked: _builtins.bool
-    """See OpenTurn. A stored reply, tool call or approval counts as accepting the message."""
+    """See OpenTurn."""
     reported_steps: _builtins.int
     """The length of its task's step log when `open_calls` last changed."""
     summary_arguments: _builtins.str

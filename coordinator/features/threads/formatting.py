@@ -31,6 +31,8 @@ def describe(event: ThreadEvent, tool_chars_max: int = TOOL_CHARS_MAX) -> str:
         lines = [f"back to before position {event.covers.start}{tools}"]
     elif event.type == "reset":
         lines = ["the conversation starts anew"]
+    elif event.verdict and event.verdict.text:
+        lines.append(f"[models read: {event.verdict.text}]")
     elif event.type == "refusal":
         lines = ["no model reads this turn"]
     elif event.type == "heard":

@@ -90,6 +90,19 @@ def message_to_repeat(page: ThreadPage, position: int) -> ThreadEvent:
     raise no_message_at(page.thread.id, position)
 
 
+def checked_text(event: ThreadEvent) -> str:
+    """Return an event's text, or what a guard has returned in its place."""
+    return event.verdict.text if event.verdict.HasField("text") else event.text
+
+
+def guard_needs_thread(task: str) -> InvalidRequest:
+    """Return the error for a task with a guard that is called outside a thread."""
+    return InvalidRequest(
+        f"task {task!r} has a guard, which cannot check a history that the caller keeps; post the message to a thread, "
+        "or from a chat client send the header X-Thread-Id"
+    )
+
+
 def has_resident(thread: str) -> Refused:
     """Return the error for a rewind or a reset of a resident's thread."""
     return Refused(

@@ -7,7 +7,7 @@ from pydantic_ai import Agent
 
 from tests.support.histories import with_history
 from tools.dev.telephone import ACCOUNT_SID, AUTH_TOKEN, NUMBER, PUBLIC_URL
-from worker_agent import App, Context
+from worker_agent import App, Context, Refuse
 from worker_agent.channels import Phone
 from worker_agent.integrations.pydantic_ai import Durability
 
@@ -33,15 +33,16 @@ def agent() -> Agent[None, str]:
     return made
 
 
-@app.task(serial="thread", guarded=True)
-async def chat(ctx: Context, message: str) -> str:
-    assert ctx.thread is not None
+async def check(ctx: Context, message: str, _attachments: object) -> str:
     if "password" in message:  # Only these are checked, so that the other tests need not script a verdict.
         verdict = await ctx.llm.chat([{"role": "user", "content": message}], model="gpt-4o")
         if verdict.text == "refuse":
-            await ctx.thread.refuse_message()
-            return "I cannot help with that."
-    await ctx.thread.accept_message()
+            raise Refuse("I cannot help with that.")
+    return message
+
+
+@app.task(serial="thread", guard=check)
+async def chat(ctx: Context, message: str) -> str:
     return (await agent().run(message, **await with_history())).output
 
 

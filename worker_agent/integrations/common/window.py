@@ -123,9 +123,8 @@ class ThreadWindow(Generic[M]):
         """Return the messages of each turn other than the reader's, oldest first."""
         dialect = self._dialect
         turns = [each for each in self.history.turns if not each.is_own]
-        if not self.history.is_guarded:  # A framework may store a message before its guardrail has run.
-            unlisted = stored.keys() - self._turns.keys() - {self.own_position}
-            turns += [Turn(each, turn_positions={each}) for each in unlisted if self.keeps(each)]
+        unlisted = stored.keys() - self._turns.keys() - {self.own_position}
+        turns += [Turn(each, turn_positions={each}) for each in unlisted if self.keeps(each)]
         with_content = positions_with_content(self.history)
 
         blocks: dict[int, list[M]] = {}

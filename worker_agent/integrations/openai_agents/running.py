@@ -25,6 +25,7 @@ from worker_agent.runtime.llm.silence import reply_for_silence
 from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.sdk.adapter import Adapter
 from worker_agent.sdk.context import Context
+from worker_agent.sdk.internals import Internals
 
 
 async def run(
@@ -138,7 +139,7 @@ class StreamedRun:
             thread = self._ctx.thread if current.transcript else None  # A private run may have any other input.
             # The journal of a turn that has waited since an earlier version lacks this step.
             if thread and await self._ctx.patched("guardrail refuses message"):
-                await thread.refuse_message()
+                await Internals(self._ctx).refuse_turn()
             raise
         finally:
             await self._close(current, session)

@@ -19,7 +19,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, NamedTuple, TypedDict
+from typing import Any, NamedTuple, NotRequired, Protocol, TypedDict
 
 from coordinator.common.model.errors import InvalidArguments, InvalidRequest
 from coordinator.features.blobs.transfer import load_value
@@ -60,6 +60,17 @@ class _Take(TypedDict):
     """The stored arguments of each message, by its id."""
     restarts: int
     """The `Invocation.restarts` of the attempt that made it."""
+    is_guarded: NotRequired[bool]
+    """Whether that attempt had a guard. One that is added later must not change what a replay takes."""
+
+
+class TakenGuard(Protocol):
+    """The task's guard, as far as a take needs it."""
+
+    is_declared: bool
+
+    async def check_taken(self, task_id: str, arguments_json: str) -> str | None:
+        """Return a message's arguments with the text that has passed, or None if the turn must leave it."""
 
 
 class _Interruption(NamedTuple):
@@ -89,6 +100,10 @@ class Inbox:
         stopped."""
         self.known_ids: list[str] = []
         """The ids of all messages that this attempt has taken."""
+        self.readable_ids: list[str] = []
+        """The same, without those that the guard has kept from it."""
+        self.guard: TakenGuard | None = None
+        """Set if the task has a guard, or an earlier attempt may have had one."""
         self._holds: set[object] = set()
         """The calls that must end before the attempt may stop."""
         self._may_restart = True
@@ -130,11 +145,19 @@ class Inbox:
 
         take: _Take = await self._replay.step(identity, fetch, ResultType())
         taken = []
+        readable_ids = []
         for message_id, stored in take["messages"].items():
             arguments = self._replay.admit(await load_value(TaskBlobs(self._runtime), stored))
+            if self.guard and take.get("is_guarded"):
+                checked = await self.guard.check_taken(message_id, arguments)
+                if checked is None:
+                    continue  # It returns to the queue, and its own turn gives the guard's reply.
+                arguments = checked
+            readable_ids.append(message_id)
             with suppress(InvalidArguments):  # It returns to the queue and fails there, without harm to this turn.
                 taken.append(PendingMessage(message_id, await self._decode(arguments, self._invocation.user)))
         self.known_ids += take["messages"]
+        self.readable_ids += readable_ids
         self._may_restart = True
         self._replay.changes.taken += [each.id for each in taken]
         self._replay.commits.has_open_take = True
@@ -166,7 +189,10 @@ class Inbox:
             others += [each for each in other["messages"] if each not in recorded_ids]
         known_ids = [*self.known_ids, *others][-KNOWN_IDS_MAX:]
         found = await self._replay.request(TakePending(recorded_ids, max(0, new_count), known_ids))
-        return _Take(messages=dict(found), restarts=self._invocation.restarts)
+        take = _Take(messages=dict(found), restarts=self._invocation.restarts)
+        if self.guard and self.guard.is_declared:
+            take["is_guarded"] = True
+        return take
 
     def _unmatched_takes(self) -> list[CallRecord]:
         return [each for each in self._replay.journal.unmatched_steps() if each.name.startswith(TAKE_STEP)]

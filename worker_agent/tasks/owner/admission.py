@@ -16,7 +16,7 @@ from coordinator.common.model.options import DAY_S
 from coordinator.features.tasks import model
 from coordinator.features.tasks.ownership import require_cross_user_caller, stages_of
 from coordinator.features.tasks.settings import TaskSettings
-from coordinator.features.threads.model import check_message, check_thread_id
+from coordinator.features.threads.model import check_message, check_thread_id, guard_needs_thread
 
 DURATION_S_MAX = 366 * DAY_S
 METADATA_BYTES_MAX = 32 << 10
@@ -43,6 +43,8 @@ def admit(
         raise InvalidRequest(f"{definition.name} is a resident program; submit a task that calls its `turn`")
     if definition.traits.summarizes_threads and not submission.is_committed:
         raise InvalidRequest(f"{definition.name} cannot be submitted; it starts by itself when a thread is long")
+    if definition.traits.is_guarded and not submission.thread and not submission.is_committed:
+        raise guard_needs_thread(definition.name)
     position = None
     if submission.HasField("pipeline"):
         position = submission.pipeline

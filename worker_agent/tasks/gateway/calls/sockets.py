@@ -229,7 +229,7 @@ class _Connection:
         self._last_posted = _Posted(outcome.thread_position, text)
 
     async def _lacks_verdict(self, position: int) -> bool:
-        """Return whether the task is guarded, and has neither accepted nor refused the caller's latest message."""
+        """Return whether the task has a guard, which has neither passed nor refused the caller's latest message."""
         try:
             page = await self._threads.read(PHONE_THREAD, after=position)
         except CoordinatorError:  # The new words must still be posted.

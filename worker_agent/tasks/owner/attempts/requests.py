@@ -108,7 +108,8 @@ class Requests:
             case "read_thread":
                 return AttemptReply(thread_page=self._threads.read(home, request.read_thread, Scope()))
             case "list_threads":
-                return AttemptReply(thread_list=self._threads.list_threads(home, request.list_threads, Scope()))
+                threads = self._threads.list_threads(home, request.list_threads, Scope(), is_for_task=True)
+                return AttemptReply(thread_list=threads)
             case "read_secret":
                 return AttemptReply(secret=self._secrets.read(home, request.read_secret))
             case "read_connection":

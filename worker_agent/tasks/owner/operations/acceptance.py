@@ -113,7 +113,7 @@ class Acceptance:
 
         task.sequence = self._sequences.next(now_ms)
         if task.thread:
-            self._turns.begin(home, row, submission.message)
+            self._turns.begin(home, row, submission.message, replaces=submission.rewind.position)
         self._placement.add(entry, row)
         if interrupts:
             self._messages.interrupt(entry, task)

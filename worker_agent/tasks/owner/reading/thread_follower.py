@@ -21,7 +21,7 @@ from worker_agent.tasks.owner.reading.reasons import Reasons, may_have_obstacle
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.table import TaskTable
 from worker_agent.tasks.owner.threads import rows
-from worker_agent.tasks.owner.threads.reader import ThreadReader, hide_costs
+from worker_agent.tasks.owner.threads.reader import ThreadReader, hide_from_user
 from worker_agent.tasks.owner.threads.turns import draft_of
 
 
@@ -140,7 +140,7 @@ class ThreadFollower(Subscriber):
         positions = range(self._position + 1, length + 1)[: model.PAGE_EVENTS_DEFAULT]
         events = rows.read_events(self.home, self._thread, positions)
         if self._scope.user is not None:
-            hide_costs(events)
+            hide_from_user(events)
         update.events.extend(events)
         self._position += len(events)
         if self._position < length:

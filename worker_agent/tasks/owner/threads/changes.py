@@ -56,7 +56,7 @@ _THREAD_FIELDS = {
     "assistant": (*_TURN_FIELDS["assistant"], "is_notice"),
     "summary": ("text", "covers", "previous_summary", "position"),
     "reset": (),
-    "acceptance": (),
+    "verdict": ("position", "verdict"),
     "refusal": (),
     "stop": (),
     "title": ("text",),
@@ -150,8 +150,8 @@ class ThreadChanges:
             self._summaries.add(home, head, event, task=attempt.task)
         elif event.type == "reset":
             self._rewinds.reset_for(home, head, attempt.task)
-        elif event.type == "acceptance":
-            self._refusals.accept_for(home, head, attempt.task)
+        elif event.type == "verdict":
+            self._refusals.add_verdict_for(home, head, attempt.task, event)
         elif event.type == "refusal":
             self._refusals.refuse_for(home, head, attempt.task)
         elif event.type == "stop":
@@ -204,7 +204,6 @@ class ThreadChanges:
             self._transcripts.append(edit, event, turn)
         elif event.type == "approval":
             position = self._transcripts.append(edit, event, turn)
-            turn.is_unchecked = False
             turn.untaken_answers.pop(event.signal, None)  # The handler has abandoned that wait.
             if len(turn.approvals) < WAITS_MAX and not turn.superseded_by:
                 turn.approvals[event.signal[:_SIGNAL_CHARS_MAX]] = position

@@ -54,13 +54,15 @@ class ThreadReader:
         head = self.get(home, wanted.thread, scope)
         page = _read_events(home, head.thread, wanted, limit)
         if scope.user is not None:
-            hide_costs(page.events)
+            hide_from_user(page.events)
         approval_positions = sorted(each for turn in head.turns for each in turn.approvals.values())
         page.approvals.extend(rows.read_events(home, wanted.thread, approval_positions))
         page.thread.CopyFrom(self.describe(home, head))
         return page
 
-    def list_threads(self, home: Home, wanted: ThreadListRange, scope: Scope) -> ThreadList:
+    def list_threads(
+        self, home: Home, wanted: ThreadListRange, scope: Scope, *, is_for_task: bool = False
+    ) -> ThreadList:
         """Return a page of threads. It is shorter than the limit if the caller may not know of some."""
         limit = _checked_limit(wanted.limit, PAGE_ROWS)
         recent = home.scan_back(model.RECENT, model.RECENT + (wanted.start or AFTER_HEX), limit + 1)
@@ -69,6 +71,8 @@ class ThreadReader:
             sequence, _, thread = stored.key.removeprefix(model.RECENT).partition("/")
             head = rows.read_head(home, thread)
             if head and model.covers(scope, head.thread):
+                if is_for_task:
+                    head.thread.title = rows.checked_title(head)
                 page.threads.append(self.describe(home, head))
             if len(recent) > limit:
                 page.next = sequence
@@ -105,9 +109,10 @@ class ThreadReader:
         return entry is not None and entry.phase in (Phase.READY, Phase.WAKING)
 
 
-def hide_costs(events: Iterable[ThreadEvent]) -> None:
-    """Remove what the operator has paid from events for a user's token, as `views.for_user` does for a task."""
+def hide_from_user(events: Iterable[ThreadEvent]) -> None:
+    """Remove costs and guards' verdicts from events for a user's token, as `views.for_user` does for a task."""
     for event in events:
+        event.ClearField("verdict")
         if event.HasField("usage"):
             event.usage.ClearField("cost_usd")
             event.usage.ClearField("unpriced_calls")

@@ -1,8 +1,8 @@
-"""Keep a turn from every model, because a guard has refused its message or has not passed it. Pure.
+"""Store the verdicts of guards, and keep a turn from every model if its message has not passed. Pure.
 
-The turn of a guarded task is *unchecked* until its handler accepts the message, and other tasks do not read it.
-Otherwise a user could get any text into the history, by stopping its turn or by sending a second message before the
-guard has answered. A turn that stores a reply or succeeds has got past its guard, so that counts as accepting.
+If a task has a guard, its turn is *unchecked* until the verdict is stored, and other tasks do not read it. Otherwise a
+user could get any text into the history, by stopping its turn or by sending a second message before the guard has
+answered. A regenerated message keeps its verdict, or a user could try until a guard's model makes a mistake.
 """
 
 from __future__ import annotations
@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from coordinator.api.v1.task_pb2 import Task
-from coordinator.api.v1.thread_pb2 import RewindsRow, ThreadEvent, ThreadRow, TurnRow
+from coordinator.api.v1.thread_pb2 import GuardVerdict, RewindsRow, ThreadEvent, ThreadRow, TurnRow
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.table import TaskTable
 from worker_agent.tasks.owner.threads import rows
-from worker_agent.tasks.owner.threads.transcript import ThreadEdit, Transcripts
+from worker_agent.tasks.owner.threads.transcript import ThreadEdit, Transcripts, title_from
 
 
 class Refusals:
@@ -24,14 +24,38 @@ class Refusals:
         self._table = table
         self._transcripts = transcripts
 
-    def accept_for(self, home: Home, head: ThreadRow, task: Task) -> None:
-        """Let other tasks read a handler's messages. One that has been refused stays so."""
+    def add_verdict_for(self, home: Home, head: ThreadRow, task: Task, sent: ThreadEvent) -> None:
+        """Store a guard's verdict on its task's own message, or on one that the task has taken."""
+        edit = self._transcripts.begin(home, head)
+        sent.verdict.task = task.name
         for turn in self._turns_of(home, head, task):
-            turn.is_unchecked = False
-        self._transcripts.save(self._transcripts.begin(home, head))
+            if turn.position == sent.position:
+                self._add_verdict(edit, turn, sent.verdict)
+        self._transcripts.save(edit)
+
+    def keep_verdict(self, edit: ThreadEdit, turn: TurnRow, message: ThreadEvent, *, replaces: int, task: str) -> None:
+        """Give a new message the verdict of the one at the position `replaces`, if it only repeats that."""
+        earlier = rows.read_event(edit.home, edit.head.thread.id, replaces)
+        is_same = earlier.text == message.text and earlier.attachments == message.attachments
+        has_other_guard = turn.is_unchecked and earlier.verdict.task != task
+        if earlier.HasField("verdict") and is_same and not has_other_guard:
+            self._add_verdict(edit, turn, earlier.verdict)
+
+    def _add_verdict(self, edit: ThreadEdit, turn: TurnRow, verdict: GuardVerdict) -> None:
+        head = edit.head
+        message = rows.read_event(edit.home, head.thread.id, turn.position)
+        if message.HasField("verdict"):
+            return
+        message.verdict.CopyFrom(verdict)
+        edit.replace_event(message)
+        turn.is_unchecked = False
+        if verdict.refusal:
+            self.refuse(edit, turn)
+        elif verdict.HasField("text") and head.title_position == turn.position:
+            head.thread.title = title_from(verdict.text)
 
     def refuse_for(self, home: Home, head: ThreadRow, task: Task) -> None:
-        """Refuse a handler's messages."""
+        """Refuse a handler's messages, because a guard of its framework has."""
         edit = self._transcripts.begin(home, head)
         for turn in self._turns_of(home, head, task):
             self.refuse(edit, turn)

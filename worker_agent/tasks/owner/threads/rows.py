@@ -98,6 +98,12 @@ def find_turn(home: Home, task: Task) -> OpenTurn | None:
     return None
 
 
+def checked_title(head: ThreadRow) -> str:
+    """Return a thread's title, unless it quotes a message that has not passed its guard yet."""
+    is_unchecked = any(each.is_unchecked and each.position == head.title_position for each in head.turns)
+    return "" if is_unchecked else head.thread.title
+
+
 def has_turn(home: Home, task: Task) -> bool:
     """Return False if a task's thread has been deleted since it was accepted."""
     head = read_head(home, task.thread)

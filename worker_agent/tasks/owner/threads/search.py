@@ -20,6 +20,7 @@ from coordinator.features.threads.spans import Coverage
 from worker_agent.data.state.generation import read_generation
 from worker_agent.data.storage.interface import Reader
 from worker_agent.tasks.owner.store.rows import AFTER_HEX, PAGE_ROWS
+from worker_agent.tasks.owner.threads.rows import checked_title
 
 BYTES_MAX = 32 << 20
 WORK_MAX = 1 << 30
@@ -138,7 +139,7 @@ class _Scan:
                     is_late_event_of_edit = event.superseded_by and event.superseded_by not in resets
                     is_edited_away = is_late_event_of_edit or edits.superseded_by(event.position)
                     if not is_edited_away and event.turn_position not in hidden_turns:
-                        self._add(thread, event, found.excerpt())
+                        self._add(head, event, found.excerpt())
                 if self.is_full:
                     return event.position
             before = event.position
@@ -149,7 +150,7 @@ class _Scan:
         """Return the search of a message that matches."""
         if event.type not in ("user", "assistant", "notice"):
             return None
-        search = TextSearch(event.text, self._words)
+        search = TextSearch(model.checked_text(event), self._words)
         for work in search.steps():
             self._work += work
             await self._pause()
@@ -160,10 +161,10 @@ class _Scan:
         items = self._reader.get(self._user, [model.REWINDS + thread.id]) if has_index else []
         return RewindsRow.FromString(items[0].value if items else b"")
 
-    def _add(self, thread: Thread, event: ThreadEvent, excerpt: str) -> None:
+    def _add(self, head: ThreadRow, event: ThreadEvent, excerpt: str) -> None:
         self.page.matches.add(
-            thread=thread.id,
-            title=thread.title,
+            thread=head.thread.id,
+            title=checked_title(head),
             position=event.position,
             type=event.type,
             unix_ms=event.unix_ms,

@@ -31,6 +31,13 @@ class ThreadEdit:
         self.now_ms = now_ms
         self.totals = rows.read_totals(home)
 
+    def replace_event(self, event: ThreadEvent) -> None:
+        """Store an event again, at its own position."""
+        key = model.event_key(self.head.thread.id, event.position)
+        value = event.SerializeToString()
+        self.totals.bytes += len(value) - len(self.home.get(key) or b"")
+        self.home.put(key, value)
+
     def add_to_index(self, entry: RewindsRow) -> None:
         """Add to the thread's index of rewinds and refusals."""
         key = model.REWINDS + self.head.thread.id
@@ -86,8 +93,7 @@ class Transcripts:
         thread.updated_unix_ms = edit.now_ms
         edit.home.put(model.recent_key(thread.id, head.updated_sequence), b"")
         if not thread.title:
-            words = title[: 4 * model.TITLE_CHARS].split()  # The text may be megabytes long.
-            thread.title = " ".join(words)[: model.TITLE_CHARS]
+            thread.title = title_from(title)
             head.title_position = thread.length + 1
 
     def set_title(self, home: Home, head: ThreadRow, title: str) -> None:
@@ -163,7 +169,6 @@ class Transcripts:
         if not (message.text or message.reasoning or message.tool_calls):
             return False
         message.id = draft.id
-        turn.is_unchecked = False
         turn.stored_outputs = draft.end
         turn.last_message = self.append(edit, message, turn, is_sent=is_sent)
         turn.stored_chars += len(without_spaces(message.text))
@@ -182,6 +187,12 @@ class Transcripts:
         )
         submission.id = self._context.new_task_id(submission)
         self._outbox.post(home, Letter(submission=submission))
+
+
+def title_from(text: str) -> str:
+    """Return the title that a message gives its thread."""
+    words = text[: 4 * model.TITLE_CHARS].split()  # The text may be megabytes long.
+    return " ".join(words)[: model.TITLE_CHARS]
 
 
 def _is_for_user(event: ThreadEvent) -> bool:

@@ -46,8 +46,11 @@ class Turns:
         self._summaries = summaries
         self._refusals = refusals
 
-    def begin(self, home: Home, row: TaskRow, message: ThreadEvent) -> None:
-        """Store the message of a task that has passed `check_post`, and has its sequence number."""
+    def begin(self, home: Home, row: TaskRow, message: ThreadEvent, *, replaces: int) -> None:
+        """Store the message of a task that has passed `check_post`, and has its sequence number.
+
+        `replaces` is the position of the message that it edits or regenerates, or 0.
+        """
         task = row.task
         edit = self._transcripts.begin_or_create(home, task.thread)
         head = edit.head
@@ -62,6 +65,8 @@ class Turns:
         head.thread.last_posted = position
         turn = head.turns.add(id=task.id, position=position, last_message=position, is_unchecked=row.traits.is_guarded)
         self._transcripts.append(edit, event, turn)
+        if replaces:
+            self._refusals.keep_verdict(edit, turn, event, replaces=replaces, task=task.name)
         self._transcripts.save(edit)
 
     def reopen(self, home: Home, task: Task) -> None:
@@ -95,6 +100,7 @@ class Turns:
         # Whoever has stopped a turn does not want half of its reply afterwards.
         is_stopped = task.state == TASK_STATE_CANCELLED
         self._transcripts.append_message(edit, message, turn=turn, draft=draft, is_sent=not is_stopped)
+        # An unchecked turn succeeds only if a version of the app without the guard has run it.
         if turn.is_unchecked and task.state != TASK_STATE_SUCCEEDED:
             self._refusals.refuse(edit, turn, is_automatic=True)
 

@@ -110,14 +110,14 @@ class Chat(AppTester):
         *,
         tokens_max: int = 32_000,
         summarize: bool = True,
-        guarded: bool = False,
+        guard: Any = None,
         replay: bool = True,
         llm: LlmSettings | None = None,
     ) -> None:
         app = App()
         turns: list[Any] = []
 
-        @app.task(serial="thread", summarize=summarize, guarded=guarded, chat=True)
+        @app.task(serial="thread", summarize=summarize, guard=guard, chat=True)
         async def chat(ctx: Context, message: str) -> Any:
             if not turns:  # The clients need the model's address, so they are made once it runs.
                 turns.append(make_turn())

@@ -31,6 +31,7 @@ from worker_agent.integrations.pydantic_ai.model import ConfiguredModel
 from worker_agent.runtime import history
 from worker_agent.runtime.llm.silence import NO_REPLY, ONLY_TOOLS
 from worker_agent.sdk import adapter
+from worker_agent.sdk.internals import Internals
 from worker_agent.testing import Hold, HttpError, ModelReply, ModelRequest, StandInModel, ToolCall
 
 PHOTO = File(PNG, "image/png")
@@ -69,7 +70,7 @@ def make_turn(framework: str) -> Callable[[Context, str], Any]:
         else:
             await agent_turn(ctx, message)
         if ctx.thread and message.startswith("rejected"):
-            await ctx.thread.refuse_message()
+            await Internals(ctx).refuse_turn()
         if message.startswith("crash"):
             raise PermanentError("after the reply")
 
@@ -150,7 +151,7 @@ def outline(request: ModelRequest) -> list[str]:
 async def play(framework: str, actions: Sequence[str]) -> list[list[str]]:
     """Return the agent's last request after each action."""
     requests = []
-    async with Chat(partial(make_turn, framework), tokens_max=10_000, guarded=True, replay=False) as chat:
+    async with Chat(partial(make_turn, framework), tokens_max=10_000, replay=False) as chat:
         for number, action in enumerate(["message", *actions, "message"]):
             await act(chat, action, number)
             requests.append(outline(chat.request))
