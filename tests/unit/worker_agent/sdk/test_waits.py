@@ -476,3 +476,23 @@ async def test_a_timeout_of_asyncio_keeps_a_parent_in_memory(place: str, monkeyp
     monkeypatch.setattr(AppTester, "_in_memory_s", note_stay)
     assert await make_tester(work, child).run("work") == "done"
     assert set(stays) == {place != "nowhere"}
+
+
+async def test_a_cancelled_task_runs_no_more_steps_but_its_committed_schedule_does() -> None:
+    released: list[str] = []
+
+    async def release(by: str) -> None:
+        released.append(by)
+
+    async def book(ctx: Context) -> None:
+        await ctx.schedule(ctx.task_id, "release", {"by": "schedule"}, at=await ctx.now() + timedelta(minutes=15))
+        await ctx.commit()
+        try:
+            await ctx.wait_for("book", senders="user", prompt="Book it?")
+        finally:
+            await ctx.step(Step("release", inputs=[]), release, "finally")
+
+    tester = make_tester(book, release)
+    tester.cancel(await tester.start("book", user="ann"))
+    await tester.advance(DAY_S)
+    assert released == ["schedule"]
