@@ -2908,7 +2908,8 @@ class Thread(Record, proto="thread.Thread"):
     last_posted: int = 0
     """The position of the latest message that was posted, by the user or by a task that was not asked."""
     last_turn: int = 0
-    """The position of the user's latest message, which may be superseded; 0 if there is none."""
+    """The position of the user's latest message, which may be superseded; 0 if there is none. A `control` does not
+    count."""
     has_resident: bool = False
     """A resident program has answered in it. That keeps its own history, so the thread cannot be rewound or reset."""
     last_refusal: int = 0
@@ -3049,6 +3050,10 @@ class ThreadEvent(Record, proto="thread.ThreadEvent"):
     """On "approval": the answer is a code. A message that is only a code answers it, and starts no turn."""
     is_notice: bool = False
     """Set on every notice, including those that an earlier version has stored with the type "assistant"."""
+    is_markdown: bool = False
+    """On "notice": its text is to be shown as Markdown."""
+    control: str = ""
+    """On "user", if the thread has answered the message itself: "stop" or "bare_answer". No model reads that turn."""
     held_call_ids: Sequence[str] = field(default_factory=list)
     """On "approval", if a tool asks: the id of its call, and then those of the calls that cannot begin before it
     ends."""

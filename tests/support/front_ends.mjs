@@ -127,7 +127,9 @@ class AiSdk extends Client {
 
   async answer(...answers) {
     for (const [index, part] of this.asked.entries()) {
+      const isInLast = this.messages.at(-1).parts.some((each) => each.approval?.id === part.approval.id);
       await this.chat.addToolApprovalResponse({ id: part.approval.id, ...answers[index] });
+      if (!isInLast) await this.chat.sendMessage(); // As use-thread.js does.
     }
     await new Promise(setImmediate); // It sends them by itself.
   }

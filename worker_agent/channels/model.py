@@ -19,11 +19,6 @@ LINK_CODE_PATTERN = "link-[0-9a-f]{20}"
 _LINK_CODE = re.compile(rf"\s*+({LINK_CODE_PATTERN})[ \t\r]*(?:\n|$)", re.IGNORECASE)
 """80 bits cannot be guessed. Only a whole first line counts, so that forwarding somebody's text links nothing."""
 _ANSWER = re.compile(r"\s*+(yes|no) +([0-9]{6,})\.?[ \t\r]*(?:\n|$)", re.IGNORECASE)
-_ANSWER_WITHOUT_CODE = re.compile(
-    r"\s*+(yes|yeah|yep|ok|okay|sure|no|nope)"
-    r"([ ,]++(please|thanks|thank you|go ahead|(do|send|book|buy|pay|run) it))*[.!]*+\s*+",
-    re.IGNORECASE,
-)
 _COMMAND = re.compile(r"\s*+/(new|start|stop)(?!\S)([^\n]*)", re.IGNORECASE)
 _UNLINK = re.compile(r"\s*+/unlink(?: +([0-9]+))?[ \t\r]*(?:\n|$)", re.IGNORECASE)
 ANSWER_CHARS_MAX = 120
@@ -120,11 +115,6 @@ def find_answer(text: str) -> Answer | None:
     """Return the answer that is a message's first line, if any."""
     match = _ANSWER.match(text)
     return Answer(is_yes=match[1].lower() == "yes", code=match[2]) if match else None
-
-
-def is_answer_without_code(text: str) -> bool:
-    """Return whether a message is only a yes or a no, such as "OK" or "Yes please"."""
-    return bool(_ANSWER_WITHOUT_CODE.fullmatch(text))
 
 
 def find_command(text: str) -> Command | None:

@@ -58,6 +58,8 @@ class ThreadEvent(_message.Message):
     IS_FRONT_END_CALL_FIELD_NUMBER: _builtins.int
     TAKES_CODE_FIELD_NUMBER: _builtins.int
     IS_NOTICE_FIELD_NUMBER: _builtins.int
+    IS_MARKDOWN_FIELD_NUMBER: _builtins.int
+    CONTROL_FIELD_NUMBER: _builtins.int
     HELD_CALL_IDS_FIELD_NUMBER: _builtins.int
     STEP_NAMES_FIELD_NUMBER: _builtins.int
     ELAPSED_MS_FIELD_NUMBER: _builtins.int
@@ -136,6 +138,10 @@ class ThreadEvent(_message.Message):
     """On "approval": the answer is a code. A message that is only a code answers it, and starts no turn."""
     is_notice: _builtins.bool
     """Set on every notice, including those that an earlier version has stored with the type "assistant"."""
+    is_markdown: _builtins.bool
+    """On "notice": its text is to be shown as Markdown."""
+    control: _builtins.str
+    """On "user", if the thread has answered the message itself: "stop" or "bare_answer". No model reads that turn."""
     elapsed_ms: _builtins.int
     """On "end": the time since the turn was accepted, including its waits."""
     @_builtins.property
@@ -207,6 +213,8 @@ class ThreadEvent(_message.Message):
         is_front_end_call: _builtins.bool = ...,
         takes_code: _builtins.bool = ...,
         is_notice: _builtins.bool = ...,
+        is_markdown: _builtins.bool = ...,
+        control: _builtins.str = ...,
         held_call_ids: _abc.Iterable[_builtins.str] | None = ...,
         step_names: _abc.Iterable[_builtins.str] | None = ...,
         elapsed_ms: _builtins.int = ...,
@@ -214,7 +222,7 @@ class ThreadEvent(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["covers", b"covers", "usage", b"usage", "verdict", b"verdict"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "attachments", b"attachments", "covers", b"covers", "elapsed_ms", b"elapsed_ms", "error_code", b"error_code", "finish_reason", b"finish_reason", "held_call_ids", b"held_call_ids", "id", b"id", "is_automatic", b"is_automatic", "is_error", b"is_error", "is_front_end_call", b"is_front_end_call", "is_notice", b"is_notice", "is_refused", b"is_refused", "is_reset", b"is_reset", "is_withdrawn", b"is_withdrawn", "outlasts_messages", b"outlasts_messages", "position", b"position", "previous_summary", b"previous_summary", "reasoning", b"reasoning", "sender", b"sender", "signal", b"signal", "state", b"state", "step_names", b"step_names", "superseded_by", b"superseded_by", "taker", b"taker", "takes_code", b"takes_code", "text", b"text", "tool_call_id", b"tool_call_id", "tool_calls", b"tool_calls", "tool_names", b"tool_names", "turn", b"turn", "turn_position", b"turn_position", "type", b"type", "unix_ms", b"unix_ms", "usage", b"usage", "value", b"value", "verdict", b"verdict", "waiting_reason", b"waiting_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "attachments", b"attachments", "control", b"control", "covers", b"covers", "elapsed_ms", b"elapsed_ms", "error_code", b"error_code", "finish_reason", b"finish_reason", "held_call_ids", b"held_call_ids", "id", b"id", "is_automatic", b"is_automatic", "is_error", b"is_error", "is_front_end_call", b"is_front_end_call", "is_markdown", b"is_markdown", "is_notice", b"is_notice", "is_refused", b"is_refused", "is_reset", b"is_reset", "is_withdrawn", b"is_withdrawn", "outlasts_messages", b"outlasts_messages", "position", b"position", "previous_summary", b"previous_summary", "reasoning", b"reasoning", "sender", b"sender", "signal", b"signal", "state", b"state", "step_names", b"step_names", "superseded_by", b"superseded_by", "taker", b"taker", "takes_code", b"takes_code", "text", b"text", "tool_call_id", b"tool_call_id", "tool_calls", b"tool_calls", "tool_names", b"tool_names", "turn", b"turn", "turn_position", b"turn_position", "type", b"type", "unix_ms", b"unix_ms", "usage", b"usage", "value", b"value", "verdict", b"verdict", "waiting_reason", b"waiting_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -483,7 +491,7 @@ class Thread(_message.Message):
     last_posted: _builtins.int
     """The position of the latest message that was posted, by the user or by a task that was not asked."""
     last_turn: _builtins.int
-    """The position of the user's latest message, which may be superseded; 0 if there is none."""
+    """The position of the user's latest message, which may be superseded; 0 if there is none. A `control` does not count."""
     has_resident: _builtins.bool
     """A resident program has answered in it. That keeps its own history, so the thread cannot be rewound or reset."""
     last_refusal: _builtins.int

@@ -38,6 +38,7 @@ reads, raise this number, and keep the old behaviour for lower ones.
 turn. `Thread.events` leaves out what is superseded, and adapters take unasked messages from the view.
 
 3 converts images and text files, and says which files cannot be read.
+3 leaves out control messages.
 """
 FAILED_CHARS_MAX = 4_000
 QUESTION_CHARS_MAX = 500
@@ -293,6 +294,9 @@ _STRICT_JSON = json.JSONDecoder(parse_float=_finite, parse_constant=_finite)
 def _turn(events: list[ThreadEvent], version: int) -> Turn:
     """Return the turn that consists of some events."""
     turn = Turn(events[0].position)
+    if version >= 3 and events[0].control:  # It keeps its position, so that a summary can cover it.
+        turn.turn_positions.add(turn.position)
+        return turn
     withdrawal = None
     for event in events:
         kind = event.type

@@ -19,6 +19,7 @@ import pytest
 from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster
+from coordinator.features.threads.controls import STOPPED
 from coordinator.features.threads.quoting import data_line
 from coordinator.features.users.file import read_records
 from tests.support.app_cluster import app_cluster, wait_for_instances
@@ -30,7 +31,7 @@ from tests.support.servers.messaging import BOT_SECRET, BOT_TOKEN, BotApi, Provi
 from tests.support.waiting import wait_until
 from tests.support.webhooks import PUBLIC_URL, twilio_request
 from worker_agent.channels.directory import DIRECTORY_USERS, directory_user
-from worker_agent.channels.inbound import FILE_NOT_RECEIVED, NEW_CONVERSATION, NOT_LINKED, STOPPED, WELCOME
+from worker_agent.channels.inbound import FILE_NOT_RECEIVED, NEW_CONVERSATION, NOT_LINKED, WELCOME
 from worker_agent.channels.inbound.batch import EDIT_NOTE
 
 pytestmark = pytest.mark.behaviour

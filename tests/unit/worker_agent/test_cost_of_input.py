@@ -39,6 +39,7 @@ from coordinator.features.blobs.reference import split_reference
 from coordinator.features.cron.schedule.parser import schedule_error
 from coordinator.features.tasks.waits import SIGNAL_BYTES_MAX, parse_value
 from coordinator.features.threads.codes import find_code
+from coordinator.features.threads.controls import find_control
 from coordinator.features.threads.model import MESSAGE_BYTES_MAX
 from coordinator.features.threads.quoting import data_line, typed_text
 from coordinator.features.threads.search import QUERY_CHARS_MAX, TextSearch, words_of
@@ -223,7 +224,8 @@ def speech(text: str) -> None:
 def commands(text: str) -> None:
     for find in (model.find_link_code, model.find_answer, model.find_command, model.find_unlink_code):
         find(text)
-    model.is_answer_without_code(f"yes{text}")
+    for word in ("yes", "stop"):
+        find_control(word + text, turn_ids=[], approvals=[])
 
 
 def chat_answer(text: str) -> None:

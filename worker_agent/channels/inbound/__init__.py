@@ -7,13 +7,10 @@ from coordinator.features.threads.model import ATTACHMENT_BYTES_MAX, ATTACHMENTS
 
 NO_OPEN_QUESTION = "No open question has that code. It may have been answered, or withdrawn by a later message."
 QUESTION_CLOSED = "That question was already answered or withdrawn, so nothing has changed."
-ANSWER_NEEDS_BUTTON = "To answer the question, please use its buttons."
 ANSWER_NEEDS_CODE = "To answer the question, please add its number to your YES or NO."
 UNLINKED = "This address is no longer linked."
 WELCOME = "Hello! Just write to me. Send /stop to interrupt me, or /new to start a new conversation."
 NEW_CONVERSATION = "This is a new conversation."
-STOPPED = "Stopped."
-NOTHING_TO_STOP = "There is nothing to stop."
 UNSUPPORTED = "Sorry, I cannot read {kind}. Please send me text or a file."
 NOT_LINKED = (
     "Hello! This chat is not linked to an account yet. Please ask whoever runs this assistant for a new invitation. "

@@ -9,16 +9,22 @@ from dataclasses import replace
 from coordinator.common.model.errors import Refused, TaskFinished, TaskNotFound
 from coordinator.features.tasks.waits import new_answer
 from coordinator.features.threads.codes import find_code
+from coordinator.features.threads.controls import (
+    ANSWER_NEEDS_BUTTON,
+    NOTHING_TO_STOP,
+    STOPPED,
+    awaits_yes_or_no,
+    find_control,
+    is_bare_answer,
+    is_stop,
+)
 from worker_agent.channels import model
 from worker_agent.channels.common import RECEIVED_KEPT, received_key
 from worker_agent.channels.inbound import (
-    ANSWER_NEEDS_BUTTON,
     ANSWER_NEEDS_CODE,
     NEW_CONVERSATION,
     NO_OPEN_QUESTION,
-    NOTHING_TO_STOP,
     QUESTION_CLOSED,
-    STOPPED,
     UNLINKED,
     UNSUPPORTED,
     WELCOME,
@@ -99,8 +105,10 @@ class Receiver:
             await self._obey(ctx, incoming, command)
         elif answer:
             await self._answer(ctx, link, answer)
-        elif model.is_answer_without_code(incoming.text) and await self._has_open_question(ctx):
-            # As a message, it would withdraw the approval. As an answer, it could come from a forged sender.
+        # The thread would recognize these two as well, but not once they are joined to other messages.
+        elif is_stop(incoming.text) and await self._has_work_to_stop(ctx, incoming.text):
+            await self._stop(ctx)
+        elif is_bare_answer(incoming.text) and await self._has_open_question(ctx):
             await self._say(ctx, ANSWER_NEEDS_BUTTON if self._provider.has_buttons else ANSWER_NEEDS_CODE)
         elif find_code(incoming.text):  # The owner may take it as an answer, and would drop any message joined to it.
             await self._turns.start_alone(ctx, incoming)
@@ -130,6 +138,14 @@ class Receiver:
             await self._stop(ctx)
         else:
             await self._reset(ctx, incoming, command.rest)
+
+    async def _has_work_to_stop(self, ctx: Context, text: str) -> bool:
+        return await self._turns.has_waiting(ctx) or await ctx.step("check", self._stops_a_turn, text)
+
+    async def _stops_a_turn(self, text: str) -> bool:
+        status = await Internals(current_context()).thread_status(self._thread_id)
+        turn_ids = [each.id for each in status.thread.turns]
+        return find_control(text, turn_ids=turn_ids, approvals=status.approvals) == "stop"
 
     async def _stop(self, ctx: Context) -> None:
         dropped = await self._turns.take(ctx)
@@ -162,9 +178,8 @@ class Receiver:
         return await ctx.step("check", self._awaits_answer)
 
     async def _awaits_answer(self) -> bool:
-        """Return whether the thread has an approval that takes a yes or no, and that a message would withdraw."""
         status = await Internals(current_context()).thread_status(self._thread_id)
-        return not all(each.outlasts_messages or each.takes_code for each in status.approvals)
+        return any(map(awaits_yes_or_no, status.approvals))
 
     async def _answer_approval(self, secret: str, answer: Answer) -> bool:
         """Answer the open approval that has the answer's code, and return whether there was one."""

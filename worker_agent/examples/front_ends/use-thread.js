@@ -44,8 +44,15 @@ export function useThread({ gateway, task, id, headers, body, ...options }) {
     }
   }
 
+  /** `useChat` sends only the last message's answers by itself, and the user may have typed "yes" below the approval. */
+  async function addToolApprovalResponse(response) {
+    const isInLast = chat.messages.at(-1).parts.some((part) => part.approval?.id === response.id);
+    await chat.addToolApprovalResponse(response);
+    if (!isInLast) await chat.sendMessage(undefined, response.options);
+  }
+
   useEffect(() => void restore().catch(options.onError ?? console.error), [thread]);
-  return { ...chat, stop: () => thread.request(`/v1/threads/${id}/stop`, "POST") };
+  return { ...chat, addToolApprovalResponse, stop: () => thread.request(`/v1/threads/${id}/stop`, "POST") };
 }
 
 class Thread {

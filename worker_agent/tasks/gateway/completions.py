@@ -28,10 +28,11 @@ from coordinator.features.tasks.model import user_error
 from coordinator.features.tasks.notices import OVER_BUDGET, QUOTA_TOO_SMALL
 from coordinator.features.tasks.router import TaskRouter, task_result
 from coordinator.features.threads.calls import ThreadCalls
+from coordinator.features.threads.controls import is_bare_answer
 from coordinator.features.threads.model import check_thread_id
 from worker_agent.tasks.gateway import blobs, schema
 from worker_agent.tasks.gateway.chat import replies
-from worker_agent.tasks.gateway.chat.answers import answer_question
+from worker_agent.tasks.gateway.chat.answers import answer_question, find_still_asking
 from worker_agent.tasks.gateway.chat.questions import ask
 from worker_agent.tasks.gateway.chat.request import InvalidParameter, make_turn, parse_request
 from worker_agent.tasks.gateway.chat.retries import has_own_key, turn_key
@@ -97,9 +98,9 @@ class ChatRoutes:
         )
         if thread is not None:
             check_thread_id(thread)
-        answered = await answer_question(router, chat, definition, user=user, thread=thread or "")
-        if answered:
-            task_id = answered.id
+        continued = await answer_question(router, chat, definition, user=user, thread=thread or "")
+        if continued:
+            task_id = continued.id
         elif thread is None:
             submission.idempotency_key = key
             submission.arguments = await store_value(router.blobs(user), turn.arguments, PAYLOAD_INLINE_BYTES_MAX)
@@ -108,18 +109,21 @@ class ChatRoutes:
         else:
             files = [await parse_file(*each) for each in turn.files]
             arguments = json.loads(turn.arguments)
-            outcome = await ThreadCalls(router, user).post(
+            calls = ThreadCalls(router, user)
+            outcome = await calls.post(
                 chat.model, thread, turn.text, files, message_id=key, arguments=arguments, options=submission
             )
-            task_id = outcome.id
+            if is_bare_answer(turn.text):  # This client has no buttons, so it gets the question and its number again.
+                continued = await find_still_asking(calls, thread, outcome.thread_position)
+            task_id = continued.id if continued else outcome.id
         # The Python client also obeys X-Should-Retry when a body is cut off.
         headers = {"X-Request-Id": task_id, "X-Should-Retry": "false", "X-Accel-Buffering": "no"}
         if turn.ignored:
             headers["X-Ignored-Parameters"] = ", ".join(turn.ignored)
         response = web.StreamResponse(headers=headers)
         reply = _Reply(router, task_id, model=chat.model, created=self._clock.wall_ms() // 1000, response=response)
-        if answered:
-            reply.shown_outputs = answered.outputs
+        if continued:
+            reply.shown_outputs = continued.outputs
         if not chat.stream:
             await self._respond(request, reply)
             return response

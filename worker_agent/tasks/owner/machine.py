@@ -35,6 +35,7 @@ from worker_agent.tasks.owner.loading import Loader
 from worker_agent.tasks.owner.operations.acceptance import Acceptance
 from worker_agent.tasks.owner.operations.codes import Codes
 from worker_agent.tasks.owner.operations.control import Control
+from worker_agent.tasks.owner.operations.control_messages import ControlMessages
 from worker_agent.tasks.owner.operations.endings import Endings
 from worker_agent.tasks.owner.operations.expiry import Expiry
 from worker_agent.tasks.owner.operations.inbox import Inbox
@@ -182,6 +183,7 @@ class Owner:
             rewinds=self.rewinds,
             withdrawals=self.withdrawals,
             codes=Codes(self.table, self.control),
+            control_messages=ControlMessages(self.table, self.control),
             notices=self.notices,
         )
         self.inbox = Inbox(

@@ -368,8 +368,9 @@ def _accept(owner: Owner, items: Iterable[_Item]) -> set[Home]:
             homes.add(home)
             home.cut()
             # A refusal would tell the caller that no task exists, which is untrue for a repeat of an accepted one.
-            if item.refusal_if_new and not owner.table.row(home, task.id):
-                item.outcome = SubmitOutcome(error=encode_error(item.refusal_if_new))
+            refusal = item.refusal_if_new
+            if refusal and not (owner.table.row(home, task.id) or owner.acceptance.is_exempt_from_limits(home, task)):
+                item.outcome = SubmitOutcome(error=encode_error(refusal))
                 continue
             is_in_order = not task.after_nonce or task.after_nonce in new_nonces
             is_new = owner.acceptance.accept(task, is_in_order=is_in_order, now_ms=now_ms, waited_s=item.waited_s)

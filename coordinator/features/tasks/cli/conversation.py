@@ -55,11 +55,11 @@ class ReplyPrinter:
             self._is_line_open = False
             echo("")
 
-    def ask(self, task_name: str, signal: str, on_message: Callable[[str], object] | None = None) -> str:
+    def ask(self, task_name: str, signal: str, on_message: Callable[[str], bool] | None = None) -> str:
         """Return the JSON value that the person gives for a signal, or "" for none. Raises EOFError.
 
         Args:
-            on_message: Takes any other text, where the person may write a message instead of answering.
+            on_message: Is offered any other text as a message in place of an answer, and returns whether it took it.
         """
         self.note(f"{task_name} waits for {signal}.")
         choices = "y, n, a JSON value, a new message," if on_message else "y, n, a JSON value,"
@@ -67,8 +67,7 @@ class ReplyPrinter:
             try:
                 return json.dumps(parse_value(_ANSWERS.get(answer.lower(), answer)))
             except InvalidRequest:  # As a string, a mistyped "no" would be true.
-                if on_message:
-                    on_message(answer)
+                if on_message and on_message(answer):
                     break
                 self.note("that is not y, n or JSON; put text in double quotes")
         return ""

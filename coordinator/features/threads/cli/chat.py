@@ -259,7 +259,7 @@ class _TurnFollower:
                 self._printer.note(event_text(approval))
                 approval_id = approval.id
         # A message withdraws the approval.
-        on_message = self._reader.typed_ahead.append if self._reader and approval_id else None
+        on_message = self._reader.take_message if self._reader and approval_id else None
         try:
             value = self._printer.ask(question.task_name, question.signal, on_message)
         except EOFError:

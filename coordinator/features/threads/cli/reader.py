@@ -17,12 +17,13 @@ from coordinator.features.tasks.cli.conversation import ReplyPrinter, read_line
 from coordinator.features.tasks.client import TaskHandle
 from coordinator.features.threads.calls import File
 from coordinator.features.threads.client import ThreadsClient
+from coordinator.features.threads.controls import is_bare_answer
 from coordinator.features.threads.drafts import Drafts
 from coordinator.features.threads.formatting import event_text, match_text
 
 RECENT_EVENTS = 12
 IDLE_POLL_S = 1.0
-COMMANDS = "/new, /retry, /edit TEXT, /title TEXT and /search WORDS"
+COMMANDS = "/new, /stop, /retry, /edit TEXT, /title TEXT and /search WORDS"
 
 
 class ThreadReader:
@@ -55,6 +56,13 @@ class ThreadReader:
             self._client.answer(self._thread, approval_id, value, user=self._user)
         except Refused as error:
             echo(str(error), err=True)
+
+    def take_message(self, text: str) -> bool:
+        """Keep a text that was typed in place of an answer, unless it would leave the question open, like "OK"."""
+        if is_bare_answer(text):
+            return False
+        self.typed_ahead.append(text)
+        return True
 
     def run_command(self, line: str) -> bool:
         """Run a line if it is one of the commands that start no turn, and return whether it was."""

@@ -10,12 +10,13 @@ from aiohttp.test_utils import TestServer
 
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import ClusterConfig
+from coordinator.features.threads.controls import ANSWER_NEEDS_BUTTON
 from tests.support.drivers.chat import CHAT, OTHER, PHONE, World, linked_world, said
 from tests.support.samples import block
 from tests.support.servers.llm import Provider
 from tests.support.servers.messaging import BOT_TOKEN, Sent
 from tests.support.webhooks import SECRET, standard_request, twilio_request
-from worker_agent.channels.inbound import ANSWER_NEEDS_BUTTON, FILE_NOT_RECEIVED, NO_OPEN_QUESTION, QUESTION_CLOSED
+from worker_agent.channels.inbound import FILE_NOT_RECEIVED, NO_OPEN_QUESTION, QUESTION_CLOSED
 from worker_agent.testing import AppTester
 
 

@@ -5,19 +5,12 @@ from typing import Any
 
 import pytest
 
+from coordinator.features.threads.controls import NOTHING_TO_STOP, STOPPED
 from coordinator.features.threads.quoting import data_line
 from tests.support.drivers.chat import CHAT, OTHER, PHONE, World, linked_world, said
 from tests.support.webhooks import twilio_request
 from worker_agent.channels import typed_text
-from worker_agent.channels.inbound import (
-    FILE_NOT_RECEIVED,
-    NEW_CONVERSATION,
-    NOT_LINKED,
-    NOTHING_TO_STOP,
-    QUESTION_CLOSED,
-    STOPPED,
-    WELCOME,
-)
+from worker_agent.channels.inbound import FILE_NOT_RECEIVED, NEW_CONVERSATION, NOT_LINKED, QUESTION_CLOSED, WELCOME
 from worker_agent.channels.inbound.batch import EDIT_NOTE, QUIET_S
 
 pytestmark = pytest.mark.full
@@ -233,16 +226,20 @@ async def test_what_cannot_be_read_gets_an_answer(world: World) -> None:
 # Commands
 
 
-async def test_stop_cancels_running_queued_and_waiting_messages(world: World) -> None:
+@pytest.mark.parametrize("word", ["/stop@test_bot", "Stop!"])
+async def test_stop_cancels_running_queued_and_waiting_messages(world: World, word: str) -> None:
     """Nothing of them is sent afterwards, and the conversation goes on."""
     await world.ask(CHAT, "work 60")
     await world.ask(CHAT, "work 60")
     await send(world, "not yet a turn")
-    await send(world, "/stop@test_bot")
+    await send(world, word)
     assert await typing_during(world, 120) == 0
     assert world.texts(CHAT) == [STOPPED]
     assert await world.ask(CHAT, "/stop") == [said(NOTHING_TO_STOP)]
     assert await world.ask(CHAT, "/stopwatch") == [said("echo: /stopwatch")]
+    assert await world.ask(CHAT, "stop") == [said("echo: stop")]
+    await world.ask(CHAT, "work 60")
+    assert await world.ask(CHAT, word) == [said(STOPPED)]
 
 
 async def test_stop_closes_a_question(world: World) -> None:

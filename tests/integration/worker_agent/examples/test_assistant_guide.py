@@ -17,6 +17,7 @@ from coordinator.common.rpc.locator import quickstart_config
 from coordinator.dev.local_cluster import make_config
 from coordinator.dev.ports import free_ports
 from coordinator.dev.quickstart import save_directory
+from coordinator.features.threads.controls import ANSWER_NEEDS_BUTTON
 from tests.support.providers import openai_environment
 from tests.support.samples import block
 from tests.support.servers.mail import MailServers, running_mail_servers
@@ -24,7 +25,6 @@ from tests.support.servers.messaging import BOT_TOKEN, BotApi, Sent
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev import models
 from tools.dev.environment import ROOT
-from worker_agent.channels.inbound import ANSWER_NEEDS_BUTTON
 from worker_agent.testing import StandInModel, ToolCall
 
 ANN = 7

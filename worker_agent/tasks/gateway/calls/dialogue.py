@@ -19,6 +19,7 @@ from dataclasses import dataclass, replace
 from typing import TypeAlias
 
 from coordinator.api.v1.thread_pb2 import ThreadEvent, ToolCall
+from coordinator.features.threads.controls import is_bare_answer
 from coordinator.features.threads.drafts import Addition, Drafts
 from worker_agent.tasks.gateway.calls import speech
 from worker_agent.tasks.gateway.calls.speech import NO_TURN, Utterance
@@ -38,7 +39,6 @@ HOW_TO_ANSWER = "Press 1 for yes, or 2 for no."
 _ANSWERS = {"1": True, "2": False}
 _MARKDOWN_MARKS = re.compile(r"\*{2,}|#{2,}|`")
 """Models write these although they are told not to. A single * or # stays: it may mean "times", or a key."""
-_YES_OR_NO = re.compile(r"\W*(yes|no)\W*", re.IGNORECASE)
 _ACKNOWLEDGEMENT = re.compile(
     r"\W*(?:(?:ok|okay|all right|alright|right|sure|fine|good|great|yes|yeah|yep|thanks|thank you|no problem|got it"
     r"|take your time|uh.?huh|m+|m*hm+)\b\W*)+",
@@ -162,7 +162,7 @@ class Dialogue:
         if not text.strip():
             return []
         is_acknowledgement = bool(_ACKNOWLEDGEMENT.fullmatch(text))
-        if self._approvals and (is_acknowledgement or _YES_OR_NO.fullmatch(text)):
+        if self._approvals and (is_acknowledgement or is_bare_answer(text)):
             if self._is_question_unheard():
                 return self._resume(now_s)
             self._pause = None

@@ -9,10 +9,12 @@ from contextlib import suppress
 
 from coordinator.api.v1.catalog_pb2 import TaskDefinition
 from coordinator.api.v1.task_pb2 import TASK_STATE_RUNNING, TASK_STATE_WAITING, ListTasksRequest, TaskInfo, TaskSignal
-from coordinator.common.model.errors import Refused, TaskFinished
+from coordinator.common.model.errors import Refused, TaskFinished, TaskNotFound
 from coordinator.features.tasks.router import TaskRouter
 from coordinator.features.tasks.waits import new_answer
+from coordinator.features.threads.calls import ThreadCalls
 from coordinator.features.threads.codes import find_code
+from coordinator.features.threads.controls import awaits_yes_or_no
 from worker_agent.tasks.gateway.chat.questions import Reaction, find_reaction, number_of
 from worker_agent.tasks.gateway.chat.request import ChatRequest, last_user_text, previous_reply
 
@@ -26,7 +28,8 @@ async def answer_question(
     """
     text = last_user_text(chat)
     code = "" if thread else find_code(text)
-    reaction = find_reaction(text, previous_reply(chat))
+    # In a thread, only an answer with its number counts.
+    reaction = find_reaction(text, "" if thread else previous_reply(chat))
     would_wait = not thread and definition.serial and not definition.is_serial_in_thread
     if not (code or reaction or would_wait):
         return None
@@ -45,6 +48,16 @@ async def answer_question(
         if would_wait or (reaction and reaction.is_yes is None and reaction.number in numbers):
             with suppress(TaskFinished):
                 await router.cancel(task.id)
+    return None
+
+
+async def find_still_asking(calls: ThreadCalls, thread: str, position: int) -> TaskInfo | None:
+    """Return the turn whose question the bare yes or no at a position has left open, if any."""
+    page = await calls.read(thread, limit=1)
+    for approval in page.approvals:
+        if approval.position < position and awaits_yes_or_no(approval):
+            with suppress(TaskNotFound):  # It is outside the token's list.
+                return await calls.router.get(approval.turn)
     return None
 
 

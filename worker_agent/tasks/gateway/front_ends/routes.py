@@ -22,6 +22,7 @@ from coordinator.features.blobs.transfer import download_value
 from coordinator.features.tasks.model import find_definition
 from coordinator.features.threads import model
 from coordinator.features.threads.calls import File
+from coordinator.features.threads.controls import awaits_yes_or_no, is_bare_answer
 from worker_agent.tasks.gateway import schema
 from worker_agent.tasks.gateway.bodies import FileSource
 from worker_agent.tasks.gateway.front_ends import ag_ui, ai_sdk, intents, pages
@@ -81,6 +82,8 @@ class FrontEndRoutes:
         if outcome.stored:
             run.turns.add(outcome.stored.turn)
             position = max(position, outcome.stored.position)
+        if copy and is_bare_answer(copy.message.text):  # The client has dropped its interrupts to send this.
+            run.turns.update(each.turn for each in run.page.approvals if awaits_yes_or_no(each))
         if not has_new_message:
             run.turns.update(turn.id for turn in run.unfinished())
 

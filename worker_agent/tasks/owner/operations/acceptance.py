@@ -14,6 +14,7 @@ from worker_agent.tasks.dispatcher.entries import QueueEntry
 from worker_agent.tasks.owner import admission
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.operations.codes import Codes
+from worker_agent.tasks.owner.operations.control_messages import ControlMessage, ControlMessages
 from worker_agent.tasks.owner.operations.notices import ChannelNotices
 from worker_agent.tasks.owner.queueing.lines import Lines
 from worker_agent.tasks.owner.queueing.messages import Messages
@@ -46,6 +47,7 @@ class Acceptance:
         rewinds: Rewinds,
         withdrawals: Withdrawals,
         codes: Codes,
+        control_messages: ControlMessages,
         notices: ChannelNotices,
     ) -> None:
         self._context = context
@@ -59,6 +61,7 @@ class Acceptance:
         self._rewinds = rewinds
         self._withdrawals = withdrawals
         self._codes = codes
+        self._control_messages = control_messages
         self._notices = notices
 
     def accept(
@@ -94,6 +97,10 @@ class Acceptance:
         if answered_turn:
             submission.id = answered_turn
             return False
+        control = self._control_messages.find(home, submission) if submission.thread else None
+        if control and is_in_order:
+            self._accept_control(home, row, submission, control=control, now_ms=now_ms)
+            return True
 
         task = row.task
         entry = LiveTask(task, home, self._table.source)
@@ -121,6 +128,28 @@ class Acceptance:
             self._notices.on_accepted(entry, task)
         return True
 
+    def _accept_control(
+        self, home: Home, row: TaskRow, submission: TaskSubmission, *, control: ControlMessage, now_ms: int
+    ) -> None:
+        """Store a control message with its reply. It needs no place in a queue, and withdraws nothing."""
+        thread = submission.thread
+        if not control.turns_to_stop:  # See `is_exempt_from_limits`.
+            self._homes.check_bytes(home, 1)
+            check_post(home, read_head(home, thread), submission)
+        if submission.HasField("rewind"):
+            check_rewind(home, thread, submission.rewind)
+            self._rewinds.apply(home, thread, submission.rewind)
+
+        row.task.sequence = self._sequences.next(now_ms)
+        self._turns.begin(home, row, submission.message, control=control.kind)
+        self._control_messages.carry_out(home, row, control, now_ms=now_ms)
+        self._placement.add(LiveTask(row.task, home, self._table.source), row)
+
+    def is_exempt_from_limits(self, home: Home, submission: TaskSubmission) -> bool:
+        """Return whether a submission stops a turn. A user must always be able to, and can do it only once per turn."""
+        control = self._control_messages.find(home, submission)
+        return control is not None and bool(control.turns_to_stop)
+
     def describe_new_turn(self, submission: TaskSubmission) -> QueueEntry | None:
         """Describe an interactive submission for admission control, and change nothing. Raises InvalidRequest.
 
@@ -135,6 +164,8 @@ class Acceptance:
         if submission.is_check or submission.delay_s > 0 or self._table.row(home, submission.id):
             return None
         if self._codes.find_approval(home, submission) or self._stops_a_turn(home, submission):
+            return None
+        if self._control_messages.find(home, submission):
             return None
         # Under overload most turns get no further, so this builds no more of the task than its queue needs.
         priority = admission.priority_of(submission, model.declared_priority(context.catalog, submission.name))

@@ -19,6 +19,7 @@ from coordinator.common.model.errors import Overloaded, QueueFull
 from coordinator.features.blobs.reference import parse_reference
 from coordinator.features.tasks.model import state_name, user_error
 from coordinator.features.threads import model
+from coordinator.features.threads.controls import ControlKind
 from coordinator.features.threads.spans import Coverage
 from worker_agent.data.state.writes import Accept, Refuse
 from worker_agent.tasks.owner import drafts
@@ -46,7 +47,9 @@ class Turns:
         self._summaries = summaries
         self._refusals = refusals
 
-    def begin(self, home: Home, row: TaskRow, message: ThreadEvent, *, replaces: int) -> None:
+    def begin(
+        self, home: Home, row: TaskRow, message: ThreadEvent, *, replaces: int = 0, control: ControlKind | None = None
+    ) -> None:
         """Store the message of a task that has passed `check_post`, and has its sequence number.
 
         `replaces` is the position of the message that it edits or regenerates, or 0.
@@ -56,14 +59,18 @@ class Turns:
         head = edit.head
         head.sequence = head.sequence or task.sequence
         head.thread.task = head.thread.task or task.name
-        self._transcripts.touch(edit, title=message.text or message.attachments[0].filename)
+        self._transcripts.touch(edit, title="" if control else message.text or message.attachments[0].filename)
         event = ThreadEvent(type="user", id=message.id, text=message.text, attachments=message.attachments)
         event.DiscardUnknownFields()
         position = head.thread.length + 1
         task.thread_position = position
-        head.thread.last_turn = position
+        if control:
+            event.control = control
+        else:
+            head.thread.last_turn = position  # That makes the earlier approvals out of date.
         head.thread.last_posted = position
-        turn = head.turns.add(id=task.id, position=position, last_message=position, is_unchecked=row.traits.is_guarded)
+        is_unchecked = row.traits.is_guarded and not control
+        turn = head.turns.add(id=task.id, position=position, last_message=position, is_unchecked=is_unchecked)
         self._transcripts.append(edit, event, turn)
         if replaces:
             self._refusals.keep_verdict(edit, turn, event, replaces=replaces, task=task.name)

@@ -130,7 +130,7 @@ async def act(chat: Chat, action: str, number: int) -> None:
             if action == "stop at approval":
                 await stop(chat)
             elif action == "withdraw":
-                await post(chat, "no")
+                await post(chat, "make it less")
             else:
                 (signal,) = chat.waits_for(turn)
                 await chat.signal(turn, signal, action == "approve", sender="user")
@@ -332,8 +332,8 @@ async def test_an_older_claude_goes_on_after_a_call_whose_thinking_is_gone() -> 
         claude_turn, StandInModel([ModelReply(reasoning="Hm.", tool_calls=[PAYMENT])], default=answer)
     ) as chat:
         await post(chat, "pay")
-        await chat.say("no")
-        assert chat.texts[-1] == "no"
+        await chat.say("make it less")
+        assert chat.texts[-1] == "make it less"
 
 
 def configured_turn() -> Callable[[Context, str], Any]:

@@ -159,7 +159,7 @@ def test_a_slow_reply_keeps_its_connection_alive(cluster: LocalCluster) -> None:
 def test_a_reply_ends_with_its_question_and_the_next_message_answers(
     cluster: LocalCluster, task: str, thread: str
 ) -> None:
-    """Any other message withdraws it. A client without a history needs the number."""
+    """Any other message withdraws it. A client needs the number in a thread, or without a history."""
     headers = {"X-Thread-Id": thread} if thread else {}
     messages: list[Any] = []
     task_ids: list[str] = []
@@ -177,7 +177,11 @@ def test_a_reply_ends_with_its_question_and_the_next_message_answers(
         assert "Buy jam?" in say("jam")
         with pytest.raises(TaskCancelled):
             cluster.client().tasks.handle(task_ids[0]).result()
-        assert say("Yes") == "Bought jam: True"
+        reply = say("Yes")
+        if thread:
+            assert "Buy jam?" in reply
+            reply = say(f"yes {reply.split()[-1]}")
+        assert reply == "Bought jam: True"
 
         whole = client.chat.completions.create(model=task, messages=[HI], extra_headers=headers)
         messages.clear()

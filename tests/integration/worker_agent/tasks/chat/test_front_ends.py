@@ -10,6 +10,7 @@ import pytest
 from ag_ui.core import Event
 from pydantic import TypeAdapter
 
+from coordinator.features.threads.controls import ANSWER_NEEDS_BUTTON, STOPPED
 from tests.support.front_ends import Tab, install_clients, node_clients
 from tests.support.images import PNG, PNG_BASE64, PNG_URL
 from tests.support.samples import block
@@ -223,6 +224,21 @@ def test_a_new_message_withdraws_an_approval(open_tab: Open, chats: Chats) -> No
     tab.do("reload")
     assert "withdrawn" in str(tab.state["messages"]).lower()
     assert tab.state["approvals"] == []
+
+
+def test_a_typed_yes_leaves_an_approval_open_and_a_typed_stop_closes_it(open_tab: Open, chats: Chats) -> None:
+    tab = open_tab("agent")
+    start_approval(tab)
+    tab.do("correct", "yes")
+    assert tab.transcript()[-1] == f"assistant {ANSWER_NEEDS_BUTTON}"
+    assert "send" not in chats.model.visits(tab.user.name)
+    assert tab.do("answer", YES) == "success"
+    assert chats.model.visits(tab.user.name)["send"] == 1
+
+    tab = open_tab("agent")
+    start_approval(tab)
+    assert tab.do("correct", "stop") == "success"
+    assert tab.transcript()[-1] == f"assistant {STOPPED}"
 
 
 def test_edit_regenerate_and_retry(open_tab: Open, chats: Chats) -> None:

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Browser, FilePayload, Locator, Page, expect, sync_playwright
 
+from coordinator.features.threads.controls import ANSWER_NEEDS_BUTTON
 from tests.support.front_ends import bundle_pages
 from tests.support.pdf import pdf_with_text
 from tests.support.servers.scripted_model import call, say, script
@@ -219,8 +220,8 @@ def test_approvals_and_the_pages_tool(tab: ChatPage) -> None:
     tab.open("shop")
     tab.send(script(name, [call("pay", place=f"{name}/500")], "paid 500"))
     expect(tab.button("Approve")).to_be_visible()
-    tab.send("no")
-    expect(tab.texts.last).to_have_text(re.compile(r"^\d: no$"))
+    tab.send("less")
+    expect(tab.texts.last).to_have_text(re.compile(r"^\d: less$"))
     expect(tab.button("Approve")).to_have_count(0)
 
     tab.send(script(name, [call("pay", place=f"{name}/50")], [call("paint", color="ivory")], "finished"))
@@ -234,6 +235,17 @@ def test_approvals_and_the_pages_tool(tab: ChatPage) -> None:
     assert messages[-1]["content"] == "The page is ivory."
     assert [each["role"] for each in messages if "Assistant" in str(each["content"])] == ["user"]
     assert tab.count("user") == 3
+
+
+def test_the_buttons_still_work_after_a_typed_yes(tab: ChatPage) -> None:
+    name = tab.user.name
+    tab.open("shop")
+    tab.send(script(name, [call("pay", place=f"{name}/5")], "finished"))
+    expect(tab.button("Approve")).to_be_visible()
+    tab.send("yes")
+    expect(tab.page.get_by_text(ANSWER_NEEDS_BUTTON)).to_be_visible()
+    tab.button("Approve").click()
+    expect(tab.page.get_by_text("finished", exact=True)).to_be_visible()
 
 
 def test_regenerating_a_turn_with_a_tool_and_a_stale_edit(tab: ChatPage) -> None:

@@ -1,0 +1,55 @@
+"""Recognize *control messages*, which a thread answers itself, whichever client has sent them. Pure.
+
+1. "/stop" stops the unfinished turns, and so does "stop" if there are any. As a turn, it would wait behind them.
+2. A bare yes or no leaves an approval open. As a turn, it would withdraw the approval. As an answer, it could be meant
+   for another question, or come from a forged sender.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Sequence
+from typing import Literal, TypeAlias
+
+from coordinator.api.v1.thread_pb2 import ThreadEvent
+
+ControlKind: TypeAlias = Literal["stop", "bare_answer"]
+
+STOPPED = "Stopped."
+NOTHING_TO_STOP = "There is nothing to stop."
+ANSWER_NEEDS_BUTTON = "To answer the question, please use its buttons."
+
+_CHARS_MAX = 200
+_STOP = re.compile(r"\s*+/?stop[\s.!]*+", re.IGNORECASE)
+_BARE_ANSWER = re.compile(
+    r"\s*+(y|yes|yeah|yep|ok|okay|sure|approved?|n|no|nope|deny)"
+    r"([ ,]++(please|thanks|thank you|go ahead|(do|send|book|buy|pay|run) it))*[\s.,!?]*+",
+    re.IGNORECASE,
+)
+
+
+def is_bare_answer(text: str) -> bool:
+    """Return whether a message is only a yes or a no, such as "OK" or "Yes please"."""
+    return len(text) <= _CHARS_MAX and bool(_BARE_ANSWER.fullmatch(text))
+
+
+def is_stop(text: str) -> bool:
+    """Return whether a message is only "stop" or "/stop"."""
+    return len(text) <= _CHARS_MAX and bool(_STOP.fullmatch(text))
+
+
+def awaits_yes_or_no(approval: ThreadEvent) -> bool:
+    """Return whether a bare answer is about an open approval. One that outlasts messages may be days old."""
+    return not (approval.outlasts_messages or approval.takes_code or approval.is_front_end_call)
+
+
+def find_control(text: str, *, turn_ids: Collection[str], approvals: Sequence[ThreadEvent]) -> ControlKind | None:
+    """Return what kind of control message a text is, given a thread's unfinished turns and open approvals."""
+    if is_stop(text):
+        # The conversation goes on beside such a question, so the word may be about something else.
+        set_aside = {each.turn for each in approvals if each.outlasts_messages}
+        is_running = any(each not in set_aside for each in turn_ids)
+        return "stop" if is_running or "/" in text else None
+    if is_bare_answer(text) and any(map(awaits_yes_or_no, approvals)):
+        return "bare_answer"
+    return None

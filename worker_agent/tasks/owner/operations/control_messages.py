@@ -1,0 +1,74 @@
+"""Answer the control messages of coordinator/features/threads/controls.py. Pure.
+
+Such a message is stored as a turn that succeeds in the write that accepts it, without an attempt. So every protocol
+shows its reply like any other, and a repeated request finds its task instead of stopping a later turn.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import NamedTuple
+
+from coordinator.api.v1.journal_pb2 import TaskRow
+from coordinator.api.v1.task_pb2 import TaskSubmission
+from coordinator.api.v1.thread_pb2 import TurnRow
+from coordinator.features.threads import controls
+from worker_agent.tasks.owner import lifecycle
+from worker_agent.tasks.owner.operations.control import Control
+from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.threads import rows
+
+
+class ControlMessage(NamedTuple):
+    """What to do about a message."""
+
+    kind: controls.ControlKind
+    reply: str
+    turns_to_stop: tuple[str, ...] = ()
+    """Their ids, oldest first. None of them has been cancelled yet."""
+
+
+class ControlMessages:
+    """Answers the control messages of one shard's threads."""
+
+    def __init__(self, table: TaskTable, control: Control) -> None:
+        self._table = table
+        self._control = control
+
+    def find(self, home: Home, submission: TaskSubmission) -> ControlMessage | None:
+        """Return what to do if a submission is a control message. Change nothing."""
+        message = submission.message
+        if message.attachments or not (controls.is_stop(message.text) or controls.is_bare_answer(message.text)):
+            return None
+        head = rows.read_head(home, submission.thread)
+        turns = list(head.turns) if head and not head.is_deleting else []
+        if submission.HasField("rewind"):  # That cancels the later turns.
+            turns = [each for each in turns if each.position < submission.rewind.position]
+        active = [each for each in turns if not self._is_cancelled(home, each)]
+        positions = [position for turn in active for position in turn.approvals.values()]
+        approvals = rows.read_events(home, submission.thread, positions)
+        if message.unix_ms:  # A channel has held it back, and it cannot be about a later question.
+            approvals = [each for each in approvals if each.unix_ms <= message.unix_ms]
+
+        kind = controls.find_control(message.text, turn_ids=[each.id for each in turns], approvals=approvals)
+        if kind is None:
+            return None
+        if kind == "bare_answer":
+            return ControlMessage(kind, controls.ANSWER_NEEDS_BUTTON)
+        reply = controls.STOPPED if turns else controls.NOTHING_TO_STOP
+        return ControlMessage(kind, reply, turns_to_stop=tuple(each.id for each in active))
+
+    def carry_out(self, home: Home, row: TaskRow, message: ControlMessage, *, now_ms: int) -> None:
+        """Stop the turns, and finish the message's own task, which the caller then stores."""
+        for turn_id in reversed(message.turns_to_stop):  # Cancelling the first one first would release the second.
+            turn = self._table.row(home, turn_id)
+            if turn:
+                del turn.task.questions[:]  # It may take a moment to stop, and must accept no answer meanwhile.
+                self._control.cancel(home, turn)
+        row.task.result = json.dumps(message.reply)
+        lifecycle.finish(row, lifecycle.SUCCEEDED, now_ms)
+
+    def _is_cancelled(self, home: Home, turn: TurnRow) -> bool:
+        row = self._table.row(home, turn.id)
+        return row is None or row.task.cancel_requested
