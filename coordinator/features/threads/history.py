@@ -38,7 +38,7 @@ reads, raise this number, and keep the old behaviour for lower ones.
 turn. `Thread.events` leaves out what is superseded, and adapters take unasked messages from the view.
 
 3 converts images and text files, and says which files cannot be read.
-3 leaves out control messages.
+It leaves out control messages, and says that a call was not approved if it was denied or its turn is unfinished.
 """
 FAILED_CHARS_MAX = 4_000
 QUESTION_CHARS_MAX = 500
@@ -51,6 +51,10 @@ NOT_BEGUN = "This call has not run: an earlier call was still waiting for the us
 _AT_QUESTION = (
     "This call got as far as this question to the user: {question}\n"
     "There was no answer, so that was not approved and did not run."
+)
+_DENIED_AT_QUESTION = (
+    "This call got as far as this question to the user: {question}\n"
+    "They said no, so that was not approved. The call has reported nothing since."
 )
 _NO_RESULT = "The turn ended before this call's result was stored, so it may be incomplete."
 _STEPS_RAN = " These steps had finished since the call was made, and have taken effect: {names}."
@@ -115,6 +119,8 @@ class Turn:
     """How the task of its first message has ended, if the history has that event."""
     unknown_calls: set[str] = field(default_factory=set)
     """The ids of its tool calls of which the transcript does not tell the outcome."""
+    has_unapproved_calls: bool = False
+    """Whether a call lacks its own result for want of an approval. A framework's messages may not show that."""
     tokens: int = 0
     """Its estimated size, before anything is shortened."""
 
@@ -317,7 +323,7 @@ def _turn(events: list[ThreadEvent], version: int) -> Turn:
 
     turn.events, missing = _with_results(events)
     if version >= 2 and (missing or withdrawal):
-        _explain_calls(turn, events, missing)
+        _explain_calls(turn, events, missing, version=version)
     if turn.has_failed:
         turn.events = [_harmless(each, version) if each.type == "user" else each for each in turn.events]
     # If the approval was for a tool call, then the result of that call says it already.
@@ -356,11 +362,19 @@ def held_results(approval: ThreadEvent) -> dict[str, str]:
     return results
 
 
-def _at_question(approval: ThreadEvent) -> str:
-    return _AT_QUESTION.format(question=shorten(approval.text, QUESTION_CHARS_MAX // TOKEN_BYTES) or approval.signal)
+def _denied_results(approval: ThreadEvent) -> dict[str, str]:
+    """Return the results of the calls that the user has said no to, if the handler has not reported any."""
+    results = {call.id: UNANSWERED for call in approval.tool_calls}
+    if approval.held_call_ids:
+        results[approval.held_call_ids[0]] = _at_question(approval, _DENIED_AT_QUESTION)
+    return results
 
 
-def _explain_calls(turn: Turn, events: list[ThreadEvent], missing: list[ThreadEvent]) -> None:
+def _at_question(approval: ThreadEvent, template: str = _AT_QUESTION) -> str:
+    return template.format(question=shorten(approval.text, QUESTION_CHARS_MAX // TOKEN_BYTES) or approval.signal)
+
+
+def _explain_calls(turn: Turn, events: list[ThreadEvent], missing: list[ThreadEvent], *, version: int) -> None:
     """Put what the transcript knows about the calls that have not finished into their results."""
     answers = {each.approval_id: each for each in events if each.type == "answer"}
     known: dict[str, str] = {}
@@ -369,6 +383,11 @@ def _explain_calls(turn: Turn, events: list[ThreadEvent], missing: list[ThreadEv
         answer = answers.get(approval.id)
         if answer is None or not answer.value:
             known |= {call.id: UNANSWERED for call in approval.tool_calls}
+        elif version >= 3 and answer.value == "false":
+            known |= _denied_results(approval)
+        elif version >= 3:  # A yes overrides an earlier no to the same call.
+            for call_id in _denied_results(approval):
+                known.pop(call_id, None)
         if answer is None:  # After a timeout, the tool that has asked goes on.
             known |= held_results(approval)
             if len(missing) == 1 and not approval.tool_calls and not approval.held_call_ids:
@@ -382,6 +401,8 @@ def _explain_calls(turn: Turn, events: list[ThreadEvent], missing: list[ThreadEv
 
     # The results that follow a withdrawal are the owner's, and not a tool's.
     withdrawn_at = min((each.position for each in answers.values() if each.is_withdrawn), default=math.inf)
+    if version >= 3:
+        turn.has_unapproved_calls = withdrawn_at < math.inf or any(each.tool_call_id in known for each in missing)
     for index, event in enumerate(turn.events):
         is_unfinished = event.type == "tool" and not 0 < event.position < withdrawn_at
         if steps and is_unfinished and known.get(event.tool_call_id, event.text) not in (UNANSWERED, NOT_BEGUN):

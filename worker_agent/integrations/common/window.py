@@ -96,7 +96,8 @@ class ThreadWindow(Generic[M]):
         self._transcribed = {turn.position: each for turn, each in zip(turns, messages, strict=True)}
 
     def _is_cut_short(self, turn: Turn) -> bool:
-        return turn.state not in ("", "succeeded") or turn.heard is not None
+        is_at_question = not turn.state and turn.has_unapproved_calls
+        return turn.state not in ("", "succeeded") or turn.heard is not None or is_at_question
 
     def arrange(self, stored: Mapping[int, Sequence[M]], *, is_cut: bool = False) -> list[M]:
         """Return the summary, and then the turns that fit, with the thread's notes. Ask for a summary if they are long.

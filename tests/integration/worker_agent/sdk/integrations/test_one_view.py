@@ -276,6 +276,33 @@ async def test_drafts_that_were_not_approved_have_not_been_sent(framework: str, 
         assert "not approved and did not run." in asked
 
 
+async def write_before_question(chat: Chat, call: ToolCall) -> None:
+    """Send a second message while the model decides on a call. That message's turn runs while the question is open."""
+    hold = Hold()
+    chat.model.script.append(ModelReply(tool_calls=[call], hold=hold))
+    first = asyncio.ensure_future(post(chat, "do it"))
+    await hold.wait()
+    second = asyncio.ensure_future(post(chat, "thanks"))
+    await eventually("it is stored", lambda: any(each.text == "thanks" for each in chat.transcript("a", user="ann")))
+    hold.release()
+    await asyncio.gather(first, second)
+
+
+@pytest.mark.parametrize("framework", ["pydantic_ai", "openai_agents"])
+async def test_a_tool_that_is_still_asking_has_not_acted(framework: str) -> None:
+    async with Chat(partial(mail_turn, framework)) as chat:
+        await write_before_question(chat, ToolCall("send", {"to": "bob"}))
+        _, asked, _ = chat.texts
+        assert "not approved and did not run." in asked
+
+
+@each_caller
+async def test_a_call_that_still_needs_its_approval_has_not_run(framework: str) -> None:
+    async with Chat(partial(make_turn, framework)) as chat:
+        await write_before_question(chat, PAYMENT)
+        assert chat.texts == ["do it", UNANSWERED, "thanks"]
+
+
 async def test_a_finished_step_of_a_hand_written_loop_outlasts_a_stop() -> None:
     """The step has not returned its tool's message."""
     model = StandInModel([ModelReply(tool_calls=[ToolCall("look"), PAYMENT])], default=answer)
