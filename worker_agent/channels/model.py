@@ -147,6 +147,4 @@ def text_of(event: ThreadEvent) -> str:
         lines = [event.text.strip()] if event.text.strip() else []
         lines += [f"Allow {call.name}({call.arguments})?" for call in event.tool_calls]
         return "\n".join(lines) or f"Allow {event.signal}?"
-    if event.error_code in ("internal_error", "expired"):  # The cluster's texts for these are not whole sentences.
-        return f"Sorry, {event.text}."
     return event.text

@@ -12,7 +12,7 @@ from typing import NamedTuple, TypeAlias, TypeVar
 from coordinator.api.v1 import catalog_pb2, task_pb2
 from coordinator.common.model.errors import InvalidRequest, TaskNotFound, UnknownTask
 from coordinator.common.model.keys import JOURNAL_PREFIX, SYSTEM_PREFIX, key_hash
-from coordinator.features.tasks.notices import QUOTA_TOO_SMALL, QUOTA_TOO_SMALL_TEXT
+from coordinator.features.tasks.notices import EXPIRED_TEXT, FAILED_TEXT, QUOTA_TOO_SMALL, QUOTA_TOO_SMALL_TEXT
 
 T = TypeVar("T")
 Priority: TypeAlias = catalog_pb2.TaskPriority.ValueType
@@ -140,6 +140,14 @@ def user_error(task: task_pb2.Task | task_pb2.TaskInfo) -> tuple[str, str]:
     if task.state == task_pb2.TASK_STATE_FAILED:
         return "internal_error", f"the task has failed; its id is {task.id}"
     return "", ""
+
+
+def chat_error(task: task_pb2.Task | task_pb2.TaskInfo) -> tuple[str, str]:
+    """Like `user_error`, but in words for a person in a conversation, who knows nothing of tasks."""
+    code, text = user_error(task)
+    if task.error_code:  # The app has chosen the words.
+        return code, text
+    return code, {"internal_error": FAILED_TEXT, "expired": EXPIRED_TEXT}.get(code, text)
 
 
 STATES = {state_name(state): state for state in task_pb2.TaskState.values() if state}

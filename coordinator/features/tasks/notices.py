@@ -30,6 +30,8 @@ OVER_BUDGET = "over_budget"
 QUOTA_TOO_SMALL = "quota_exceeded"
 """The error code of a task that needs more than a quota can ever allow."""
 QUOTA_TOO_SMALL_TEXT = "This request is beyond what the usage limit allows."
+FAILED_TEXT = "Something went wrong, and I could not answer. Please try again later."
+EXPIRED_TEXT = "I could not answer in time. Please try again."
 
 
 def parse_notices(texts: Mapping[NoticeKind, str]) -> TaskNotices:

@@ -24,7 +24,7 @@ from coordinator.common.model.scope import Scope
 from coordinator.common.runtime.shielding import shield
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX, parse_reference
 from coordinator.features.blobs.transfer import load_value, store_value
-from coordinator.features.tasks.model import user_error
+from coordinator.features.tasks.model import chat_error
 from coordinator.features.tasks.notices import OVER_BUDGET, QUOTA_TOO_SMALL
 from coordinator.features.tasks.router import TaskRouter, task_result
 from coordinator.features.threads.calls import ThreadCalls
@@ -280,7 +280,7 @@ class _Reply:
     async def _result(self, task: task_pb2.TaskInfo) -> str | None:
         """Return the result of a finished task. Raises TaskError."""
         if task.state == task_pb2.TASK_STATE_FAILED:
-            code, message = user_error(task)  # A chat client shows it as it is.
+            code, message = chat_error(task)  # A chat client shows it as it is.
             if code in (OVER_BUDGET, QUOTA_TOO_SMALL):
                 raise replies.InsufficientQuota(message)
             raise TaskFailed(message)

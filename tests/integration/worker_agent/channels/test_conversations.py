@@ -10,6 +10,7 @@ from aiohttp.test_utils import TestServer
 
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import ClusterConfig
+from coordinator.features.tasks.notices import FAILED_TEXT
 from coordinator.features.threads.controls import ANSWER_NEEDS_BUTTON
 from tests.support.drivers.chat import CHAT, OTHER, PHONE, World, linked_world, said
 from tests.support.samples import block
@@ -75,7 +76,7 @@ async def test_a_task_speaks_first_and_long_texts_are_split(world: World) -> Non
 async def test_a_failed_turn_says_so_without_the_exception(world: World) -> None:
     """The user learns of a failure, and reads only what was meant for them."""
     (reply,) = await world.ask(CHAT, "crash")
-    assert reply.text.startswith("Sorry, the task has failed; its id is ")
+    assert reply.text == FAILED_TEXT
     assert "hunter2" not in reply.text
     assert await world.ask(CHAT, "refund") == [said("No refunds.")]
 

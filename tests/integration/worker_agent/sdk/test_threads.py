@@ -13,6 +13,7 @@ from coordinator.api.v1.thread_pb2 import ThreadEvent
 from coordinator.client import File
 from coordinator.common.model.errors import Forbidden, InvalidRequest, QueueFull, Refused, TooManySignals
 from coordinator.common.model.keys import THREAD_PREFIX
+from coordinator.features.tasks.notices import FAILED_TEXT
 from coordinator.features.threads.drafts import Addition, Drafts
 from coordinator.features.threads.history import NOTICE_LABEL
 from coordinator.features.threads.model import CALLER_MESSAGES
@@ -195,10 +196,11 @@ async def test_what_a_handler_emits_or_returns_is_its_message(emitted: list[Any]
 
 
 async def test_a_failure_shows_only_what_is_meant_for_the_user(tester: AppTester) -> None:
-    crashed, _ = [await say(tester, "echo", text) for text in ("crash", "refuse")]
+    for text in ("crash", "refuse"):
+        await say(tester, "echo", text)
     ends = [(each.error_code, each.text) for each in tester.transcript("a", user="ann") if each.type == "end"]
     assert ends == [
-        ("internal_error", f"the task has failed; its id is {crashed}"),
+        ("internal_error", FAILED_TEXT),
         ("plan", "Your plan does not include that."),
     ]
 

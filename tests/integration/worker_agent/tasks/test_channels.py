@@ -24,6 +24,7 @@ import pytest
 
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster
+from coordinator.features.tasks.notices import FAILED_TEXT
 from tests.support import webhooks
 from tests.support.access import clusterctl
 from tests.support.app_cluster import app_cluster, start_all
@@ -321,7 +322,7 @@ async def test_errors_reach_the_client_as_its_own_classes(cluster: LocalCluster)
                 await request
             assert raised.value.code == code
         assert len(tasks_of(cluster, ann)) == 1
-        with pytest.raises(openai.APIError, match="its id is") as failed:
+        with pytest.raises(openai.APIError, match=FAILED_TEXT) as failed:
             [chunk async for chunk in await ask(client, "flaky", "fail", stream=True)]
         assert "no such city" not in str(failed.value)
 

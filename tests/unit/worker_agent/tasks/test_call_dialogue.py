@@ -129,9 +129,7 @@ def test_silence_is_announced_until_the_turn_fails(call: Dialogue) -> None:
     assert call.on_advance(2) == [said(dialogue.ONE_MOMENT)]
     assert call.on_advance(11) == []
     assert call.on_advance(12) == [said(dialogue.STILL_WORKING)]
-    assert event(call, "end", state="failed", error_code="internal_error", text="it failed") == [
-        said("Sorry, it failed.")
-    ]
+    assert event(call, "end", state="failed", error_code="internal_error", text="It failed.") == [said("It failed.")]
     assert call.on_advance(99) == []
 
 

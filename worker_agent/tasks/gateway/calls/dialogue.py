@@ -287,8 +287,7 @@ class Dialogue:
             del self._turns[event.turn]
             self._approvals = [each for each in self._approvals if each.turn != event.turn]
             if event.state in ("failed", "expired") and not event.taker:
-                is_fragment = event.error_code in ("internal_error", "expired")
-                actions += self._say(f"Sorry, {event.text}." if is_fragment else event.text)
+                actions += self._say(event.text)
         return actions
 
     def _on_message(self, now_s: float, message: ThreadEvent) -> list[Action]:

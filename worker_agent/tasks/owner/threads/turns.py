@@ -17,7 +17,7 @@ from coordinator.api.v1.task_pb2 import TASK_STATE_CANCELLED, TASK_STATE_SUCCEED
 from coordinator.api.v1.thread_pb2 import ThreadEvent, ThreadRow, TurnRow
 from coordinator.common.model.errors import Overloaded, QueueFull
 from coordinator.features.blobs.reference import parse_reference
-from coordinator.features.tasks.model import state_name, user_error
+from coordinator.features.tasks.model import chat_error, state_name
 from coordinator.features.threads import model
 from coordinator.features.threads.controls import ControlKind
 from coordinator.features.threads.spans import Coverage
@@ -111,7 +111,7 @@ class Turns:
         if turn.is_unchecked and task.state != TASK_STATE_SUCCEEDED:
             self._refusals.refuse(edit, turn, is_automatic=True)
 
-        error_code, error_text = WITHDRAWN_ERROR if turn.is_withdrawn else user_error(task)
+        error_code, error_text = WITHDRAWN_ERROR if turn.is_withdrawn else chat_error(task)
         end = ThreadEvent(
             type="end",
             state=state_name(task.state),

@@ -10,6 +10,7 @@ import pytest
 from ag_ui.core import Event
 from pydantic import TypeAdapter
 
+from coordinator.features.tasks.notices import FAILED_TEXT
 from coordinator.features.threads.controls import ANSWER_NEEDS_BUTTON, STOPPED
 from tests.support.front_ends import Tab, install_clients, node_clients
 from tests.support.images import PNG, PNG_BASE64, PNG_URL
@@ -148,7 +149,7 @@ def test_stop_keeps_the_text_and_closes_an_approval(open_tab: Open) -> None:
 def test_a_failed_turn_shows_only_what_is_meant_for_the_user(open_tab: Open) -> None:
     tab = open_tab("echo")
     assert tab.do("send", "refuse") == "error: Your plan does not include that."
-    assert tab.do("send", "crash").startswith("error: the task has failed")
+    assert tab.do("send", "crash") == f"error: {FAILED_TEXT}"
     assert tab.do("send", "hi") == "success"
     check(tab, "user refuse", "user crash", "user hi", "assistant HI")
 
