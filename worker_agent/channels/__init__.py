@@ -3,7 +3,7 @@
 from coordinator.features.threads.quoting import typed_text
 from worker_agent.channels.base import Channel, WebhookChannel
 from worker_agent.channels.formatting.styled import Span
-from worker_agent.channels.links import linked_threads
+from worker_agent.channels.links import linked_threads, reachable_threads
 from worker_agent.channels.mail import Email
 from worker_agent.channels.model import Incoming, Media, Outgoing
 from worker_agent.channels.phone.channel import Phone
@@ -22,5 +22,6 @@ __all__ = [
     "Twilio",
     "WebhookChannel",
     "linked_threads",
+    "reachable_threads",
     "typed_text",
 ]

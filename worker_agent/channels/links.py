@@ -7,7 +7,13 @@ import secrets
 from dataclasses import dataclass
 
 from coordinator.common.model.errors import UserErased
-from coordinator.features.threads.model import PHONE_THREAD, channel_details_key, channel_link_key, channel_task
+from coordinator.features.threads.model import (
+    MAIN_THREAD,
+    PHONE_THREAD,
+    channel_details_key,
+    channel_link_key,
+    channel_task,
+)
 from worker_agent.channels.common import now_ms, submit_detached
 from worker_agent.channels.directory import Directory, Entry
 from worker_agent.channels.provider import Linkable, unknown_errors_as_outages
@@ -42,6 +48,23 @@ async def linked_threads(ctx: Context) -> list[Thread]:
     """
     names = [key.removeprefix(LINK_PREFIX) for key in await ctx.state.keys(LINK_PREFIX)]
     return [ctx.threads.get(name) for name in names if name != PHONE_THREAD]
+
+
+async def reachable_threads(ctx: Context) -> list[Thread]:
+    """Return the threads in which to speak first: those of the linked channels, and the user's latest conversation.
+
+    So a user who has only the chat page is reached too. For a user with neither, it returns the thread "main".
+
+    Args:
+        ctx: The task's context.
+    """
+    linked = await linked_threads(ctx)
+    recent = await ctx.threads.list(limit=2)
+    latest = next((each.id for each in recent.threads if each.id != PHONE_THREAD), None)
+    if latest is None:
+        return linked or [ctx.threads.get(MAIN_THREAD)]
+    # It comes last, so that it is still the latest after a message to each.
+    return [*(each for each in linked if each.id != latest), ctx.threads.get(latest)]
 
 
 class Links:

@@ -39,6 +39,8 @@ REWINDS = THREAD_PREFIX + "rewinds/"
 """rewinds/ID has a RewindsRow, once the thread has a rewind, a reset or a refusal."""
 ROW_OVERHEAD_BYTES = 64
 OWN_PREFIX = "threads/"
+MAIN_THREAD = "main"
+"""Where a conversation begins unless somebody names a thread."""
 PHONE_THREAD = "phone"
 """The thread of a user's calls, and the name of their channel."""
 CHANNEL_DEADLINE_S = 7 * DAY_S

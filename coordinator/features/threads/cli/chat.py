@@ -30,9 +30,8 @@ from coordinator.features.threads.calls import File
 from coordinator.features.threads.cli.reader import COMMANDS, ThreadReader
 from coordinator.features.threads.client import ThreadsClient
 from coordinator.features.threads.formatting import event_text
-from coordinator.features.threads.model import check_attachment_sizes
+from coordinator.features.threads.model import MAIN_THREAD, check_attachment_sizes
 
-DEFAULT_THREAD = "main"
 POLL_S = 0.2
 """After this long without output, look whether the turn waits for a signal."""
 _END = object()
@@ -41,7 +40,7 @@ _END = object()
 @click.command()
 @click.argument("name", metavar="TASK")
 @click.option("--user", required=True, help="The user whose state the handler sees.")
-@click.option("--thread", metavar="ID", help=f'Talk in this thread; "{DEFAULT_THREAD}" if the task is serial="thread".')
+@click.option("--thread", metavar="ID", help=f'Talk in this thread; "{MAIN_THREAD}" if the task is serial="thread".')
 @click.option("--attach", "files", type=click.File("rb"), multiple=True, help="A file for the first message.")
 @arguments_option
 @pass_session
@@ -114,7 +113,7 @@ def _open_thread(session: Session, name: str, user: str, thread: str | None, key
         if thread is not None:
             raise InvalidRequest(f"{name!r} cannot be a turn; use a task with `message: str`, or omit --thread")
     elif thread is not None or definition.is_serial_in_thread:
-        return ThreadReader(session.client(ThreadsClient), DEFAULT_THREAD if thread is None else thread, user)
+        return ThreadReader(session.client(ThreadsClient), MAIN_THREAD if thread is None else thread, user)
     return None
 
 

@@ -230,3 +230,6 @@ async def test_the_readme(monkeypatch: pytest.MonkeyPatch) -> None:
             assert "".join(tester.output) == "HI"
             await tester.advance(86_400)
             assert tester.schedules("ann")["morning"].last_run
+            assert tester.transcript("web", user="ann")[-1].text.startswith("Good morning")
+            await tester.run("greet", user="bob")
+            assert tester.transcript("main", user="bob")[-1].text.startswith("Good morning")
