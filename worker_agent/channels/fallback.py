@@ -28,7 +28,7 @@ async def pass_on(ctx: Context, channel: str, event: ThreadEvent) -> None:
     await ctx.transaction("note route", _note_route, ctx, route)
     source = ctx.threads.get(channel)
     files = [File(await source.download(each), each.media_type, each.filename) for each in event.attachments]
-    await ctx.threads.get(route[-1]).say(event.text, files, is_notice=event.is_notice)
+    await ctx.threads.get(route[-1]).say(event.text, files, is_notice=event.is_notice, is_markdown=event.is_markdown)
 
 
 async def _extend_route(ctx: Context, channel: str, *, task_id: str, text: str) -> list[str]:

@@ -62,7 +62,8 @@ def _text_parts(event: ThreadEvent, markup: Markup, chars_max: int) -> list[_Par
     text = model.text_of(event)
     # An approval must show exactly what it is for. As Markdown, it could hide an address behind a link's label.
     # So could a stranger whom a notice quotes.
-    if event.type != "assistant" or event.is_notice or not is_cheap_to_parse(text):
+    is_markdown = event.is_markdown if event.is_notice else event.type == "assistant"
+    if not is_markdown or not is_cheap_to_parse(text):
         return [_Part(each.text) for each in split(Styled(text), chars_max)]
     match markup:
         case "markdown":

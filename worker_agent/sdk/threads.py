@@ -417,14 +417,17 @@ class Thread:
         """
         return await self._messages.content_part(attachment, pdf_as_text=pdf_as_text)
 
-    async def say(self, text: str, files: Sequence[File] = (), *, is_notice: bool = False) -> None:
+    async def say(
+        self, text: str, files: Sequence[File] = (), *, is_notice: bool = False, is_markdown: bool = False
+    ) -> None:
         """Add a message of the assistant at once, and create the thread if necessary. A retry does not repeat it.
 
         Args:
             text: The message, of up to 1 MiB.
             files: Its attachments, such as `File(audio, "audio/ogg")`, of up to 20 MiB together.
             is_notice: Store it as a notice, because it is a fixed text or quotes others. A model reads it as data, and
-                not as its own words. A channel sends it as it is, because Markdown could disguise a link.
+                not as its own words. It is shown as it is, because Markdown could hide a part of it.
+            is_markdown: Format a notice like any other message, as when a model has written it.
 
         Examples:
             ```python
@@ -441,7 +444,10 @@ class Thread:
             return [await self._store(each) for each in files]
 
         def events(stored: list[dict[str, str]]) -> list[JournalEntry]:
-            return [thread_entry(self.id, type="assistant", text=text, attachments=stored, is_notice=bool(is_notice))]
+            flags: dict[str, Any] = {"is_notice": bool(is_notice)}
+            if is_notice and is_markdown:
+                flags["is_markdown"] = True
+            return [thread_entry(self.id, type="assistant", text=text, attachments=stored, **flags)]
 
         self._inbox.note_effect()
         identity = CallIdentity("ctx.thread.say", digest(["ctx.thread.say", [self.id, text]]), role="bookkeeping")

@@ -4,13 +4,14 @@ A loop's agenda is one value in `ctx.state`: its entries, each with the Unix tim
 only while it has entries, so an idle user runs no task. If two tasks change one agenda at once, the later runs again.
 """
 
+import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from zoneinfo import ZoneInfo
 
 from worker_agent import Context, File, UserFacingError
-from worker_agent.channels import Phone, linked_threads
+from worker_agent.channels import Phone, linked_threads, reachable_threads
 
 from . import spending
 
@@ -128,7 +129,7 @@ async def quiet_s(ctx: Context) -> int:
     return hours_left * HOUR_S - now.minute * 60 - now.second if is_quiet else 0
 
 
-async def tell(ctx: Context, *lines: str) -> None:
+async def tell(ctx: Context, *lines: str, is_markdown: bool = False) -> None:
     """Send some lines as one message. In quiet hours, hold it."""
     text = "\n".join(lines)
     if not text:
@@ -136,20 +137,31 @@ async def tell(ctx: Context, *lines: str) -> None:
     delay_s = await quiet_s(ctx)
     if delay_s:
         await add(ctx, "send_held", text, delay_s=delay_s)
+        if is_markdown:
+            await ctx.state.put(held_markdown_key(text), True)
         return
-    await send(ctx, text)
+    await send(ctx, text, is_markdown=is_markdown)
 
 
-async def send(ctx: Context, text: str, files: Sequence[File] = ()) -> list[str]:
-    """Send a message where the user last wrote, and return the threads that have got it."""
+def held_markdown_key(text: str) -> str:
+    """Return the state key that marks a held message as Markdown."""
+    return f"held_markdown/{hashlib.sha256(text.encode()).hexdigest()[:16]}"
+
+
+async def send(ctx: Context, text: str, files: Sequence[File] = (), *, is_markdown: bool = False) -> list[str]:
+    """Send a message where the user last wrote, and return the threads that have got it. A model writes Markdown."""
     await ctx.commit()  # A conflict after the message would be too late.
     last = await ctx.state.get("thread", "main")
     linked = [each.id for each in await linked_threads(ctx)]
+    if last not in linked and await ctx.patched("skip a deleted chat"):
+        is_deleted = not await ctx.threads.get(last).events(limit=1)
+        if is_deleted:  # A message would bring it back.
+            last = (await reachable_threads(ctx))[-1].id
     # The chat page may be closed, so a channel gets it too.
     threads = [last] if last in linked else [*linked[:1], last]
     if await spending.is_paused(ctx):
         threads = ["main"]  # That costs nothing, and the chat page shows it.
     for thread in threads:
         # It may quote a mail or a page, so the model must not take it for its own words.
-        await ctx.threads.get(thread).say(text, files, is_notice=True)
+        await ctx.threads.get(thread).say(text, files, is_notice=True, is_markdown=is_markdown)
     return threads

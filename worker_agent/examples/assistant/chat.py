@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pydantic_ai import Agent, ModelHTTPError, RunContext, UsageLimitExceeded, UsageLimits
 from pydantic_ai.toolsets import AbstractToolset
 
-from worker_agent import App, Context, File, Thread, UserFacingError, WorkspaceTooLarge, find_outage
+from worker_agent import App, Context, File, UserFacingError, find_outage
 from worker_agent.channels import Phone
 from worker_agent.examples import voice
 from worker_agent.integrations.pydantic_ai import Durability, History, emit_text
@@ -16,7 +16,7 @@ from worker_agent.integrations.pydantic_ai.model import ConfiguredModel
 from worker_agent.integrations.pydantic_ai.tools import handler_toolset
 from worker_agent.integrations.pydantic_ai.windows import windows_toolset
 
-from . import agenda, mail, memory, services, spending, tools
+from . import agenda, attachments, mail, memory, services, spending, tools
 
 MODEL_CALLS_MAX = 30
 VOICE_TYPES = ("audio/ogg", "audio/wav", "audio/x-wav") if "PIPER_VOICE" in os.environ else ()
@@ -85,13 +85,13 @@ async def chat(ctx: Context, message: str) -> str:
     if thread is None:
         return await converse(ctx, message)
     await agenda.note_message(ctx, thread.id)
-    attachments = await thread.attachments()
-    recordings = [file for file in attachments if file.media_type in VOICE_TYPES]
+    files = await thread.attachments()
+    recordings = [file for file in files if file.media_type in VOICE_TYPES]
     if not recordings:
-        has_audio = any(file.media_type.startswith("audio/") for file in attachments)
+        has_audio = any(file.media_type.startswith("audio/") for file in files)
         remarks = [NOT_HEARD] if has_audio else []
-        if attachments:
-            remarks.append(await save_attachments(ctx, thread))
+        if files:
+            remarks.append(await attachments.save(ctx, thread))
         return await converse(ctx, "\n".join([message, *remarks]).strip())
 
     transcripts = [await ctx.call(voice.transcribe, {"audio": await thread.download(each)}) for each in recordings]
@@ -102,17 +102,6 @@ async def chat(ctx: Context, message: str) -> str:
         speech = await ctx.call(voice.speak, {"text": answer})
         await thread.say("", [File(speech, "audio/wav", "answer.wav")])
     return answer
-
-
-async def save_attachments(ctx: Context, thread: Thread) -> str:
-    """Put the message's files where the shell can read them, for a month. Return what to tell the model."""
-    try:
-        async with ctx.workspace() as workspace:
-            paths = await thread.save_attachments(workspace)
-    except WorkspaceTooLarge:
-        return "[The attached files are not in your workspace, because it is full.]"
-    await agenda.add(ctx, "tidy_workspace", "attachments")
-    return f"[Saved in your workspace: {', '.join(paths)}]" if paths else ""
 
 
 async def converse(ctx: Context, message: str) -> str:

@@ -25,11 +25,11 @@ Keep what the next run must know in a file."""
 async def notify(
     ctx: Context, text: Annotated[str, Field(min_length=1, max_length=spending.JOB_CHARS_MAX)], path: str = ""
 ) -> str:
-    """Send the user a message in plain text. To attach a file from your workspace, give its path."""
+    """Send the user a message. To attach a file from your workspace, give its path."""
     files = [await tools.read_file(ctx, path)] if path else []
     if not spending.count(ctx, text).fits(spending.JOB_CHARS_MAX):
         raise UserFacingError("Not sent: this run has sent all that it may.")
-    await agenda.send(ctx, text, files)  # The user chose the time, so quiet hours do not hold it.
+    await agenda.send(ctx, text, files, is_markdown=True)  # The user chose the time, so quiet hours do not hold it.
     return "Sent."
 
 

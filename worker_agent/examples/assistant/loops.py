@@ -18,8 +18,16 @@ app = App()
 
 @app.task(loop="*/15 * * * *", priority="P4")
 async def send_held(ctx: Context) -> None:
-    """Send what was held during the quiet hours, as one message."""
-    await agenda.tell(ctx, *await agenda.take_due(ctx, "send_held"))
+    """Send what was held during the quiet hours. The plain texts become one message."""
+    plain = []
+    for text in await agenda.take_due(ctx, "send_held"):
+        mark = agenda.held_markdown_key(text)
+        if await ctx.state.get(mark):
+            await ctx.state.delete(mark)
+            await agenda.tell(ctx, text, is_markdown=True)
+        else:
+            plain.append(text)
+    await agenda.tell(ctx, *plain)
 
 
 @app.task(loop="0 * * * *")
@@ -71,7 +79,8 @@ async def heartbeat(ctx: Context) -> None:
     """Look back at a conversation that has come to rest, and speak up if that would help."""
     threads = await agenda.take_due(ctx, "heartbeat", is_time=not await agenda.quiet_s(ctx))
     request = "Some hours have passed. If a follow-up would really help the user, write it to them."
-    await agenda.tell(ctx, await memory.think(ctx, request, await conversation(ctx, threads), tool="notify"))
+    follow_up = await memory.think(ctx, request, await conversation(ctx, threads), tool="notify")
+    await agenda.tell(ctx, follow_up, is_markdown=True)
 
 
 @app.task(loop="0 * * * *", pool="gpt")
@@ -112,7 +121,7 @@ async def weekly_review(ctx: Context) -> None:
     """Send a review of the week's diary."""
     week = "".join([await memory.read(ctx, path) for path in await agenda.take_due(ctx, "weekly_review")])
     review = await memory.think(ctx, "Review the user's week for them: what is still open?", week, tool="notify")
-    await agenda.tell(ctx, review)
+    await agenda.tell(ctx, review, is_markdown=True)
 
 
 @app.task(loop="0 0 1 * *")

@@ -87,8 +87,11 @@ async def schedule_job(
     at = await check_time(ctx, at=at, in_minutes=in_minutes, cron=cron)
     instructions = one_line(instructions)
     line = describe("Job", instructions, at=at, cron=cron)
+    shown = line
+    if at and await ctx.patched("ask without UTC") and not (await agenda.read_clock(ctx)).timezone:
+        shown = f"Job ({describe_delay(at - await ctx.now())}): {instructions}"  # UTC would mean nothing to the user.
     # The job takes its text for the user's words. Without this question, one hostile mail could give orders for ever.
-    if not await spending.is_approved(ctx, "job", f"Shall I do this by myself?\n{line}"):
+    if not await spending.is_approved(ctx, "job", f"Shall I do this by myself?\n{shown}"):
         return "Not scheduled: the user has not approved it."
     for site in sites or ():
         if not await may_open(ctx, str(site)):
@@ -122,6 +125,14 @@ def describe(kind: str, text: str, *, at: datetime | None, cron: str | None) -> 
     """Return the line by which a reminder or a job is listed."""
     when = f"{at:%a %Y-%m-%d %H:%M %Z}" if at else in_words(cron or "")
     return f"{kind} ({when}): {one_line(text)}"
+
+
+def describe_delay(delay: timedelta) -> str:
+    """Return a text such as "in 2 h 30 min"."""
+    hours, minutes = divmod(max(1, round(delay.total_seconds() / 60)), 60)
+    days, hours = divmod(hours, 24)
+    counts = {"d": days, "h": hours, "min": minutes}
+    return "in " + " ".join(f"{count} {unit}" for unit, count in counts.items() if count)
 
 
 def one_line(text: str) -> str:

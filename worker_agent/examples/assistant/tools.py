@@ -15,7 +15,7 @@ from worker_agent.channels import Phone
 from worker_agent.integrations.pydantic_ai.browser import may_open
 from worker_agent.integrations.pydantic_ai.tools import HandlerTool
 
-from . import agenda, mail, memory, reminders, services, spending
+from . import agenda, attachments, mail, memory, reminders, services, spending
 
 SHELL_HOSTS = ["pypi.org", "files.pythonhosted.org"]
 """With the whole internet, a command that a stranger has suggested could send mail, or upload the user's files."""
@@ -29,6 +29,7 @@ Hour = Annotated[int, Field(ge=0, le=23)]
 
 async def shell(ctx: Context, command: str) -> str:
     """Run a bash command in your workspace. Of the internet, it reaches only PyPI."""
+    await attachments.remove_deleted(ctx)
     async with ctx.workspace(hosts=SHELL_HOSTS) as workspace:
         with suppress(OSError):  # A command may have put a file in the directory's place.
             await workspace.write("scratch/.keep", "", append=True)
@@ -54,6 +55,7 @@ async def send_file(ctx: Context, path: str) -> str:
 
 async def read_file(ctx: Context, path: str) -> File:
     """Return a file of the workspace as an attachment. Neither a path nor a link can lead out of the workspace."""
+    await attachments.remove_deleted(ctx)
     async with ctx.workspace() as workspace:
         try:
             content = await workspace.read(path, bytes_max=FILE_BYTES_MAX)

@@ -62,6 +62,11 @@ async def stop_checking_mail(ctx: Context) -> None:
     await ctx.unschedule("check_mail")
 
 
+@extended.task
+async def delete_chat(ctx: Context, thread: str) -> None:
+    await ctx.threads.get(thread).delete()
+
+
 def call(tool: str, /, **arguments: Any) -> ToolCall:
     return ToolCall(tool, arguments)
 
@@ -546,6 +551,31 @@ async def test_the_shell_reads_an_attached_file(bubblewrap: None, assistant: Ass
 
 
 @full
+async def test_the_files_of_a_deleted_chat_are_gone(bubblewrap: None, assistant: Assistant) -> None:
+    """Even if a new chat has its id. Those of other chats stay."""
+    await assistant.say("Keep this.", attachments=[File(b"kept\n", "text/plain", "a.txt")])
+    await assistant.say("Look.", thread="other", attachments=[File(b"secret\n", "text/plain", "a.txt")])
+    await assistant.run(delete_chat, {"thread": "other"}, user="ann")
+    await assistant.advance(1)
+    await assistant.say("Look.", thread="other", attachments=[File(b"new\n", "text/plain", "a.txt")])
+    await assistant.use(call("shell", command="sort attachments/*/*"))
+    assert assistant.texts("tool")[-1] == "kept\nnew\n[exit status 0]"
+
+
+async def test_a_reminder_does_not_bring_back_a_deleted_chat(assistant: Assistant) -> None:
+    await assistant.use(call("remind", text="Pills", in_minutes=5), thread="other")
+    await assistant.run(delete_chat, {"thread": "other"}, user="ann")
+    await assistant.advance(301)
+    assert assistant.told("Reminder") == ["Reminder: Pills"]
+
+
+async def test_an_approval_gives_a_delay_if_the_time_zone_is_unknown() -> None:
+    async with Assistant() as assistant:
+        await assistant.use_approved(call("schedule_job", instructions="Look.", in_minutes=90))
+        assert assistant.texts("approval") == ["Shall I do this by myself?\nJob (in 1 h 30 min): Look."]
+
+
+@full
 async def test_a_full_workspace_does_not_fail_a_turn_with_a_file() -> None:
     async with running(workspace=WorkspaceSettings(bytes_max=1 << 20)) as assistant:
         request = await assistant.say("Look.", attachments=[File(bytes(3 << 19), "application/zip", "a.zip")])
@@ -827,6 +857,7 @@ async def test_a_job_uses_tools_and_speaks_only_through_notify(assistant: Assist
     assistant.model.script += [call("list_plans"), call("notify", text="Rain.", path="MEMORY.md"), "", "**NOTHING**"]
     await assistant.advance(2 * DAY_S)
     assert assistant.texts("notice") == ["Rain."]
+    assert assistant.transcript("main", user="ann")[-1].is_markdown
     assert [each.astimezone(ZONE).hour for each in assistant.told_at("Rain.")] == [7]
     assert assistant.transcript("main", user="ann")[-1].attachments[0].filename == "MEMORY.md"
     first, _, _, _ = assistant.model.requests

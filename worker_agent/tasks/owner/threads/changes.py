@@ -53,7 +53,7 @@ _TURN_FIELDS = {
 }
 """The types of events that a task may send for its own turn, and the fields that it may set in each."""
 _THREAD_FIELDS = {
-    "assistant": (*_TURN_FIELDS["assistant"], "is_notice"),
+    "assistant": (*_TURN_FIELDS["assistant"], "is_notice", "is_markdown"),
     "summary": ("text", "covers", "previous_summary", "position"),
     "reset": (),
     "verdict": ("position", "verdict"),
