@@ -10,7 +10,8 @@ const CUT_OFF = { length: "The reply was cut off at its length limit.", content_
  * Return the template for the events of one turn.
  *
  * `page.isOpen(approval)` says whether an approval waits, and `page.answer(approval, value)` answers it. Without that
- * function, there are no buttons. `page.file(attachment)` and `page.message(event)` may replace the default views.
+ * function, there are no buttons. `page.file(attachment)`, `page.message(event)` and `page.rewind(event)` may replace the
+ * default views.
  */
 export function turnView(events, page) {
   return events.map((event) => eventView(event, events, page));
@@ -38,7 +39,7 @@ function eventView(event, events, page) {
     case "summary":
       return fold("Summary of the earlier turns", markdown(event.text ?? ""));
     case "rewind":
-      return remark(`Rewound.${event.tool_names?.length ? ` These tools had run: ${event.tool_names.join(", ")}.` : ""}`);
+      return page.rewind?.(event) ?? remark(`Rewound.${event.tool_names?.length ? ` These tools had run: ${event.tool_names.join(", ")}.` : ""}`);
     case "reset":
       return remark("The conversation starts anew.");
     default:
@@ -72,14 +73,15 @@ function reply(event, events, page) {
   return html`
     ${event.reasoning ? fold("Reasoning", markdown(event.reasoning, reasoningDraft)) : nothing}
     ${event.text ? html`<div class="reply" role="group" aria-label="Assistant">${markdown(event.text, draft)}</div>` : nothing}
-    ${files(event, page)} ${calls.map((call) => toolCall(call, later))}
+    ${files(event, page)} ${calls.map((call) => toolCall(call, later, { isOnlyCall: event.tool_calls.length === 1 }))}
   `;
 }
 
-/** A notice may quote a stranger, and Markdown could disguise a link. */
+/** A notice may quote a stranger, so it is formatted only if its sender says so. */
 function notice(event, page) {
   if (!event.text) return files(event, page);
-  return html`<div class="announcement" role="note">${icon("bell")}${verbatim(event.text)}</div>
+  const text = event.is_markdown ? markdown(event.text) : verbatim(event.text);
+  return html`<div class="announcement" role="note">${icon("bell")}${text}</div>
     ${files(event, page)}`;
 }
 
@@ -113,7 +115,7 @@ export function fileName({ filename, media_type, url }) {
 // Tools
 
 /** Turn "book_train" into "Book train". */
-function inWords(name = "") {
+export function inWords(name = "") {
   const words = name.replaceAll(/[_-]+/g, " ").trim();
   return words.charAt(0).toUpperCase() + words.slice(1);
 }
@@ -138,7 +140,28 @@ function fields(pairs) {
   return html`<dl>${pairs.map(([name, text]) => html`<dt>${inWords(name)}</dt><dd>${text}</dd>`)}</dl>`;
 }
 
-function toolCall(call, later) {
+/** Return the last approval that a call has waited for, if any. */
+function approvalOf(call, result, events) {
+  const isForCall = (approval) => {
+    if (approval.tool_calls?.length) return approval.tool_calls.some((each) => each.id === call.id);
+    if (approval.held_call_ids?.length) return approval.held_call_ids[0] === call.id;
+    return true; // A handler's own loop does not say which of its open calls it asks about.
+  };
+  const untilResult = events.filter((each) => !result || each.position < result.position);
+  return untilResult.findLast((each) => each.type === "approval" && !each.is_front_end_call && isForCall(each));
+}
+
+/** Return whether a question has ended with a no, or without an answer. */
+function isDeclined(approval, events) {
+  const answers = alternativesOf(approval, events).map((each) => answerTo(each, events));
+  if (!answers.some(Boolean)) return events.some((each) => each.type === "end");
+  // The refusal of a tool call may be a text with its reason.
+  const isYes = (value) => (approval.tool_calls?.length ? value === true : value !== undefined && value !== false);
+  return !answers.some((each) => isYes(each?.value));
+}
+
+/** `later` has the turn's events after the message with the call, or from its approval on. */
+function toolCall(call, later, { isOnlyCall = true } = {}) {
   const result = later.find((each) => each.type === "tool" && each.tool_call_id === call.id);
   const pairs = argumentsOf(call);
   const preview = pairs.map(([, text]) => text).join(", ").slice(0, PREVIEW_CHARS);
@@ -147,7 +170,18 @@ function toolCall(call, later) {
     state = result.is_error ? "close" : "check";
     pairs.push([result.is_error ? "error" : "result", result.text ?? ""]);
   }
-  return fold(html`${icon(state)}<b>${inWords(call.name)}</b><span class="preview">${preview}</span>`, fields(pairs));
+  // A tool that was told no usually returns without an error.
+  const approval = approvalOf(call, result, later);
+  let name = inWords(call.name);
+  if (approval && isDeclined(approval, later)) {
+    const isCertain = isOnlyCall || approval.tool_calls?.length || approval.held_call_ids?.length;
+    state = isCertain ? "close" : "shield";
+    if (isCertain) name += " (not approved)";
+  } else if (!result && later.some((each) => each.type === "end" && each.state !== "succeeded")) {
+    state = "stop";
+    name += " (interrupted)";
+  }
+  return fold(html`${icon(state)}<b>${name}</b><span class="preview">${preview}</span>`, fields(pairs));
 }
 
 /** A result is shown with its call, unless that is on an earlier page. */
@@ -182,7 +216,7 @@ function question(approval, events, page) {
   if (!choices.every(page.isOpen)) {
     const preview = prompt.slice(0, PREVIEW_CHARS) || calls.map((call) => inWords(call.name)).join(", ");
     const summary = html`${icon("shield")}<b>${outcome(choices, events)}</b><span class="preview">${preview}</span>`;
-    return [fold(summary, subject), calls.map((call) => toolCall(call, after(approval, events)))];
+    return [fold(summary, subject), calls.map((call) => toolCall(call, [approval, ...after(approval, events)]))];
   }
   return html`<div class="question" role="group" aria-label="Approval">
     <p class="asks">${icon("shield")}Waiting for an answer</p>
@@ -203,10 +237,14 @@ function answerButtons(choices, page) {
   return [button("Approve", first, true, "primary"), button("Deny", first, false)];
 }
 
+/** A second answer corrects the first. */
+function answerTo(approval, events) {
+  return events.findLast((each) => each.type === "answer" && each.approval_id === approval.id);
+}
+
 function outcome(choices, events) {
   for (const choice of choices) {
-    // A second answer corrects the first.
-    const answer = events.findLast((each) => each.type === "answer" && each.approval_id === choice.id);
+    const answer = answerTo(choice, events);
     if (answer?.is_withdrawn) return "Withdrawn by a later message";
     if (answer?.value === undefined) continue;
     if (answer.value === false) return "Denied";

@@ -17,6 +17,7 @@ from playwright.async_api import Browser, FilePayload, Locator, Page, Route, asy
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.ports import free_ports
 from coordinator.features.threads.calls import File
+from coordinator.features.threads.controls import ANSWER_NEEDS_BUTTON
 from coordinator.features.threads.links import create_link
 from tests.support.accessibility import serious_faults
 from tests.support.markdown_cases import CASES
@@ -140,6 +141,51 @@ async def test_an_approval_and_a_stream_survive_a_reload(page: Page, chats: Chat
     await button(page, "Stop").click()
     await expect(page.get_by_text("Stopped.")).to_be_visible()
     await expect(replies(page)).to_have_text([HALF])
+
+
+async def test_a_typed_yes_and_stop_and_a_denial_show_what_happened(page: Page, chats: Chats) -> None:
+    """So does an edit that hides a tool call."""
+    user = await sign_in(page, chats.user(["agent"]))
+    chats.model.hold(f"{user.name}/model/1")
+    await send(page, script(user.name, [call("send", place="mail")], WORDS))
+    await expect(button(page, "Deny")).to_be_visible()
+    await send(page, "yes")
+    await expect(replies(page)).to_have_text([ANSWER_NEEDS_BUTTON])
+    await button(page, "Deny").click()
+    await expect(replies(page)).to_have_text([ANSWER_NEEDS_BUTTON, HALF])
+    await expect(page.get_by_text("Send (not approved)")).to_be_visible()
+    await expect(page.locator(".icon-check")).to_have_count(0)
+    await send(page, "stop")
+    await expect(page.get_by_text("Stopped.")).to_be_visible()
+    await expect(button(page, "Stop")).to_be_hidden()
+
+    await button(page, "Edit").press("Enter")
+    await page.get_by_label("Edited text").fill("never mind")
+    await page.keyboard.press("Enter")
+    await expect(page.get_by_role("note")).to_contain_text("was not undone: Send")
+    await page.get_by_text("Show that version").click()
+    await expect(page.get_by_role("note")).to_contain_text("Send (not approved)")
+
+
+@pytest.mark.parametrize("has_arrived", [False, True])
+async def test_a_reload_while_sending_loses_nothing(page: Page, chats: Chats, has_arrived: bool) -> None:
+    """A text is stored once. One with a file returns to the composer."""
+    page.on("dialog", lambda dialog: dialog.accept())
+    await page.route("**/events?*", lambda route: route.abort())
+    await sign_in(page, chats.user(["echo"]))
+    posts = await hold_posts(page)
+    await send(page, "one")
+    await page.locator("#chooser").set_input_files(FilePayload(name="a.gif", mimeType="image/gif", buffer=GIF))
+    await send(page, "two")
+    interrupted = await posts.get()
+    if has_arrived:
+        await interrupted.fetch()
+    await page.reload()
+    await (await posts.get()).continue_()
+    await page.unroute("**/events?*")
+    await expect(page.get_by_role("alert")).to_contain_text("Please attach a.gif again")
+    await expect(composer(page)).to_have_value("two")
+    await expect(replies(page)).to_have_text(["ONE"])
 
 
 async def test_it_does_not_start_in_the_thread_of_a_channel(page: Page, chats: Chats) -> None:

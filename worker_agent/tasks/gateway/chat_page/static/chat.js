@@ -1,5 +1,5 @@
 // A signed-in user's list of threads, and which of them is open.
-import { newId, Thread } from "./thread.js";
+import { newId, Thread, threadsWithUnsent } from "./thread.js";
 
 /** Where `clusterctl chat` talks too, and where the examples speak first. */
 const FIRST_THREAD = "main";
@@ -41,6 +41,7 @@ export class Chat {
     localStorage[`read/${this.user}`] ??= latest?.updated_unix_ms ?? 0;
     // In a channel's thread, each reply would also go out as an SMS or a mail, or be worded for a call.
     const latestOwn = this.heads.find((each) => !this.session.channel_threads.includes(each.id));
+    for (const each of threadsWithUnsent(this.user)) this.#find(each).resend();
     this.open(id ?? latestOwn?.id ?? FIRST_THREAD);
   }
 
@@ -49,10 +50,14 @@ export class Chat {
     this.thread?.unfollow();
   }
 
+  #find(id) {
+    if (!this.#threads.has(id)) this.#threads.set(id, new Thread(this, id));
+    return this.#threads.get(id);
+  }
+
   open(id) {
     this.thread?.unfollow();
-    if (!this.#threads.has(id)) this.#threads.set(id, new Thread(this, id));
-    this.thread = this.#threads.get(id);
+    this.thread = this.#find(id);
     this.isMenuOpen = false;
     history.replaceState(null, "", `#${new URLSearchParams({ thread: id })}`);
     this.connect();

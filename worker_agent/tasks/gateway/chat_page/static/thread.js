@@ -9,6 +9,17 @@ export function newId() {
   return Array.from(crypto.getRandomValues(new Uint8Array(8)), (byte) => byte.toString(16).padStart(2, "0")).join("");
 }
 
+export function isRandomId(id) {
+  return /^[0-9a-f]{16}$/.test(id);
+}
+
+/** Return the ids of the threads for which this tab was sending a message when it was reloaded. */
+export function threadsWithUnsent(user) {
+  const prefix = `unsent/${user}/`;
+  const keys = Object.keys(sessionStorage).filter((key) => key.startsWith(prefix));
+  return keys.map((key) => key.slice(prefix.length));
+}
+
 function hasSameContent(message, other) {
   if (message.text !== other.text || message.files.length !== other.files.length) return false;
   return message.files.every((file) => other.files.includes(file));
@@ -26,6 +37,8 @@ export class Thread {
   outbox = [];
   /** The position and the new text of the message that is being edited. */
   editing = null;
+  /** The turns that rewinds have hidden and the user has asked to see, by the rewind's position. */
+  replaced = new Map();
   error = "";
 
   #chat;
@@ -114,6 +127,16 @@ export class Thread {
     });
   }
 
+  loadReplaced({ position, covers }) {
+    if (this.replaced.has(position)) return;
+    return this.#act(`load ${position}`, async () => {
+      const page = await this.#call("GET", `?after=${covers.start - 1}&before=${covers.end}&limit=1000`);
+      const hidden = new Transcript();
+      hidden.events = page.events.filter((each) => each.superseded_by === position);
+      this.replaced.set(position, hidden.turns());
+    });
+  }
+
   // Writing
 
   attach(added) {
@@ -135,23 +158,50 @@ export class Thread {
 
   send() {
     if (!this.canSend) return;
-    const message = { id: newId(), text: this.typed.trimEnd(), files: this.files, position: Infinity };
+    const message = { id: newId(), task: this.#task, text: this.typed.trimEnd(), files: this.files, position: Infinity };
     // The cluster stores a message only once for each id.
     if (this.#returned && hasSameContent(message, this.#returned)) message.id = this.#returned.id;
     this.#returned = null;
     this.typed = "";
     this.files = [];
     this.error = "";
+    this.#enqueue(message);
+  }
+
+  #enqueue(message) {
     this.outbox.push(message);
     // One at a time, so that retries cannot change their order.
     this.#posting = this.#posting.then(() => this.#post(message));
+    this.#saveUnsent();
+  }
+
+  get #unsentKey() {
+    return `unsent/${this.#chat.user}/${this.id}`;
+  }
+
+  /** Keep the messages for a reload until the cluster has confirmed them. Their files would not fit. */
+  #saveUnsent() {
+    const unsent = this.outbox.filter((each) => each.position === Infinity);
+    const saved = unsent.map(({ id, task, text, files, lostFiles }) => {
+      return { id, task, text, lostFiles: lostFiles ?? files.map((each) => each.name) };
+    });
+    if (saved.length) sessionStorage.setItem(this.#unsentKey, JSON.stringify(saved));
+    else sessionStorage.removeItem(this.#unsentKey);
+  }
+
+  /** Send again what a reload has interrupted. The ids stay, so nothing is stored twice. */
+  resend() {
+    for (const saved of JSON.parse(sessionStorage.getItem(this.#unsentKey))) {
+      this.#enqueue({ ...saved, files: [], position: Infinity });
+    }
   }
 
   async #post(message) {
     if (!this.outbox.includes(message)) return; // It has returned to the composer with an earlier one.
     try {
+      if (message.lostFiles?.length) throw new Error(`the page was reloaded. Please attach ${message.lostFiles.join(", ")} again.`);
       const attachments = await Promise.all(message.files.map(encodeFile));
-      const posted = await this.#call("POST", "/messages", { task: this.#task, id: message.id, text: message.text, attachments });
+      const posted = await this.#call("POST", "/messages", { task: message.task, id: message.id, text: message.text, attachments });
       message.position = posted.position;
       this.#tidyOutbox();
     } catch (error) {
@@ -164,6 +214,7 @@ export class Thread {
   /** Give a message back to the user, with those behind it, which must not overtake it. */
   #returnToComposer(message, error) {
     const unsent = this.outbox.splice(this.outbox.indexOf(message));
+    this.#saveUnsent();
     this.typed = [...unsent.map((each) => each.text), this.typed].filter(Boolean).join("\n\n");
     this.files = [...unsent.flatMap((each) => each.files), ...this.files];
     this.error = error.isDefinite === false ? error.message : `Not sent: ${error.message}`;
@@ -190,6 +241,7 @@ export class Thread {
     const { events, position } = this.transcript;
     const hasArrived = (message) => message.position <= position || events.some((each) => each.id === message.id);
     this.outbox = this.outbox.filter((each) => !hasArrived(each));
+    this.#saveUnsent();
     if (this.#returned && hasArrived(this.#returned)) this.#undoReturn();
   }
 

@@ -1,6 +1,31 @@
 // What the page knows of one thread: the pages that it has read, and the events since. It does no I/O.
 
-const NOT_SHOWN = ["rewind", "reset", "summary"];
+/** A rewind is shown if it hides what tools have done, because it does not undo that. */
+function isShown(event) {
+  if (event.type === "rewind") return Boolean(event.tool_names?.length);
+  return event.type !== "reset" && event.type !== "summary";
+}
+
+/** Put each message that the thread has answered itself into the turn that it is about, so that the order is the real one. */
+function mergeControls(turns) {
+  const merged = [];
+  for (const turn of turns) {
+    const [message] = turn.events;
+    const wasUnfinished = (each) => each.isUnfinished || each.events.at(-1).position > turn.position;
+    const subject = message?.control && merged.findLast(wasUnfinished);
+    if (!subject) {
+      merged.push(turn);
+      continue;
+    }
+    // A stopped turn stores its text so far after the message, and its end already says that it was stopped.
+    const isStop = message.control === "stop";
+    const added = isStop ? [message] : turn.events.filter((each) => each.type !== "end");
+    const comesAfter = (each) => (isStop ? each.type === "end" : (each.position ?? Infinity) > turn.position);
+    const index = subject.events.findIndex(comesAfter);
+    subject.events.splice(index < 0 ? subject.events.length : index, 0, ...added);
+  }
+  return merged;
+}
 
 export class Transcript {
   /** The position of the last event received. */
@@ -79,7 +104,7 @@ export class Transcript {
     };
     const olderApprovals = this.approvals.filter((each) => each.position < this.events[0]?.position);
     for (const event of [...olderApprovals, ...this.events]) {
-      if (!NOT_SHOWN.includes(event.type)) turnAt(event.turn_position ?? event.position).events.push(event);
+      if (isShown(event)) turnAt(event.turn_position ?? event.position).events.push(event);
     }
     for (const [id, position] of this.unfinished) {
       const turn = turnAt(position);
@@ -87,6 +112,6 @@ export class Transcript {
       turn.isUnfinished = true;
       turn.isWorking = !this.approvals.some((each) => each.turn === id);
     }
-    return [...turns.values()].sort((a, b) => a.position - b.position);
+    return mergeControls([...turns.values()].sort((a, b) => a.position - b.position));
   }
 }

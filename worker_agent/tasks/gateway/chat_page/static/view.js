@@ -1,14 +1,15 @@
 // Draws the whole page from the state in chat.js. lit-html changes only what differs.
 import "./scrolling.js";
-import { fileName, turnView, userMessage } from "./shared/conversation.js";
+import { fileName, inWords, turnView, userMessage } from "./shared/conversation.js";
 import { icon, iconButton } from "./shared/icons.js";
 import { copy } from "./shared/markdown.js";
 import { repeat } from "./shared/vendor/lit-html/directives/repeat.js";
 import { html, nothing, render } from "./shared/vendor/lit-html/lit-html.js";
-import { newId } from "./thread.js";
+import { isRandomId, newId } from "./thread.js";
 
 const $ = (selector) => document.querySelector(selector);
 const LOGO = html`<img class="logo" src="chat/static/shared/logo.svg" alt="">`;
+const DELETION_QUESTION = "Delete this chat? That cannot be undone. What the assistant has noted or scheduled stays.";
 const IME_KEY_CODE = 229;
 const CLOCK = new Intl.DateTimeFormat(undefined, { timeStyle: "short" });
 const CALENDAR = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "short" });
@@ -55,7 +56,8 @@ function fill(area, text) {
 }
 
 function titleOf(head) {
-  return head ? head.title || head.id : "New chat";
+  if (!head) return "New chat";
+  return head.title || (isRandomId(head.id) ? "Untitled chat" : head.id);
 }
 
 // Keys
@@ -140,7 +142,7 @@ function header(thread) {
     const title = prompt("Name this chat", titleOf(thread.head));
     if (title?.trim()) thread.rename(title);
   };
-  const remove = () => confirm("Delete this chat? That cannot be undone.") && thread.delete();
+  const remove = () => confirm(DELETION_QUESTION) && thread.delete();
   const hasNews = chat.heads.some((each) => chat.isUnread(each));
   return html`<header>
     <span class="opener">
@@ -201,6 +203,7 @@ function turn(thread, { position, events, isUnfinished, isWorking }, isLast) {
   const parts = {
     file,
     message: (event) => (thread.editing?.position === event.position ? editor(thread, event) : ownMessage(thread, event)),
+    rewind: (event) => notUndone(thread, event),
     isOpen: (approval) => thread.transcript.approvals.some((each) => each.id === approval.id),
     answer: (approval, value) => {
       thread.answer(approval, value);
@@ -210,12 +213,29 @@ function turn(thread, { position, events, isUnfinished, isWorking }, isLast) {
   return html`<article class="messages">
     ${turnView(events, parts)}
     ${isWorking ? html`<div class="working" role="img" aria-label="Working"><i></i><i></i><i></i></div>` : nothing}
-    ${isUnfinished ? nothing : turnActions(thread, { position, events, isLast })}
+    ${isUnfinished || events[0].type === "rewind" ? nothing : turnActions(thread, { position, events, isLast })}
   </article>`;
 }
 
+/** Say that an edit or a regeneration has not undone the tool calls that it hides, and offer to show them. */
+function notUndone(thread, rewind) {
+  const replaced = thread.replaced.get(rewind.position) ?? [];
+  const parts = { file, isOpen: () => false, rewind: (event) => notUndone(thread, event) };
+  return html`<div class="announcement" role="note">
+    ${icon("edit")}
+    <div>
+      An earlier version was replaced here. What these tools did in it was not undone:
+      <b>${rewind.tool_names.map((each) => inWords(each)).join(", ")}</b>.
+      <details class="fold" @toggle=${() => thread.loadReplaced(rewind)}>
+        <summary>Show that version${icon("chevron")}</summary>
+        <div class="messages">${replaced.map((each) => turnView(each.events, parts))}</div>
+      </details>
+    </div>
+  </div>`;
+}
+
 function turnActions(thread, { position, events, isLast }) {
-  const replies = events.filter((each) => each.type === "assistant" && each.text);
+  const replies = events.filter((each) => each.type === "assistant" && each.text && each.turn_position === position);
   const copyReply = (event) => copy(replies.map((each) => each.text).join("\n\n"), event.currentTarget);
   const regenerate = () => {
     thread.regenerate(position);
@@ -238,7 +258,7 @@ function ownMessage(thread, message) {
     draw();
     $("#edited").focus();
   };
-  const button = thread.head?.has_resident ? nothing : iconButton("edit", "Edit", edit);
+  const button = thread.head?.has_resident || message.control ? nothing : iconButton("edit", "Edit", edit);
   return html`<div class="own">${button}${userMessage(message, { file })}</div>`;
 }
 
@@ -261,7 +281,7 @@ function editor(thread, message) {
       <textarea id="edited" rows="1" dir="auto" aria-label="Edited text" @input=${onInput} @keydown=${submitOnEnter}></textarea>
     </div>
     <div class="buttons">
-      <p class="remark">This replaces everything below.</p>
+      <p class="remark">This replaces everything below, but undoes nothing.</p>
       <button type="button" @click=${cancelEdit}>Cancel</button><button class="primary">Save</button>
     </div>
   </form>`;
