@@ -12,6 +12,7 @@ from coordinator.features.scaling.autoscaling.deciding.limits import Bound
 from coordinator.features.scaling.autoscaling.deciding.rules import RuleTimers
 from coordinator.features.scaling.autoscaling.deciding.sizing import Sizer
 from coordinator.features.scaling.autoscaling.measuring.demand import Demand
+from coordinator.features.scaling.autoscaling.measuring.obstacles import SHARD_LOOP_BUSY_PERCENT
 from coordinator.features.scaling.autoscaling.model import Cause, Limit, PoolScale
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingRule
 
@@ -118,7 +119,11 @@ def find_floors(pool: Situation, held_rules: Collection[str]) -> Iterator[Bound]
     if needed:  # What instances use without any tasks must not keep them running.
         capacity = pool.sizer.capacity
         target_share = pool.settings.target_percent / 100
-        yield Bound(math.ceil(capacity.instances_used_peak / target_share), Limit.UTILIZATION)
+        instances_in_use = math.ceil(capacity.instances_used_peak / target_share)
+        yield Bound(instances_in_use, Limit.UTILIZATION)
+        if pool.seen.around.shard_loop_percent >= SHARD_LOOP_BUSY_PERCENT:
+            # Busy shard workers get few tasks, so they seem to have room for those of a stopped instance.
+            yield Bound(pool.seen.fleet.unmanaged + instances_in_use, Limit.SHARD_WORKER)
         follows_cpu = _CPU_RULE in pool.rules.conditions and not capacity.has_enough_tasks
         if follows_cpu and _CPU_RULE not in held_rules:
             total_cpu_percent = pool.seen.fleet.ready * pool.seen.metrics.get("cpu_percent", 0)

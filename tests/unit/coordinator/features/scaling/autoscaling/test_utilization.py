@@ -18,6 +18,7 @@ class ChatPool(ScaledPool):
     def __init__(self, size: int, *, fitting: int = 100, idle_percent: float = 3, instances_max: int = 100) -> None:
         super().__init__(size, step_s=1, instances_max=instances_max)
         self.percent = 0.0
+        self.unmanaged = 0
         self._fitting = fitting
         self._idle_percent = idle_percent
 
@@ -25,7 +26,7 @@ class ChatPool(ScaledPool):
         """Offer so many turns at once, and return the last decision."""
         for _ in range(seconds):
             size = self.scale.desired
-            self.fleet = Fleet(size, slots_each=500)
+            self.fleet = Fleet(size, unmanaged=self.unmanaged, slots_each=500)
             busy = min(turns, size * self._fitting)
             self.percent = self._idle_percent + (100 - self._idle_percent) * busy / (size * self._fitting)
             metrics = {
@@ -179,3 +180,15 @@ def test_a_higher_maximum_is_advised_only_if_the_pool_would_then_grow(cpu_percen
     pool.around = Surroundings(local_cpu_percent=cpu_percent)
     decision = pool.chat(300, 300)
     assert ("instances_max" in pool.autoscaler.describe_limit(decision)) == is_advised
+
+
+def test_a_pool_does_not_shrink_onto_busy_shard_workers() -> None:
+    """It keeps the instances that could run all its tasks without them, and no more."""
+    pool = ChatPool(8)
+    pool.unmanaged = 3
+    pool.around = Surroundings(shard_worker="w2", shard_loop_percent=95)
+    pool.chat(900, 100)
+    assert pool.scale.desired == 5
+    pool.around = Surroundings()
+    pool.chat(900, 100)
+    assert pool.scale.desired == 3
