@@ -304,7 +304,14 @@ def _admit(
     rows = {mutation.key: mutation.put if mutation.HasField("put") else None for mutation in mutations}
     keys = [mutation.key for mutation in request.mutations]
     write = PendingWrite(
-        user, request.request_id, frozenset(keys), len(puts), bytes_put, share >= NEAR_SHARE, frees_space, fingerprint
+        user,
+        request.request_id,
+        frozenset(keys),
+        len(puts),
+        bytes_put,
+        share >= NEAR_SHARE,
+        frees_space=frees_space,
+        fingerprint=fingerprint,
     )
     return _accept(write, rows, log_write)
 

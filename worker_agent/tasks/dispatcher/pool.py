@@ -38,6 +38,7 @@ from worker_agent.tasks.dispatcher.waiting_turns import Ticket
 RECHECK_S = demand.RENEW_S
 """How soon to look again at tasks that cannot start."""
 SKIPPED_RETRIES_MAX = 16
+"""How many retries one round passes over while they wait for a better instance. It bounds the round's time."""
 FAILURES_KEPT = 8
 """How many of its failed attempts a task remembers for routing."""
 CLAIMS_PER_TICK = 500
@@ -337,7 +338,8 @@ class Pool:
             offer = self.routing.pick(entry, free, now_s, most_urgent=most_urgent)
             if offer is None:
                 # A retry may turn down a free slot that another user's task would take.
-                if entry.failed_on and free.positive and entry not in skipped and len(skipped) < SKIPPED_RETRIES_MAX:
+                has_declined_slot = entry.failed_on and free.positive
+                if has_declined_slot and entry not in skipped and len(skipped) < SKIPPED_RETRIES_MAX:
                     skipped.add(entry)
                     self.ready.skip_user(lane)
                 else:

@@ -152,6 +152,8 @@ class PoolBalancer:
     def is_failing(self, instance_id: str, now_s: float) -> bool:
         """Return whether a known instance's latest attempts have failed. The more they are, the longer that holds."""
         instance = self._instances[instance_id]
+        if instance.all_failures < 2:
+            return False
         duration_s = min(EJECTION_S * (instance.all_failures - 1), EJECTION_S_MAX)
         return now_s < instance.failed_at_s + duration_s
 
