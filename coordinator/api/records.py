@@ -1040,6 +1040,8 @@ class GetScalingHistoryResponse(Record, proto="scaling.GetScalingHistoryResponse
 
     pools: Sequence[PoolScale] = field(default_factory=list)
     """Sorted by name."""
+    shard_decisions: Sequence[ScalingDecision] = field(default_factory=list)
+    """Those about workers with shards, oldest first. Empty if one pool was requested."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -1101,11 +1103,37 @@ class ScalingStatus(Record, proto="scaling.ScalingStatus"):
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class ShardScalingStatus(Record, proto="scaling.ShardScalingStatus"):
+    """The number of workers with shards, and the reason for it."""
+
+    workers: int = 0
+    """Those that are not draining, including any that are down."""
+    workers_max: int = 0
+    """The configured maximum; 0 if none is added automatically."""
+    cpu_percent: float | None = None
+    """How much of the CPU time that it can have the median worker's own loop uses. Unset without data."""
+    load: str = ""
+    """That load in words."""
+    hold: str = ""
+    """Why no worker would be started now, such as "deployment"; empty if one would be under load."""
+    advice: str = ""
+    """What would end that hold."""
+    starting_worker: str = ""
+    """The worker whose start is open, if any."""
+    start_error: str = ""
+    """Why that start has failed; empty if it has not."""
+    drain_candidate: str = ""
+    """A worker that the load no longer needs, if any. Only an operator drains it."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
 class GetScalingStatusResponse(Record, proto="scaling.GetScalingStatusResponse"):
     """The status of autoscaled pools."""
 
     pools: Sequence[ScalingStatus] = field(default_factory=list)
     """Sorted by name."""
+    shard_workers: ShardScalingStatus = field(default_factory=ShardScalingStatus._absent)
+    """The workers with shards. Unset if one pool was requested."""
     planned_pool_errors: Sequence[str] = field(default_factory=list)
     """An error for each of the planned pools that the app does not have."""
 
@@ -1576,6 +1604,9 @@ class WorkerConstraints(Record, proto="enrolment_types.WorkerConstraints"):
     """Whether it runs only P0 tasks."""
     gateway: bool = False
     """Whether an instance may serve an HTTP gateway, which sees its callers' tokens. A shard worker always may."""
+    omits_app: bool = False
+    """Whether the configuration that it gets names no app, so that it runs no handlers. This is not in its
+    certificate."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import tomllib
+from dataclasses import replace
 from pathlib import Path
 
 import click
@@ -23,7 +24,7 @@ from coordinator.features.policy.client import ClusterPolicy, PolicyClient
 from coordinator.features.policy.difference import TableChange, compare, tables_of
 from coordinator.features.policy.model import BackupSchedule, Policy, parse_policy
 from coordinator.features.scaling.autoscaling.client import ScalingClient
-from coordinator.features.scaling.autoscaling.settings import describe_unknown_pool
+from coordinator.features.scaling.autoscaling.settings import ShardScalingSettings, describe_unknown_pool
 
 
 def summary(path: str, config: ClusterConfig) -> str:
@@ -122,12 +123,12 @@ def show(session: Session) -> None:
 @config.command("apply")
 @click.argument("file", type=click.Path(path_type=Path), required=False)
 @click.option("--dry-run", is_flag=True, help="Only show the difference.")
-@click.option("--prune", is_flag=True, help="Stop autoscaling the pools that FILE omits. They keep their size.")
+@click.option("--prune", is_flag=True, help="Stop autoscaling what FILE omits. It keeps its size.")
 @pass_session
 def apply(session: Session, file: Path | None, dry_run: bool, prune: bool) -> None:
     """Change scaling and the backups' schedule without a restart, and show the difference.
 
-    Stores FILE's [scaling.pools.NAME] tables, and interval_s and keep of [backup], in the cluster. From then on they
+    Stores FILE's [scaling] tables, and interval_s and keep of [backup], in the cluster. From then on they
     override every machine's file. FILE may have only these tables, and is by default the cluster.toml in use.
 
     \b
@@ -154,7 +155,9 @@ def apply(session: Session, file: Path | None, dry_run: bool, prune: bool) -> No
             problem = f"backup.keep would fall from {before.schedule.keep} to {wanted.schedule.keep}"
             raise ConfigError([f"{file}: {problem}, which deletes backups; name `keep` in the file"])
     if prune:
-        wanted = Policy(dict.fromkeys(before.pools)).updated(wanted)
+        no_shard_scaling = ShardScalingSettings() if before.shards else None
+        all_off = Policy(pools=dict.fromkeys(before.pools), shards=no_shard_scaling)
+        wanted = all_off.updated(wanted)
     applied = current.applied.updated(wanted)
     # A table that equals the leader's file is stored too, because the next leader's file may differ.
     is_new = applied != current.applied or not current.is_understood
@@ -163,8 +166,8 @@ def apply(session: Session, file: Path | None, dry_run: bool, prune: bool) -> No
 
     changes = compare(before, before.updated(wanted))
     lines = [line for change in changes for line in _describe(change)] or ["no difference"]
-    omitted_pools = Policy(before.without(wanted).pools)
-    lines += [f"{table} is not in the file, and stays; --prune removes it" for table in tables_of(omitted_pools)]
+    omitted = replace(before.without(wanted), schedule=None)
+    lines += [f"{table} is not in the file, and stays; --prune removes it" for table in tables_of(omitted)]
     if current.applied.schedule and not wanted.schedule:
         lines.append("[backup] has neither interval_s nor keep in the file, so the schedule stays")
     if wanted.schedule and not destinations:
@@ -184,7 +187,7 @@ def _in_effect(current: ClusterPolicy, destinations: list[BackupDestination]) ->
     """Return the tables in effect. Until a schedule is applied, it is that of a master that takes backups."""
     if current.applied.schedule or not destinations:
         return current.effective
-    return Policy(current.effective.pools, BackupSchedule(destinations[0].interval_s, destinations[0].keep))
+    return replace(current.effective, schedule=BackupSchedule(destinations[0].interval_s, destinations[0].keep))
 
 
 def _describe(change: TableChange) -> list[str]:

@@ -241,6 +241,11 @@ FEATURES: tuple[Feature, ...] = (
         event_kinds=("scale",),
     ),
     Feature(
+        "shard_scaling",
+        machine="coordinator.features.scaling.autoscaling.shard_workers.machine:PART",
+        server="coordinator.features.scaling.autoscaling.shard_workers.leader:PART",
+    ),
+    Feature(
         "bottlenecks",
         machine="coordinator.features.scaling.bottlenecks.machine:PART",
         server="coordinator.features.scaling.bottlenecks.server:PART",

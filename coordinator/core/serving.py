@@ -21,6 +21,7 @@ from coordinator.common.feature_list import load_parts
 from coordinator.common.model import Clock, WallMs
 from coordinator.common.model.errors import NotLeader
 from coordinator.core.machine.state import State, Transition
+from coordinator.core.placement.plan import Plan
 
 T = TypeVar("T")
 Call = aio.ServicerContext[Any, Any]
@@ -105,6 +106,16 @@ class Master(Protocol):
     @property
     def starved(self) -> Callable[[], list[str]]:
         """Returns, on the leader, the ids of the daemons that are short of CPU."""
+        ...
+
+    @property
+    def placement_plan(self) -> Callable[[], Plan | None]:
+        """Returns, on the leader, the latest plan of the moves that would balance the shards."""
+        ...
+
+    @property
+    def is_damped(self) -> Callable[[], bool]:
+        """Returns, on the leader, whether so many workers are late that it has slowed down failure detection."""
         ...
 
     async def submit(self, command: command_pb2.Command, request_id: str, call: Call | None) -> command_pb2.Applied:

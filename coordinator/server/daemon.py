@@ -119,6 +119,8 @@ class MasterDaemon:
             stopping=self._stopping,
             heartbeat=lambda node_id: self._driver.heartbeat(node_id),
             starved=lambda: self._driver.control.starved() if self._driver.control else [],
+            placement_plan=lambda: self._driver.control.plan() if self._driver.control else None,
+            is_damped=lambda: self._driver.control.is_damped() if self._driver.control else False,
             credentials=self._credentials,
             machine=machine or MachineFiles(),
             count_proposal=self._metrics.count_proposal,

@@ -45,6 +45,7 @@ CASES = [
     Case("instance_unhealthy", "pool/gpt", "healthy_instances", 8, 7, 1, "critical", PAGE, FLEET),
     Case("instance_unhealthy", "pool/gpt", "healthy_instances", 10, 0, 1, "critical", PAGE, FLEET),
     Case("instance_starts_failing", "pool/gpt", "start_failures", 1, 2, 0, "warning", WARN),
+    Case("shard_worker_start_failed", "cluster", "shard_start_failed", 0, 1, 0, "warning", WARN),
     Case("shards_unavailable", "cluster", "shards_unavailable", 0, 1, 1, "critical", PAGE),
     Case("cron_runs_missed", "cluster", "cron_missed", 0, 1, 0, "warning", WARN),
     Case("backup_too_old", "cluster", "backup_overdue", 0, 1, 15, "warning", WARN),

@@ -205,6 +205,7 @@ class WorkerConstraints(_message.Message):
     ZONE_FIELD_NUMBER: _builtins.int
     DEDICATED_FIELD_NUMBER: _builtins.int
     GATEWAY_FIELD_NUMBER: _builtins.int
+    OMITS_APP_FIELD_NUMBER: _builtins.int
     holds_shards: _builtins.bool
     """Whether it is a shard worker. Otherwise it is a stateless instance."""
     weight: _builtins.float
@@ -215,6 +216,8 @@ class WorkerConstraints(_message.Message):
     """Whether it runs only P0 tasks."""
     gateway: _builtins.bool
     """Whether an instance may serve an HTTP gateway, which sees its callers' tokens. A shard worker always may."""
+    omits_app: _builtins.bool
+    """Whether the configuration that it gets names no app, so that it runs no handlers. This is not in its certificate."""
     @_builtins.property
     def pools(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The pools that it may serve; empty for all."""
@@ -233,10 +236,11 @@ class WorkerConstraints(_message.Message):
         zone: _builtins.str = ...,
         dedicated: _builtins.bool = ...,
         gateway: _builtins.bool = ...,
+        omits_app: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dedicated", b"dedicated", "gateway", b"gateway", "holds_shards", b"holds_shards", "labels", b"labels", "pools", b"pools", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dedicated", b"dedicated", "gateway", b"gateway", "holds_shards", b"holds_shards", "labels", b"labels", "omits_app", b"omits_app", "pools", b"pools", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

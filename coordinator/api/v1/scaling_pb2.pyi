@@ -54,10 +54,15 @@ class GetScalingStatusResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     POOLS_FIELD_NUMBER: _builtins.int
+    SHARD_WORKERS_FIELD_NUMBER: _builtins.int
     PLANNED_POOL_ERRORS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def pools(self) -> _containers.RepeatedCompositeFieldContainer[Global___ScalingStatus]:
         """Sorted by name."""
+
+    @_builtins.property
+    def shard_workers(self) -> Global___ShardScalingStatus:
+        """The workers with shards. Unset if one pool was requested."""
 
     @_builtins.property
     def planned_pool_errors(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -67,11 +72,12 @@ class GetScalingStatusResponse(_message.Message):
         self,
         *,
         pools: _abc.Iterable[Global___ScalingStatus] | None = ...,
+        shard_workers: Global___ShardScalingStatus | None = ...,
         planned_pool_errors: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["shard_workers", b"shard_workers"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["planned_pool_errors", b"planned_pool_errors", "pools", b"pools"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["planned_pool_errors", b"planned_pool_errors", "pools", b"pools", "shard_workers", b"shard_workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -264,18 +270,24 @@ class GetScalingHistoryResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     POOLS_FIELD_NUMBER: _builtins.int
+    SHARD_DECISIONS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def pools(self) -> _containers.RepeatedCompositeFieldContainer[_scaling_types_pb2.PoolScale]:
         """Sorted by name."""
+
+    @_builtins.property
+    def shard_decisions(self) -> _containers.RepeatedCompositeFieldContainer[_scaling_types_pb2.ScalingDecision]:
+        """Those about workers with shards, oldest first. Empty if one pool was requested."""
 
     def __init__(
         self,
         *,
         pools: _abc.Iterable[_scaling_types_pb2.PoolScale] | None = ...,
+        shard_decisions: _abc.Iterable[_scaling_types_pb2.ScalingDecision] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["pools", b"pools"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["pools", b"pools", "shard_decisions", b"shard_decisions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -379,3 +391,98 @@ class SetScalingPausedResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SetScalingPausedResponse: _TypeAlias = SetScalingPausedResponse  # noqa: Y015
+
+@_typing.final
+class ShardScalingStatus(_message.Message):
+    """The number of workers with shards, and the reason for it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WORKERS_FIELD_NUMBER: _builtins.int
+    WORKERS_MAX_FIELD_NUMBER: _builtins.int
+    CPU_PERCENT_FIELD_NUMBER: _builtins.int
+    LOAD_FIELD_NUMBER: _builtins.int
+    HOLD_FIELD_NUMBER: _builtins.int
+    ADVICE_FIELD_NUMBER: _builtins.int
+    STARTING_WORKER_FIELD_NUMBER: _builtins.int
+    START_ERROR_FIELD_NUMBER: _builtins.int
+    DRAIN_CANDIDATE_FIELD_NUMBER: _builtins.int
+    workers: _builtins.int
+    """Those that are not draining, including any that are down."""
+    workers_max: _builtins.int
+    """The configured maximum; 0 if none is added automatically."""
+    cpu_percent: _builtins.float
+    """How much of the CPU time that it can have the median worker's own loop uses. Unset without data."""
+    load: _builtins.str
+    """That load in words."""
+    hold: _builtins.str
+    """Why no worker would be started now, such as "deployment"; empty if one would be under load."""
+    advice: _builtins.str
+    """What would end that hold."""
+    starting_worker: _builtins.str
+    """The worker whose start is open, if any."""
+    start_error: _builtins.str
+    """Why that start has failed; empty if it has not."""
+    drain_candidate: _builtins.str
+    """A worker that the load no longer needs, if any. Only an operator drains it."""
+    def __init__(
+        self,
+        *,
+        workers: _builtins.int = ...,
+        workers_max: _builtins.int = ...,
+        cpu_percent: _builtins.float | None = ...,
+        load: _builtins.str = ...,
+        hold: _builtins.str = ...,
+        advice: _builtins.str = ...,
+        starting_worker: _builtins.str = ...,
+        start_error: _builtins.str = ...,
+        drain_candidate: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_cpu_percent", b"_cpu_percent", "cpu_percent", b"cpu_percent"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cpu_percent", b"_cpu_percent", "advice", b"advice", "cpu_percent", b"cpu_percent", "drain_candidate", b"drain_candidate", "hold", b"hold", "load", b"load", "start_error", b"start_error", "starting_worker", b"starting_worker", "workers", b"workers", "workers_max", b"workers_max"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__cpu_percent: _TypeAlias = _typing.Literal["cpu_percent"]  # noqa: Y015
+    _WhichOneofArgType__cpu_percent: _TypeAlias = _typing.Literal["_cpu_percent", b"_cpu_percent"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__cpu_percent) -> _WhichOneofReturnType__cpu_percent | None: ...
+
+Global___ShardScalingStatus: _TypeAlias = ShardScalingStatus  # noqa: Y015
+
+@_typing.final
+class UnblockShardScalingRequest(_message.Message):
+    """Clears the failed start of a worker with shards."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    request_id: _builtins.str
+    """Makes a retry apply once."""
+    def __init__(
+        self,
+        *,
+        request_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["request_id", b"request_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UnblockShardScalingRequest: _TypeAlias = UnblockShardScalingRequest  # noqa: Y015
+
+@_typing.final
+class UnblockShardScalingResponse(_message.Message):
+    """The change is committed."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UnblockShardScalingResponse: _TypeAlias = UnblockShardScalingResponse  # noqa: Y015

@@ -55,6 +55,11 @@ class ScalingServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_scaling__pb2.SetScalingPausedRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_scaling__pb2.SetScalingPausedResponse.FromString,
                 _registered_method=True)
+        self.UnblockShardScaling = channel.unary_unary(
+                '/coordinator.api.v1.ScalingService/UnblockShardScaling',
+                request_serializer=coordinator_dot_api_dot_v1_dot_scaling__pb2.UnblockShardScalingRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_scaling__pb2.UnblockShardScalingResponse.FromString,
+                _registered_method=True)
 
 
 class ScalingServiceServicer:
@@ -89,6 +94,13 @@ class ScalingServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def UnblockShardScaling(self, request, context):
+        """Clears the failed start of a worker with shards, so that another may be started. Refused if none has failed.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ScalingServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -111,6 +123,11 @@ def add_ScalingServiceServicer_to_server(servicer, server):
                     servicer.SetScalingPaused,
                     request_deserializer=coordinator_dot_api_dot_v1_dot_scaling__pb2.SetScalingPausedRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_scaling__pb2.SetScalingPausedResponse.SerializeToString,
+            ),
+            'UnblockShardScaling': grpc.unary_unary_rpc_method_handler(
+                    servicer.UnblockShardScaling,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_scaling__pb2.UnblockShardScalingRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_scaling__pb2.UnblockShardScalingResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -222,6 +239,33 @@ class ScalingService:
             '/coordinator.api.v1.ScalingService/SetScalingPaused',
             coordinator_dot_api_dot_v1_dot_scaling__pb2.SetScalingPausedRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_scaling__pb2.SetScalingPausedResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def UnblockShardScaling(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.ScalingService/UnblockShardScaling',
+            coordinator_dot_api_dot_v1_dot_scaling__pb2.UnblockShardScalingRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_scaling__pb2.UnblockShardScalingResponse.FromString,
             options,
             channel_credentials,
             insecure,

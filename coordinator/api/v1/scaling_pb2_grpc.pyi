@@ -41,6 +41,8 @@ class ScalingServiceStub:
     """Sets a pool's desired size, within its limits but regardless of cooldowns."""
     SetScalingPaused: _grpc.UnaryUnaryMultiCallable[_scaling_pb2.SetScalingPausedRequest, _scaling_pb2.SetScalingPausedResponse]
     """Suspends or resumes automatic decisions."""
+    UnblockShardScaling: _grpc.UnaryUnaryMultiCallable[_scaling_pb2.UnblockShardScalingRequest, _scaling_pb2.UnblockShardScalingResponse]
+    """Clears the failed start of a worker with shards, so that another may be started. Refused if none has failed."""
 
 @_typing.type_check_only
 class ScalingServiceAsyncStub(ScalingServiceStub):
@@ -55,6 +57,8 @@ class ScalingServiceAsyncStub(ScalingServiceStub):
     """Sets a pool's desired size, within its limits but regardless of cooldowns."""
     SetScalingPaused: _aio.UnaryUnaryMultiCallable[_scaling_pb2.SetScalingPausedRequest, _scaling_pb2.SetScalingPausedResponse]  # type: ignore[assignment]
     """Suspends or resumes automatic decisions."""
+    UnblockShardScaling: _aio.UnaryUnaryMultiCallable[_scaling_pb2.UnblockShardScalingRequest, _scaling_pb2.UnblockShardScalingResponse]  # type: ignore[assignment]
+    """Clears the failed start of a worker with shards, so that another may be started. Refused if none has failed."""
 
 class ScalingServiceServicer(metaclass=_abc_1.ABCMeta):
     """Served by the masters."""
@@ -90,5 +94,13 @@ class ScalingServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_scaling_pb2.SetScalingPausedResponse, _abc.Awaitable[_scaling_pb2.SetScalingPausedResponse]]:
         """Suspends or resumes automatic decisions."""
+
+    @_abc_1.abstractmethod
+    def UnblockShardScaling(
+        self,
+        request: _scaling_pb2.UnblockShardScalingRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_scaling_pb2.UnblockShardScalingResponse, _abc.Awaitable[_scaling_pb2.UnblockShardScalingResponse]]:
+        """Clears the failed start of a worker with shards, so that another may be started. Refused if none has failed."""
 
 def add_ScalingServiceServicer_to_server(servicer: ScalingServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -4,9 +4,11 @@ isort:skip_file
 The autoscaler's replicated state and commands."""
 
 from collections import abc as _abc
+from coordinator.api.v1 import enrolment_types_pb2 as _enrolment_types_pb2
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -17,6 +19,34 @@ else:
     from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+class _ShardWorkerStartOutcome:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _ShardWorkerStartOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ShardWorkerStartOutcome.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    SHARD_WORKER_START_OUTCOME_UNSPECIFIED: _ShardWorkerStartOutcome.ValueType  # 0
+    """Not valid."""
+    SHARD_WORKER_START_OUTCOME_FAILED: _ShardWorkerStartOutcome.ValueType  # 1
+    """It has failed, and stays open."""
+    SHARD_WORKER_START_OUTCOME_RECOVERED: _ShardWorkerStartOutcome.ValueType  # 2
+    """The worker has joined after a failure, which is withdrawn."""
+    SHARD_WORKER_START_OUTCOME_ENDED: _ShardWorkerStartOutcome.ValueType  # 3
+    """The worker has its shards, or an operator has drained it."""
+
+class ShardWorkerStartOutcome(_ShardWorkerStartOutcome, metaclass=_ShardWorkerStartOutcomeEnumTypeWrapper):
+    """What can become of an open start."""
+
+SHARD_WORKER_START_OUTCOME_UNSPECIFIED: ShardWorkerStartOutcome.ValueType  # 0
+"""Not valid."""
+SHARD_WORKER_START_OUTCOME_FAILED: ShardWorkerStartOutcome.ValueType  # 1
+"""It has failed, and stays open."""
+SHARD_WORKER_START_OUTCOME_RECOVERED: ShardWorkerStartOutcome.ValueType  # 2
+"""The worker has joined after a failure, which is withdrawn."""
+SHARD_WORKER_START_OUTCOME_ENDED: ShardWorkerStartOutcome.ValueType  # 3
+"""The worker has its shards, or an operator has drained it."""
+Global___ShardWorkerStartOutcome: _TypeAlias = ShardWorkerStartOutcome  # noqa: Y015
 
 @_typing.final
 class ScalingDecision(_message.Message):
@@ -225,3 +255,154 @@ class DeletePoolScale(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DeletePoolScale: _TypeAlias = DeletePoolScale  # noqa: Y015
+
+@_typing.final
+class ShardScale(_message.Message):
+    """The replicated record of the workers with shards that the autoscaler starts."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REVISION_FIELD_NUMBER: _builtins.int
+    START_FIELD_NUMBER: _builtins.int
+    ADDED_WORKERS_FIELD_NUMBER: _builtins.int
+    DECISIONS_FIELD_NUMBER: _builtins.int
+    revision: _builtins.int
+    """Increases with every change."""
+    @_builtins.property
+    def start(self) -> Global___ShardWorkerStart:
+        """The open start, if any. It blocks the next one."""
+
+    @_builtins.property
+    def added_workers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The workers that it has started and that have not been removed, oldest first."""
+
+    @_builtins.property
+    def decisions(self) -> _containers.RepeatedCompositeFieldContainer[Global___ScalingDecision]:
+        """The latest decisions, oldest first."""
+
+    def __init__(
+        self,
+        *,
+        revision: _builtins.int = ...,
+        start: Global___ShardWorkerStart | None = ...,
+        added_workers: _abc.Iterable[_builtins.str] | None = ...,
+        decisions: _abc.Iterable[Global___ScalingDecision] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["start", b"start"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_workers", b"added_workers", "decisions", b"decisions", "revision", b"revision", "start", b"start"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ShardScale: _TypeAlias = ShardScale  # noqa: Y015
+
+@_typing.final
+class ShardWorkerStart(_message.Message):
+    """A worker that has been started, and does not have its shards yet."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WORKER_ID_FIELD_NUMBER: _builtins.int
+    DEADLINE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    worker_id: _builtins.str
+    """Its id."""
+    deadline_unix_ms: _builtins.int
+    """When its join token expires."""
+    error: _builtins.str
+    """Why the start has failed; empty if it has not."""
+    def __init__(
+        self,
+        *,
+        worker_id: _builtins.str = ...,
+        deadline_unix_ms: _builtins.int = ...,
+        error: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadline_unix_ms", b"deadline_unix_ms", "error", b"error", "worker_id", b"worker_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ShardWorkerStart: _TypeAlias = ShardWorkerStart  # noqa: Y015
+
+@_typing.final
+class StartShardWorker(_message.Message):
+    """Opens a start, and creates its join token."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    EXPECTED_REVISION_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
+    DECISION_FIELD_NUMBER: _builtins.int
+    expected_revision: _builtins.int
+    """The revision that the decision is based on."""
+    @_builtins.property
+    def token(self) -> _enrolment_types_pb2.CreateJoinToken:
+        """It names the worker, and its lifetime is the start's timeout."""
+
+    @_builtins.property
+    def decision(self) -> Global___ScalingDecision:
+        """For the history."""
+
+    def __init__(
+        self,
+        *,
+        expected_revision: _builtins.int = ...,
+        token: _enrolment_types_pb2.CreateJoinToken | None = ...,
+        decision: Global___ScalingDecision | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["decision", b"decision", "token", b"token"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["decision", b"decision", "expected_revision", b"expected_revision", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StartShardWorker: _TypeAlias = StartShardWorker  # noqa: Y015
+
+@_typing.final
+class ReportShardWorkerStart(_message.Message):
+    """Records what has become of the open start."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WORKER_ID_FIELD_NUMBER: _builtins.int
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    worker_id: _builtins.str
+    """Refused unless this is the worker that is starting."""
+    outcome: Global___ShardWorkerStartOutcome.ValueType
+    """What has happened."""
+    reason: _builtins.str
+    """The same in words."""
+    def __init__(
+        self,
+        *,
+        worker_id: _builtins.str = ...,
+        outcome: Global___ShardWorkerStartOutcome.ValueType = ...,
+        reason: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["outcome", b"outcome", "reason", b"reason", "worker_id", b"worker_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportShardWorkerStart: _TypeAlias = ReportShardWorkerStart  # noqa: Y015
+
+@_typing.final
+class ClearShardWorkerStart(_message.Message):
+    """Ends a failed start, so that another may begin."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClearShardWorkerStart: _TypeAlias = ClearShardWorkerStart  # noqa: Y015

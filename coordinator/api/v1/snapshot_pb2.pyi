@@ -136,6 +136,7 @@ class Snapshot(_message.Message):
     APP_INSTANCES_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     POOL_SCALES_FIELD_NUMBER: _builtins.int
+    SHARD_SCALE_FIELD_NUMBER: _builtins.int
     APPLIED_POLICY_FIELD_NUMBER: _builtins.int
     BOTTLENECKS_FIELD_NUMBER: _builtins.int
     REMEDIATIONS_FIELD_NUMBER: _builtins.int
@@ -231,6 +232,10 @@ class Snapshot(_message.Message):
     @_builtins.property
     def pool_scales(self) -> _containers.RepeatedCompositeFieldContainer[_scaling_types_pb2.PoolScale]:
         """Desired pool sizes, sorted by pool."""
+
+    @_builtins.property
+    def shard_scale(self) -> _containers.RepeatedCompositeFieldContainer[_scaling_types_pb2.ShardScale]:
+        """The workers with shards that the autoscaler has started. At most one row."""
 
     @_builtins.property
     def applied_policy(self) -> _containers.RepeatedCompositeFieldContainer[_policy_pb2.AppliedPolicy]:
@@ -331,6 +336,7 @@ class Snapshot(_message.Message):
         app_instances: _abc.Iterable[_catalog_pb2.AppInstance] | None = ...,
         cluster_version: _builtins.int = ...,
         pool_scales: _abc.Iterable[_scaling_types_pb2.PoolScale] | None = ...,
+        shard_scale: _abc.Iterable[_scaling_types_pb2.ShardScale] | None = ...,
         applied_policy: _abc.Iterable[_policy_pb2.AppliedPolicy] | None = ...,
         bottlenecks: _abc.Iterable[_bottleneck_types_pb2.ActiveBottleneck] | None = ...,
         remediations: _abc.Iterable[_bottleneck_types_pb2.Remediation] | None = ...,
@@ -352,7 +358,7 @@ class Snapshot(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alert_groups", b"alert_groups", "alert_rules", b"alert_rules", "alerts", b"alerts", "app_instances", b"app_instances", "applied_policy", b"applied_policy", "bottlenecks", b"bottlenecks", "cluster_id", b"cluster_id", "cluster_keys", b"cluster_keys", "cluster_version", b"cluster_version", "ended_moves", b"ended_moves", "enrolments", b"enrolments", "events", b"events", "format_version", b"format_version", "index", b"index", "jobs", b"jobs", "join_tokens", b"join_tokens", "launches", b"launches", "lossy_recoveries", b"lossy_recoveries", "managed_instances", b"managed_instances", "managed_pools", b"managed_pools", "masters", b"masters", "members", b"members", "moves", b"moves", "next_event_sequence", b"next_event_sequence", "next_move_id", b"next_move_id", "next_shard_id", b"next_shard_id", "nodes", b"nodes", "pipelines", b"pipelines", "pool_scales", b"pool_scales", "pools", b"pools", "quota_rules", b"quota_rules", "release_histories", b"release_histories", "remediations", b"remediations", "results", b"results", "revocations", b"revocations", "settings", b"settings", "shards", b"shards", "silences", b"silences", "task_definitions", b"task_definitions", "time_unix_ms", b"time_unix_ms", "tokens", b"tokens", "trust_bundles", b"trust_bundles"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alert_groups", b"alert_groups", "alert_rules", b"alert_rules", "alerts", b"alerts", "app_instances", b"app_instances", "applied_policy", b"applied_policy", "bottlenecks", b"bottlenecks", "cluster_id", b"cluster_id", "cluster_keys", b"cluster_keys", "cluster_version", b"cluster_version", "ended_moves", b"ended_moves", "enrolments", b"enrolments", "events", b"events", "format_version", b"format_version", "index", b"index", "jobs", b"jobs", "join_tokens", b"join_tokens", "launches", b"launches", "lossy_recoveries", b"lossy_recoveries", "managed_instances", b"managed_instances", "managed_pools", b"managed_pools", "masters", b"masters", "members", b"members", "moves", b"moves", "next_event_sequence", b"next_event_sequence", "next_move_id", b"next_move_id", "next_shard_id", b"next_shard_id", "nodes", b"nodes", "pipelines", b"pipelines", "pool_scales", b"pool_scales", "pools", b"pools", "quota_rules", b"quota_rules", "release_histories", b"release_histories", "remediations", b"remediations", "results", b"results", "revocations", b"revocations", "settings", b"settings", "shard_scale", b"shard_scale", "shards", b"shards", "silences", b"silences", "task_definitions", b"task_definitions", "time_unix_ms", b"time_unix_ms", "tokens", b"tokens", "trust_bundles", b"trust_bundles"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -184,6 +184,7 @@ def shared_digest(config: ClusterConfig) -> str:
         logging=LoggingSettings(),
         provisioner=ClusterConfig().provisioner,
         provisioners=(),
+        shard_provisioner=ClusterConfig().shard_provisioner,
         worker=WorkerSettings(),
         workers=(),
     )

@@ -40,7 +40,7 @@ from coordinator.features.monitoring.alerts.settings import AlertSettings
 from coordinator.features.monitoring.settings import MonitoringSettings
 from coordinator.features.scaling.autoscaling.settings import ScalingSettings
 from coordinator.features.scaling.bottlenecks.settings import BottleneckSettings
-from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
+from coordinator.features.scaling.provisioning.settings import ProvisionerSettings, ShardProvisionerSettings
 from coordinator.features.tasks.balancing.settings import HealthSettings
 from coordinator.features.tasks.settings import TaskSettings
 
@@ -368,6 +368,7 @@ class ClusterConfig:
     logging: LoggingSettings = field(default_factory=LoggingSettings)
     provisioner: ProvisionerSettings = field(default_factory=ProvisionerSettings)
     provisioners: Annotated[tuple[ProvisionerSettings, ...], Inherits("provisioner")] = ()
+    shard_provisioner: ShardProvisionerSettings = field(default_factory=ShardProvisionerSettings)
     worker: WorkerSettings = field(default_factory=WorkerSettings)
     workers: Annotated[tuple[WorkerSettings, ...], Inherits("worker")] = ()
     """Sorted by id."""

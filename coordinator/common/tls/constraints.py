@@ -77,6 +77,7 @@ def complete_constraints(constraints: WorkerConstraints, settings: WorkerSetting
         holds_shards=constraints.holds_shards,
         dedicated=constraints.dedicated or settings.dedicated,
         gateway=constraints.gateway,
+        omits_app=constraints.omits_app,
         weight=constraints.weight or settings.weight,
         zone=constraints.zone or settings.zone,
         pools=sorted(constraints.pools or settings.pools),

@@ -208,6 +208,10 @@ class LeaderControl:
         """Return the ids of the daemons that are short of CPU."""
         return self._membership.starved()
 
+    def is_damped(self) -> bool:
+        """Return whether failure detection is damped."""
+        return self._membership.damping.is_active(self._now)
+
     def plan(self) -> Plan | None:
         """Return the latest placement plan, if any."""
         return self._balance.plan()

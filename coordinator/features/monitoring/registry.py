@@ -205,6 +205,7 @@ METRICS: dict[str, Metric] = {
         ("plan_shard_percent", "%", "mean", "shard_loop_utilization without waits for a core."),
         ("shard_copies", "", "mean", "The copies of a shard that the shard_workers hold."),
         ("core_wait_percent", "%", "mean", "The part of loop_utilization that is spent waiting for a core."),
+        ("shard_start_failed", "", "max", "1 while the failed start of a worker with shards blocks further ones."),
         ("shards_unavailable", "", "sum", "Shards without a serving primary."),
         ("shards_under_replicated", "", "sum", "Shards that lack an in-sync replica; no data during a restart."),
         ("masters_unavailable", "", "sum", "Masters that do not follow the leader, or do not vote."),

@@ -47,6 +47,8 @@ def tables_of(policy: Policy) -> dict[str, dict[str, str]]:
     tables = {"[backup]": _flatten(policy.schedule._asdict())} if policy.schedule else {}
     for pool in policy.scaling.pools:
         tables[f"[{format_key(('scaling', 'pools', pool.name))}]"] = _pool_options(pool)
+    if policy.shards:
+        tables["[scaling.shards]"] = _flatten(to_table(policy.shards, complete=True))
     return tables
 
 

@@ -17,7 +17,7 @@ from coordinator.common.config.environment import apply_overrides
 from coordinator.common.config.loader import parse_toml, read_sections
 from coordinator.common.config.schema import Table, format_table, to_table
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingSettings
+from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingSettings, ShardScalingSettings
 
 APPLIED_SOURCE = "the applied configuration"
 
@@ -36,27 +36,30 @@ class Policy:
     pools: Mapping[str, PoolScalingSettings | None] = field(default_factory=dict)
     """None for a pool whose table was removed, so that an old file cannot bring it back."""
     schedule: BackupSchedule | None = None
+    shards: ShardScalingSettings | None = None
 
     @classmethod
     def of_config(cls, config: ClusterConfig) -> Policy:
         """Return all tables of a configuration."""
         pools = {each.name: each for each in config.scaling.pools}
-        return cls(pools, BackupSchedule(config.backup.interval_s, config.backup.keep))
+        schedule = BackupSchedule(config.backup.interval_s, config.backup.keep)
+        has_shards = config.scaling.shards != ShardScalingSettings()
+        return cls(pools, schedule, config.scaling.shards if has_shards else None)
 
     @property
     def scaling(self) -> ScalingSettings:
-        """The tables of the autoscaled pools."""
+        """The tables under [scaling]."""
         in_order = (self.pools[name] for name in sorted(self.pools))
-        return ScalingSettings(tuple(each for each in in_order if each))
+        return ScalingSettings(tuple(each for each in in_order if each), self.shards or ShardScalingSettings())
 
     def updated(self, other: Policy) -> Policy:
         """Return a copy in which the tables of `other` replace or join these."""
-        return Policy({**self.pools, **other.pools}, other.schedule or self.schedule)
+        return Policy({**self.pools, **other.pools}, other.schedule or self.schedule, other.shards or self.shards)
 
     def without(self, other: Policy) -> Policy:
         """Return the tables about which `other` says nothing."""
         pools = {name: settings for name, settings in self.pools.items() if name not in other.pools}
-        return Policy(pools, None if other.schedule else self.schedule)
+        return Policy(pools, None if other.schedule else self.schedule, None if other.shards else self.shards)
 
     def override(self, config: ClusterConfig) -> ClusterConfig:
         """Return a configuration with these tables in place of its own."""
@@ -70,8 +73,11 @@ class Policy:
         document: Table = {}
         if self.schedule:
             document["backup"] = self.schedule._asdict()
-        if self.scaling.pools:
-            document["scaling"] = to_table(self.scaling)
+        scaling = to_table(self.scaling)
+        if self.shards:  # A table that turns it off has only defaults, and must still override the files.
+            scaling["shards"] = to_table(self.shards, complete=True)
+        if scaling:
+            document["scaling"] = scaling
         return document
 
     def to_toml(self) -> str:
@@ -110,4 +116,10 @@ def _read(document: Table, report: Report) -> Policy:
     # A [backup] that only names this machine's destination must not reset `keep`, which would delete backups.
     backup = document.get("backup")
     has_schedule = isinstance(backup, dict) and any(key in backup for key in BackupSchedule._fields)
-    return Policy(pools, Policy.of_config(config).schedule if has_schedule else None)
+    scaling = document.get("scaling")
+    has_shards = isinstance(scaling, dict) and "shards" in scaling
+    return Policy(
+        pools=pools,
+        schedule=Policy.of_config(config).schedule if has_schedule else None,
+        shards=config.scaling.shards if has_shards else None,
+    )

@@ -52,7 +52,7 @@ async def _warn_of_ignored_tables(master: Master) -> None:
     """Tell an operator who has edited an applied table, and restarted this master, that this had no effect."""
     in_file = Policy.of_config(master.config)
     if in_file.schedule == Policy.of_config(ClusterConfig()).schedule:
-        in_file = Policy(in_file.pools)
+        in_file = Policy(in_file.pools, shards=in_file.shards)
     if in_file == Policy():
         return
     while True:

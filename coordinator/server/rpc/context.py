@@ -34,6 +34,7 @@ from coordinator.common.tls.credentials import Credentials
 from coordinator.core.control.batches import batches, results_of
 from coordinator.core.machine.machine import refusal_if_disabled
 from coordinator.core.machine.state import State
+from coordinator.core.placement.plan import Plan
 from coordinator.core.raft.node import RaftNode
 from coordinator.core.raft.protocol.entry import COMMAND_BYTES_MAX
 from coordinator.core.raft.protocol.proposals import PROPOSE_TIMEOUT_S, check_size
@@ -80,6 +81,8 @@ class MasterContext:
     heartbeat: Callable[[str], session_pb2.NodeMetrics | None] = lambda node_id: None
     """See `Master.heartbeat`."""
     starved: Callable[[], list[str]] = list
+    placement_plan: Callable[[], Plan | None] = lambda: None
+    is_damped: Callable[[], bool] = lambda: False
     count_proposal: Callable[[str, str, int], None] = lambda source, outcome, count: None
     """Metrics callback for finished proposals: (source, outcome, count)."""
     budget: LoopBudget = field(default_factory=LoopBudget)

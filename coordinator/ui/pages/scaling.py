@@ -16,6 +16,7 @@ async def _scaling(view: View) -> Context:
     peak = view.number("peak", float) if view.text("peak") else None
     context = await gather(
         scaling=view.read(view.cluster.scaling.status),
+        history=view.read(view.cluster.scaling.history),
         plan=view.read(view.cluster.metrics.plan, users, peak, interval_s=PLAN_REFRESH_S),
     )
     pools = {each.pool: each for each in context["scaling"].pools} if context["scaling"] else {}
@@ -62,8 +63,14 @@ async def _set_paused(view: View) -> Done:
     return Done(f"{'Paused' if paused else 'Resumed'} the autoscaling of {view.text('pool')}.")
 
 
+async def _unblock(view: View) -> Done:
+    await view.cluster.scaling.unblock()
+    return Done("Cleared the failed start.")
+
+
 PAGES = [PageRoute("/scaling", "ScalingService/GetScalingStatus", "scaling.html", _scaling)]
 ACTIONS = [
     Action("set-size", "ScalingService/SetPoolSize", _set_size),
     Action("pause-scaling", "ScalingService/SetScalingPaused", _set_paused),
+    Action("unblock-scaling", "ScalingService/UnblockShardScaling", _unblock),
 ]

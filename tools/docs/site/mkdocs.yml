@@ -135,6 +135,7 @@ nav:
       - Scale:
           - scale/autoscaling.md
           - scale/provisioning.md
+          - scale/shard-workers.md
           - scale/balancing.md
           - scale/overload.md
           - scale/shards.md

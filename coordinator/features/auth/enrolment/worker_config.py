@@ -14,7 +14,16 @@ from coordinator.common.config.settings import ClusterConfig, DiscoverySettings,
 from coordinator.common.tls.constraints import with_constraints
 from coordinator.features.blobs.settings import BlobSettings
 
-MASTER_SECTIONS = ("alerts", "backup", "bottlenecks", "scaling", "provisioner", "provisioners", "workers")
+MASTER_SECTIONS = (
+    "alerts",
+    "backup",
+    "bottlenecks",
+    "scaling",
+    "provisioner",
+    "provisioners",
+    "shard_provisioner",
+    "workers",
+)
 """Sections that workers do not receive. Some contain secrets."""
 
 _log = logging.getLogger(__name__)
@@ -27,6 +36,8 @@ def worker_config(config: ClusterConfig, node_id: str, constraints: WorkerConstr
         settings = protected_like(settings, config.workers)
     if constraints is not None:
         settings = with_constraints(settings, constraints)
+        if constraints.omits_app:
+            settings = replace(settings, app="")
         config = config if constraints.holds_shards else without_shard_secrets(config)
     return replace(
         config,

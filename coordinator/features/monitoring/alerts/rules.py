@@ -345,6 +345,13 @@ _BUILT_IN = (
         "New instances fail to start. See `clusterctl scale status`.",
     ),
     _rule(
+        "shard_worker_start_failed",
+        "shard_start_failed > 0",
+        "cluster",
+        0,
+        "A worker with shards failed to start, and no other is started. See `clusterctl scale status`.",
+    ),
+    _rule(
         "shards_unavailable",
         "shards_unavailable > 0",
         "cluster",

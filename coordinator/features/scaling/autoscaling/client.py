@@ -17,7 +17,7 @@ class AsyncScalingClient(Namespace):
     """`cluster.scaling`: the sizes of autoscaled pools. Naming any other pool raises Refused."""
 
     async def status(self, pool: str = "") -> records.GetScalingStatusResponse:
-        """Return the size and the latest evaluation of one pool, or of all.
+        """Return the size and the latest evaluation of one pool, or of all pools and the workers with shards.
 
         Args:
             pool: Only this pool. By default, all.
@@ -76,6 +76,18 @@ class AsyncScalingClient(Namespace):
         )
         await self._masters.call(lambda link: link.stub(ScalingServiceStub).SetScalingPaused, request)
 
+    async def unblock(self, *, request_id: str = "") -> None:
+        """Clear the failed start of a worker with shards, so that another may be started.
+
+        Args:
+            request_id: Makes your own retry apply at most once. Generated if empty.
+
+        Raises:
+            Refused: No start has failed.
+        """
+        request = scaling_pb2.UnblockShardScalingRequest(request_id=request_id or new_request_id())
+        await self._masters.call(lambda link: link.stub(ScalingServiceStub).UnblockShardScaling, request)
+
 
 class ScalingClient(BlockingNamespace[AsyncScalingClient]):
     """The blocking form of `AsyncScalingClient`."""
@@ -87,3 +99,4 @@ class ScalingClient(BlockingNamespace[AsyncScalingClient]):
     history = blocking(AsyncScalingClient.history)
     set_size = blocking(AsyncScalingClient.set_size)
     set_paused = blocking(AsyncScalingClient.set_paused)
+    unblock = blocking(AsyncScalingClient.unblock)

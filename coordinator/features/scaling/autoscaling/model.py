@@ -26,6 +26,7 @@ class Cause(enum.StrEnum):
     EMERGENCY = "emergency"
     REMEDIATION = "remediation"
     MANUAL = "manual"
+    SHARD_WORKER = "shard_worker"
 
 
 class Limit(enum.StrEnum):

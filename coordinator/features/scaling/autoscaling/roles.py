@@ -9,4 +9,5 @@ ROLES = {
     _SCALING + "GetScalingHistory": READERS,
     _SCALING + "SetPoolSize": OPERATORS,
     _SCALING + "SetScalingPaused": OPERATORS,
+    _SCALING + "UnblockShardScaling": OPERATORS,
 }

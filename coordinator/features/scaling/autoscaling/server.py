@@ -16,6 +16,8 @@ from coordinator.features.scaling.autoscaling.machine import POOL_SCALES
 from coordinator.features.scaling.autoscaling.model import Cause, Decision, PoolScale
 from coordinator.features.scaling.autoscaling.pool_names import find_unknown_pools
 from coordinator.features.scaling.autoscaling.requests import describe_fleet, require_settings
+from coordinator.features.scaling.autoscaling.shard_workers.leader import ShardScalingLeader
+from coordinator.features.scaling.autoscaling.shard_workers.machine import shard_scale
 from coordinator.features.scaling.provisioning.status import pool_status
 
 
@@ -33,6 +35,7 @@ class ScalingService(ScalingServiceServicer):
         state = await master.read(CONSISTENCY_LINEARIZABLE, context)
         return scaling_pb2.GetScalingStatusResponse(
             pools=[self._status(state, scale) for scale in self._select(state, request.pool)],
+            shard_workers=None if request.pool else master.shared(ShardScalingLeader).status(state),
             planned_pool_errors=find_unknown_pools(master.config, state, request.planned_pools).values(),
         )
 
@@ -40,7 +43,10 @@ class ScalingService(ScalingServiceServicer):
         self, request: scaling_pb2.GetScalingHistoryRequest, context: Call
     ) -> scaling_pb2.GetScalingHistoryResponse:
         state = await self._master.read(CONSISTENCY_LINEARIZABLE, context)
-        return scaling_pb2.GetScalingHistoryResponse(pools=map(PoolScale.to_proto, self._select(state, request.pool)))
+        return scaling_pb2.GetScalingHistoryResponse(
+            pools=map(PoolScale.to_proto, self._select(state, request.pool)),
+            shard_decisions=() if request.pool else shard_scale(state).decisions,
+        )
 
     async def SetPoolSize(
         self, request: scaling_pb2.SetPoolSizeRequest, context: Call
@@ -78,6 +84,13 @@ class ScalingService(ScalingServiceServicer):
         command = Command(set_scaling_paused=scaling_types_pb2.SetScalingPaused(pool=pool, paused=request.paused))
         await self._master.submit(command, request.request_id, context)
         return scaling_pb2.SetScalingPausedResponse()
+
+    async def UnblockShardScaling(
+        self, request: scaling_pb2.UnblockShardScalingRequest, context: Call
+    ) -> scaling_pb2.UnblockShardScalingResponse:
+        command = Command(clear_shard_worker_start=scaling_types_pb2.ClearShardWorkerStart())
+        await self._master.submit(command, request.request_id, context)
+        return scaling_pb2.UnblockShardScalingResponse()
 
     def _select(self, state: State, pool: str) -> list[PoolScale]:
         """Return the state of one configured pool, or of all. It is empty before a pool's first decision."""

@@ -1,7 +1,7 @@
 """The [scaling] section of cluster.toml, and the built-in threshold rules."""
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated, Literal
 
 from coordinator.common.config.diagnostics import Report
@@ -118,10 +118,25 @@ class PoolScalingSettings:
 
 
 @dataclass(frozen=True, slots=True)
+class ShardScalingSettings:
+    """Adding workers with shards automatically. It also needs [shard_provisioner]; see
+    tools/docs/scale/shard-workers.md."""
+
+    workers_max: Annotated[int, Range(0, 100_000)] = 0
+    """Largest number, including the workers that were started by hand. With 0, none is added."""
+    busy_percent: Annotated[float, Range(0, 95)] = 70.0
+    """The workers are busy while the median one's own loop uses this much of the CPU time that it can have. With 0,
+    workers are added up to workers_max without any load, which tries the start command."""
+    for_s: Annotated[float, Range(1, DAY_S)] = 300.0
+    """How long the workers must be busy before one is added, or quiet before a drain is suggested."""
+
+
+@dataclass(frozen=True, slots=True)
 class ScalingSettings:
     """Autoscaling; see tools/docs/scale/autoscaling.md. `clusterctl config apply` changes it without a restart."""
 
     pools: tuple[PoolScalingSettings, ...] = ()
+    shards: ShardScalingSettings = field(default_factory=ShardScalingSettings)
 
     def pool(self, name: str) -> PoolScalingSettings | None:
         """Return a pool's settings, or None if it is not autoscaled."""

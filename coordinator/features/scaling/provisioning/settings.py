@@ -47,3 +47,15 @@ class ProvisionerSettings:
         }
         if missing := [name for name in required.get(self.kind, []) if not getattr(self, name)]:
             report.reject((*path, "kind"), f"needs more options; set {', '.join(missing)}")
+
+
+@dataclass(frozen=True, slots=True)
+class ShardProvisionerSettings:
+    """How the leader starts a worker with shards, if [scaling.shards] allows one. Give all masters the same table.
+    See tools/docs/scale/shard-workers.md."""
+
+    start_command: tuple[str, ...] = field(default=(), repr=False)
+    """Starts worker-agent as a service on a separate machine with a persistent disk, passes on its own WORKER_AGENT_*
+    variables, and exits. It runs without a shell."""
+    start_timeout_s: Annotated[float, Range(1, 3600)] = 600.0
+    """A worker that has not joined after this long has failed to start. This is also its join token's lifetime."""

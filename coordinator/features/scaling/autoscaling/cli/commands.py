@@ -7,7 +7,7 @@ from dataclasses import replace
 import click
 
 from coordinator.api.conversion import to_proto
-from coordinator.api.records import DemandForecast, ScalingDecision, ScalingStatus
+from coordinator.api.records import DemandForecast, ScalingDecision, ScalingStatus, ShardScalingStatus
 from coordinator.common.console.formatting import NOTHING, age, ahead, local_time
 from coordinator.common.console.output import join_lines, join_sections
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
@@ -31,12 +31,17 @@ def scale() -> None:
 def status(session: Session, pool: str) -> None:
     """Show the size of each pool, or of POOL, and the reason for it.
 
+    Without POOL, it also shows whether the cluster needs more or fewer workers with shards.
+
     \b
     Examples:
       clusterctl scale status
     """
     response = session.client(ScalingClient).status(pool)
-    session.show(response, lambda: join_sections(*map(_format_status, response.pools)) or NO_POOLS)
+    sections = [_format_status(each) for each in response.pools] or [NO_POOLS]
+    if response.shard_workers:
+        sections.append(_format_shard_workers(response.shard_workers))
+    session.show(response, lambda: join_sections(*sections))
 
 
 @scale.command()
@@ -54,7 +59,9 @@ def history(session: Session, pool: str, limit: int) -> None:
     """
     response = session.client(ScalingClient).history(pool)
     response = replace(response, pools=[replace(each, decisions=each.decisions[-limit:]) for each in response.pools])
+    response = replace(response, shard_decisions=response.shard_decisions[-limit:])
     rows = [(each.pool, decision) for each in response.pools for decision in each.decisions]
+    rows += [("shard workers", decision) for decision in response.shard_decisions]
     lines = []
     for name, decision in sorted(rows, key=lambda row: row[1].at_unix_ms):
         prefix = f"{local_time(decision.at_unix_ms)}  {name}  "
@@ -110,6 +117,32 @@ def resume(session: Session, pool: str) -> None:
     """
     session.client(ScalingClient).set_paused(pool, False)
     session.show({}, lambda: f"Autoscaling of pool {pool} resumed.")
+
+
+@scale.command()
+@pass_session
+def unblock(session: Session) -> None:
+    """Allow another worker with shards after a failed start.
+
+    First look at the machine of the failed start, which is never deleted for you. If its worker has not joined, it no
+    longer can.
+
+    \b
+    Examples:
+      clusterctl scale unblock
+    """
+    session.client(ScalingClient).unblock()
+    session.show({}, lambda: "Cleared the failed start. Another worker is started if the others stay busy.")
+
+
+def _format_shard_workers(status: ShardScalingStatus) -> str:
+    limit = f" of at most {status.workers_max}" if status.workers_max else ""
+    pairs = [("shard workers", f"{status.workers}{limit}"), ("load", status.load)]
+    if status.hold:
+        pairs.append(("hold", f"{status.hold}: {status.advice}"))
+    if status.drain_candidate:
+        pairs.append(("advice", f"fewer would do; run `clusterctl nodes drain {status.drain_candidate}`"))
+    return facts(pairs)
 
 
 def _format_status(pool: ScalingStatus) -> str:

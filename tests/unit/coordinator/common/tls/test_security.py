@@ -237,7 +237,7 @@ def test_role_table_matches_the_rules_for_every_method() -> None:
     changes |= {"CreateJoinToken", "ListJoinTokens", "RevokeJoinToken", "ReplaceInstance"}
     changes |= {"ReleaseShard", "DiscardCopies", "RecoverShard", "ReadOutput", "SetQuota", "GetLatestFrames"}
     changes |= {"RevokeCertificates", "SetTrustBundle", "InstallCaKey", "ListAuditRecords"}
-    changes |= {"SetPoolSize", "SetScalingPaused", "SetPolicy", "TakeBackup"}
+    changes |= {"SetPoolSize", "SetScalingPaused", "UnblockShardScaling", "SetPolicy", "TakeBackup"}
     changes |= {"ChangeAlertRules", "CreateSilence", "DeleteSilence", "TestAlertChannels"}
     changes |= {"ChangeSettings", "AbortMove", "ApplyJobs", "DeleteJob", "SetJobPaused", "TransferLeadership", "Backup"}
     changes |= {"ReplaceMaster", "CancelLaunches", "FinishRestore", "CreateToken", "ListTokens", "RevokeToken"}
