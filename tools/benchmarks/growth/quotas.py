@@ -22,13 +22,15 @@ class CpuGroup:
     def __init__(self, directory: Path, *, is_v2: bool) -> None:
         self._directory = directory
         self._is_v2 = is_v2
+        self.members = directory / "cgroup.procs"
+        """A process joins when its id is written to this file."""
 
     def add(self, root: psutil.Process) -> None:
         """Move a process and its descendants here. Those that they start later are here too."""
-        (self._directory / "cgroup.procs").write_text(str(root.pid))
+        self.members.write_text(str(root.pid))
         for process in family(root):
             with suppress(ProcessLookupError):
-                (self._directory / "cgroup.procs").write_text(str(process.pid))
+                self.members.write_text(str(process.pid))
 
     def limit(self, cores: float) -> None:
         """Set the quota that the processes share."""

@@ -1,4 +1,4 @@
-"""A model that answers "say N after S" with N tokens, the first after S seconds. Usage: --port PORT.
+"""A model that answers "say N after S" with N tokens, the first after S seconds. Usage: --port PORT [HOST].
 
 Unlike those of `stream`, its tokens are all alike, so that a client can check a reply by counting one character.
 """
@@ -54,7 +54,7 @@ if __name__ == "__main__":
     application.add_routes([web.get("/v1/models", list_models), web.post("/v1/chat/completions", complete)])
     web.run_app(
         application,
-        host="127.0.0.1",
+        host=sys.argv[3] if sys.argv[3:] else "127.0.0.1",
         port=int(sys.argv[2]),
         access_log=None,
         backlog=4_096,

@@ -17,18 +17,7 @@ SCENARIOS = ("step", "chat")
 
 
 def run(emit: Emit, systems: Sequence[str] = SYSTEMS, scenarios: Sequence[str] = SCENARIOS) -> None:
-    """Keep the peak for long enough for every alert, and wait until the pool has shrunk."""
-    _run_scenarios(emit, systems, scenarios, phases=chat.make_phases(steady_s=360, after_s=720))
-
-
-def run_default(emit: Emit, systems: Sequence[str] = SYSTEMS, scenarios: Sequence[str] = SCENARIOS) -> None:
-    """Take about three minutes for each pool, which is too short for one to shrink."""
-    _run_scenarios(emit, systems, scenarios, phases=chat.make_phases(steady_s=30, after_s=10))
-
-
-def _run_scenarios(
-    emit: Emit, systems: Sequence[str], scenarios: Sequence[str], *, phases: Sequence[chat.Phase]
-) -> None:
+    """Take about three minutes for each pool. The campaign test_ring_growth.py lasts until a pool shrinks."""
     if "step" in scenarios:
         _measure_step(emit)
     if "chat" not in scenarios:
@@ -37,7 +26,7 @@ def _run_scenarios(
         print("tools/bench: skipping the chat scenario, which needs root and cgroups", file=sys.stderr)
         return
     for name in systems:
-        chat.measure(emit, name, phases)
+        chat.measure(emit, name)
 
 
 def _measure_step(emit: Emit) -> None:

@@ -59,21 +59,19 @@ class Sample(NamedTuple):
     """The state of each rule that is pending or firing."""
 
 
-def make_phases(*, steady_s: float, after_s: float) -> list[Phase]:
-    """Return the course of the load."""
-    return [
-        Phase("before", QUIET_USERS, 15),
-        Phase("rise", PEAK_USERS, 60),
-        Phase("steady", PEAK_USERS, steady_s),
-        Phase("deployment", PEAK_USERS, 35),
-        Phase("after", QUIET_USERS, after_s),
-    ]
+PHASES = (
+    Phase("before", QUIET_USERS, 15),
+    Phase("rise", PEAK_USERS, 60),
+    Phase("steady", PEAK_USERS, 30),
+    Phase("deployment", PEAK_USERS, 35),
+    Phase("after", QUIET_USERS, 10),
+)
 
 
-def measure(emit: Emit, name: str, phases: Sequence[Phase]) -> None:
+def measure(emit: Emit, name: str) -> None:
     """Run the scenario on one of POOLS."""
     with api_server(PROVIDER) as provider_url, limited_pool.running(provider_url, POOLS[name]) as cluster:
-        uvloop.run(_Run(emit, name, cluster).measure(phases))
+        uvloop.run(_Run(emit, name, cluster).measure())
 
 
 class _Run:
@@ -85,14 +83,14 @@ class _Run:
         self._starts_s: dict[str, float] = {}
         self._samples: list[Sample] = []
 
-    async def measure(self, phases: Sequence[Phase]) -> None:
+    async def measure(self) -> None:
         system = await asyncio.to_thread(self._describe_system)
         async with system.connect() as http:
             users = await system.sign_in(http, "user", PEAK_USERS)
             await asyncio.gather(*(load.short_turn(http, each) for each in users[:8]))
             turns = {}
             begun_s = time.monotonic() + 1
-            for phase in phases:
+            for phase in PHASES:
                 self._starts_s[phase.name] = begun_s
                 turns[phase] = _plan(users[: phase.users], begun_s=begun_s, duration_s=phase.duration_s)
                 begun_s += phase.duration_s
@@ -100,7 +98,7 @@ class _Run:
                 group.create_task(self._watch(until_s=begun_s))
                 group.create_task(self._deploy())
                 ended_s = await load.send(http, [turn for each in turns.values() for turn in each])
-        for phase in phases:
+        for phase in PHASES:
             report(self._emit, self._name, turns[phase], params={"phase": phase.name}, ended_s=ended_s)
             self._report_pool(phase)
         if self._name == OURS:
