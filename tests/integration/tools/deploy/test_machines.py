@@ -155,7 +155,7 @@ def test_a_worker_joins(site: Site) -> None:
 
 def test_the_autoscaler_starts_a_worker_over_ssh(site: Site) -> None:
     """The fourth machine still has the package from the last test, and becomes the guide's spare one."""
-    site.workstation.wait_for("clusterctl nodes remove w4 --yes")
+    site.workstation.wait_for("clusterctl nodes remove w4")
     site.machines[3].run("systemctl stop fleet-worker; rm -r /var/lib/fleet-worker /etc/fleet-coordinator")
     page = "scale/shard-workers.md"
     for machine in site.machines[:3]:
