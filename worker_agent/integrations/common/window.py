@@ -95,6 +95,10 @@ class ThreadWindow(Generic[M]):
         messages = await self._adapter.turn_messages(self.history, turns)
         self._transcribed = {turn.position: each for turn, each in zip(turns, messages, strict=True)}
 
+    def was_cut_short(self, position: int) -> bool:
+        """Return whether a turn of the history has failed, or was stopped or interrupted."""
+        return position in self._turns and self._is_cut_short(self._turns[position])
+
     def _is_cut_short(self, turn: Turn) -> bool:
         is_at_question = not turn.state and turn.has_unapproved_calls
         return turn.state not in ("", "succeeded") or turn.heard is not None or is_at_question

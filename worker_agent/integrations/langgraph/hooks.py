@@ -65,7 +65,7 @@ def _wrap_interrupt() -> None:
     def ask(value: Any, *args: Any, **options: Any) -> Any:
         call = partial(original, value, *args, **options)
         asker = current_asker.get()
-        return asker.ask(value, call) if asker else call()
+        return asker.ask(value, call, response_schema=options.get("response_schema")) if asker else call()
 
     def body(*args: Any, _ask: Callable[..., Any], **options: Any) -> Any:
         return _ask(*args, **options)

@@ -17,18 +17,20 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any, NoReturn
 
 from langgraph._internal._constants import CONFIG_KEY_RESUME_MAP, INTERRUPT
 from langgraph.errors import GraphInterrupt, ParentCommand
 from langgraph.types import Interrupt
+from pydantic import TypeAdapter, ValidationError
 
 from coordinator.features.tasks.differences import Difference
 from worker_agent.errors import NonDeterministic
 from worker_agent.integrations.common.steps import setting
+from worker_agent.integrations.langgraph.answer_types import takes_message
 from worker_agent.integrations.langgraph.identity import plain_input
 from worker_agent.integrations.langgraph.run import GraphRun
 from worker_agent.integrations.langgraph.thread import VALUE, Row
@@ -64,6 +66,8 @@ class Asker:
     ) -> None:
         self.has_failed = False
         """Set for a tool call whose exception has become its result. That does not count as skipping the question."""
+        self.has_rejected_answer = False
+        """Set if the user's message does not fit the question, which is then open again."""
         self._run = run
         self._replay = Internals(run.adapter.ctx).replay
         self._parent = current_asker.get()
@@ -101,7 +105,7 @@ class Asker:
             raise
         self._check_end()
 
-    def ask(self, question: Any, interrupt: Callable[[], Any]) -> Any:
+    def ask(self, question: Any, interrupt: Callable[[], Any], *, response_schema: Any) -> Any:
         """Return the answer from LangGraph's `interrupt`, if it belongs to this question."""
         if self._refusal:
             raise self._refusal
@@ -112,6 +116,15 @@ class Asker:
             self._compare(answered, question)
             if self._run.is_probe:
                 raise GraphInterrupt([answered])
+            typed = self._run.typed_answer
+            if typed and typed.interrupt_id == answered.id:
+                asked = Interrupt(question, answered.id, response_schema=_json_schema(response_schema))
+                # A deployment may have turned the question into an approval.
+                if typed.value is not None and takes_message(asked.response_schema):
+                    with suppress(ValidationError):
+                        return interrupt()
+                self.has_rejected_answer = True
+                raise GraphInterrupt([asked])
         try:
             return interrupt()
         except GraphInterrupt:
@@ -181,15 +194,21 @@ class Asker:
 
 def find_interrupt(run: GraphRun, interrupt_id: str) -> Interrupt | None:
     """Return a question as it was last asked."""
-    return next((each for each in _stored_interrupts(run) if each.id == interrupt_id), None)
+    return next((each for each in stored_interrupts(run, run.thread.rows) if each.id == interrupt_id), None)
 
 
-def _stored_interrupts(run: GraphRun) -> Iterator[Interrupt]:
-    """Yield the interrupts in a run's thread, newest first."""
-    for row in reversed(run.thread.rows):
+def stored_interrupts(run: GraphRun, rows: Sequence[Row]) -> Iterator[Interrupt]:
+    """Yield the interrupts in some rows of a run's thread, newest first."""
+    for row in reversed(rows):
         if row.kind == "write" and row.write.channel == INTERRUPT:
             stored = run.load(row.refs[VALUE])
             yield from [stored] if isinstance(stored, Interrupt) else stored
+
+
+def _json_schema(declared: Any) -> dict[str, Any] | None:
+    if declared is None or isinstance(declared, dict):
+        return declared
+    return TypeAdapter(declared).json_schema()
 
 
 def _subject(question: Any) -> str:

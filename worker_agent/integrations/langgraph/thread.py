@@ -38,6 +38,17 @@ class RunInfo(NamedTuple):
     is_serial: bool
 
 
+class TypedQuestion(NamedTuple):
+    """A question with which a turn has ended; see typed_questions.py."""
+
+    interrupt_id: str
+    """Empty if the question is dropped."""
+    reply: str
+    is_repeated: bool
+    open_calls: list[list[str]]
+    """The fields of each `ToolCall` that waits for the answer."""
+
+
 class Row(NamedTuple):
     """One fact about a thread. A later row with the same key replaces it.
 
@@ -50,11 +61,12 @@ class Row(NamedTuple):
     | result     | a tool call  | `uses_tasks`                                                  |
     | run        | a run        | `RunInfo`; empty if the run has ended and has cut off no node |
     | turn       | its position | `turn_since`; see turns.py                                    |
+    | typed      | a run        | `TypedQuestion`                                               |
 
     Read `info` through the properties.
     """
 
-    kind: Literal["checkpoint", "write", "transcript", "answers", "question", "result", "run", "turn"]
+    kind: Literal["checkpoint", "write", "transcript", "answers", "question", "result", "run", "turn", "typed"]
     namespace: str
     id: str
     info: list[Any]
@@ -152,6 +164,11 @@ class ThreadIndex:
     def find(self, kind: str, namespace: str, row_id: str) -> list[Row]:
         """Return the rows with a key, oldest first. Not for checkpoints."""
         return self._others.get((kind, namespace, row_id), [])
+
+    def typed_question(self, run_id: str) -> TypedQuestion | None:
+        """Return the typed question at which a run has ended."""
+        rows = self.find("typed", "", run_id)
+        return TypedQuestion(*rows[-1].info) if rows else None
 
     def since(self, row: Row) -> list[Row]:
         """Return the rows that follow one."""

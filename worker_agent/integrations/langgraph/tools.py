@@ -196,9 +196,12 @@ class _Call:
             with asker.running():
                 yield asker
         except GraphInterrupt as error:
-            if next(questions) <= len(self._answers):  # It comes from a subgraph.
+            is_from_subgraph = next(questions) <= len(self._answers) and not asker.has_rejected_answer
+            if is_from_subgraph:
                 raise
             [asked] = error.args[0]
+            if asker.has_rejected_answer:
+                self._answers.pop()
             self._is_asking = True
             self._run.asking[self._interrupt_id] = self._tool_call
             own_id = Interrupt(asked.value, self._interrupt_id, response_schema=asked.response_schema)

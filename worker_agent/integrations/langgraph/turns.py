@@ -51,6 +51,26 @@ def without_summarized(thread: ThreadIndex, window: ThreadWindow[Any], with_ance
     return ThreadIndex(thread.pieces, [*earlier, first_turn, *thread.since(first_turn)])
 
 
+def own_positions(thread: ThreadIndex, window: ThreadWindow[Any]) -> set[int]:
+    """Return the turns that the graph's messages stand for. The others are read from the transcript.
+
+    The messages of a turn that ends at a typed question count among those of the turn that answers it. If that one is
+    cut short, they are dropped with it.
+    """
+    positions = set()
+    has_asked = False
+    is_next_dropped = False
+    for row in reversed(thread.rows):
+        if row.kind == "typed":
+            has_asked = True
+        elif row.kind == "turn":
+            if not (has_asked and is_next_dropped):
+                positions.add(row.turn_position)
+                is_next_dropped = window.was_cut_short(row.turn_position)
+            has_asked = False
+    return positions
+
+
 def turn_rows(window: ThreadWindow[Any], *, stored: ThreadIndex, kept: ThreadIndex, is_main: bool) -> list[Row]:
     """Return the row that begins a turn, unless that turn has begun.
 

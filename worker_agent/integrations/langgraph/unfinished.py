@@ -37,6 +37,7 @@ from worker_agent.integrations.langgraph.edges import edges_of, find_swapped
 from worker_agent.integrations.langgraph.run import GraphRun
 from worker_agent.integrations.langgraph.thread import EDGES, VALUE, Row
 from worker_agent.integrations.langgraph.tools import call_key
+from worker_agent.integrations.langgraph.turns import own_positions
 
 NOT_RUN = "This tool call was not carried out: its turn stopped to wait for an approval or answer, and was abandoned."
 _BRANCH = "branch:to:"
@@ -64,8 +65,7 @@ async def prepare(run: GraphRun, loop: Any) -> None:
         return
     inherited = await _from_subgraphs(run, loop.checkpointer, loop.nodes, unfinished) if unfinished else []
     if window and "messages" in loop.specs:
-        turns = run.thread.turns
-        await window.load({each.turn_position for each in turns}, since=turns[-1].turn_since)
+        await window.load(own_positions(run.thread, window), since=run.thread.turns[-1].turn_since)
     first = loop._first  # It applies the new input, once the checkpoint is loaded.
 
     def complete_first(**options: Any) -> Any:

@@ -1,0 +1,184 @@
+"""In a thread, a message answers an interrupt that declares a text or a number, and never an approval."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import date
+from typing import Annotated, Any, Literal
+
+import pytest
+from langchain.agents import create_agent
+from langchain_core.tools import tool
+from langchain_openai import ChatOpenAI
+from langgraph.graph import MessagesState
+from langgraph.types import interrupt
+from pydantic import Field
+
+from tests.integration.worker_agent.sdk.integrations.test_langgraph import build
+from worker_agent import App, Context, Refuse
+from worker_agent.integrations.langgraph import durable
+from worker_agent.integrations.langgraph.typed_questions import DROPPED, HOW_TO_ANSWER
+from worker_agent.testing import AppTester, StandInModel, ToolCall
+
+pytestmark = pytest.mark.usefixtures("small_trust_store")
+
+
+def asks(schema: Any, *questions: str) -> Any:
+    def node(_: Any) -> Any:
+        answers = [repr(interrupt(each, response_schema=schema)) for each in questions]
+        return {"messages": [("ai", " ".join(answers))]}
+
+    return node
+
+
+def serve(*nodes: Any, parallel: bool = False, guard: Any = None) -> AppTester:
+    graph = durable(build(*nodes, state=MessagesState, parallel=parallel))
+    app = App()
+
+    @app.task(serial="thread", guard=guard)
+    async def chat(message: str) -> Any:
+        if message == "help":
+            return "Ask me."
+        return (await graph.ainvoke({"messages": [("user", message)]}))["messages"][-1].content
+
+    return AppTester(app)
+
+
+async def say(tester: AppTester, *messages: str) -> list[str]:
+    """Return the last thing that the user sees after each message."""
+    replies = []
+    for message in messages:
+        turn = await tester.post("chat", message, user="ann", thread="a")
+        events = tester.transcript("a", user="ann")
+        if events[-1].type == "approval":
+            replies.append(f"approval: {events[-1].text}")
+        else:
+            assert await tester.result(turn) == events[-2].text
+            replies.append(events[-2].text)
+    return replies
+
+
+async def approve(tester: AppTester) -> Any:
+    question = tester.transcript("a", user="ann")[-1]
+    await tester.signal(question.turn, question.signal, True)
+    return await tester.result(question.turn)
+
+
+@pytest.mark.parametrize(
+    ("schema", "wrong", "right", "value"),
+    [
+        (int, "seven", " 0 ", 0),
+        (int | None, "9" * 30, "7", 7),
+        (float, "nan", "1.5", 1.5),
+        (Annotated[str, Field(min_length=2)], "n", "no", "no"),
+        (Literal["red", "blue"], "green", "Blue", "blue"),
+        (date, "soon", "2030-05-17", date(2030, 5, 17)),
+        ({"type": "integer"}, "1.5", "7", 7),
+    ],
+)
+async def test_the_graph_gets_only_the_declared_type(schema: Any, wrong: str, right: str, value: object) -> None:
+    async with serve(asks(schema, "Which?")) as tester:
+        question, again, reply, anew = await say(tester, "Hi", wrong, right, right)
+    assert (question, reply, anew) == ("Which?", repr(value), "Which?")
+    assert again.startswith("I cannot use that answer. Which? (Write ")
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+async def test_a_wrong_answer_keeps_the_earlier_ones(is_nested: bool) -> None:
+    node = asks(int, "A?", "B?")
+    async with serve(build(node, state=MessagesState) if is_nested else node) as tester:
+        assert (await say(tester, "Hi", "x", "1", "x", "2"))[::2] == ["A?", "B?", "1 2"]
+
+
+async def test_the_user_can_change_the_subject() -> None:
+    async with serve(asks(int, "A?")) as tester:
+        assert (await say(tester, "Hi", "Never mind", "Forget it", "7"))[2:] == [DROPPED, "A?"]
+        assert await say(tester, "help", "7") == ["Ask me.", "A?"]
+
+
+async def test_parallel_questions_are_asked_in_turn_and_approvals_last() -> None:
+    async with serve(asks(None, "Pay?"), asks(str, "A?"), asks(str, "B?"), parallel=True) as tester:
+        assert await say(tester, "Hi", "a", "b") == ["A?", "B?", "approval: Pay?"]
+        assert await approve(tester) == "'b'"
+
+
+@pytest.mark.parametrize("schema", [None, bool, bool | str, Any])
+async def test_no_message_answers_an_approval(schema: Any, caplog: pytest.LogCaptureFixture) -> None:
+    """The user and the author are both told so."""
+    async with serve(asks(schema, "Pay?")) as tester:
+        assert await say(tester, "Hi") == ["approval: Pay?"]
+        assert "response_schema" not in caplog.text
+        assert await say(tester, "no, wrong address", "1") == [f"approval: Pay?\n\n{HOW_TO_ANSWER}"] * 2
+        assert "response_schema=str" in caplog.text
+        assert await approve(tester) == "True"
+        assert await say(tester, "Again") == ["approval: Pay?"]
+
+
+async def test_a_question_that_has_become_an_approval_takes_no_message() -> None:
+    schema: Any = str
+    async with serve(lambda state: asks(schema, "Pay?")(state)) as tester:
+        await say(tester, "Hi")
+        schema = None
+        assert await say(tester, "no, wrong address") == ["approval: Pay?"]
+
+
+async def test_a_message_from_before_the_question_is_no_answer() -> None:
+    has_started = asyncio.Event()
+    may_ask = asyncio.Event()
+
+    async def slow(_: Any) -> None:
+        has_started.set()
+        await may_ask.wait()
+
+    async with serve(slow, asks(str, "Address?")) as tester:
+        first = asyncio.create_task(tester.post("chat", "Ship it", user="ann", thread="a"))
+        await has_started.wait()
+        second = asyncio.create_task(tester.post("chat", "please", user="ann", thread="a"))
+        while len(tester.transcript("a", user="ann")) < 2:  # noqa: ASYNC110
+            await asyncio.sleep(0)
+        may_ask.set()
+        await first
+        assert await tester.result(await second) == "Address?"
+        assert await say(tester, "Oslo") == ["'Oslo'"]
+
+
+async def test_an_answer_passes_the_guard() -> None:
+    async def guard(ctx: Context, message: str, attachments: list[Any]) -> str:
+        if message == "idiot":
+            raise Refuse("No.")
+        return message.replace("4242", "[card]")
+
+    async with serve(asks(str, "Which?"), guard=guard) as tester:
+        assert await say(tester, "Hi", "idiot", "4242") == ["Which?", "No.", "'[card]'"]
+
+
+@pytest.mark.parametrize("is_approved", [True, False])
+async def test_a_tool_asks_for_a_number_and_then_for_a_yes(is_approved: bool) -> None:
+    """Each turn shows a result for each of its calls, and the model keeps the request that began it all."""
+    paid = []
+    app = App()
+
+    @tool
+    def refund() -> str:
+        """Refund an order."""
+        order = interrupt("Order number?", response_schema=int)
+        if interrupt(f"Refund {order}?"):
+            paid.append(order)
+        return "Refunded."
+
+    @app.task(serial="thread")
+    async def chat(message: str) -> Any:
+        agent = durable(create_agent(ChatOpenAI(model="gpt-4.1"), [refund]))
+        return (await agent.ainvoke({"messages": [{"role": "user", "content": message}]}))["messages"][-1].text
+
+    model = StandInModel([ToolCall("refund", {}), "Fine.", "Fine."])
+    async with AppTester(app, model=model) as tester:
+        assert (await say(tester, "It broke", "x", "7"))[::2] == ["Order number?", "approval: Refund 7?"]
+        if is_approved:
+            await approve(tester)
+        await say(tester, "no, wrong address")
+        events = tester.transcript("a", user="ann")
+    assert paid == ([7] if is_approved else [])
+    calls = [(each.turn, call.id) for each in events if each.type == "assistant" for call in each.tool_calls]
+    assert calls == [(each.turn, each.tool_call_id) for each in events if each.type == "tool"]
+    assert [part.text for part in model.requests[-1].parts].count("It broke") == 1

@@ -1,0 +1,164 @@
+"""In a thread, let the user's next message answer an interrupt that declares a text or a number.
+
+1. The graph's call returns at such a *typed question*, which becomes the turn's reply. So every client shows it, and
+   the answer is an ordinary message, which passes the guard and can be edited.
+2. The next turn resumes the graph with its message in place of its input, if that was written after the question.
+3. A message that does not fit is asked for once more. After a second one the question is dropped, so that the user can
+   change the subject.
+4. Any other interrupt is an approval, which no message answers: "no, wrong address" would be true in an `if`. If the
+   graph asks it again in the next turn, both the user and the author are told why.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Any
+
+from langchain_core.messages import AIMessage, ToolMessage
+from langgraph.types import GraphOutput, Interrupt
+
+from coordinator.features.tasks.payloads import to_plain
+from worker_agent.integrations.langgraph.answer_types import TypedAnswer, describe_answer, parse_answer, takes_message
+from worker_agent.integrations.langgraph.questions import actions_of, find_interrupt, stored_interrupts
+from worker_agent.integrations.langgraph.run import GraphRun
+from worker_agent.integrations.langgraph.thread import Row, ThreadIndex, TypedQuestion
+from worker_agent.integrations.langgraph.tools import call_key
+from worker_agent.integrations.langgraph.transcript import shown_call
+from worker_agent.sdk.adapter import ToolCall, message_entry, result_entry
+
+DROPPED = "I cannot use that answer either, so I have dropped the question. How can I help?"
+HOW_TO_ANSWER = "A message does not answer this question. Please approve or deny it."
+_CALL_WAITS = "This call has stopped to ask the user a question."
+
+
+def prompt_of(question: Any) -> str:
+    """Return the text that the user sees for an interrupt's value."""
+    descriptions = "\n\n".join(str(each.get("description", "")) for each in actions_of(question))
+    prompt = descriptions or to_plain(question)
+    return prompt if isinstance(prompt, str) else json.dumps(prompt, ensure_ascii=False)
+
+
+def hold_question(run: GraphRun, interrupts: Sequence[Interrupt]) -> bool:
+    """Store the first typed question with the end of a run, and return whether there is one."""
+    asked = next((each for each in interrupts if takes_message(each.response_schema)), None)
+    if not asked:
+        return False
+    question = TypedQuestion(
+        interrupt_id=asked.id, reply=prompt_of(asked.value), is_repeated=False, open_calls=_open_calls(run)
+    )
+    previous = _previous_question(run)
+    if previous and run.typed_answer and run.typed_answer.interrupt_id == asked.id:
+        if previous.is_repeated:
+            question = question._replace(interrupt_id="", reply=DROPPED)
+        else:
+            reply = f"I cannot use that answer. {question.reply} (Write {describe_answer(asked.response_schema)}.)"
+            question = question._replace(reply=reply, is_repeated=True)
+    run.hold([Row("typed", namespace="", id=run.id, info=list(question), refs={})])
+    return True
+
+
+async def show_question(run: GraphRun) -> str:
+    """If a run has ended at a typed question, emit that and return it."""
+    question = run.thread.typed_question(run.id)
+    if not question:
+        return ""
+    if question.open_calls:  # Clients expect a call's result in the call's own turn.
+        results = [result_entry(ToolCall(*each).id, _CALL_WAITS) for each in question.open_calls]
+        await run.adapter.show("langgraph question", run.id, results)
+    await run.adapter.emit_reply(question.reply)
+    return question.reply
+
+
+def with_reply(state: Any, reply: str) -> Any:
+    """Return a graph's output with a last message, which the handler is likely to return."""
+    if isinstance(state, GraphOutput):
+        return GraphOutput(value=with_reply(state.value, reply), interrupts=state.interrupts)
+    if isinstance(state, dict) and isinstance(state.get("messages"), list):
+        return state | {"messages": [*state["messages"], AIMessage(reply)]}
+    return state
+
+
+async def take_answer(run: GraphRun) -> TypedAnswer | None:
+    """Return the turn's message if it answers a typed question, and show the tool calls that now go on."""
+    question = _previous_question(run)
+    if not question:
+        return None
+    asked = find_interrupt(run, question.interrupt_id)
+    message = _next_message(run)
+    if not asked or message is None:
+        return None
+    if question.open_calls:
+        calls = [ToolCall(*each) for each in question.open_calls]
+        await run.adapter.show("langgraph answer", run.id, [message_entry(calls)])
+    return TypedAnswer(asked.id, parse_answer(message, asked.response_schema))
+
+
+def approval_prompt(run: GraphRun, question: Any) -> str:
+    """Return an approval's prompt, and warn the author if the user may be trying to answer it with messages."""
+    prompt = prompt_of(question)
+    if actions_of(question) or prompt not in _unanswered_prompts(run):
+        return prompt
+    if not run.adapter.is_replaying:
+        run.adapter.ctx.log.warning(
+            "the graph asks %.200r again, because that interrupt is an approval, which a message cannot answer; "
+            "to ask for a text or a number, write interrupt(..., response_schema=str) or response_schema=int",
+            prompt,
+        )
+    return f"{prompt}\n\n{HOW_TO_ANSWER}"
+
+
+def _unanswered_prompts(run: GraphRun) -> list[str]:
+    """Return the questions of the run before this one, if its turn was cancelled."""
+    if not run.window or run.has_signalled_answers:
+        return []
+    earlier = _before(run)
+    turn = earlier.turn_of(earlier.run) if earlier.run else None
+    if not turn or "" not in earlier.latest or not run.window.was_cut_short(turn.turn_position):
+        return []
+    return [prompt_of(each.value) for each in stored_interrupts(run, earlier.writes(earlier.latest[""]))]
+
+
+def _before(run: GraphRun) -> ThreadIndex:
+    """Return the thread as a run has found it, which is the same in a replay."""
+    markers = run.thread.find("run", "", run.id)
+    return ThreadIndex(run.thread.pieces, run.thread.before(markers[0]) if markers else [])
+
+
+def _previous_question(run: GraphRun) -> TypedQuestion | None:
+    """Return the typed question at which the run before this one has ended, in an earlier turn."""
+    if not any(row.kind == "typed" for row in run.thread.rows):  # Most graphs have none, and need no second index.
+        return None
+    earlier = _before(run)
+    if not earlier.run or len(earlier.turns) < 2 or earlier.turn_of(earlier.run) is not earlier.turns[-2]:
+        return None
+    return earlier.typed_question(earlier.run.id)
+
+
+def _next_message(run: GraphRun) -> str | None:
+    """Return the turn's message, if it is the user's first since the reply of the graph's previous turn."""
+    window = run.window
+    assert window is not None
+    turns = [each for each in window.history.turns if any(event.type == "user" for event in each.events)]
+    earlier = [each for each in turns if each.position < window.own_position]
+    if not earlier:
+        return None
+    asking = earlier[-1]
+    if _before(run).turns[-2].turn_position not in asking.turn_positions or asking.state != "succeeded":
+        return None
+    if any(event.position > window.own_position for event in asking.events):
+        return None
+    return next((event.text for each in turns for event in each.events if event.position == window.own_position), None)
+
+
+def _open_calls(run: GraphRun) -> list[list[str]]:
+    """Return the fields of the shown tool calls that have no result."""
+    transcript = run.transcript
+    assert transcript is not None
+    answered = {each.tool_call_id for each in transcript.messages if isinstance(each, ToolMessage)}
+    finished = [row.id for row in run.thread.since(run.thread.latest[""]) if row.kind == "result"]
+    return [
+        list(shown_call(call))
+        for call in transcript.calls
+        if call["id"] not in answered and not any(each.endswith(call_key(call)) for each in finished)
+    ]
