@@ -99,10 +99,9 @@ def test_a_guide(reader: Reader, page: Path) -> None:
 @pytest.mark.parametrize("running", [2], indirect=True, ids=["two workers"])
 def test_the_tutorial(reader: Reader) -> None:
     """It kills a worker."""
-    *steps, clean_up = samples(TUTORIAL)
+    steps = samples(TUTORIAL)
     reader.follow(steps, is_first=True)
-    reader.wait_for("ann has 4 notes")
-    reader.follow([clean_up], is_first=False)
+    reader.wait_for("reminded ann")
     reader.stop()
     reader.start()
-    reader.follow([*steps, clean_up], is_first=False)
+    reader.follow(steps, is_first=False)
