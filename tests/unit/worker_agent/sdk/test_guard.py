@@ -43,8 +43,8 @@ class Desk:
             texts = [each.text for each in events] + [each.title for each in threads.threads]
             return " ".join(texts + [each.title + each.excerpt for page in found for each in page.matches])
 
-        options = {"serial": "thread", "guard": self.guard} | options
-        self.app.task(chat, **options)
+        chosen: dict[str, Any] = {"serial": "thread", "guard": self.guard, **options}
+        self.app.task(chat, **chosen)
         self.app.task(chat, name="lax", guard=lambda _ctx, message, _attachments: message)
         self.app.task(look)
         self.tester = AppTester(self.app)
