@@ -149,6 +149,8 @@ class _Service:
         self._code = code
         self._data_files = data_files
         self._logs = logs
+        self._llm = LlmSettings()
+        """Replaced by `Load`."""
         self._collections = metrics.CollectionCounter()
         self._running: dict[int, tuple[asyncio.Task[Any], AttemptLog]] = {}
         self._starts: dict[int, float] = {}
@@ -222,7 +224,7 @@ class _Service:
     def _load(self, settings: SdkSettings) -> tuple[str, dict[str, PoolNeeds]]:
         app = self._loaded_app()
         PROCESS.refuses_unattributed = settings.llm.refuse_unattributed
-        self._llm: LlmSettings = settings.llm
+        self._llm = settings.llm
         self._runner = Runner(app, settings)
         tasks = [handler.definition for handler in app.handlers.values()]
         self._pools = {task.name: task.pool for task in tasks}

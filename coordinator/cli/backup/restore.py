@@ -16,7 +16,7 @@ from coordinator.cli.backup.file import BackupFile
 from coordinator.cli.backup.gaps import describe_gaps
 from coordinator.cli.backup.load import load_user_state
 from coordinator.cli.backup.options import FILE, Choice, choice_options
-from coordinator.cli.backup.recover import build_machine, claiming
+from coordinator.cli.backup.rebuild import build_machine, claiming
 from coordinator.client import ClusterClient
 from coordinator.common.config.loader import CONFIG_NAME, master_settings
 from coordinator.common.console.formatting import local_time

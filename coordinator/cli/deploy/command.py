@@ -51,8 +51,9 @@ def deploy(
     """Deploy the app to every instance, without an outage.
 
     Run it in the app's directory, on any machine with an operator's certificate. Name the app if the cluster has
-    several. The release has the files that .gitignore and .deployignore do not exclude, and the [llm] table of your
-    configuration. Libraries belong to each machine. See also `clusterctl releases` and `clusterctl env`.
+    several. The release has the [llm] table of your configuration, and the directory without what .deployignore lists.
+    Dotfiles, logs and what .gitignore lists are left out unless Git tracks them. Libraries belong to each machine.
+    See also `clusterctl releases` and `clusterctl env`.
 
     The command rehearses the unfinished tasks here, and tries the release on one instance of each pool, which calls a
     changed model once. If that fails, nothing changes. Otherwise every instance changes over by itself, also one that

@@ -15,6 +15,7 @@ import asyncio
 import logging
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from itertools import chain
 from pathlib import Path
 
@@ -42,6 +43,15 @@ EXPECTED_NAME = "backups-expected"
 _log = logging.getLogger(__name__)
 
 
+class _Repeat(Enum):
+    """Whether to take a backup again before its interval has passed."""
+
+    USELESS = auto()
+    """The newest one is complete, or the outage goes on."""
+    DUE = auto()
+    DONE = auto()
+
+
 @dataclass
 class _Listing:
     """The backups at each destination, or why they are unknown, by master id."""
@@ -61,8 +71,7 @@ class BackupScheduler:
         self._stored: list[ScheduledBackup] | None = None
         """This cluster's finished backups as last seen, oldest first. None before this term's first attempt."""
         self._failure = ""
-        self._has_repeated = False
-        """Whether a partial backup was repeated since the last outage or complete backup."""
+        self._repeat = _Repeat.USELESS
         self._expects_backups = False
 
     # The destinations
@@ -188,16 +197,17 @@ class BackupScheduler:
             await self.survey()
             if self._available() != known or clock.monotonic() >= until_s:
                 return
-            if await self._is_repeat_due() and not self._failure:
+            await self._track_repeat()
+            if self._repeat is _Repeat.DUE and not self._failure:
                 return
 
-    async def _is_repeat_due(self) -> bool:
-        """Return whether the newest backup is partial, and another may now be complete."""
+    async def _track_repeat(self) -> None:
+        """Record whether the newest backup is partial, and another may now be complete."""
         is_partial = bool(self.destinations and self._stored and self._stored[-1].is_partial)
         if not is_partial or not _is_every_shard_served(await self._master.read(CONSISTENCY_STALE, None)):
-            self._has_repeated = False
-            return False
-        return not self._has_repeated
+            self._repeat = _Repeat.USELESS
+        elif self._repeat is _Repeat.USELESS:
+            self._repeat = _Repeat.DUE
 
     async def _back_up_if_due(self, interval_s: float) -> None:
         """Raise CoordinatorError if a backup is due and no master can take it."""
@@ -207,7 +217,8 @@ class BackupScheduler:
         stored = {master_id: _finished(backups, cluster) for master_id, backups in listing.backups.items()}
         if stored:
             self._stored = oldest_first(chain.from_iterable(stored.values()))
-        is_repeat = await self._is_repeat_due()
+        await self._track_repeat()
+        is_repeat = self._repeat is _Repeat.DUE
         if self._age_s < interval_s and not is_repeat:
             return
         errors = dict(listing.errors)
@@ -221,7 +232,7 @@ class BackupScheduler:
                 _log.warning("%s took the backup, which others could not: %s", master_id, _join(errors))
             self._stored.append(backup)
             if is_repeat:
-                self._has_repeated = True
+                self._repeat = _Repeat.DONE
             return
         raise CoordinatorError(_join(errors))
 

@@ -68,7 +68,8 @@ def read_directory(root: Path, *, left_out: Collection[Path] = (), hidden: Colle
         files = [_read(root, path, is_taken_back=path in selection.taken_back) for path in selection.files]
     except OSError as error:
         raise CannotPack(f"cannot read {error.filename}: {error.strerror}; {ADVICE}") from None
-    ignored = {name: reason for reason in Reason for name in selection.ignored if selection.ignored[name] is reason}
+    names = sorted(selection.ignored, key=lambda name: list(Reason).index(selection.ignored[name]))
+    ignored = {name: selection.ignored[name] for name in names}
     return PackedDirectory(files, ignored, selection.warnings)
 
 
