@@ -208,6 +208,7 @@ def restore_masters(
         cluster_id=cluster_id,
         remaining=remaining,
         options=options,
+        accept_data_loss=accept_data_loss,
     )
     session.show(plain | _plain_source(source), lambda: join_lines(summary, *source.warnings, *steps))
 
@@ -273,11 +274,14 @@ def _next_steps(
     cluster_id: str,
     remaining: list[str],
     options: RestoreOptions,
+    accept_data_loss: bool,
 ) -> list[str]:
     config_flag = f" --config {config}" if config else ""
     lines = []
     if remaining:
         command = f"  clusterctl restore masters {arguments}{config_flag}"
+        if accept_data_loss:
+            command += " --accept-data-loss"
         ids = [f"--id {master_id}" for master_id in remaining]
         lines.append("next: restore the other masters from the same file, on their machines:")
         lines.append(" ".join([command, *ids, f"--cluster-id {cluster_id}", *options.flags]))

@@ -80,7 +80,7 @@ class RestoreOptions:
 
     @property
     def flags(self) -> list[str]:
-        """The equivalent flags of `clusterctl restore`."""
+        """The equivalent flags of `clusterctl restore masters`."""
         return ["--user-state"] if self.user_state else []
 
 

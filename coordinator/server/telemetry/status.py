@@ -261,7 +261,7 @@ def _master_problems(masters: Sequence[cluster_pb2.Master], *, is_bootstrapped: 
         if voting < majority:
             # Promoting a learner needs a quorum, which is impossible if too few voters remain.
             is_lost = len(masters) - len(learners) < majority
-            advice = ": restore the lost data directories, or `clusterctl restore` a backup" if is_lost else ""
+            advice = ": restore the lost data directories, or run `clusterctl restore masters`" if is_lost else ""
             found.append(
                 f"no quorum: only {voting} of {len(masters)} masters {'vote' if learners else 'respond'}; changes "
                 f"require {majority}{advice}"

@@ -12,7 +12,7 @@ PREVIOUS_NAME = "snapshot.previous"
 """The snapshot before it, kept as a fallback."""
 ADVICE = (
     "move this master's data directory away, start it empty and run `clusterctl masters replace` for it; if a "
-    "majority of the masters is lost, restore a backup with `clusterctl restore`"
+    "majority of the masters is lost, restore a backup with `clusterctl restore masters`"
 )
 """Recovery instructions appended to corruption errors."""
 

@@ -94,7 +94,7 @@ def test_corrupt_master_refuses_to_start_and_the_others_continue(tmp_path: Path)
                 assert "offset " in said, what
                 assert ADVICE in said, what
                 assert "`clusterctl masters replace`" in said, what
-                assert "`clusterctl restore`" in said, what
+                assert "`clusterctl restore masters`" in said, what
             made += write(cluster)
             cluster.kill("m3")
             shutil.rmtree(directory)

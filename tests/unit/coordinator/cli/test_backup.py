@@ -7,11 +7,13 @@ from itertools import pairwise
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 
 from coordinator.api.v1 import cluster_pb2, command_pb2, snapshot_pb2, types_pb2
 from coordinator.cli import main as cli_main
+from coordinator.cli.backup.restore import _next_steps
 from coordinator.common.config.loader import render
 from coordinator.common.config.settings import ClusterConfig, MasterSettings
 from coordinator.common.model import ManualClock, WallMs
@@ -433,3 +435,19 @@ class TestCommands:
         assert cli_main.run(["restore", "masters", str(file), "--config", str(config), *arguments]) == status
         assert said in " ".join(capsys.readouterr().err.split())
         assert not (config.parent / "data").exists()
+
+
+@pytest.mark.parametrize("is_accepted", [False, True])
+def test_the_command_for_the_other_masters_accepts_the_same_loss(is_accepted: bool) -> None:
+    """They would refuse a partial backup otherwise."""
+    steps = _next_steps(
+        Mock(),
+        arguments="state.backup",
+        config=None,
+        cluster_id="id",
+        remaining=["m2"],
+        options=RestoreOptions(user_state=True),
+        accept_data_loss=is_accepted,
+    )
+    (command,) = [line for line in steps if "--id m2" in line]
+    assert ("--accept-data-loss" in command) == is_accepted

@@ -142,7 +142,7 @@ def test_learner_is_reported() -> None:
     two = replace(ALL_WELL, masters=[master("m1"), learner, master("m3", "x")])
     assert problems(whole_cluster(), two)[1:] == [said, "no quorum: only 1 of 3 masters vote; changes require 2"]
     most = replace(ALL_WELL, masters=[master("m1"), learner, learner])
-    assert problems(whole_cluster(), most)[-1].endswith("or `clusterctl restore` a backup")
+    assert problems(whole_cluster(), most)[-1].endswith("or run `clusterctl restore masters`")
 
 
 def test_masters_whose_clocks_are_off() -> None:
