@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from coordinator.api.v1.release_pb2 import Release
+from coordinator.api.v1.release_pb2 import Deployment, Release
 from coordinator.cli.deploy.apps import app_of_worker, list_apps, read_current
 from coordinator.cli.deploy.calls import DeployCalls
 from coordinator.cli.deploy.command import roll_out
@@ -82,9 +82,10 @@ def rollback(
     values = read_variables(names, env_file)
     current = read_current(session, app, options)
     history = list(reversed(session.client(DeployCalls).releases_of(current.app).releases))
-    target = choose_target(current.app, history, number)
+    app_flag = f" --app {app}" if app else ""
+    target = choose_target(current, history, number, app_flag=app_flag)
     plan = plan_copy(session, current, target)
-    plan.calls_models = bool(values)  # The way back must not depend on a provider, but a new key can be mistyped.
+    plan.calls_models = False  # The way back must not depend on a provider.
     staying = [
         label_of(each)
         for each in variables_changed_after(current.release, target.number)
@@ -92,7 +93,7 @@ def rollback(
     ]
     if staying:
         problem = f"these variables have changed since release {target.number}, and are not rolled back"
-        echo(f"warning: {problem}: {', '.join(staying)}; change them with `clusterctl env set`", err=True)
+        echo(f"warning: {problem}: {', '.join(staying)}; change them with `clusterctl env set{app_flag}`", err=True)
     roll_out(session, current, plan, options=options, pool=pool, values=values)
 
 
@@ -135,35 +136,47 @@ def remove(session: Session, *, app: str, options: RolloutOptions) -> None:
     roll_out(session, current, plan_removal(current), options=options)
 
 
-def choose_target(app: str, history: Sequence[Release], number: int | None) -> Release:
-    """Return the release with a number, or else the previous code. `history` is oldest first. Raises DefiniteError."""
+def choose_target(
+    current: Deployment, history: Sequence[Release], number: int | None, *, app_flag: str = ""
+) -> Release:
+    """Return the release with a number, or else the previous code. Raises DefiniteError.
+
+    `history` is oldest first. `app_flag` ends the commands that an error advises.
+    """
+    app = current.app
+    deploy = f"clusterctl deploy {app}" if app_flag else "clusterctl deploy"
     if not history:
-        raise DefiniteError(f"{app} has no release yet; run `clusterctl deploy` in its directory")
+        raise DefiniteError(f"{app} has no release yet; run `{deploy}` in its directory")
     if number:
         target = next((each for each in history if each.number == number), None)
         problem = f"{app} has no release {number}"
     else:
         target = rollback_target(history)
-        _require_changed_content(history[-1], target)
+        _require_changed_content(current, target, app_flag)
         problem = f"{app} has no earlier code to return to"
     if target is None:
         advice = "pass a number from `clusterctl releases list`"
         if len(history) == 1:
-            advice = "it has only one release, so run `clusterctl deploy` in a directory with the code that you want"
+            advice = f"it has only one release, so run `{deploy}` in a directory with the code that you want"
         raise DefiniteError(f"{problem}; {advice}")
     return target
 
 
-def _require_changed_content(current: Release, target: Release | None) -> None:
+def _require_changed_content(current: Deployment, target: Release | None, app_flag: str) -> None:
     """Raise DefiniteError if a rollback would keep the last change, and revert an earlier one instead."""
-    changes = variables_changed_after(current, current.content_since)
+    changes = variables_changed_after(current.release, current.release.content_since)
     if not changes:
         return
     last = max(changes, key=lambda each: each.release)
-    names = " ".join(each.name for each in changes if each.release == last.release)
-    arguments = f"{names} --pool {last.pool}" if last.pool else names
+    names = [each.name for each in changes if each.release == last.release]
+    still_set = [each.name for each in current.variables if each.name in names and each.pool == last.pool]
+    flags = f" --pool {last.pool}{app_flag}" if last.pool else app_flag
     problem = f"release {last.release} changed only variables, which a rollback would keep"
-    advice = f"to correct them, run `clusterctl env set {arguments}` or `clusterctl env unset {arguments}`"
+    advice = f"to correct them, run `clusterctl env set {' '.join(names)}{flags}`"
+    if still_set:
+        advice += f" or `clusterctl env unset {' '.join(still_set)}{flags}`"
     if target:
-        advice += f"; to return to the earlier code anyway, run `clusterctl releases rollback {target.number}`"
+        advice += (
+            f"; to return to the earlier code anyway, run `clusterctl releases rollback {target.number}{app_flag}`"
+        )
     raise DefiniteError(f"{problem}; {advice}")

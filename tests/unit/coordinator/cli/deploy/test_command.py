@@ -35,10 +35,10 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Mock:
     return cluster
 
 
-def deploy(cluster: Mock, *options: str) -> None:
+def deploy(cluster: Mock, *options: str, verb: click.Command = releases.reload) -> None:
     session = Mock(spec=Session, client=lambda _: cluster)
-    with releases.reload.make_context("reload", ["--app", APP, *options], obj=session) as context:
-        releases.reload.invoke(context)
+    with verb.make_context(verb.name, ["--app", APP, *options], obj=session) as context:
+        verb.invoke(context)
 
 
 def changes(cluster: Mock) -> list[str]:
@@ -91,3 +91,13 @@ def test_a_dry_run_changes_nothing(cluster: Mock) -> None:
     with pytest.raises(click.exceptions.Exit):
         deploy(cluster, "--dry-run")
     assert not changes(cluster)
+
+
+def test_a_rollback_calls_no_model(cluster: Mock, monkeypatch: pytest.MonkeyPatch) -> None:
+    """That holds even if it sets a variable."""
+    monkeypatch.setenv("GREETING", "hi")
+    trials = Mock(return_value=cluster)
+    monkeypatch.setattr(proof, "Trials", trials)
+    deploy(cluster, "1", "--env", "GREETING", verb=releases.rollback)
+    _, plan = trials.call_args.args
+    assert not plan.calls_models

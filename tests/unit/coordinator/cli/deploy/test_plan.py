@@ -55,7 +55,7 @@ def test_a_value_that_only_the_env_file_has_is_named(tmp_path: Path, monkeypatch
 
 def test_a_rollback_of_the_first_release_says_how_to_restore_the_old_code() -> None:
     with pytest.raises(DefiniteError, match="run `clusterctl deploy` in a directory"):
-        choose_target("shop:app", [Release(number=1)], None)
+        choose_target(Deployment(), [Release(number=1)], None)
 
 
 def test_a_rollback_has_the_earlier_code_and_the_current_variables() -> None:
