@@ -166,6 +166,8 @@ class CallChangedModels(Request[list[ModelVerdict]]):
     previous_variables: dict[str, str]
     """Only those that differ. One that was not set is empty."""
     serves_all_pools: bool
+    is_model_named: bool = False
+    """Whether the release sets `llm.model`, even if to its default."""
 
 
 class CheckModels(Request[str]):

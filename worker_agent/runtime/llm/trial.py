@@ -21,7 +21,7 @@ async def call_changed_models(llm: LlmSettings, command: CallChangedModels) -> l
     """Return a verdict for each changed model."""
     changed = find_changed_models(llm, command, os.environ)
     # One at a time, because two threads that import the providers' clients could deadlock.
-    return [await _call(model, llm, serves_all_pools=command.serves_all_pools) for model in changed]
+    return [await _call(model, llm, command) for model in changed]
 
 
 def find_changed_models(llm: LlmSettings, command: CallChangedModels, environment: Mapping[str, str]) -> list[str]:
@@ -41,7 +41,7 @@ def find_changed_models(llm: LlmSettings, command: CallChangedModels, environmen
     return changed
 
 
-async def _call(model: str, llm: LlmSettings, *, serves_all_pools: bool) -> ModelVerdict:
+async def _call(model: str, llm: LlmSettings, command: CallChangedModels) -> ModelVerdict:
     accounts = Accounts(llm)
     name = accounts.parse(model)
     try:
@@ -58,15 +58,17 @@ async def _call(model: str, llm: LlmSettings, *, serves_all_pools: bool) -> Mode
         return ModelVerdict(model=model)
 
     # An app that names a model in each call may have no access to the default one.
-    is_rejected = failure.is_key_rejected or (failure.is_model_rejected and not _is_default(model))
+    is_rejected = failure.is_key_rejected or (failure.is_model_rejected and is_chosen(model, llm, command))
     has_no_key = account.key == NO_KEY and not _finds_own_credentials(name)
-    if failure.is_key_rejected and has_no_key and not serves_all_pools:  # Another pool may have the key.
+    if failure.is_key_rejected and has_no_key and not command.serves_all_pools:  # Another pool may have the key.
         is_rejected = False
     return ModelVerdict(model=model, problem=failure.message, is_rejected=is_rejected)
 
 
-def _is_default(model: str) -> bool:
-    return model == LlmSettings().model
+def is_chosen(model: str, llm: LlmSettings, command: CallChangedModels) -> bool:
+    """Return whether [llm] names a model or its address. OPENAI_BASE_URL may be only for the app's own client."""
+    is_named = command.is_model_named or model in llm.fallback or model != LlmSettings().model
+    return is_named or bool(llm.base_url)
 
 
 def _finds_own_credentials(name: ModelName) -> bool:

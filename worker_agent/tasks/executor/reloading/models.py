@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.runtime.sources import RELEASE_VARIABLE
@@ -21,6 +23,7 @@ async def call_changed_models(
         previous_llm=serving.sdk.llm if serving else LlmSettings(),
         previous_variables={name: old.get(name, "") for name in names if old.get(name) != new.get(name)},
         serves_all_pools=serves_all_pools,
+        is_model_named="model" in json.loads(process.environment.deployment.release.llm or "{}"),
     )
     verdicts = await process.request(command)
     rejections = [f"model {each.model}: {each.problem}" for each in verdicts if each.is_rejected]

@@ -6,7 +6,7 @@ import pytest
 
 from coordinator.common.config.sdk import LlmSettings
 from worker_agent.protocol.commands import CallChangedModels
-from worker_agent.runtime.llm.trial import find_changed_models
+from worker_agent.runtime.llm.trial import find_changed_models, is_chosen
 
 LLM = LlmSettings(model="gpt", fallback=("anthropic:claude",))
 KEYS = {"OPENAI_API_KEY": "one", "ANTHROPIC_API_KEY": "two"}
@@ -45,3 +45,20 @@ def test_a_return_to_the_default_model_is_a_change_even_without_its_key() -> Non
     """The operator may have dropped the line by mistake."""
     command = CallChangedModels(previous_llm=LlmSettings(model="groq:a"), previous_variables={}, serves_all_pools=True)
     assert find_changed_models(LlmSettings(), command, {}) == [LlmSettings().model]
+
+
+@pytest.mark.parametrize(
+    ("llm", "is_named", "expected"),
+    [
+        (LlmSettings(), False, False),
+        (LlmSettings(), True, True),
+        (LlmSettings(base_url="http://proxy/v1"), False, True),
+        (LlmSettings(model="other", fallback=(LlmSettings().model,)), False, True),
+    ],
+)
+def test_the_default_model_must_exist_if_the_operator_chose_it(
+    llm: LlmSettings, is_named: bool, expected: bool
+) -> None:
+    """Otherwise the app may never call it."""
+    command = CallChangedModels(previous_llm=LLM, previous_variables={}, serves_all_pools=True, is_model_named=is_named)
+    assert is_chosen(LlmSettings().model, llm, command) == expected
