@@ -90,8 +90,9 @@ def plan_current(session: Session, current: Deployment) -> Plan:
 
 
 def plan_removal(current: Deployment) -> Plan:
-    """Plan the return to each worker's disk."""
-    return Plan(_following(current, Release(is_removal=True)), b"", "each worker's disk")
+    """Plan the return to each worker's disk. [llm] stays, because a machine may have none of its own."""
+    release = Release(is_removal=True, llm=current.release.llm)
+    return Plan(_following(current, release), b"", "each worker's disk")
 
 
 def change_variables(deployment: Deployment, *, pool: str, values: Mapping[str, str], unset: Collection[str]) -> None:

@@ -124,9 +124,9 @@ def reload(session: Session, *, app: str, for_worker: str, options: RolloutOptio
 @rollout_options
 @pass_session
 def remove(session: Session, *, app: str, options: RolloutOptions) -> None:
-    """Run the app from each worker's own disk and [llm] again, as for images.
+    """Run the app from each worker's own disk again, as for images.
 
-    The history and the deployed variables stay.
+    The history stays, and so do the deployed variables and [llm].
 
     \b
     Examples:

@@ -101,3 +101,13 @@ def test_a_rollback_calls_no_model(cluster: Mock, monkeypatch: pytest.MonkeyPatc
     deploy(cluster, "1", "--env", "GREETING", verb=releases.rollback)
     _, plan = trials.call_args.args
     assert not plan.calls_models
+
+
+def test_a_removal_keeps_the_model(cluster: Mock) -> None:
+    """A machine without an [llm] of its own would change to the default one."""
+    release = cluster.current.return_value.release
+    release.llm = '{"model": "deployed"}'
+    deploy(cluster, verb=releases.remove)
+    (committed,) = cluster.commit.call_args.args
+    assert committed.release.is_removal
+    assert committed.release.llm == release.llm
