@@ -15,13 +15,15 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from coordinator.common.config.addresses import is_loopback, join_address, split_address
-from coordinator.common.config.env_file import with_variables
+from coordinator.common.config.env_file import read_env_file, with_variables
 from coordinator.common.config.loader import CONFIG_NAME, master_settings, parse, render, validate, worker_settings
+from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import ClusterConfig, MasterSettings, PlacementSettings, WorkerSettings
 from coordinator.common.runtime.files import make_private_directory, read_if_exists, write_durably
 from coordinator.dev.daemons import Daemon, Process
 from coordinator.dev.errors import LocalError
 from coordinator.dev.local_cluster import LocalCluster
+from coordinator.features.deployments.environment import LLM_PREFIX
 from coordinator.features.tasks.settings import TaskSettings
 
 RECOVERING_NAME = "backup-recover.unfinished"
@@ -31,6 +33,7 @@ TOKEN_NAME = "token"
 INITIALIZED_NAME = "initialized"
 """An empty file beside `data/`, which tells a machine that has lost its data from a new one."""
 ENV_NAME = "worker.env"
+LLM_URL_VARIABLE = f"{LLM_PREFIX}BASE_URL"
 MASTER_PORTS = (7101, 7151, 7201)
 """gRPC, Raft and HTTP."""
 WORKER_PORTS = {"grpc": 7301, "http": 7401, "gateway": 7501}
@@ -125,6 +128,15 @@ class Machine:
             text = _ENV_HEADER if content is None else content.decode("utf-8-sig")
             write_durably(self.env_path, with_variables(text, variables).encode())
 
+    def save_key_address(self, url: str) -> None:
+        """Keep `llm.base_url` in `worker.env`, unless that has one. Raises ConfigError or OSError.
+
+        A machine's key is sent only to the address that the machine itself has for it.
+        """
+        saved = read_env_file(self.env_path) if self.env_path.exists() else {}
+        if url and LLM_URL_VARIABLE not in saved:
+            self.save_variables({LLM_URL_VARIABLE: url})
+
     def host(self, config: ClusterConfig) -> str:
         """Return the name or IP address that this machine advertises."""
         return split_address(master_settings(config, self.master_id).grpc_address)[0]
@@ -179,6 +191,11 @@ def with_app(config: ClusterConfig, app: str) -> ClusterConfig:
     """Make every worker run this app."""
     workers = tuple(replace(worker, app=app) for worker in config.workers)
     return replace(config, worker=replace(config.worker, app=app), workers=workers)
+
+
+def without_llm(config: ClusterConfig) -> ClusterConfig:
+    """Keep only the key of [llm]. A copy of the rest would go stale, and the next deployment from here would use it."""
+    return replace(config, llm=LlmSettings(api_key=config.llm.api_key, api_key_file=config.llm.api_key_file))
 
 
 def master_at(master_id: str, host: str, offset: int = 0) -> MasterSettings:

@@ -28,7 +28,7 @@ from coordinator.core.machine.backup import RestoreOptions, make_nonce, restored
 from coordinator.core.raft.storage.restore import IGNORED_NAMES, require_empty, restore_data_directory
 from coordinator.dev.daemons import STOP_TIMEOUT_S, running_with
 from coordinator.dev.local_cluster import LocalCluster, make_config, wait_until
-from coordinator.dev.machine import RECOVERING_NAME, Machine, new_cluster
+from coordinator.dev.machine import RECOVERING_NAME, Machine, new_cluster, without_llm
 from coordinator.features.deployments.environment import read_llm
 from coordinator.features.deployments.machine import current_release, history_of
 
@@ -113,6 +113,9 @@ def _write_master(
         placement=replace(old.placement, replicas_follow_workers=True),
         state=replace(old.state, min_in_sync=1),
     )
+    if release.llm:
+        machine.save_key_address(config.llm.base_url)
+        config = without_llm(config)
     config = machine.at_host(config, LOOPBACK)
     make_private_directory(certificates := machine.directory / config.security.directory)
     for name, content in files.items():
@@ -128,7 +131,7 @@ def _write_master(
 
 
 def _deployed_llm(saved: LlmSettings, llm_json: str) -> LlmSettings:
-    """Return the [llm] that was serving. The master's is as old as its process, and would be deployed next."""
+    """Return the [llm] that was serving. The master's is as old as its process."""
     if not llm_json:
         return saved
     deployed = read_llm(llm_json)

@@ -125,6 +125,7 @@ def roll_out(
     oldest_number = min((each.number for each in calls.releases_of(app).releases), default=deployment.release.number)
     record_changes(current, deployment, oldest_number=oldest_number)
     calls.commit(deployment)
+    plan.llm_table.remove_from_machine(deployment.release.llm)
     session.say(f"release {deployment.release.number} is current; the instances change over by themselves")
     calls.prune(app)
     watch(session, deployment, timeout_s=options.timeout_s)

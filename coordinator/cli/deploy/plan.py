@@ -17,6 +17,7 @@ from dotenv import dotenv_values
 from coordinator.api import records
 from coordinator.api.v1.release_pb2 import AppVariable, Deployment, Release, VariableChange
 from coordinator.cli.deploy.calls import DeployCalls
+from coordinator.cli.deploy.llm_table import LlmTable
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.console.formatting import size
 from coordinator.common.console.session import Session
@@ -26,7 +27,6 @@ from coordinator.common.runtime import lock
 from coordinator.common.runtime.sources import FRAMEWORK, SHARED_DATA_DIRECTORIES
 from coordinator.features.deployments.archive import find_import_root, hash_of, make_archive
 from coordinator.features.deployments.client import GRACE_S
-from coordinator.features.deployments.environment import read_llm_table
 from coordinator.features.deployments.history import is_deployed
 from coordinator.features.deployments.packing import read_directory
 from coordinator.features.deployments.selection import CannotPack, Reason
@@ -45,6 +45,7 @@ class Plan:
     ignored: Mapping[str, Reason] = field(default_factory=dict)
     """The paths of the directory that the archive lacks."""
     warnings: Collection[str] = ()
+    llm_table: LlmTable = field(default_factory=LlmTable)
     calls_models: bool = True
     """Whether its trial calls the models that it changes."""
     first_worker_id: str = ""
@@ -56,19 +57,21 @@ def plan_directory(session: Session, current: Deployment, *, left_out: Collectio
     app = current.app
     directory = Path.cwd()
     config = session.load_config()
-    # A laptop's configuration often has only addresses. That must not reset the model.
-    release = Release(llm=_own_llm_table(session.find_config()) or current.release.llm)
+    table = LlmTable.read(session.find_config(), app)
+    release = Release(llm=table.applied_to(current.release.llm))
     is_example = app.startswith("worker_agent.")
     if is_example or not find_import_root(directory, app):
         _require_installed(current, directory)
-        return Plan(_following(current, release), b"", "the package that is installed on each machine")
+        return Plan(_following(current, release), b"", "the package that is installed on each machine", llm_table=table)
     hidden = list(_hidden_paths(config)) if config else []
     packed = read_directory(directory, left_out=[*left_out, *_cluster_paths(session, config)], hidden=hidden)
     archive = make_archive(packed.files)
     release.archive_hash = hash_of(archive)
     size_bytes = sum(len(file.content) for file in packed.files)
     origin = f"{directory} ({len(packed.files):,} file(s), {size(size_bytes)})"
-    return Plan(_following(current, release), archive, origin, ignored=packed.ignored, warnings=packed.warnings)
+    return Plan(
+        _following(current, release), archive, origin, ignored=packed.ignored, warnings=packed.warnings, llm_table=table
+    )
 
 
 def plan_copy(session: Session, current: Deployment, earlier: Release) -> Plan:
@@ -171,11 +174,6 @@ def _require_installed(current: Deployment, directory: Path) -> None:
     libraries = (*FRAMEWORK, *site.getsitepackages(), site.getusersitepackages())
     if not any(Path(each).is_relative_to(library) for each in locations if each for library in libraries):
         raise CannotPack(problem)
-
-
-def _own_llm_table(config_path: Path | None) -> str:
-    """Return a file's [llm] as `Release.llm`, or "" if it says nothing about the models."""
-    return read_llm_table(config_path.read_text(encoding="utf-8-sig")) if config_path else ""
 
 
 def _cluster_paths(session: Session, config: ClusterConfig | None) -> Iterator[Path]:

@@ -76,6 +76,7 @@ def _deploy(session: Session, current: Deployment, worker_id: str) -> None:
     if plan.archive:
         calls.try_on(worker_id, deployment, RELOAD_TIMEOUT_S)
     calls.commit(deployment)
+    plan.llm_table.remove_from_machine(deployment.release.llm)
 
 
 def _compare_with_directory(session: Session, current: Deployment) -> str:

@@ -17,7 +17,6 @@ from coordinator.cli.serve.release import import_current_release
 from coordinator.client import ClusterClient
 from coordinator.common.config.addresses import LOOPBACK, check_address, join_address, split_address
 from coordinator.common.config.loader import load, master_settings, worker_settings
-from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.console.output import echo
 from coordinator.common.model.errors import CoordinatorError
@@ -27,6 +26,7 @@ from coordinator.core.raft.storage.vote import VOTE_NAME
 from coordinator.dev.app import inspect_app
 from coordinator.dev.errors import LocalError
 from coordinator.dev.machine import (
+    LLM_URL_VARIABLE,
     MASTER_PORTS,
     Machine,
     MachineCluster,
@@ -35,12 +35,12 @@ from coordinator.dev.machine import (
     new_cluster,
     save_config,
     with_app,
+    without_llm,
 )
 from coordinator.dev.own_address import default_host, is_local, leads_here, resolves
 from coordinator.dev.quickstart import check_not_in_use
 from coordinator.dev.service import Service, has_systemd
 from coordinator.features.auth.enrolment.join import STATE_FILE, join_as_master
-from coordinator.features.deployments.environment import LLM_PREFIX
 from coordinator.features.deployments.history import SAVED_DEPLOYMENT_NAME
 
 REPLACE_TIMEOUT_S = 120.0
@@ -82,7 +82,9 @@ def prepare(
 
     if join and not saved:
         if _has_deployed_llm(machine, config):
-            config = _without_llm(machine, config)
+            shell_url = "" if install else os.environ.get(LLM_URL_VARIABLE)  # A service has no shell's variables.
+            machine.save_key_address(shell_url or config.llm.base_url)
+            config = without_llm(config)
         _add_master(machine, config)
     if config != saved or host:
         machine.create()
@@ -234,16 +236,6 @@ def _has_deployed_llm(machine: Machine, config: ClusterConfig) -> bool:
     others = [master.grpc_address for master in config.masters if master.id != machine.master_id]
     with MachineCluster(machine, config) as cluster, ClusterClient(others, credentials=cluster.credentials()) as client:
         return any(each.app == app and each.releases and each.releases[0].llm for each in client.deployments.list())
-
-
-def _without_llm(machine: Machine, config: ClusterConfig) -> ClusterConfig:
-    """Keep only the key of [llm]. A copy of the rest would go stale, and the next deployment from here would use it."""
-    llm = config.llm
-    url_variable = f"{LLM_PREFIX}BASE_URL"
-    if llm.base_url and url_variable not in os.environ:
-        # A machine's key is sent only to the address that the machine itself has for it.
-        machine.save_variables({url_variable: llm.base_url})
-    return replace(config, llm=LlmSettings(api_key=llm.api_key, api_key_file=llm.api_key_file))
 
 
 def _add_master(machine: Machine, config: ClusterConfig) -> None:

@@ -2,11 +2,14 @@
 
 import sys
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from coordinator.client import connect
+from coordinator.common.config.sdk import LlmSettings
+from coordinator.dev.machine import Machine, new_cluster, save_config
 from tests.support.forking import run_clusterctl
 from tests.support.serving import Served, loopback_hosts
 from tests.support.waiting import WAIT_S
@@ -122,3 +125,31 @@ def test_a_mistyped_key_is_refused_and_costs_no_good_code(
     assert "`clusterctl releases rollback 1`" in run(second, "releases rollback", 1)
     assert "not rolled back: OPENAI_API_KEY" in run(second, "releases rollback 1")
     assert "changed OPENAI_API_KEY" in run(second, "releases list", COLUMNS="200")
+
+
+@pytest.mark.timeout(5 * WAIT_S)
+def test_the_first_machine_does_not_undo_a_later_change(model: StandInModel, tmp_path: Path) -> None:
+    """Its key still goes to the address that its file had, also after the release is removed."""
+    (tmp_path / "mine.py").write_text(SOURCE)
+    (tmp_path / ".deployignore").write_text("127.*")
+    (host,) = loopback_hosts(1)
+    first = Served(tmp_path / host, host)
+    files = Machine(first.directory, "1")
+    files.create()
+    llm = LlmSettings(model="founding", base_url=f"{model.url}/v1", api_key="own")
+    save_config(first.directory, replace(files.at_host(new_cluster(), host), llm=llm))
+    laptop_config = first.config.with_name("laptop.toml")
+    laptop_config.write_text(first.config.read_text().replace("founding", "laptop"))
+    try:
+        first.start("--app", "mine:app")
+        first.wait_serving()
+        run(first, f"--config {laptop_config} deploy")
+        run(first, "deploy")
+        assert "laptop own" in ask(first)
+
+        first.config.write_text(first.config.read_text().replace("[llm]", '[llm]\nmodel = "edited"'))
+        assert "[llm] has moved" in run(first, "deploy")
+        run(first, "releases remove")
+        assert "edited own" in ask(first)
+    finally:
+        first.kill()
