@@ -14,6 +14,7 @@ from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refus
 from coordinator.features.blobs.reference import parse_reference
 from coordinator.features.blobs.transfer import download_value, load_value, upload
 from coordinator.features.threads.history import (
+    CONVERTING_VERSION,
     EMPTY,
     TEXT_FILE_CHARS_MAX,
     VIEW_VERSION,
@@ -37,8 +38,6 @@ from worker_agent.runtime.values.blobs import TaskBlobs
 AnyAttachment: TypeAlias = records.Attachment | Attachment
 Json: TypeAlias = dict[str, Any]
 
-CONVERTING_VERSION = 3
-"""The first VIEW_VERSION that converts files."""
 # The model tells the user, because only it knows whether a tool or a transcript has given it the content.
 UNREADABLE = "[You cannot read this file here. Unless you get its content in another way, tell the user so.]"
 UNREADABLE_IMAGE = (

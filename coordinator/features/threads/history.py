@@ -40,6 +40,11 @@ turn. `Thread.events` leaves out what is superseded, and adapters take unasked m
 3 converts images and text files, and says which files cannot be read.
 It leaves out control messages, and says that a call was not approved if it was denied or its turn is unfinished.
 """
+# The first version with each of those changes.
+CONVERTING_VERSION = 3
+CONTROLS_VERSION = 3
+DENIALS_VERSION = 3
+
 FAILED_CHARS_MAX = 4_000
 QUESTION_CHARS_MAX = 500
 TEXT_FILE_CHARS_MAX = 200_000
@@ -300,7 +305,7 @@ _STRICT_JSON = json.JSONDecoder(parse_float=_finite, parse_constant=_finite)
 def _turn(events: list[ThreadEvent], version: int) -> Turn:
     """Return the turn that consists of some events."""
     turn = Turn(events[0].position)
-    if version >= 3 and events[0].control:  # It keeps its position, so that a summary can cover it.
+    if version >= CONTROLS_VERSION and events[0].control:  # It keeps its position, so that a summary can cover it.
         turn.turn_positions.add(turn.position)
         return turn
     withdrawal = None
@@ -383,9 +388,9 @@ def _explain_calls(turn: Turn, events: list[ThreadEvent], missing: list[ThreadEv
         answer = answers.get(approval.id)
         if answer is None or not answer.value:
             known |= {call.id: UNANSWERED for call in approval.tool_calls}
-        elif version >= 3 and answer.value == "false":
+        elif version >= DENIALS_VERSION and answer.value == "false":
             known |= _denied_results(approval)
-        elif version >= 3:  # A yes overrides an earlier no to the same call.
+        elif version >= DENIALS_VERSION:  # A yes overrides an earlier no to the same call.
             for call_id in _denied_results(approval):
                 known.pop(call_id, None)
         if answer is None:  # After a timeout, the tool that has asked goes on.
@@ -401,7 +406,7 @@ def _explain_calls(turn: Turn, events: list[ThreadEvent], missing: list[ThreadEv
 
     # The results that follow a withdrawal are the owner's, and not a tool's.
     withdrawn_at = min((each.position for each in answers.values() if each.is_withdrawn), default=math.inf)
-    if version >= 3:
+    if version >= DENIALS_VERSION:
         turn.has_unapproved_calls = withdrawn_at < math.inf or any(each.tool_call_id in known for each in missing)
     for index, event in enumerate(turn.events):
         is_unfinished = event.type == "tool" and not 0 < event.position < withdrawn_at

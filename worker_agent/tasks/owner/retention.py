@@ -27,7 +27,7 @@ from worker_agent.tasks.owner.store.rows import ARGUMENTS, LOG, PAGE_ROWS, STEPS
 from worker_agent.tasks.owner.store.table import TaskTable
 from worker_agent.tasks.owner.store.timers import TimerKey, TimerKind, Timers
 
-SWEPT_INDEXES = (Index.DONE, Index.EXPIRED, Index.FAILED)
+SWEPT_INDEXES = (Index.DONE, Index.OVER_LIMIT, Index.FAILED)
 TRIMMED_SHARE = 0.9
 """A shard that is over its budget shrinks to this share of it."""
 YOUNG_LEASES = 3

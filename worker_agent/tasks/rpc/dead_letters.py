@@ -26,7 +26,7 @@ def _index_of(request: ResolveDeadLettersRequest) -> Index:
     """Return the index that lists the request's tasks, unless they are in memory."""
     if request.keep_replies:
         return Index.WAITING
-    return Index.EXPIRED if request.expired else Index.FAILED
+    return Index.OVER_LIMIT if request.expired else Index.FAILED
 
 
 class Resolution:
@@ -94,7 +94,7 @@ class Resolution:
         """Resolve a page of the index, and return where the next one starts, or ""."""
         rows, next_after = owner.queries.index_page(home, self._index, after)
         for row in rows:
-            if self._index is Index.EXPIRED and row.task.state != lifecycle.EXPIRED:
+            if self._index is Index.OVER_LIMIT and row.task.state != lifecycle.EXPIRED:
                 continue  # It was over budget, and its user may have written again since.
             if self._matches(row.task.pool, model.CLASSES[row.task.priority].queue):
                 self.resolve(owner, home, row)

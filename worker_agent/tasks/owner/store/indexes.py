@@ -28,20 +28,20 @@ class Index(enum.StrEnum):
     DONE = "done"
     FAILED = "failed"
     """The dead letters."""
-    EXPIRED = "expired"
-    """The other tasks that can be redriven: those that have expired, or have failed for a spent budget."""
+    OVER_LIMIT = "expired"
+    """The other tasks that can be redriven: those that ran out of time (expired) or of budget (failed)."""
 
 
 INDEXED_STATES = {
     Index.WAITING: {lifecycle.WAITING, lifecycle.TAKEN},
     Index.DONE: {lifecycle.SUCCEEDED, lifecycle.CANCELLED, lifecycle.FORWARDED},
     Index.FAILED: {lifecycle.FAILED},
-    Index.EXPIRED: {lifecycle.EXPIRED, lifecycle.FAILED},
+    Index.OVER_LIMIT: {lifecycle.EXPIRED, lifecycle.FAILED},
 }
 _COUNTED_KINDS = {
     Index.WAITING: ("delayed", "waiting", "taken"),
     Index.FAILED: ("failed",),
-    Index.EXPIRED: ("expired",),
+    Index.OVER_LIMIT: ("expired",),
 }
 """The kinds under which a home's totals count the tasks of an index."""
 _SCAN_ROWS = 128
@@ -113,7 +113,7 @@ def index_of(task: Task) -> Index:
     """Return the index for a task that is not in memory."""
     if task.state == lifecycle.FAILED:
         # A spent budget leaves nothing to repair, and its user has been told to write again.
-        return Index.EXPIRED if task.error_code == OVER_BUDGET else Index.FAILED
+        return Index.OVER_LIMIT if task.error_code == OVER_BUDGET else Index.FAILED
     return next(index for index, states in INDEXED_STATES.items() if task.state in states)
 
 

@@ -174,7 +174,7 @@ class TaskTable:
         row.line = ""
         if index is not Index.DONE:
             row.counted_as = _counted_as(row.task, index)
-            row.counted_bytes = 0 if index is Index.EXPIRED else size_bytes
+            row.counted_bytes = 0 if index is Index.OVER_LIMIT else size_bytes
             self._homes.count(home, row.counted_as, row.counted_bytes, sign=1)
         if is_moving:
             self._indexes.add(home, row, size_bytes)
@@ -201,7 +201,7 @@ class TaskTable:
 def _counted_as(task: Task, index: Index) -> str:
     """Return the key under which a home's totals count a task that is not in memory."""
     is_delayed = task.state == lifecycle.WAITING and not task.HasField("wait")
-    state = lifecycle.EXPIRED if index is Index.EXPIRED else task.state
+    state = lifecycle.EXPIRED if index is Index.OVER_LIMIT else task.state
     kind = DELAYED if is_delayed else model.state_name(state)
     stage = f"{task.pipeline.definition.name}/{task.pipeline.stage}" if task.HasField("pipeline") else ""
     return RestingKey(pool=task.pool, priority=task.priority, kind=kind, stage=stage).encode()

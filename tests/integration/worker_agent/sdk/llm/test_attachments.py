@@ -11,6 +11,7 @@ import pillow_heif
 import pytest
 from PIL import ExifTags, Image
 
+from coordinator.features.threads.history import CONVERTING_VERSION
 from tests.support.images import PNG, PNG_URL
 from worker_agent import App, Context, File
 from worker_agent.runtime import attachments, history
@@ -128,7 +129,7 @@ async def test_without_pillow_only_what_providers_take_is_sent(monkeypatch: pyte
     assert (await part_for(File(PNG, "image/heic")))["text"].endswith(attachments.UNREADABLE_IMAGE)
 
 
-@pytest.mark.parametrize(("version", "part_type"), [(2, "text"), (attachments.CONVERTING_VERSION, "image_url")])
+@pytest.mark.parametrize(("version", "part_type"), [(2, "text"), (CONVERTING_VERSION, "image_url")])
 async def test_an_upgrade_does_not_change_what_a_waiting_turn_has_read(
     monkeypatch: pytest.MonkeyPatch, version: int, part_type: str
 ) -> None:
