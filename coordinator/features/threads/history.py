@@ -367,11 +367,21 @@ def held_results(approval: ThreadEvent) -> dict[str, str]:
     return results
 
 
-def _denied_results(approval: ThreadEvent) -> dict[str, str]:
+def _is_yes(approval: ThreadEvent, answer: str) -> bool:
+    """Return whether an answer lets a call go on. Only the code that has asked its own question can judge a text."""
+    return _has_run(approval, answer) if approval.tool_calls else answer not in ("", "false")
+
+
+def _denied_results(approval: ThreadEvent, events: list[ThreadEvent], missing: list[ThreadEvent]) -> dict[str, str]:
     """Return the results of the calls that the user has said no to, if the handler has not reported any."""
     results = {call.id: UNANSWERED for call in approval.tool_calls}
     if approval.held_call_ids:
         results[approval.held_call_ids[0]] = _at_question(approval, _DENIED_AT_QUESTION)
+    elif not results and len(missing) == 1:
+        # A handler's own loop names no call. If it has gone on since, the question may have been about another.
+        later = [each for each in events if each.position > approval.position]
+        if not any(each.type == "tool" or each.tool_calls for each in later):
+            results[missing[0].tool_call_id] = _at_question(approval, _DENIED_AT_QUESTION)
     return results
 
 
@@ -388,10 +398,10 @@ def _explain_calls(turn: Turn, events: list[ThreadEvent], missing: list[ThreadEv
         answer = answers.get(approval.id)
         if answer is None or not answer.value:
             known |= {call.id: UNANSWERED for call in approval.tool_calls}
-        elif version >= DENIALS_VERSION and answer.value == "false":
-            known |= _denied_results(approval)
+        elif version >= DENIALS_VERSION and not _is_yes(approval, answer.value):
+            known |= _denied_results(approval, events, missing)
         elif version >= DENIALS_VERSION:  # A yes overrides an earlier no to the same call.
-            for call_id in _denied_results(approval):
+            for call_id in _denied_results(approval, events, missing):
                 known.pop(call_id, None)
         if answer is None:  # After a timeout, the tool that has asked goes on.
             known |= held_results(approval)

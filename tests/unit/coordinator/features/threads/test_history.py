@@ -3,22 +3,42 @@
 import pytest
 
 from coordinator.api.v1.thread_pb2 import ThreadEvent, ToolCall
-from coordinator.features.threads.history import OUTCOME_UNKNOWN, VIEW_VERSION, turns_of
+from coordinator.features.threads.history import OUTCOME_UNKNOWN, UNANSWERED, VIEW_VERSION, turns_of
 
 CALL = ToolCall(id="c", name="pay")
+OTHER_CALL = ToolCall(id="d", name="book")
+OWN_QUESTIONS = [ThreadEvent(held_call_ids=["c"]), ThreadEvent()]
+"""That of a framework's tool, and that of a handler's own loop."""
 
 
-@pytest.mark.parametrize("subject", [ThreadEvent(tool_calls=[CALL]), ThreadEvent(held_call_ids=["c"])])
-@pytest.mark.parametrize("answers", [["false"], ["true"], ["false", "true"]])
-def test_only_an_approved_call_may_have_taken_effect(subject: ThreadEvent, answers: list[str]) -> None:
+def stopped_turn(subject: ThreadEvent, answers: list[str], *later: ThreadEvent) -> list[ThreadEvent]:
     events = [ThreadEvent(type="user", text="pay"), ThreadEvent(type="assistant", tool_calls=[CALL])]
     for value in answers:
         approval = ThreadEvent(type="approval", id=value)
         approval.MergeFrom(subject)
         events += [approval, ThreadEvent(type="answer", approval_id=value, value=value)]
-    events.append(ThreadEvent(type="end", state="cancelled"))
+    events += [*later, ThreadEvent(type="end", state="cancelled")]
     for position, event in enumerate(events, 1):
         event.position = position
         event.turn_position = 1
+    return events
+
+
+def last_result(events: list[ThreadEvent]) -> str:
     [turn] = turns_of(events, [], [], version=VIEW_VERSION)
-    assert (turn.events[-1].text == OUTCOME_UNKNOWN) == ("true" in answers)
+    return turn.events[-1].text
+
+
+@pytest.mark.parametrize("subject", [ThreadEvent(tool_calls=[CALL]), *OWN_QUESTIONS])
+@pytest.mark.parametrize("answers", [["false"], ["true"], ["false", "true"]])
+def test_only_an_approved_call_may_have_taken_effect(subject: ThreadEvent, answers: list[str]) -> None:
+    assert (last_result(stopped_turn(subject, answers)) == OUTCOME_UNKNOWN) == ("true" in answers)
+
+
+def test_a_refusal_with_a_reason_is_a_no() -> None:
+    assert last_result(stopped_turn(ThreadEvent(tool_calls=[CALL]), ['"too much"'])) == UNANSWERED
+
+
+def test_a_no_says_nothing_about_a_later_call() -> None:
+    later = [ThreadEvent(type="tool", tool_call_id="c"), ThreadEvent(type="assistant", tool_calls=[OTHER_CALL])]
+    assert last_result(stopped_turn(ThreadEvent(), ["false"], *later)) == OUTCOME_UNKNOWN
