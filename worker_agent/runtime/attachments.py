@@ -96,7 +96,17 @@ class ChatMessages:
             raise InvalidRequest(f"the attachment is not stored; fetch {attachment.url[:200]!r} yourself")
         return await download_value(TaskBlobs(self._runtime), reference)
 
-    async def content_part(self, attachment: AnyAttachment, *, pdf_as_text: bool, version: int = VIEW_VERSION) -> Json:
+    async def recorded_version(self) -> int:
+        """Return the VIEW_VERSION with which this task reads files outside a history. An upgrade does not change it."""
+        label = "view of files"
+        version: int | None = await self._replay.recall(label)
+        if version is None:
+            # The versions that converted nothing did not record this either.
+            version = CONVERTING_VERSION - 1 if self._replay.order.is_replaying else VIEW_VERSION
+            self._replay.remember(label, version)
+        return version
+
+    async def content_part(self, attachment: AnyAttachment, *, pdf_as_text: bool, version: int) -> Json:
         """See `Thread.content_part`, and VIEW_VERSION."""
         kind = attachment.media_type.lower()
         if attachment.url:

@@ -415,7 +415,8 @@ class Thread:
             attachment: One of an event's `attachments`.
             pdf_as_text: Give the text of a PDF in place of the document.
         """
-        return await self._messages.content_part(attachment, pdf_as_text=pdf_as_text)
+        version = await self._messages.recorded_version()
+        return await self._messages.content_part(attachment, pdf_as_text=pdf_as_text, version=version)
 
     async def say(
         self, text: str, files: Sequence[File] = (), *, is_notice: bool = False, is_markdown: bool = False

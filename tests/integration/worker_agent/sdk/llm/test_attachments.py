@@ -6,6 +6,7 @@ import base64
 import io
 import random
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pillow_heif
 import pytest
@@ -30,6 +31,16 @@ async def read(ctx: Context, message: str) -> Any:
     if message == "wait":
         await ctx.sleep(DAY_S)
     return messages[0]["content"][1]
+
+
+@app.task(serial="thread")
+async def read_one(ctx: Context, message: str) -> Any:
+    assert ctx.thread
+    [file] = await ctx.thread.attachments()
+    part = await ctx.thread.content_part(file)
+    await ctx.step("ask", len, part)
+    await ctx.sleep(DAY_S)
+    return part
 
 
 async def part_for(file: File) -> Any:
@@ -140,5 +151,19 @@ async def test_an_upgrade_does_not_change_what_a_waiting_turn_has_read(
             turn = await tester.post("read", "wait", user="ann", thread="a", attachments=[File(PNG, "image/bmp")])
             await tester.advance(DAY_S / 2)
         monkeypatch.delattr(conversion.Conversions, "_run")
+        await tester.advance(DAY_S)
+        assert (await tester.result(turn))["type"] == part_type
+
+
+@pytest.mark.parametrize(("is_old", "part_type"), [(True, "text"), (False, "image_url")])
+async def test_an_upgrade_does_not_change_a_single_part(
+    monkeypatch: pytest.MonkeyPatch, is_old: bool, part_type: str
+) -> None:
+    async with AppTester(app) as tester:
+        with monkeypatch.context() as before:
+            if is_old:
+                before.setattr(attachments.ChatMessages, "recorded_version", AsyncMock(return_value=2))
+            turn = await tester.post("read_one", "hi", user="ann", thread="a", attachments=[File(PNG, "image/bmp")])
+            await tester.advance(DAY_S / 2)
         await tester.advance(DAY_S)
         assert (await tester.result(turn))["type"] == part_type
