@@ -27,7 +27,7 @@ from coordinator.features.threads.history import (
 from coordinator.features.threads.model import ATTACHMENT_BYTES_MAX
 from worker_agent.protocol.requests import Runtime
 from worker_agent.runtime.history import ThreadHistory
-from worker_agent.runtime.llm.conversion import IMAGE_TYPES, Conversions, decode_unicode
+from worker_agent.runtime.llm.conversion import IMAGE_TYPES, Conversions, Outcome, decode_unicode
 from worker_agent.runtime.llm.documents import PDF_TYPE, WORD_TYPE, DocumentTexts
 from worker_agent.runtime.llm.messages import shortened
 from worker_agent.runtime.replay.calls import Replay
@@ -41,9 +41,11 @@ Json: TypeAlias = dict[str, Any]
 # The model tells the user, because only it knows whether a tool or a transcript has given it the content.
 UNREADABLE = "[You cannot read this file here. Unless you get its content in another way, tell the user so.]"
 UNREADABLE_IMAGE = (
-    "[You cannot see this image, because it is damaged, too large or in an unsupported format. "
-    "Tell the user so, and ask for a JPEG or a screenshot.]"
+    "[You cannot see this image, because it could not be opened. "
+    "Tell the user so, and ask for it again, as a JPEG or a screenshot.]"
 )
+_RECORDED_UNCHANGED = ""
+"""What a journal has in place of a reference, if an image needed no conversion."""
 _UNCERTAIN_TYPES = ("application/octet-stream", "application/vnd.ms-excel")
 """Browsers on Windows declare a HEIC photo as the first, and a CSV file as the second."""
 _TEXT_BYTES_MAX = 4 * (TEXT_FILE_CHARS_MAX + 2)
@@ -149,14 +151,18 @@ class ChatMessages:
         blobs = TaskBlobs(self._runtime)
 
         async def convert() -> str | None:
-            url = await self._resources.get(Conversions).image_url(content, kind)
-            # Every turn records the images of its history. As blobs, they are stored only once.
-            return str(await upload(blobs, url.encode())) if url else url
+            image = await self._resources.get(Conversions).image(content, kind)
+            if image.outcome is Outcome.CONVERTED:
+                # Every turn records the images of its history. As blobs, they are stored only once.
+                return str(await upload(blobs, image.output.encode()))
+            return _RECORDED_UNCHANGED if image.outcome is Outcome.UNCHANGED else None
 
         recorded = await self._replay.read("a converted image", convert, [attachment.reference, kind])
         if recorded is None:
             return None
-        return await load_value(blobs, recorded) if recorded else _data_url(kind, content)
+        if recorded == _RECORDED_UNCHANGED:
+            return _data_url(kind, content)
+        return await load_value(blobs, recorded)
 
     async def _decoded_text(self, attachment: AnyAttachment, content: bytes) -> str:
         """Return a file's text, or a note that it has none."""

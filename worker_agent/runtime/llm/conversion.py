@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import codecs
+import enum
 import hashlib
 import logging
 from collections.abc import Callable
 from functools import partial
 from importlib.util import find_spec
+from typing import NamedTuple
 
 from cachetools import TTLCache
 
@@ -34,24 +36,44 @@ _ENCODINGS_BY_MARK = {
 _log = logging.getLogger("task")
 
 
+class Outcome(enum.Enum):
+    """How a conversion has ended."""
+
+    CONVERTED = enum.auto()
+    UNCHANGED = enum.auto()
+    """Providers take the file as it is."""
+    UNREADABLE = enum.auto()
+    INTERRUPTED = enum.auto()
+    """That says nothing about the file, so it is not cached."""
+
+
+class Conversion(NamedTuple):
+    """The result of a conversion."""
+
+    outcome: Outcome
+    output: str = ""
+    """If it is CONVERTED, an image's data URL or the name of a text's codec."""
+
+
 class Conversions:
     """Runs the libraries in a limited process, and caches their results for one handler process."""
 
     def __init__(self, settings: SdkSettings) -> None:
-        self._results: TTLCache[object, str | None] = TTLCache(CACHED_BYTES_MAX, CACHED_S, getsizeof=_entry_bytes)
+        self._results: TTLCache[object, Conversion] = TTLCache(CACHED_BYTES_MAX, CACHED_S, getsizeof=_entry_bytes)
 
     async def close(self) -> None:
         """Do nothing."""
 
-    async def image_url(self, content: bytes, media_type: str) -> str | None:
-        """Return a data URL that providers take, "" if they take the image as it is, or None if it cannot be read."""
+    async def image(self, content: bytes, media_type: str) -> Conversion:
+        """Convert an image to one that providers take."""
         return await self._run(_convert_image, content, media_type)
 
     async def likely_encoding(self, content: bytes) -> str | None:
         """Return the name of a codec, or None if the content is no text."""
-        return await self._run(_detect_encoding, content)
+        detection = await self._run(_detect_encoding, content)
+        return detection.output or None
 
-    async def _run(self, convert: Callable[..., str | None], content: bytes, *arguments: str) -> str | None:
+    async def _run(self, convert: Callable[..., Conversion], content: bytes, *arguments: str) -> Conversion:
         content_hash = await asyncio.to_thread(hashlib.sha256, content)
         key = (convert, content_hash.digest(), arguments)
         try:
@@ -59,7 +81,10 @@ class Conversions:
         except KeyError:
             pass
         result = await asyncio.wrap_future(in_turn(partial(convert, content, *arguments)))
-        self._results[key] = result
+        if result.outcome is Outcome.INTERRUPTED:
+            _log.warning("an attachment is left out of this turn, because its conversion timed out or was killed")
+        else:
+            self._results[key] = result
         return result
 
 
@@ -77,26 +102,33 @@ def decode_unicode(content: bytes) -> str | None:
     return content.decode(errors="replace") if invalid_bytes <= multibyte_chars // 2 else None
 
 
-def _convert_image(content: bytes, media_type: str) -> str | None:
+def _convert_image(content: bytes, media_type: str) -> Conversion:
     if find_spec("PIL") is None:
         if media_type in IMAGE_TYPES and len(content) <= IMAGE_BYTES_MAX:
-            return ""
+            return Conversion(Outcome.UNCHANGED)
         _log.warning("an image is left out, because Pillow is missing; %s", install_advice("llm"))
-        return None
+        return Conversion(Outcome.UNREADABLE)
     output = run_program("image_program", content, [media_type, str(IMAGE_BYTES_MAX)])
+    if output.was_interrupted:
+        return Conversion(Outcome.INTERRUPTED)
     if output.has_succeeded:
-        return output.content.decode()
+        url = output.content.decode()
+        return Conversion(Outcome.CONVERTED, url) if url else Conversion(Outcome.UNCHANGED)
     if find_spec("pillow_heif") is None:
         _log.warning("an attachment (%s) is no readable image; for HEIC photos, %s", media_type, install_advice("heic"))
-    return None
+    return Conversion(Outcome.UNREADABLE)
 
 
-def _detect_encoding(content: bytes) -> str | None:
+def _detect_encoding(content: bytes) -> Conversion:
     if find_spec("chardet") is None:
         _log.warning("a file that is not in UTF-8 is left out, because chardet is missing; %s", install_advice("llm"))
-        return None
-    return run_program("encoding_program", content, []).content.decode() or None
+        return Conversion(Outcome.UNREADABLE)
+    output = run_program("encoding_program", content, [])
+    if output.was_interrupted:
+        return Conversion(Outcome.INTERRUPTED)
+    codec = output.content.decode()
+    return Conversion(Outcome.CONVERTED, codec) if codec else Conversion(Outcome.UNREADABLE)
 
 
-def _entry_bytes(result: str | None) -> int:
-    return _ENTRY_BYTES + len(result or "")
+def _entry_bytes(result: Conversion) -> int:
+    return _ENTRY_BYTES + len(result.output)

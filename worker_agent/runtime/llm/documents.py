@@ -13,7 +13,7 @@ from cachetools import TTLCache
 from coordinator.common.model.extras import install_advice
 from coordinator.features.threads.history import TEXT_FILE_CHARS_MAX
 from worker_agent.protocol.settings import SdkSettings
-from worker_agent.runtime.parsing.process import in_turn, run_program
+from worker_agent.runtime.parsing.process import Output, in_turn, run_program
 
 PDF_TYPE = "application/pdf"
 WORD_TYPE = "application/vnd.openxmlformats-officedocument.wordprocessingml.document"
@@ -41,19 +41,21 @@ class DocumentTexts:
         """Return a document's text. If some or all of it is missing, a note in the text says so. See `in_turn`."""
         key = await asyncio.to_thread(lambda: media_type.encode() + hashlib.sha256(document).digest())
         text = self._texts.get(key)
-        if text is None:
-            extraction = in_turn(partial(_extract, document, media_type), user=user)
-            text = await asyncio.wrap_future(extraction)
+        if text is not None:
+            return text
+        if media_type == PDF_TYPE and find_spec("pypdf") is None:
+            # An error would fail every later turn of the thread too.
+            _log.warning("the text of a PDF is left out, because pypdf is missing; %s", install_advice("llm"))
+            return NO_READER
+        extract = partial(run_program, _PROGRAMS[media_type], document, [str(TEXT_FILE_CHARS_MAX)])
+        output = await asyncio.wrap_future(in_turn(extract, user=user))
+        text = _text_with_note(output)
+        if not output.was_interrupted:
             self._texts[key] = text
         return text
 
 
-def _extract(document: bytes, media_type: str) -> str:
-    if media_type == PDF_TYPE and find_spec("pypdf") is None:
-        # An error would fail every later turn of the thread too.
-        _log.warning("the text of a PDF is left out, because pypdf is missing; %s", install_advice("llm"))
-        return NO_READER
-    output = run_program(_PROGRAMS[media_type], document, [str(TEXT_FILE_CHARS_MAX)])
+def _text_with_note(output: Output) -> str:
     text = output.content.decode(errors="replace").strip()
     if not text:
         return NO_TEXT

@@ -30,6 +30,8 @@ ELAPSED_S_MAX = 60
 MEMORY_BYTES_MAX = 512 << 20
 PROCESSES_MAX = 2
 
+_KILLED = (-9, -15)
+"""The statuses after SIGKILL and SIGTERM. A crash or the limit on CPU time sends another signal."""
 _INHERITED = ("SYSTEMROOT", "LD_LIBRARY_PATH", "PYTHONPYCACHEPREFIX", "PYTHONDONTWRITEBYTECODE", BYTECODE_VARIABLE)
 _PACKAGES = ("worker_agent", "PIL", "chardet", "dkim", "markdownify", "pillow_heif", "pypdf")
 """What the programs import. This process may have found them outside of the interpreter's own path."""
@@ -41,6 +43,8 @@ class Output(NamedTuple):
 
     content: bytes
     has_succeeded: bool
+    was_interrupted: bool = False
+    """It timed out or was killed, as on a busy machine. The same input may succeed next time."""
 
 
 def in_turn(work: Callable[[], T], *, user: str = "") -> Future[T]:
@@ -65,8 +69,8 @@ def run_program(name: str, data: bytes, arguments: Sequence[str]) -> Output:
             check=False,
         )
     except subprocess.TimeoutExpired as expired:
-        return Output(expired.stdout or b"", has_succeeded=False)
-    return Output(ended.stdout, has_succeeded=ended.returncode == 0)
+        return Output(expired.stdout or b"", has_succeeded=False, was_interrupted=True)
+    return Output(ended.stdout, has_succeeded=ended.returncode == 0, was_interrupted=ended.returncode in _KILLED)
 
 
 def _environment() -> dict[str, str]:

@@ -13,6 +13,7 @@ from worker_agent.channels.mail_text import divide_text
 from worker_agent.channels.mailbox import REST_LEFT_OUT, Mail
 from worker_agent.runtime.llm import documents
 from worker_agent.runtime.parsing import process
+from worker_agent.runtime.parsing.process import Output
 from worker_agent.sdk.internals import Internals
 from worker_agent.testing import AppTester
 
@@ -64,14 +65,14 @@ async def test_the_documents_of_one_user_hold_up_nobody_else(monkeypatch: pytest
     has_begun = threading.Event()
     started: list[bytes] = []
 
-    def extract(document: bytes, media_type: str) -> str:
+    def extract(program: str, document: bytes, arguments: list[str]) -> Output:
         started.append(document)
         if document.startswith(b"eve"):
             has_begun.set()
             release.wait(WAIT_S)
-        return document.decode()
+        return Output(document, has_succeeded=True)
 
-    monkeypatch.setattr(documents, "_extract", extract)
+    monkeypatch.setattr(documents, "run_program", extract)
     app = App()
 
     @app.task

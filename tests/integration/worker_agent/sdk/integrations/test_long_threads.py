@@ -39,6 +39,7 @@ from worker_agent.integrations.openai_agents import StateSession, run
 from worker_agent.integrations.pydantic_ai import Durability
 from worker_agent.runtime.llm import documents
 from worker_agent.runtime.llm.chat import references
+from worker_agent.runtime.parsing.process import Output
 from worker_agent.sdk.caller_history import CLIENT_NOTE, PART_LEFT_OUT
 from worker_agent.testing import AppTester, Hold, HttpError, ModelReply, ModelRequest, StandInModel, ToolCall
 from worker_agent.testing.state import StateView
@@ -326,7 +327,8 @@ async def test_broken_arguments_do_not_break_the_thread(framework: str) -> None:
 @each_framework
 async def test_a_pdf_is_a_document_or_else_its_text(framework: str, monkeypatch: pytest.MonkeyPatch) -> None:
     pdf = pdf_with_text("Rent is due")
-    monkeypatch.setattr(documents, "_extract", {pdf: "Rent is due"}.get)  # It has its own tests, and starts a process.
+    outputs = {pdf: Output(b"Rent is due", has_succeeded=True)}  # The parser has its own tests, and starts a process.
+    monkeypatch.setattr(documents, "run_program", lambda _name, data, _arguments: outputs[data])
     async with Chat(TURNS[framework]) as chat:
         await chat.say("read this", attachments=[File(pdf, "application/pdf", "a.pdf")])
         assert [part.kind for part in chat.request.parts].count("file") == 1
@@ -341,7 +343,7 @@ async def test_a_file_that_was_refused_is_not_sent_again(
     framework: str, media_type: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Neither in that turn nor in the next. A new file is still sent."""
-    monkeypatch.setattr(documents, "_extract", lambda *_: "Rent is due")
+    monkeypatch.setattr(documents, "run_program", lambda *_: Output(b"Rent is due", has_succeeded=True))
     start = b"%PDF" if media_type == "application/pdf" else PNG
     async with Chat(TURNS[framework]) as chat:
         await chat.say("read this", attachments=[File(start + b"old", media_type)])
@@ -355,7 +357,7 @@ async def test_a_file_that_was_refused_is_not_sent_again(
 @each_framework
 @pytest.mark.full
 async def test_a_refusal_for_another_reason_costs_no_file(framework: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(documents, "_extract", lambda *_: "Rent is due")
+    monkeypatch.setattr(documents, "run_program", lambda *_: Output(b"Rent is due", has_succeeded=True))
     async with Chat(TURNS[framework]) as chat:
         await chat.say("read this", attachments=[File(b"%PDF", "application/pdf")])
         chat.model.script.extend([HttpError(400, "Invalid temperature.")] * 2)

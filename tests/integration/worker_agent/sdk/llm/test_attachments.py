@@ -6,7 +6,7 @@ import base64
 import io
 import random
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pillow_heif
 import pytest
@@ -17,6 +17,7 @@ from tests.support.images import PNG, PNG_URL
 from worker_agent import App, Context, File
 from worker_agent.runtime import attachments, history
 from worker_agent.runtime.llm import conversion
+from worker_agent.runtime.parsing import process
 from worker_agent.testing import AppTester
 
 BINARY = "application/octet-stream"
@@ -167,3 +168,11 @@ async def test_an_upgrade_does_not_change_a_single_part(
             await tester.advance(DAY_S / 2)
         await tester.advance(DAY_S)
         assert (await tester.result(turn))["type"] == part_type
+
+
+async def test_a_conversion_that_timed_out_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    conversions = conversion.Conversions(Mock())
+    with monkeypatch.context() as busy:
+        busy.setattr(process, "ELAPSED_S_MAX", 0)
+        assert (await conversions.image(PNG, "image/png")).outcome is conversion.Outcome.INTERRUPTED
+    assert (await conversions.image(PNG, "image/png")).outcome is conversion.Outcome.UNCHANGED

@@ -23,6 +23,7 @@ from tests.support.pdf import pdf_with_content, pdf_with_text
 from worker_agent import App, BlockingContext, Context
 from worker_agent.examples.models import ANTHROPIC_MODEL, GOOGLE_MODEL, OPENAI_MODEL
 from worker_agent.runtime.llm import documents
+from worker_agent.runtime.parsing.process import Output
 from worker_agent.sdk.adapter import Adapter, message_entry, result_entry
 from worker_agent.sdk.threads import ToolCall as StoredCall
 from worker_agent.testing import AppTester, HttpError, ModelReply, ModelRequest, StandInModel, ToolCall
@@ -324,7 +325,7 @@ async def test_a_pdf_reaches_the_model_as_a_document_or_as_text(name: str) -> No
 @pytest.mark.parametrize("media_type", ["application/pdf", "image/png"])
 async def test_a_file_that_was_refused_is_not_sent_again(media_type: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A new file is still sent."""
-    monkeypatch.setattr(documents, "_extract", lambda *_: "Rent is due")
+    monkeypatch.setattr(documents, "run_program", lambda *_: Output(b"Rent is due", has_succeeded=True))
     start = b"%PDF" if media_type == "application/pdf" else PNG
     model = StandInModel(["Fine.", HttpError(400, "This file is damaged.")], default="Fine.")
     async with running(model, "openai:gpt-4o") as tester:
