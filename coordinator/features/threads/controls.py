@@ -43,13 +43,19 @@ def awaits_yes_or_no(approval: ThreadEvent) -> bool:
     return not (approval.outlasts_messages or approval.takes_code or approval.is_front_end_call)
 
 
+def may_be_control(text: str, *, has_attachments: bool) -> bool:
+    """Return whether to read the thread for `find_control`. A caption is never one, or its files would be lost."""
+    return not has_attachments and (is_stop(text) or is_bare_answer(text))
+
+
 def find_control(text: str, *, turn_ids: Collection[str], approvals: Sequence[ThreadEvent]) -> ControlKind | None:
     """Return what kind of control message a text is, given a thread's unfinished turns and open approvals."""
     if is_stop(text):
         # The conversation goes on beside such a question, so the word may be about something else.
         set_aside = {each.turn for each in approvals if each.outlasts_messages}
         is_running = any(each not in set_aside for each in turn_ids)
-        return "stop" if is_running or "/" in text else None
+        is_command = "/" in text
+        return "stop" if is_running or is_command else None
     if is_bare_answer(text) and any(map(awaits_yes_or_no, approvals)):
         return "bare_answer"
     return None

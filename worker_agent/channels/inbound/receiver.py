@@ -15,8 +15,8 @@ from coordinator.features.threads.controls import (
     STOPPED,
     awaits_yes_or_no,
     find_control,
-    is_bare_answer,
     is_stop,
+    may_be_control,
 )
 from worker_agent.channels import model
 from worker_agent.channels.common import RECEIVED_KEPT, received_key
@@ -105,11 +105,9 @@ class Receiver:
             await self._obey(ctx, incoming, command)
         elif answer:
             await self._answer(ctx, link, answer)
-        # The thread would recognize these two as well, but not once they are joined to other messages.
-        elif is_stop(incoming.text) and await self._has_work_to_stop(ctx, incoming.text):
-            await self._stop(ctx)
-        elif is_bare_answer(incoming.text) and await self._has_open_question(ctx):
-            await self._say(ctx, ANSWER_NEEDS_BUTTON if self._provider.has_buttons else ANSWER_NEEDS_CODE)
+        # The thread would recognize it as well, but not once it is joined to other messages.
+        elif await self._is_control(ctx, incoming):
+            await self._answer_control(ctx, incoming.text)
         elif find_code(incoming.text):  # The owner may take it as an answer, and would drop any message joined to it.
             await self._turns.start_alone(ctx, incoming)
         elif incoming.text.strip() or incoming.media or incoming.shared:
@@ -139,13 +137,30 @@ class Receiver:
         else:
             await self._reset(ctx, incoming, command.rest)
 
-    async def _has_work_to_stop(self, ctx: Context, text: str) -> bool:
-        return await self._turns.has_waiting(ctx) or await ctx.step("check", self._stops_a_turn, text)
+    async def _is_control(self, ctx: Context, incoming: Incoming) -> bool:
+        if not may_be_control(incoming.text, has_attachments=bool(incoming.media)):
+            return False
+        if await self._turns.has_waiting(ctx):  # That message is about to start a turn, and to withdraw any question.
+            return is_stop(incoming.text)
+        # Journals record these two functions by name.
+        if is_stop(incoming.text):
+            return await ctx.step("check", self._stops_a_turn, incoming.text)
+        return await ctx.step("check", self._awaits_answer)
 
     async def _stops_a_turn(self, text: str) -> bool:
         status = await Internals(current_context()).thread_status(self._thread_id)
         turn_ids = [each.id for each in status.thread.turns]
         return find_control(text, turn_ids=turn_ids, approvals=status.approvals) == "stop"
+
+    async def _awaits_answer(self) -> bool:
+        status = await Internals(current_context()).thread_status(self._thread_id)
+        return any(map(awaits_yes_or_no, status.approvals))
+
+    async def _answer_control(self, ctx: Context, text: str) -> None:
+        if is_stop(text):
+            await self._stop(ctx)
+        else:
+            await self._say(ctx, ANSWER_NEEDS_BUTTON if self._provider.has_buttons else ANSWER_NEEDS_CODE)
 
     async def _stop(self, ctx: Context) -> None:
         dropped = await self._turns.take(ctx)
@@ -171,15 +186,6 @@ class Receiver:
             await self._indicator.keep_up(ctx, is_shown=False)
         else:
             await self._say(ctx, QUESTION_CLOSED if self._provider.has_buttons else NO_OPEN_QUESTION)
-
-    async def _has_open_question(self, ctx: Context) -> bool:
-        if await self._turns.has_waiting(ctx):  # That message is about to withdraw it.
-            return False
-        return await ctx.step("check", self._awaits_answer)
-
-    async def _awaits_answer(self) -> bool:
-        status = await Internals(current_context()).thread_status(self._thread_id)
-        return any(map(awaits_yes_or_no, status.approvals))
 
     async def _answer_approval(self, secret: str, answer: Answer) -> bool:
         """Answer the open approval that has the answer's code, and return whether there was one."""

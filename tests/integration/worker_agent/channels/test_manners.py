@@ -242,6 +242,13 @@ async def test_stop_cancels_running_queued_and_waiting_messages(world: World, wo
     assert await world.ask(CHAT, word) == [said(STOPPED)]
 
 
+async def test_a_caption_is_no_control_message(world: World) -> None:
+    await world.ask(CHAT, "work 60")
+    await send(world, caption="stop", photo=[world.bot.file(b"ab")], then_s=120)
+    assert turns(world) == ["work 60", "stop"]
+    assert STOPPED not in world.texts(CHAT)
+
+
 async def test_stop_closes_a_question(world: World) -> None:
     """Its button then does nothing."""
     (question,) = await world.ask(CHAT, "ask tea")

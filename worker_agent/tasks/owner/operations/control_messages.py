@@ -39,7 +39,7 @@ class ControlMessages:
     def find(self, home: Home, submission: TaskSubmission) -> ControlMessage | None:
         """Return what to do if a submission is a control message. Change nothing."""
         message = submission.message
-        if message.attachments or not (controls.is_stop(message.text) or controls.is_bare_answer(message.text)):
+        if not controls.may_be_control(message.text, has_attachments=bool(message.attachments)):
             return None
         head = rows.read_head(home, submission.thread)
         turns = list(head.turns) if head and not head.is_deleting else []
