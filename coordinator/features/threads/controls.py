@@ -18,9 +18,11 @@ ControlKind: TypeAlias = Literal["stop", "bare_answer"]
 STOPPED = "Stopped."
 NOTHING_TO_STOP = "There is nothing to stop."
 ANSWER_NEEDS_BUTTON = "To answer the question, please use its buttons."
+STOP_PATTERN = r"^\s*/?stop[\s.!]*$"
+"""The chat page uses it too, so it must be valid in JavaScript."""
 
 _CHARS_MAX = 200
-_STOP = re.compile(r"\s*+/?stop[\s.!]*+", re.IGNORECASE)
+_STOP = re.compile(STOP_PATTERN, re.IGNORECASE)
 _BARE_ANSWER = re.compile(
     r"\s*+(y|yes|yeah|yep|ok|okay|sure|approved?|n|no|nope|deny)"
     r"([ ,]++(please|thanks|thank you|go ahead|(do|send|book|buy|pay|run) it))*[\s.,!?]*+",

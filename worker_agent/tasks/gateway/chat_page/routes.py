@@ -9,6 +9,7 @@ from aiohttp import web
 from coordinator.common.model.errors import Forbidden
 from coordinator.common.web.assets import Assets
 from coordinator.features.threads import model
+from coordinator.features.threads.controls import STOP_PATTERN
 from coordinator.features.threads.links import offered_tasks
 from worker_agent.tasks.gateway.responses import json_response
 from worker_agent.tasks.gateway.routes import TaskRoutes
@@ -71,5 +72,6 @@ class ChatPageRoutes:
             "channel_threads": [*delivered, model.PHONE_THREAD],
             "attachments_max": model.ATTACHMENTS_MAX,
             "attachment_bytes_max": model.ATTACHMENT_BYTES_MAX,
+            "stop_pattern": STOP_PATTERN,
         }
         return json_response(session)

@@ -523,6 +523,17 @@ async def hold_posts(page: Page) -> asyncio.Queue[Route]:
     return posts
 
 
+async def test_a_typed_stop_does_not_wait_for_an_earlier_message(page: Page, chats: Chats) -> None:
+    user = await sign_in(page, chats.user(["agent"]))
+    chats.model.hold(f"{user.name}/model/0")
+    await send(page, script(user.name, WORDS))
+    await expect(replies(page)).to_have_text([HALF])
+    await hold_posts(page)
+    await send(page, "slow")
+    await send(page, "Stop!")
+    await expect(page.get_by_text("Stopped.")).to_be_visible()
+
+
 async def test_refused_messages_return_in_order(page: Page, chats: Chats) -> None:
     """A later message does not overtake a refused one, and the text survives a reload."""
     await sign_in(page, chats.user(["echo"]))

@@ -165,7 +165,14 @@ export class Thread {
     this.typed = "";
     this.files = [];
     this.error = "";
+    // The agent must not go on during a slow upload. The message still follows, and stops that upload's turn.
+    if (this.hasUnsent && this.#isStop(message)) this.stop();
     this.#enqueue(message);
+  }
+
+  #isStop({ text, files }) {
+    const pattern = this.#chat.session.stop_pattern; // An older gateway sends none.
+    return Boolean(pattern) && !files.length && new RegExp(pattern, "i").test(text);
   }
 
   #enqueue(message) {
