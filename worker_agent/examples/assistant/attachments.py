@@ -6,7 +6,7 @@ only the index lists belongs to a deleted chat, even if a new chat has taken tha
 
 from contextlib import suppress
 
-from worker_agent import Context, Thread, WorkspaceTooLarge
+from worker_agent import Context, Thread, Workspace, WorkspaceTooLarge
 
 from . import agenda
 
@@ -53,3 +53,31 @@ async def _remove_deleted(ctx: Context) -> None:
             with suppress(OSError):  # It has been tidied away, or moved.
                 await workspace.delete(path)
     await ctx.state.put(KEY, {thread_id: paths for thread_id, paths in current.items() if paths})
+
+
+async def forget_missing(ctx: Context) -> None:
+    """Take the files that are gone off both lists, because `remove_deleted` reads a key for each listed chat."""
+    index = await ctx.state.get(KEY, {})
+    if not index:
+        return
+    listed = {path for paths in index.values() for path in paths}
+    async with ctx.workspace() as workspace:
+        present = {path for path in listed if await _exists(workspace, path)}
+    remaining = {}
+    for thread_id, paths in index.items():
+        kept = [path for path in paths if path in present]
+        if kept:
+            remaining[thread_id] = kept
+        own_key = ctx.threads.get(thread_id).key(KEY)
+        own_paths = await ctx.state.get(own_key, [])
+        if own_paths:  # A deleted chat must not get its key back.
+            await ctx.state.put(own_key, [path for path in own_paths if path in present])
+    await ctx.state.put(KEY, remaining)
+
+
+async def _exists(workspace: Workspace, path: str) -> bool:
+    directory, _, name = path.rpartition("/")
+    try:
+        return any(each.name == name for each in await workspace.list(directory))
+    except (FileNotFoundError, NotADirectoryError):
+        return False

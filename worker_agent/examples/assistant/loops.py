@@ -7,7 +7,7 @@ from worker_agent import App, Context
 from worker_agent.channels import typed_text
 from worker_agent.integrations.pydantic_ai.browser import Reading, read_url
 
-from . import agenda, memory
+from . import agenda, attachments, memory
 
 PAGE_CHARS_MAX = 10_000
 FEED_TITLES = """xml => [...new DOMParser().parseFromString(xml, "text/xml").querySelectorAll("title")]
@@ -132,6 +132,7 @@ async def tidy_workspace(ctx: Context) -> None:
             left = await workspace.run(f"find {path} -type f ( -mtime +30 -delete -o -print )".split())
         if left.stdout:
             await agenda.add(ctx, "tidy_workspace", path)
+    await ctx.transaction("forget missing attachments", attachments.forget_missing, ctx)
 
 
 async def conversation(

@@ -562,6 +562,15 @@ async def test_the_files_of_a_deleted_chat_are_gone(bubblewrap: None, assistant:
     assert assistant.texts("tool")[-1] == "kept\nnew\n[exit status 0]"
 
 
+@full
+async def test_tidying_prunes_the_index_of_attachments(bubblewrap: None, assistant: Assistant) -> None:
+    await assistant.say("Look.", thread="old", attachments=[File(b"old", "text/plain", "old.txt")])
+    await assistant.say("Look.", thread="new", attachments=[File(b"new", "text/plain", "new.txt")])
+    await assistant.use(call("shell", command="touch -d 2001-01-01 attachments/*/old.txt"))
+    await assistant.run("tidy_workspace", user="ann")
+    assert list(assistant.state["ann"]["attachments"]) == ["new"]
+
+
 async def test_a_reminder_does_not_bring_back_a_deleted_chat(assistant: Assistant) -> None:
     await assistant.use(call("remind", text="Pills", in_minutes=5), thread="other")
     await assistant.run(delete_chat, {"thread": "other"}, user="ann")
