@@ -3071,6 +3071,8 @@ class ThreadEvent(Record, proto="thread.ThreadEvent"):
     """On "summary": the position of the summary that it continues, or 0."""
     tool_names: Sequence[str] = field(default_factory=list)
     """On "rewind": the tools that the superseded turns have called, except for calls that were not approved."""
+    unapproved_tool_names: Sequence[str] = field(default_factory=list)
+    """On "rewind": those of `tool_names` whose every call has waited for a question, and got no yes."""
     is_withdrawn: bool = False
     """On "answer" and "tool": a later message has withdrawn the approval, so what it asked for did not run."""
     outlasts_messages: bool = False

@@ -53,6 +53,7 @@ class ThreadEvent(_message.Message):
     COVERS_FIELD_NUMBER: _builtins.int
     PREVIOUS_SUMMARY_FIELD_NUMBER: _builtins.int
     TOOL_NAMES_FIELD_NUMBER: _builtins.int
+    UNAPPROVED_TOOL_NAMES_FIELD_NUMBER: _builtins.int
     IS_WITHDRAWN_FIELD_NUMBER: _builtins.int
     OUTLASTS_MESSAGES_FIELD_NUMBER: _builtins.int
     IS_FRONT_END_CALL_FIELD_NUMBER: _builtins.int
@@ -165,6 +166,10 @@ class ThreadEvent(_message.Message):
         """On "rewind": the tools that the superseded turns have called, except for calls that were not approved."""
 
     @_builtins.property
+    def unapproved_tool_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """On "rewind": those of `tool_names` whose every call has waited for a question, and got no yes."""
+
+    @_builtins.property
     def held_call_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """On "approval", if a tool asks: the id of its call, and then those of the calls that cannot begin before it ends."""
 
@@ -208,6 +213,7 @@ class ThreadEvent(_message.Message):
         covers: Global___ThreadSpan | None = ...,
         previous_summary: _builtins.int = ...,
         tool_names: _abc.Iterable[_builtins.str] | None = ...,
+        unapproved_tool_names: _abc.Iterable[_builtins.str] | None = ...,
         is_withdrawn: _builtins.bool = ...,
         outlasts_messages: _builtins.bool = ...,
         is_front_end_call: _builtins.bool = ...,
@@ -222,7 +228,7 @@ class ThreadEvent(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["covers", b"covers", "usage", b"usage", "verdict", b"verdict"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "attachments", b"attachments", "control", b"control", "covers", b"covers", "elapsed_ms", b"elapsed_ms", "error_code", b"error_code", "finish_reason", b"finish_reason", "held_call_ids", b"held_call_ids", "id", b"id", "is_automatic", b"is_automatic", "is_error", b"is_error", "is_front_end_call", b"is_front_end_call", "is_markdown", b"is_markdown", "is_notice", b"is_notice", "is_refused", b"is_refused", "is_reset", b"is_reset", "is_withdrawn", b"is_withdrawn", "outlasts_messages", b"outlasts_messages", "position", b"position", "previous_summary", b"previous_summary", "reasoning", b"reasoning", "sender", b"sender", "signal", b"signal", "state", b"state", "step_names", b"step_names", "superseded_by", b"superseded_by", "taker", b"taker", "takes_code", b"takes_code", "text", b"text", "tool_call_id", b"tool_call_id", "tool_calls", b"tool_calls", "tool_names", b"tool_names", "turn", b"turn", "turn_position", b"turn_position", "type", b"type", "unix_ms", b"unix_ms", "usage", b"usage", "value", b"value", "verdict", b"verdict", "waiting_reason", b"waiting_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "attachments", b"attachments", "control", b"control", "covers", b"covers", "elapsed_ms", b"elapsed_ms", "error_code", b"error_code", "finish_reason", b"finish_reason", "held_call_ids", b"held_call_ids", "id", b"id", "is_automatic", b"is_automatic", "is_error", b"is_error", "is_front_end_call", b"is_front_end_call", "is_markdown", b"is_markdown", "is_notice", b"is_notice", "is_refused", b"is_refused", "is_reset", b"is_reset", "is_withdrawn", b"is_withdrawn", "outlasts_messages", b"outlasts_messages", "position", b"position", "previous_summary", b"previous_summary", "reasoning", b"reasoning", "sender", b"sender", "signal", b"signal", "state", b"state", "step_names", b"step_names", "superseded_by", b"superseded_by", "taker", b"taker", "takes_code", b"takes_code", "text", b"text", "tool_call_id", b"tool_call_id", "tool_calls", b"tool_calls", "tool_names", b"tool_names", "turn", b"turn", "turn_position", b"turn_position", "type", b"type", "unapproved_tool_names", b"unapproved_tool_names", "unix_ms", b"unix_ms", "usage", b"usage", "value", b"value", "verdict", b"verdict", "waiting_reason", b"waiting_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -77,6 +77,7 @@ _TOOLS_RAN = (
     "[The user has taken back a part of the conversation here. These tools had been called in it, and what they did "
     "has not been undone: {names}.]"
 )
+_TOOLS_UNAPPROVED = "\n[Of those, these got as far as a question that the user did not approve: {names}.]"
 REFUSED = "[A message of the user was refused here. It is left out, together with the reply.]"
 UNCHECKED = "[A message of the user is left out here, because its turn ended before it had passed a check.]"
 _TOOLS_RAN_IN_REFUSED = "\n[These tools had been called for it, and what they did has not been undone: {names}.]"
@@ -171,7 +172,9 @@ def turns_of(
             others.setdefault(taker_starts.get(start, start), []).append(event)
 
     refused = {taker_starts.get(each.turn_position, each.turn_position) for each in events if each.is_refused}
-    turns = [_refused_turn(each) if start in refused else _turn(each, version) for start, each in others.items()]
+    turns = [
+        _refused_turn(each, version) if start in refused else _turn(each, version) for start, each in others.items()
+    ]
     turns.sort(key=attrgetter("position"))
     if own:
         turns.append(_turn(own, version))
@@ -237,6 +240,57 @@ def tools_that_ran(events: Sequence[ThreadEvent]) -> list[str]:
         calls = [call for call in event.tool_calls if (event.turn, call.id) not in not_run]
         names += [call.name[:_STORED_NAME_CHARS_MAX] for call in calls]
     return list(dict.fromkeys(names))[:TOOL_NAMES_MAX]
+
+
+@dataclass
+class _CallConsent:
+    """What the user has said to one tool call."""
+
+    name: str
+    has_waited: bool = False
+    has_yes: bool = False
+
+
+def unapproved_tools(events: Sequence[ThreadEvent]) -> list[str]:
+    """Return those of `tools_that_ran` whose every call has waited for a question, and got no yes."""
+    others = {call.name for call in _consents(events) if call.has_yes or not call.has_waited}
+    for event in events:  # An earlier rewind's note is superseded with it.
+        others.update(set(event.tool_names) - set(event.unapproved_tool_names))
+    return [name for name in tools_that_ran(events) if name not in others]
+
+
+def _consents(events: Sequence[ThreadEvent]) -> list[_CallConsent]:
+    answers = {each.approval_id: each.value for each in events if each.type == "answer"}
+    consents = []
+    open_by_turn: dict[str, dict[str, _CallConsent]] = {}
+    for event in events:
+        open_calls = open_by_turn.setdefault(event.turn, {})
+        for call in event.tool_calls:
+            if event.type != "approval" or call.id not in open_calls:
+                open_calls[call.id] = _CallConsent(call.name[:_STORED_NAME_CHARS_MAX])
+                consents.append(open_calls[call.id])
+        if event.type == "tool":
+            open_calls.pop(event.tool_call_id, None)
+        elif event.type == "approval":
+            for call_id in open_calls.keys() & _waiting_ids(event, open_calls, is_answered=event.id in answers):
+                open_calls[call_id].has_waited = True
+                open_calls[call_id].has_yes |= _is_yes(event, answers.get(event.id, ""))
+    return consents
+
+
+def _waiting_ids(approval: ThreadEvent, open_ids: Collection[str], *, is_answered: bool) -> Collection[str]:
+    """Return the ids of the calls that are known to depend on an approval."""
+    if approval.tool_calls:
+        return [call.id for call in approval.tool_calls]
+    if approval.held_call_ids:  # Those behind the first go on after any answer.
+        return approval.held_call_ids[:1] if is_answered else approval.held_call_ids
+    return open_ids if len(open_ids) == 1 else []  # A handler's own loop names no call.
+
+
+def _unapproved_note(names: Sequence[str], version: int) -> str:
+    if not names or version < DENIALS_VERSION:
+        return ""
+    return _TOOLS_UNAPPROVED.format(names=", ".join(map(valid_tool_name, names)))
 
 
 def _has_run(approval: ThreadEvent, answer: str) -> bool:
@@ -324,6 +378,7 @@ def _turn(events: list[ThreadEvent], version: int) -> Turn:
             turn.heard = event.text
         elif kind == "rewind" and event.tool_names:
             turn.note = _TOOLS_RAN.format(names=", ".join(map(valid_tool_name, event.tool_names)))
+            turn.note += _unapproved_note(event.unapproved_tool_names, version)
     turn.turn_positions.add(turn.position)
 
     turn.events, missing = _with_results(events)
@@ -349,12 +404,13 @@ def _turn(events: list[ThreadEvent], version: int) -> Turn:
     return turn
 
 
-def _refused_turn(events: list[ThreadEvent]) -> Turn:
+def _refused_turn(events: list[ThreadEvent], version: int) -> Turn:
     """Return a turn without any of its texts, because the reply and the tool calls may quote the message."""
     note = UNCHECKED if any(each.is_automatic for each in events) else REFUSED
     tool_names = tools_that_ran(events)
     if tool_names:
         note += _TOOLS_RAN_IN_REFUSED.format(names=", ".join(map(valid_tool_name, tool_names)))
+        note += _unapproved_note(unapproved_tools(events), version)
     positions = {each.turn_position for each in events}
     return Turn(events[0].position, turn_positions=positions, note=note, is_refused=True, tokens=text_tokens(note))
 

@@ -140,15 +140,15 @@ function fields(pairs) {
   return html`<dl>${pairs.map(([name, text]) => html`<dt>${inWords(name)}</dt><dd>${text}</dd>`)}</dl>`;
 }
 
-/** Return the last approval that a call has waited for, if any. */
-function approvalOf(call, result, events) {
+/** Return the approvals that a call has waited for. */
+function approvalsOf(call, result, events) {
   const isForCall = (approval) => {
     if (approval.tool_calls?.length) return approval.tool_calls.some((each) => each.id === call.id);
     if (approval.held_call_ids?.length) return approval.held_call_ids[0] === call.id;
     return true; // A handler's own loop does not say which of its open calls it asks about.
   };
   const untilResult = events.filter((each) => !result || each.position < result.position);
-  return untilResult.findLast((each) => each.type === "approval" && !each.is_front_end_call && isForCall(each));
+  return untilResult.filter((each) => each.type === "approval" && !each.is_front_end_call && isForCall(each));
 }
 
 /** Return whether a question has ended with a no, or without an answer. */
@@ -171,10 +171,13 @@ function toolCall(call, later, { isOnlyCall = true } = {}) {
     pairs.push([result.is_error ? "error" : "result", result.text ?? ""]);
   }
   // A tool that was told no usually returns without an error.
-  const approval = approvalOf(call, result, later);
+  const approvals = approvalsOf(call, result, later);
+  const approval = approvals.at(-1);
   let name = inWords(call.name);
   if (approval && isDeclined(approval, later)) {
-    const isCertain = isOnlyCall || approval.tool_calls?.length || approval.held_call_ids?.length;
+    const isAboutCall = isOnlyCall || approval.tool_calls?.length || approval.held_call_ids?.length;
+    // After an earlier yes, it may have acted.
+    const isCertain = isAboutCall && approvals.every((each) => isDeclined(each, later));
     state = isCertain ? "close" : "shield";
     if (isCertain) name += " (not approved)";
   } else if (!result && later.some((each) => each.type === "end" && each.state !== "succeeded")) {

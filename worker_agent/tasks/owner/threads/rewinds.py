@@ -14,7 +14,7 @@ from coordinator.api.v1.task_pb2 import Task
 from coordinator.api.v1.thread_pb2 import RewindsRow, ThreadEvent, ThreadRewind, ThreadRow, ThreadSpan, TurnRow
 from coordinator.common.model.errors import QueueFull, RefusalReason, Refused
 from coordinator.features.threads import model
-from coordinator.features.threads.history import tools_that_ran
+from coordinator.features.threads.history import tools_that_ran, unapproved_tools
 from coordinator.features.threads.spans import Coverage, index_entry
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.table import TaskTable
@@ -71,6 +71,7 @@ class Rewinds:
             else:
                 superseded.append(each)
         event.tool_names.extend(tools_that_ran(superseded))
+        event.unapproved_tool_names.extend(unapproved_tools(superseded))
         if head.title_position >= start:  # It would go on showing the message that was edited away.
             head.thread.title = ""
             head.title_position = 0

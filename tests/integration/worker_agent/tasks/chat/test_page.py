@@ -162,7 +162,8 @@ async def test_a_typed_yes_and_stop_and_a_denial_show_what_happened(page: Page, 
     await button(page, "Edit").press("Enter")
     await page.get_by_label("Edited text").fill("never mind")
     await page.keyboard.press("Enter")
-    await expect(page.get_by_role("note")).to_contain_text("was not undone: Send")
+    await expect(page.get_by_role("note")).to_contain_text("you did not approve: Send")
+    await expect(page.get_by_role("note")).not_to_contain_text("not undone")
     await page.get_by_text("Show that version").click()
     await expect(page.get_by_role("note")).to_contain_text("Send (not approved)")
 

@@ -3,7 +3,7 @@
 import pytest
 
 from coordinator.api.v1.thread_pb2 import ThreadEvent, ToolCall
-from coordinator.features.threads.history import OUTCOME_UNKNOWN, UNANSWERED, VIEW_VERSION, turns_of
+from coordinator.features.threads.history import OUTCOME_UNKNOWN, UNANSWERED, VIEW_VERSION, turns_of, unapproved_tools
 
 CALL = ToolCall(id="c", name="pay")
 OTHER_CALL = ToolCall(id="d", name="book")
@@ -42,3 +42,15 @@ def test_a_refusal_with_a_reason_is_a_no() -> None:
 def test_a_no_says_nothing_about_a_later_call() -> None:
     later = [ThreadEvent(type="tool", tool_call_id="c"), ThreadEvent(type="assistant", tool_calls=[OTHER_CALL])]
     assert last_result(stopped_turn(ThreadEvent(), ["false"], *later)) == OUTCOME_UNKNOWN
+
+
+@pytest.mark.parametrize("subject", OWN_QUESTIONS)
+@pytest.mark.parametrize(
+    ("answers", "names"), [(["false"], ["pay"]), ([""], ["pay"]), (["true", "false"], []), ([], [])]
+)
+def test_a_tool_is_unapproved_if_it_asked_and_got_no_yes(
+    subject: ThreadEvent, answers: list[str], names: list[str]
+) -> None:
+    events = stopped_turn(subject, answers, ThreadEvent(type="assistant", tool_calls=[OTHER_CALL]))
+    assert unapproved_tools(events) == names
+    assert not unapproved_tools([ThreadEvent(type="rewind", tool_names=["pay"]), *events])

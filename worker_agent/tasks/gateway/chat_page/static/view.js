@@ -217,15 +217,22 @@ function turn(thread, { position, events, isUnfinished, isWorking }, isLast) {
   </article>`;
 }
 
+function toolList(label, names) {
+  return names.length ? html`${label}: <b>${names.map((each) => inWords(each)).join(", ")}</b>.` : nothing;
+}
+
 /** Say that an edit or a regeneration has not undone the tool calls that it hides, and offer to show them. */
 function notUndone(thread, rewind) {
   const replaced = thread.replaced.get(rewind.position) ?? [];
   const parts = { file, isOpen: () => false, rewind: (event) => notUndone(thread, event) };
+  const unapproved = rewind.unapproved_tool_names ?? [];
+  const others = rewind.tool_names.filter((each) => !unapproved.includes(each));
   return html`<div class="announcement" role="note">
     ${icon("edit")}
     <div>
-      An earlier version was replaced here. What these tools did in it was not undone:
-      <b>${rewind.tool_names.map((each) => inWords(each)).join(", ")}</b>.
+      An earlier version was replaced here.
+      ${toolList("What these tools did in it was not undone", others)}
+      ${toolList("These tools got as far as a question that you did not approve", unapproved)}
       <details class="fold" @toggle=${() => thread.loadReplaced(rewind)}>
         <summary>Show that version${icon("chevron")}</summary>
         <div class="messages">${replaced.map((each) => turnView(each.events, parts))}</div>
