@@ -14,7 +14,7 @@ from coordinator.features.threads.model import (
     channel_link_key,
     channel_task,
 )
-from worker_agent.channels.common import now_ms, submit_detached
+from worker_agent.channels.common import now_ms, received_key, submit_detached
 from worker_agent.channels.directory import Directory, Entry
 from worker_agent.channels.provider import Linkable, unknown_errors_as_outages
 from worker_agent.errors import Outage, PermanentError, UserFacingError
@@ -24,6 +24,7 @@ from worker_agent.sdk.internals import Internals
 from worker_agent.sdk.threads import Thread
 
 LINK_PREFIX = channel_link_key("")
+RECEIVED_PREFIX = received_key("")
 CODE_TTL_S = 600
 
 
@@ -51,7 +52,7 @@ async def linked_threads(ctx: Context) -> list[Thread]:
 
 
 async def reachable_threads(ctx: Context) -> list[Thread]:
-    """Return the threads in which to speak first: those of the linked channels, and the user's latest conversation.
+    """Return the threads in which to speak first: those of the linked channels, and then the latest other chat.
 
     So a user who has only the chat page is reached too. For a user with neither, it returns the thread "main".
 
@@ -59,12 +60,14 @@ async def reachable_threads(ctx: Context) -> list[Thread]:
         ctx: The task's context.
     """
     linked = await linked_threads(ctx)
-    recent = await ctx.threads.list(limit=2)
-    latest = next((each.id for each in recent.threads if each.id != PHONE_THREAD), None)
+    # The log of received messages outlasts a link, so it also names the channels that were unlinked.
+    used = [key.removeprefix(RECEIVED_PREFIX) for key in await ctx.state.keys(RECEIVED_PREFIX)]
+    channel_ids = {PHONE_THREAD, *used, *(each.id for each in linked)}
+    recent = await ctx.threads.list(limit=len(channel_ids) + 1)
+    latest = next((each.id for each in recent.threads if each.id not in channel_ids), None)
     if latest is None:
         return linked or [ctx.threads.get(MAIN_THREAD)]
-    # It comes last, so that it is still the latest after a message to each.
-    return [*(each for each in linked if each.id != latest), ctx.threads.get(latest)]
+    return [*linked, ctx.threads.get(latest)]
 
 
 class Links:

@@ -216,6 +216,9 @@ async def test_the_guide(monkeypatch: pytest.MonkeyPatch) -> None:
             await tester.advance(1)
             kinds = [each.type for each in tester.transcript("team", user="ann")]
             assert kinds == ["notice", "user", "assistant", "end", "assistant"]
+            await tester.run("channels.team.unlink", user="ann")
+            await tester.run("remind", {"text": "Lunch!"}, user="ann")
+            assert [each.text for each in tester.transcript("main", user="ann")] == ["Lunch!"]
     assert sent == ["This address is now linked to ann.", "You said: hi", "Tea!"]
 
 
