@@ -93,7 +93,7 @@ async def _signal(view: View) -> Done:
     else:
         # The key names the wait that the page showed, so that a second click cannot answer the next one.
         await handle.signal(name, value, idempotency_key=view.text("key"))
-    return Done(f"Sent signal {name}.")
+    return Done("Sent the answer." if question_id else f"Sent signal {name}.")
 
 
 async def _redrive(view: View) -> Done:

@@ -75,5 +75,5 @@ async def test_each_question_stands_above_its_own_buttons() -> None:
     ]
     task = TaskInfo(id="x", wait=WaitInfo(signals=["mail", "pay"]), questions=questions)
     page = await render_path("/tasks/{id}", cluster_with(task))
-    shown = re.findall(r"Pay the bill|Mail the receipt|Send (?:mail|pay)", page)
-    assert shown == ["Mail the receipt", "Send mail", "Pay the bill", "Send pay"]
+    shown = re.findall(r'Pay the bill|Mail the receipt|(?<=value=")(?:mail|pay)(?=")|Send \w+', page)
+    assert shown == ["Mail the receipt", "mail", "Send answer", "Pay the bill", "pay", "Send answer"]
