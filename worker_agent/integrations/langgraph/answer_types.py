@@ -24,6 +24,18 @@ def takes_message(schema: object) -> bool:
     return bool(options) and all(each["type"] in _TYPE_NAMES for each in options)
 
 
+def wants_text(schema: object) -> bool:
+    """Return whether a signal's text is the answer that a schema asks for, and not the reason for a no."""
+    types = {each["type"] for each in _options(schema)}
+    return "boolean" not in types and not types.isdisjoint(_TYPE_NAMES)
+
+
+def is_declared_no(answer: str, schema: object) -> bool:
+    """Return whether an answer is the "no" of a schema that offers "yes" and "no"."""
+    choices = {str(choice).casefold() for option in _options(schema) for choice in _choices(option)}
+    return answer.casefold() == "no" and {"yes", "no"} <= choices
+
+
 def parse_answer(message: str, schema: object) -> str | float | None:
     """Return a message as the first type of a schema that it fits, or None. LangGraph checks further constraints."""
     text = message.strip()

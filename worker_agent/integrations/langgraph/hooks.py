@@ -26,6 +26,7 @@ from worker_agent.integrations.langgraph.questions import Asker, current_asker
 from worker_agent.integrations.langgraph.run import GraphRun, current_run
 from worker_agent.integrations.langgraph.tools import acall_tool, call_tool
 from worker_agent.integrations.langgraph.transcript import GraphNode
+from worker_agent.integrations.langgraph.typed_questions import repeat_if_unanswered
 from worker_agent.integrations.langgraph.unfinished import prepare, refuse
 from worker_agent.runtime.llm.outages import find_outage
 from worker_agent.sdk.adapter import block_on
@@ -88,6 +89,7 @@ def _checking_questions(run: GraphRun, task: Any) -> Iterator[None]:
     )
     if run.refusal:  # LangGraph is starting a node's error handler, or a node has caught its subgraph's error.
         raise run.refusal
+    repeat_if_unanswered(run, task.id)
     try:
         with asker.running():
             yield

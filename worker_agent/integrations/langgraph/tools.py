@@ -31,6 +31,7 @@ from langgraph.errors import GraphInterrupt
 from langgraph.types import Command, Interrupt
 
 from worker_agent.integrations.common.approvals import denial_for
+from worker_agent.integrations.langgraph.answer_types import is_declared_no, wants_text
 from worker_agent.integrations.langgraph.front_end import FRONT_END_CALL
 from worker_agent.integrations.langgraph.questions import Asker, actions_of, find_interrupt
 from worker_agent.integrations.langgraph.run import GraphRun, current_run
@@ -152,10 +153,12 @@ class _Call:
         question = find_interrupt(self._run, self._id_of(len(self._answers) - 1))
         if not question or question.value == FRONT_END_CALL:
             return None
-        is_approval = self._run.has_signalled_answers and question.response_schema is None
+        is_approval = self._run.has_signalled_answers and not wants_text(question.response_schema)
         match answer:
             case False:
                 return denial_for(answer)
+            case str() if is_declared_no(answer, question.response_schema):
+                return denial_for(False)
             case str() | None if is_approval:  # A client sends a no with a reason as that reason.
                 return denial_for(answer)
             case {"type": "reject"} if actions_of(question.value):

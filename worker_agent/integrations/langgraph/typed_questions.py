@@ -4,7 +4,7 @@
    the answer is an ordinary message, which passes the guard and can be edited.
 2. The next turn resumes the graph with its message in place of its input, if that was written after the question.
 3. A message that does not fit is asked for once more. After a second one the question is dropped, so that the user can
-   change the subject.
+   change the subject. No node runs for a message of the wrong type.
 4. Any other interrupt is an approval, which no message answers: "no, wrong address" would be true in an `if`. If the
    graph asks it again in the next turn, both the user and the author are told why.
 """
@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from langchain_core.messages import AIMessage, ToolMessage
+from langgraph.errors import GraphInterrupt
 from langgraph.types import GraphOutput, Interrupt
 
 from coordinator.features.tasks.payloads import to_plain
@@ -49,6 +50,8 @@ def hold_question(run: GraphRun, interrupts: Sequence[Interrupt]) -> bool:
     )
     previous = _previous_question(run)
     if previous and run.typed_answer and run.typed_answer.interrupt_id == asked.id:
+        if run.typed_answer.value is None:  # No node has run, so the same calls still wait.
+            question = question._replace(open_calls=previous.open_calls)
         if previous.is_repeated:
             question = question._replace(interrupt_id="", reply=DROPPED)
         else:
@@ -94,6 +97,33 @@ async def take_answer(run: GraphRun) -> TypedAnswer | None:
     return TypedAnswer(asked.id, parse_answer(message, asked.response_schema))
 
 
+def warn_of_unused_input(run: GraphRun, input: Any) -> None:
+    """Tell the author which keys of the handler's input a run does not get, because it resumes with an answer.
+
+    They cannot be applied as an update: a start value such as `"cart": []` would undo the work of the finished nodes.
+    """
+    unused = [key for key in input if key != "messages"] if isinstance(input, dict) else []
+    if unused and not run.adapter.is_replaying:
+        run.adapter.ctx.log.warning(
+            "this message answers the graph's question, so the graph keeps its state and ignores %.200r of its input; "
+            "pass what must be fresh in each turn as context=, or load it after the question",
+            unused,
+        )
+
+
+def repeat_if_unanswered(run: GraphRun, task_id: str) -> None:
+    """Raise a waiting node's interrupts again, if the turn's message has the wrong type.
+
+    The node must not be entered for a message such as "cancel". It might not ask a second time, and would then act.
+    """
+    if run.typed_answer is None or run.typed_answer.value is not None:
+        return
+    writes = [row for row in run.thread.writes(run.thread.latest[""]) if row.write.task_id == task_id]
+    interrupts = list(stored_interrupts(run, writes))
+    if interrupts:
+        raise GraphInterrupt(interrupts)
+
+
 def approval_prompt(run: GraphRun, question: Any) -> str:
     """Return an approval's prompt, and warn the author if the user may be trying to answer it with messages."""
     prompt = prompt_of(question)
@@ -125,30 +155,48 @@ def _before(run: GraphRun) -> ThreadIndex:
     return ThreadIndex(run.thread.pieces, run.thread.before(markers[0]) if markers else [])
 
 
+def _previous_graph_turn(earlier: ThreadIndex) -> Row | None:
+    """Return the row of the last turn before this one that has called the graph. `earlier` is from `_before`."""
+    before_this_turn = earlier.turns[:-1]  # A turn's row precedes its first run, so the last one is this turn's.
+    return before_this_turn[-1] if before_this_turn else None
+
+
 def _previous_question(run: GraphRun) -> TypedQuestion | None:
     """Return the typed question at which the run before this one has ended, in an earlier turn."""
     if not any(row.kind == "typed" for row in run.thread.rows):  # Most graphs have none, and need no second index.
         return None
     earlier = _before(run)
-    if not earlier.run or len(earlier.turns) < 2 or earlier.turn_of(earlier.run) is not earlier.turns[-2]:
+    previous_run = earlier.run
+    graph_turn = _previous_graph_turn(earlier)
+    if previous_run is None or graph_turn is None:
         return None
-    return earlier.typed_question(earlier.run.id)
+    # A handler may call the graph twice, and its message cannot answer what the first call has asked.
+    is_from_previous_turn = earlier.turn_of(previous_run) is graph_turn
+    return earlier.typed_question(previous_run.id) if is_from_previous_turn else None
 
 
 def _next_message(run: GraphRun) -> str | None:
-    """Return the turn's message, if it is the user's first since the reply of the graph's previous turn."""
+    """Return the turn's message, if it is the user's first since `_previous_question` was shown.
+
+    The transcript has every turn of the chat, and the graph's rows have only those that called the graph.
+    """
     window = run.window
+    graph_turn = _previous_graph_turn(_before(run))
     assert window is not None
-    turns = [each for each in window.history.turns if any(event.type == "user" for event in each.events)]
-    earlier = [each for each in turns if each.position < window.own_position]
-    if not earlier:
+    assert graph_turn is not None
+    chat_turns = [each for each in window.history.turns if any(event.type == "user" for event in each.events)]
+    earlier_chat_turns = [each for each in chat_turns if each.position < window.own_position]
+    if not earlier_chat_turns:  # The history no longer has the turn that asked.
         return None
-    asking = earlier[-1]
-    if _before(run).turns[-2].turn_position not in asking.turn_positions or asking.state != "succeeded":
+
+    previous = earlier_chat_turns[-1]
+    has_asked = graph_turn.turn_position in previous.turn_positions  # Otherwise the chat has moved on since.
+    has_replied = previous.state == "succeeded"
+    has_ended_before_message = all(event.position <= window.own_position for event in previous.events)
+    if not (has_asked and has_replied and has_ended_before_message):
         return None
-    if any(event.position > window.own_position for event in asking.events):
-        return None
-    return next((event.text for each in turns for event in each.events if event.position == window.own_position), None)
+    events = (event for each in chat_turns for event in each.events)
+    return next((event.text for event in events if event.position == window.own_position), None)
 
 
 def _open_calls(run: GraphRun) -> list[list[str]]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Literal
 
 import pytest
 from langchain.agents import create_agent
@@ -226,11 +226,25 @@ async def test_a_tool_is_not_entered_after_a_no(no: object, told: str, is_blocki
     assert shop.refunds == []
 
 
-async def test_a_tool_gets_the_text_that_it_has_declared() -> None:
-    def refund(order: int) -> str:
-        return interrupt("To which account?", response_schema=str)
+@pytest.mark.parametrize("schema", [bool, bool | str, Any, dict[str, bool], Literal["yes", "no"]])
+async def test_a_schema_does_not_turn_a_no_into_an_answer(schema: Any) -> None:
+    entered = []
 
-    assert await results_after(calling(refund, 7), lambda _: "NO93") == ["NO93"]
+    def refund(order: int) -> None:
+        entered.append(order)
+        interrupt("Pay?", response_schema=schema)
+
+    [told] = await results_after(calling(refund, 7), lambda _: "no")
+    assert told.startswith(DENIED)
+    assert entered == [7]
+
+
+@pytest.mark.parametrize("schema", [str, str | list[str], Literal["dk", "no"]])
+async def test_a_tool_gets_the_text_that_it_has_declared(schema: Any) -> None:
+    def refund(order: int) -> Any:
+        return interrupt("To which country?", response_schema=schema)
+
+    assert await results_after(calling(refund, 7), lambda _: "no") == ["no"]
 
 
 async def test_parallel_calls_keep_their_own_tasks_and_pay_once() -> None:

@@ -182,3 +182,58 @@ async def test_a_tool_asks_for_a_number_and_then_for_a_yes(is_approved: bool) ->
     calls = [(each.turn, call.id) for each in events if each.type == "assistant" for call in each.tool_calls]
     assert calls == [(each.turn, each.tool_call_id) for each in events if each.type == "tool"]
     assert [part.text for part in model.requests[-1].parts].count("It broke") == 1
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize("messages", [["No"], ["cancel", "no"], ["cancel", "cancel"], ["cancel", "yes"]])
+async def test_a_no_or_an_unusable_message_does_not_enter_the_tool(messages: list[str], is_nested: bool) -> None:
+    """It might not ask a second time, and would then pay."""
+    entries = 0
+
+    @tool
+    def refund() -> Any:
+        """Refund an order."""
+        nonlocal entries
+        entries += 1
+        return interrupt("Pay?", response_schema=Literal["yes", "no"])
+
+    app = App()
+
+    @app.task(serial="thread")
+    async def chat(message: str) -> Any:
+        agent: Any = create_agent(ChatOpenAI(model="gpt-4.1"), [refund])
+        graph = durable(build(agent, state=MessagesState) if is_nested else agent)
+        return (await graph.ainvoke({"messages": [("user", message)]}))["messages"][-1].text
+
+    async with AppTester(app, model=StandInModel([ToolCall("refund", {}), "Fine."])) as tester:
+        for message in ["It broke", *messages]:
+            await tester.result(await tester.post("chat", message, user="ann", thread="a"))
+        events = tester.transcript("a", user="ann")
+    assert entries == (2 if "yes" in messages else 1)
+    calls = [(each.turn, call.id) for each in events if each.type == "assistant" for call in each.tool_calls]
+    assert calls == [(each.turn, each.tool_call_id) for each in events if each.type == "tool"]
+
+
+class Account(MessagesState):
+    credit: int
+
+
+async def test_an_answer_gets_a_fresh_context_and_warns_of_unused_input(caplog: pytest.LogCaptureFixture) -> None:
+    def node(state: Any, runtime: Any) -> Any:
+        interrupt("Order?", response_schema=int)
+        return {"messages": [("ai", f"{state['credit']} {runtime.context['credit']}")]}
+
+    graph = durable(build(node, state=Account))
+    fresh = {"credit": 100}
+    app = App()
+
+    @app.task(serial="thread")
+    async def chat(message: str) -> Any:
+        return (await graph.ainvoke({"messages": [("user", message)], **fresh}, context=fresh))["messages"][-1].text
+
+    async with AppTester(app) as tester:
+        await say(tester, "Hi")
+        assert "context=" not in caplog.text
+        fresh = {"credit": 600}
+        assert await say(tester, "7") == ["100 600"]
+    assert caplog.text.count("ignores ['credit']") == 1
