@@ -10,7 +10,8 @@ from worker_agent.testing import AppTester, StandInModel, ToolCall
 
 pytestmark = pytest.mark.full
 
-BOOK = ToolCall("book", {"seat": "12A"})
+BOOK = ToolCall("book", {"seat": "Row 12 A"})
+"""A model may write what a signal's name cannot hold."""
 HOLD_S = 15 * 60
 
 
@@ -24,6 +25,11 @@ class BoxOffice:
         self.error: Exception | None = None
         self.hangs_in = ""
         self.is_hanging = asyncio.Event()
+
+    @property
+    def signal(self) -> str:
+        [hold] = self.holds
+        return f"book-{hold}"
 
     async def reserve(self, hold: str, seat: str) -> int:
         self.holds.add(hold)
@@ -54,13 +60,13 @@ async def ask_for_seat(tester: AppTester) -> str:
     return await tester.post("assistant", "Book 12A", user="ann", thread="a")
 
 
-@pytest.mark.parametrize(("error", "reply"), [(None, "Booked 12A for $40."), (ConnectionError(), "may have gone")])
+@pytest.mark.parametrize(("error", "reply"), [(None, "Booked Row 12 A for $40."), (ConnectionError(), "may have gone")])
 async def test_a_yes_pays_the_shown_price_once(error: Exception | None, reply: str) -> None:
     office = BoxOffice()
     office.error = error
     async with office.serve(BOOK, echo) as tester:
         turn = await ask_for_seat(tester)
-        assert tester.transcript("a", user="ann")[-1].text == "Pay $40 for 12A?"
+        assert tester.transcript("a", user="ann")[-1].text == "Pay $40 for Row 12 A?"
         office.price = 900
         await tester.advance(300)
         assert reply in await approve(tester, turn)
@@ -72,7 +78,7 @@ async def test_a_crash_during_the_payment_does_not_repeat_it() -> None:
     office.hangs_in = "pay"
     async with office.serve() as tester:
         await tester.start("book", {"seat": "12A"}, user="ann", task_id="t")
-        paying = asyncio.create_task(tester.signal("t", "book-12A", True))
+        paying = asyncio.create_task(tester.signal("t", office.signal, True))
         await office.is_hanging.wait()
         attempt = asyncio.create_task(tester.run("book", {"seat": "12A"}, user="ann", task_id="t"))
         await asyncio.sleep(0)
@@ -91,9 +97,9 @@ async def test_without_a_yes_the_seat_is_released(reaction: str) -> None:
         assert office.holds
         match reaction:
             case "no":
-                await tester.signal(turn, "book-12A", False)
+                await tester.signal(turn, office.signal, False)
             case "reason":
-                await tester.signal(turn, "book-12A", "no, wrong seat")
+                await tester.signal(turn, office.signal, "no, wrong seat")
             case "message":
                 await say(tester, "assistant", "no, wrong seat")
             case "stop":
