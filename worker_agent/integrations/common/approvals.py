@@ -7,6 +7,7 @@ import json
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
 
+from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.invisible import reveal_in_json
 from coordinator.features.threads.history import UNANSWERED
 from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, TurnLog
@@ -88,7 +89,10 @@ def report_unknown_outcome(ctx: Context, tool: str, error: BaseException) -> str
 
     The tool may have paid before it raised. A model that read of a failure would offer to pay again.
     """
-    Internals(ctx).replay.check()  # An error that ends the attempt is no result.
+    internals = Internals(ctx)
+    internals.replay.check()  # An error that ends the attempt is no result.
+    if isinstance(error, InvalidRequest) and internals.resources.settings.is_development:
+        internals.replay.fail(error)  # The code is wrong, and its author would miss that in a task that succeeds.
     ctx.log.error("tool %s raised and must not run twice, so its outcome is unknown", tool, exc_info=error)
     return OUTCOME_UNKNOWN
 

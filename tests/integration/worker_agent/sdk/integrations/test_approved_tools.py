@@ -9,6 +9,7 @@ import agents
 import pydantic_ai
 import pytest
 
+from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.threads.history import OUTCOME_UNKNOWN
 from worker_agent import App, Context, Outage, PermanentError, Throttled, UserFacingError
 from worker_agent.integrations.openai_agents import run, step_options
@@ -111,3 +112,11 @@ async def test_words_for_the_model_reach_it(kind: str) -> None:
 async def test_words_for_the_user_end_the_turn() -> None:
     with pytest.raises(UserFacingError, match="too old"):
         await Shop("pydantic_ai", UserFacingError("The order is too old.")).ask()
+
+
+@pytest.mark.parametrize("kind", [*FRAMEWORKS, "raising", "nested"])
+async def test_a_misuse_of_the_sdk_fails_the_task_in_development(kind: str) -> None:
+    shop = Shop(kind, InvalidRequest("an entry of the log has a Decimal"))
+    with pytest.raises(InvalidRequest, match="Decimal"):
+        await shop.ask()
+    assert shop.payments == 1
