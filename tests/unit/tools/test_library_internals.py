@@ -34,25 +34,70 @@ ASSIGNMENT = re.compile(r"(?<!self)\.\w+ = |setattr\(|vars\(|patch\.object\(")
 PATCHED = [name for entry in ENTRIES for name in entry.get("patched", ())]
 PATCHED_COUNT = 48
 """Lower it when a patch goes. Never raise it."""
-OTHER_ASSIGNMENTS = {
-    # Python's own objects.
-    "error_tracking.py": {"each.__traceback__"},
-    "failures.py": {"copy.__context__"},
-    "imports.py": {"loader.exec_module"},
-    "intercept.py": {"module.HTTPConnection.putrequest"},
-    "libraries.py": {"error.__cause__"},
-    "server.py": {"context.sni_callback"},
-    "timeouts.py": {"timeout_class.__aenter__", "timeout_class.__aexit__"},
-    # Our own objects.
-    "graph.py": {"result.__class__"},
-    "reading.py": {"tab.read_pdf"},
-    "router.py": {"view.__dict__"},
-    "tools.py": {"tool.__signature__"},
-    "visit.py": {"tab.read_pdf"},
-    # Computed names, which are listed.
-    "effects.py": {"kind.*"},
-    "hooks.py": {"owner.*"},
+PATCHING_ASSIGNMENTS = {
+    "coordinator/core/raft/protocol/engine.py": {"pysyncobj.syncobj.monotonicTime"},
+    "worker_agent/integrations/langgraph/hooks.py": {
+        "BaseChatModel._agenerate_with_cache",
+        "BaseChatModel._generate_with_cache",
+        "BaseChatModel.astream",
+        "BaseChatModel.stream",
+        "ToolNode._arun_one",
+        "ToolNode._run_one",
+        "_loop.AsyncPregelLoop.__aenter__",
+        "_loop.SyncPregelLoop.__enter__",
+        "_runner.arun_with_retry",
+        "_runner.run_with_retry",
+        "interrupt.__code__",
+        "interrupt.__kwdefaults__",
+        "interrupt.__wrapped__",
+        "owner.*",
+    },
+    "worker_agent/integrations/langgraph/unfinished.py": {"loop._first"},
+    "worker_agent/integrations/openai_agents/model.py": {"run_loop.get_model"},
+    "worker_agent/integrations/openai_agents/tools.py": {
+        "MCPUtil._extract_custom_data",
+        "sys.modules['agents.tool'].maybe_invoke_function_tool_failure_error_function",
+        "tool_execution._invoke_function_tool_with_metadata",
+    },
+    "worker_agent/rehearsal/effects.py": {"kind.*"},
+    "worker_agent/runtime/browser/navigation.py": {"frame.goto"},
+    "worker_agent/runtime/llm/library/bedrock.py": {"parsed['stream'].close"},
+    "worker_agent/runtime/llm/library/shortcuts.py": {"model.customize_request_parameters", "resource.create"},
+    "worker_agent/runtime/llm/metered_http/closing.py": {
+        "blocking.__exit__",
+        "blocking.close",
+        "blocking.handle_request",
+        "transport.__aexit__",
+        "transport.aclose",
+        "transport.handle_async_request",
+    },
+    "worker_agent/runtime/llm/metered_http/intercept.py": {
+        "library.AsyncClient.send",
+        "library.Client.send",
+        "module.BaseApiClient._use_aiohttp",
+        "module.ClientRequest.__init__",
+        "module.HTTPAdapter.send",
+    },
+    "worker_agent/runtime/values/payloads.py": {"each.__pydantic_complete__"},
+    "worker_agent/testing/stand_in/redirect.py": {"client.send"},
 }
+"""Where the names in PATCHED are assigned. Never add one."""
+OTHER_ASSIGNMENTS = {
+    "coordinator/features/tasks/router.py": {"view.__dict__"},
+    "worker_agent/handler/error_tracking.py": {"each.__traceback__"},
+    "worker_agent/integrations/common/browsing/reading.py": {"tab.read_pdf"},
+    "worker_agent/integrations/common/browsing/visit.py": {"tab.read_pdf"},
+    "worker_agent/integrations/langgraph/graph.py": {"result.__class__"},
+    "worker_agent/integrations/langgraph/hooks.py": {"original.__kwdefaults__"},
+    "worker_agent/integrations/pydantic_ai/tools.py": {"tool.__signature__"},
+    "worker_agent/runtime/imports.py": {"loader.exec_module"},
+    "worker_agent/runtime/llm/metered_http/intercept.py": {"module.HTTPConnection.putrequest"},
+    "worker_agent/runtime/llm/metered_http/libraries.py": {"error.__cause__"},
+    "worker_agent/runtime/replay/entries/failures.py": {"copy.__context__"},
+    "worker_agent/runtime/replay/timeouts.py": {"timeout_class.__aenter__", "timeout_class.__aexit__"},
+    "worker_agent/tasks/gateway/server.py": {"context.sni_callback"},
+}
+"""These change Python's objects or our own."""
 
 
 def imported_names(path: Path) -> Iterator[str]:
@@ -85,11 +130,9 @@ def test_every_private_import_is_bounded() -> None:
     assert not unbounded, f"use public names, or list these with a bound in {LIST}"
 
 
-def is_listed_as_patched(target: str) -> bool:
-    """Compare the attribute's name, and also its class if the assignment names one."""
-    *_, owner, name = target.split(".")
-    ending = f".{owner}.{name}" if owner[0].isupper() else f".{name}"
-    return any(each.endswith(ending) for each in PATCHED)
+def pairs_of(assignments: dict[str, set[str]]) -> set[tuple[str, str]]:
+    """Return each target with its file's path."""
+    return {(path, target) for path, targets in assignments.items() for target in targets}
 
 
 def test_the_list_of_patches_is_complete_and_only_shrinks() -> None:
@@ -97,14 +140,16 @@ def test_the_list_of_patches_is_complete_and_only_shrinks() -> None:
     paths = [path for package in PACKAGES for path in (ROOT / package).rglob("*.py") if "_pb2" not in path.name]
     sources = {path: path.read_text(encoding="utf-8") for path in paths}
     callbacks = frozenset(re.findall(r"[ .](\w+): Callable", "".join(sources.values())))
-    unlisted = [
-        f"{path.relative_to(ROOT)}: {target}"
+    found = {
+        (path.relative_to(ROOT).as_posix(), target)
         for path, source in sources.items()
         if ASSIGNMENT.search(source)
         for target in find_patches(source, callbacks)
-        if not is_listed_as_patched(target) and target not in OTHER_ASSIGNMENTS.get(path.name, ())
-    ]
+    }
+    listed = pairs_of(PATCHING_ASSIGNMENTS) | pairs_of(OTHER_ASSIGNMENTS)
+    unlisted = found - listed
     assert not unlisted, "use a public hook or a subclass; if the object is no library's, add it to OTHER_ASSIGNMENTS"
+    assert not listed - found, f"these are gone; remove them here, and their names from {LIST}"
     assert len(PATCHED) == PATCHED_COUNT
 
 
