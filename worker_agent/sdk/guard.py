@@ -80,12 +80,18 @@ class Guard:
         return None if verdict.refusal else verdict.apply(arguments_json)
 
     def _has_begun(self) -> bool:
-        """Return whether an earlier attempt's handler has done more than read."""
+        """Return whether an earlier attempt's handler has done more than read, although there is no verdict.
+
+        A deployment has then added the guard. The message skips it, because the replay needs the same text.
+        """
         journal = self._replay.journal
+        # A guard's entries are never ordered, so one that awaits its replay is the handler's.
         if self._replay.order.is_replaying:
             return True
+        # An attempt has ended inside the guard. The entries are the guard's own, and it must run again.
         if GUARD_HAS_STARTED in journal.values:
             return False
+        # No guard has run, so the unordered entries are the handler's too. A replay may leave out its reads.
         return any(each.role != "read" for each in journal.unmatched.values())
 
     async def _recall(self, task_id: str) -> Verdict | None:

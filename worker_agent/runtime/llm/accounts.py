@@ -62,6 +62,7 @@ PREFIXES = {
 """Pydantic AI's names for the providers whose accounts we look up. No local model has one of these names."""
 _FINE_TUNED_PREFIX = "ft"
 _API_PATHS = {AZURE: "/openai/v1", OLLAMA: "/v1"}
+"""These providers have no default address, and show their users one without this path."""
 _AZURE_DOMAINS = (
     ".cognitiveservices.azure.com",
     ".services.ai.azure.com",
@@ -70,7 +71,6 @@ _AZURE_DOMAINS = (
     ".azure.cn",
 )
 """Further addresses of Azure OpenAI. At other paths they serve APIs that lack Responses."""
-"""These providers have no default address, and show their users one without this path."""
 
 
 @dataclass(frozen=True)

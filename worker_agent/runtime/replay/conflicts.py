@@ -20,7 +20,7 @@ from worker_agent.runtime.replay.fatal import Fatal, RequiredRequests
 from worker_agent.runtime.replay.journal import Journal
 from worker_agent.runtime.replay.order import Order
 from worker_agent.runtime.replay.state.actions import describe_action
-from worker_agent.runtime.replay.state.seen import InnerRead, OwnRead, SeenValues
+from worker_agent.runtime.replay.state.seen import JOURNAL_START, InnerRead, OwnRead, SeenValues
 from worker_agent.runtime.replay.writer import JournalWriter
 from worker_agent.runtime.values.blobs import is_same_value
 
@@ -135,14 +135,14 @@ class Conflicts:
                 problem = f"{describe_key(key)} has changed since step {read.step_name!r} read it"
                 await self.fail(StaleRead(f"{problem}; {ADVICE}"))
         if own and not await is_same_value(self._runtime, current, own.text):
-            await self.read_again(describe_key(key), own.number)
+            await self.read_again(describe_key(key), own.repeat_from)
 
     async def _merge_files(self, own: OwnRead, inner: list[InnerRead], current: str) -> None:
         assert self.files is not None
-        reads = [own, *(OwnRead(each.value_digest, 0, each.commits_passed) for each in inner)]
+        reads = [own, *(OwnRead(each.value_digest, JOURNAL_START, each.commits_passed) for each in inner)]
         path = await self.files.merge(reads, current)
         if path:
-            await self.read_again(f"file {path!r:.200}", min(each.number for each in reads))
+            await self.read_again(f"file {path!r:.200}", min(each.repeat_from for each in reads))
 
     async def read_again(self, subject: str, read_number: int) -> NoReturn:
         """End the attempt so that the next one repeats a read, or fail the task if an action has followed that."""
@@ -173,7 +173,7 @@ class Conflicts:
 
     def _warn_if_exposed(self, key: str, own: OwnRead | None, inner: list[InnerRead]) -> None:
         assert self._warn is not None
-        action = self.action_after(own.number) if own else ""
+        action = self.action_after(own.repeat_from) if own else ""
         if inner:
             action = f"step {inner[0].step_name!r}"
         if action:

@@ -93,11 +93,9 @@ class Reads:
             seen.add_step_read(key, text, step_name=scope.name)
         else:
             is_fetched = call.number > 0 and epoch == seen.versions.epoch
-            replaces_read = seen.add_own_read(key, text, number=self.last_number, is_fetched=is_fetched)
-            if replaces_read:
-                # After a transaction, the commit checks only this read. Another branch may still hold an older value,
-                # so for that one, the transaction counts as a write that it has missed.
+            if seen.would_replace_after_transaction(key, self.last_number):  # Rule 5 of ../state/seen.py.
                 self._commits.branch_writes.add_write(key, current_caller())
+            seen.add_own_read(key, text, entry_number=self.last_number, is_fetched=is_fetched)
         return text
 
     # The branches of one handler; see ../state/branch_writes.py

@@ -15,6 +15,9 @@ Which reads count:
 3. After a *full commit*, which is a wait or `ctx.commit`, a new read replaces the older one of its kind, and all older
    inner reads.
 4. After a transaction on a key, the handler's next read of it replaces all reads up to that transaction.
+5. All branches of a handler, which are its asyncio tasks and threads, share one `OwnRead`. When one replaces a read by
+   rule 4, another may still hold the old value, which no commit checks any longer. So ../operations/reads.py records
+   the transaction as a write that the other branches have missed; see branch_writes.py.
 
 Rules 3 and 4 trust a handler that reads again to use the new value. Only its own read can replace its own, because it
 may never see what a tool has read.
@@ -24,6 +27,15 @@ apply to it, and nor does rule 2 to its commits.
 
 Rules 2 and 3 order events by `commits_passed`, and rule 4 by the numbers of their journal entries. A replay has the
 same values for both, although it knows all inner reads from its start.
+
+For example, with one key and no other writer:
+
+    the handler             entry  commits_passed  the reads that count afterwards
+    gets 100                1      0               own 100
+    a transaction puts 90   2      0               own 100, transaction's 90. A write would conflict now.
+    gets 90                 3      0               own 90 (rule 4, because entry 2 lies between 1 and 3)
+    puts 80, and commits    4      0, then 1       own 80, committed (rule 2)
+    gets 80                 5      1               own 80, read (rule 3, because 0 precedes the full commit)
 """
 
 from __future__ import annotations
@@ -41,17 +53,27 @@ from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.runtime.replay.entries.records import EARLY_COMMIT, CallRecord
 from worker_agent.runtime.replay.state.versions import FetchedVersions
 
+JOURNAL_START = 0
+"""Precedes the number of every entry."""
+
 
 class OwnRead(msgspec.Struct):
     """A value that the handler has read outside steps, or has committed since."""
 
     text: str | None
     """None if the key does not exist."""
-    number: int
-    """That of the read's journal entry, or 0 for a committed value."""
+    entry_number: int
+    """That of the read's journal entry, or of the commit's."""
     commits_passed: int
-    commit_number: int = 0
-    """For a committed value, the number of the commit's journal entry."""
+    is_committed: bool = False
+    """Whether the handler has written the value, and not read it."""
+
+    @property
+    def repeat_from(self) -> int:
+        """The entry from which the handler would have to run again to get a newer value."""
+        if self.is_committed:  # It may have been computed from any earlier read.
+            return JOURNAL_START
+        return self.entry_number
 
 
 class InnerRead(NamedTuple):
@@ -67,8 +89,8 @@ class InnerRead(NamedTuple):
 class _Transactions:
     """The stored transactions that have used one key."""
 
-    numbers: list[int] = field(default_factory=list)
-    """Those of their journal entries, in ascending order."""
+    entry_numbers: list[int] = field(default_factory=list)
+    """In ascending order."""
     read: InnerRead | None = None
     """None if the key has become a log."""
 
@@ -90,17 +112,14 @@ class SeenValues:
 
     # What the task does
 
-    def add_own_read(self, key: str, text: str | None, *, number: int, is_fetched: bool) -> bool:
-        """Take note of a read outside steps. Return whether it replaces that of the handler or a step by rule 4."""
+    def add_own_read(self, key: str, text: str | None, *, entry_number: int, is_fetched: bool) -> None:
+        """Take note of a read outside steps."""
         earlier = self.own_reads.get(key)
-        earlier_number = (earlier.number or earlier.commit_number) if earlier else 0
-        follows_transaction = self._has_transaction(key, since=earlier_number, before=number)
-        replaces_read = follows_transaction and bool(earlier or self._step_read(key))
+        follows_transaction = self._follows_transaction(key, entry_number)
         if earlier is None or self._precedes_full_commit(earlier) or follows_transaction:  # Rules 1, 3 and 4.
-            self.own_reads[key] = OwnRead(text, number, self._commits_passed)
+            self.own_reads[key] = OwnRead(text, entry_number, self._commits_passed)
             if is_fetched:
                 self.versions.keys.add(key)
-        return replaces_read
 
     def add_step_read(self, key: str, text: str | None, *, step_name: str) -> None:
         """Record a read inside a step."""
@@ -129,30 +148,40 @@ class SeenValues:
             reads[key] = None  # A log has no value to compare.
         return reads
 
-    def add_transaction(self, number: int, reads: Mapping[str, InnerRead | None]) -> None:
-        """Take note of a transaction that this attempt or an earlier one has stored, with its entry's number."""
+    def add_transaction(self, entry_number: int, reads: Mapping[str, InnerRead | None]) -> None:
+        """Take note of a transaction that this attempt or an earlier one has stored."""
         for key, read in reads.items():
             transactions = self._transactions.setdefault(key, _Transactions())
-            transactions.numbers.append(number)
+            transactions.entry_numbers.append(entry_number)
             transactions.read = read
 
     def pass_commit(self, commit: CallRecord, changes: Changes, *, read_keys: Container[str]) -> None:
         """Move past a commit point. `read_keys` also has the keys of which the handler has only read its own write."""
+        passed_before = self._commits_passed
+        passed_after = passed_before + 1
         for key, text in changes.writes.items():  # Rule 2.
-            self.last_commits[key] = self._commits_passed + 1
+            # Every inner read so far has a lower count than this, and so ends.
+            self.last_commits[key] = passed_after
             was_read = key in self.own_reads or key in read_keys
             if key in changes.logs:
                 self.own_reads.pop(key, None)
             elif was_read and key != WORKSPACE_KEY:
+                # The value dates from before the commit, so that the next read can replace it by rule 3.
                 self.own_reads[key] = OwnRead(
-                    text, number=0, commits_passed=self._commits_passed, commit_number=commit.number
+                    text, entry_number=commit.number, commits_passed=passed_before, is_committed=True
                 )
         self.versions.forget(list(self.versions.keys))
-        self._commits_passed += 1
+        self._commits_passed = passed_after
         if commit.name != EARLY_COMMIT:
-            self._last_full_commit = self._commits_passed
+            self._last_full_commit = passed_after
 
     # Which reads count
+
+    def would_replace_after_transaction(self, key: str, entry_number: int) -> bool:
+        """Return whether adding this own read would replace the handler's or a step's by rule 4. See rule 5."""
+        if not self._follows_transaction(key, entry_number):
+            return False
+        return key in self.own_reads or self._step_read(key) is not None
 
     def updated_keys(self, changes: Changes) -> list[str]:
         """Return the keys that were read and are written. Only they can conflict."""
@@ -181,25 +210,36 @@ class SeenValues:
         transactions = self._transactions.get(key)
         if transactions is None or transactions.read is None:
             return None
-        return None if self._has_ended(key, transactions.read, transactions.numbers[-1]) else transactions.read
+        return None if self._has_ended(key, transactions.read, transactions.entry_numbers[-1]) else transactions.read
 
-    def _has_ended(self, key: str, read: InnerRead, number: int) -> bool:
+    def _has_ended(self, key: str, read: InnerRead, entry_number: int) -> bool:
         """Return whether an inner read, whose entry has this number, no longer counts by rule 2 or 4."""
         if key == WORKSPACE_KEY:
             return False
-        if read.commits_passed < self.last_commits.get(key, 0):
+        if read.commits_passed < self.last_commits.get(key, 0):  # Rule 2.
             return True
         own = self.own_reads.get(key)
-        return own is not None and self._has_transaction(key, since=number, before=own.number)
+        if own is None or own.is_committed:  # Rule 4 needs the handler to have read the key.
+            return False
+        return self._has_transaction(key, since=entry_number, before=own.entry_number)
+
+    def _follows_transaction(self, key: str, entry_number: int) -> bool:
+        """Return whether a transaction lies between the handler's read that counts, if any, and a new one."""
+        earlier = self.own_reads.get(key)
+        since = earlier.entry_number if earlier else JOURNAL_START
+        return self._has_transaction(key, since=since, before=entry_number)
 
     def _precedes_full_commit(self, read: OwnRead | InnerRead) -> bool:
         return read.commits_passed < self._last_full_commit
 
     def _has_transaction(self, key: str, *, since: int, before: int) -> bool:
-        """Return whether rule 4 applies between two entries of the journal."""
+        """Return whether rule 4 applies between two entries of the journal.
+
+        `since` is included, because a transaction's read has that transaction's entry, and rule 4 ends it too.
+        """
         if key == WORKSPACE_KEY or key not in self._transactions:
             return False
-        return any(since <= number < before for number in self._transactions[key].numbers)
+        return any(since <= number < before for number in self._transactions[key].entry_numbers)
 
 
 def _value_digest(key: str, text: str | None) -> str:
