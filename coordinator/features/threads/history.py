@@ -39,6 +39,7 @@ turn. `Thread.events` leaves out what is superseded, and adapters take unasked m
 
 3 converts images and text files, and says which files cannot be read.
 It leaves out control messages, and says that a call was not approved if it was denied or its turn is unfinished.
+It says that a step may have taken effect without finishing.
 """
 # The first version with each of those changes.
 CONVERTING_VERSION = 3
@@ -62,6 +63,10 @@ _DENIED_AT_QUESTION = (
     "They said no, so that was not approved. The call has reported nothing since."
 )
 _NO_RESULT = "The turn ended before this call's result was stored, so it may be incomplete."
+_CUT_OFF = (
+    "Outcome unknown: the turn ended before this call's result was stored. "
+    "A step that had begun may have taken effect, even if it is not listed here."
+)
 _STEPS_RAN = " These steps had finished since the call was made, and have taken effect: {names}."
 STOPPED = "\n[The turn was stopped here.]"
 FAILED = "\n[The turn failed here.]"
@@ -466,8 +471,9 @@ def _explain_calls(turn: Turn, events: list[ThreadEvent], missing: list[ThreadEv
 
     step_names = [name for each in events for name in each.step_names]
     steps = _STEPS_RAN.format(names=", ".join(step_names)) if step_names else ""
+    no_result = _CUT_OFF if version >= 3 else _NO_RESULT
     for result in missing:
-        result.text = known.get(result.tool_call_id, _NO_RESULT if steps else OUTCOME_UNKNOWN)
+        result.text = known.get(result.tool_call_id, no_result if steps else OUTCOME_UNKNOWN)
     turn.unknown_calls = {each.tool_call_id for each in missing} - known.keys()
 
     # The results that follow a withdrawal are the owner's, and not a tool's.

@@ -54,3 +54,17 @@ def test_a_tool_is_unapproved_if_it_asked_and_got_no_yes(
     events = stopped_turn(subject, answers, ThreadEvent(type="assistant", tool_calls=[OTHER_CALL]))
     assert unapproved_tools(events) == names
     assert not unapproved_tools([ThreadEvent(type="rewind", tool_names=["pay"]), *events])
+
+
+@pytest.mark.parametrize("state", ["cancelled", "failed"])
+@pytest.mark.parametrize(("version", "is_warned"), [(2, False), (VIEW_VERSION, True)])
+def test_the_finished_steps_do_not_rule_out_another(state: str, version: int, is_warned: bool) -> None:
+    events = [
+        ThreadEvent(type="user", position=1, turn_position=1, text="pay"),
+        ThreadEvent(type="assistant", position=2, turn_position=1, tool_calls=[CALL]),
+        ThreadEvent(type="end", position=3, turn_position=1, state=state, step_names=["reserve"]),
+    ]
+    [turn] = turns_of(events, [], [], version=version)
+    told = turn.events[-1].text
+    assert told.endswith("have taken effect: reserve.")
+    assert ("had begun may have taken effect" in told) == is_warned
