@@ -25,6 +25,7 @@ from worker_agent.errors import Refuse, StaleRead
 from worker_agent.protocol.requests import JournalEntry
 from worker_agent.runtime.invoke import invoke
 from worker_agent.sdk.context import Context
+from worker_agent.sdk.internals import DROPS_REASONS
 from worker_agent.sdk.threads import thread_entry
 
 GUARD_HAS_STARTED = "guard has started"
@@ -67,6 +68,7 @@ class Guard:
         if not invocation.thread:  # The owner accepts a schedule's run or a pipeline's item in any case.
             raise model.guard_needs_thread(invocation.name)
         self._replay.remember(GUARD_HAS_STARTED, True)
+        self._replay.remember(DROPS_REASONS, True)
         return await self._check(invocation.task_id, invocation.thread_position)
 
     async def check_taken(self, task_id: str, arguments_json: str) -> str | None:

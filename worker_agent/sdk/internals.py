@@ -19,6 +19,9 @@ if TYPE_CHECKING:
     from worker_agent.runtime.resources import Resources
     from worker_agent.sdk.context import Context
 
+DROPS_REASONS = "drops reasons"
+"""The name of a journal's value; see `Internals.drops_denial_reasons`."""
+
 
 class Internals:
     """The machinery behind one `ctx`. It has no state, so create one wherever it is needed.
@@ -53,6 +56,14 @@ class Internals:
     def resources(self) -> Resources:
         """The settings, pools and clients that all tasks of this process share."""
         return self._ctx._resources
+
+    @property
+    def drops_denial_reasons(self) -> bool:
+        """Whether the turn has begun with a guard. That sees no denial's reason, so no model may read one.
+
+        The journal decides, so that a replay builds the same prompts after a guard is added or removed.
+        """
+        return DROPS_REASONS in self.replay.journal.values
 
     async def submit(self, child: Submission) -> str:
         """Submit a child with options that `ctx.submit` does not have, and return its id."""

@@ -43,7 +43,7 @@ class PendingCall(NamedTuple):
 
 
 Approver = Callable[[Context, ApprovalRequest], Awaitable[object]]
-"""Returns True to approve a call. Anything else denies it, and the model is given a string as the reason."""
+"""Returns True to approve a call. Anything else denies it. Without a guard, the model gets a string as the reason."""
 
 
 def as_shown(value: object) -> object:
@@ -72,8 +72,10 @@ def approved_by(*senders: str) -> Approver:
 ask_caller = approved_by("user")
 
 
-def denial_for(answer: object) -> str:
+def denial_for(ctx: Context, answer: object) -> str:
     """Return what the model is told about a call that was answered no. A string is the reason."""
+    if Internals(ctx).drops_denial_reasons:
+        return DENIED
     reason = answer if isinstance(answer, str) else ""
     return f"{DENIED} {reason}".strip()
 
@@ -134,7 +136,7 @@ async def decide(
             return None
         if transcript:  # The reason may be another sender's, and only for the model.
             await transcript.deny(request.call_id, DENIED)
-        return denial_for(answer)
+        return denial_for(ctx, answer)
 
     ids = [call.call_id for call in calls]
     if turn:

@@ -154,15 +154,16 @@ class _Call:
         if not question or question.value == FRONT_END_CALL:
             return None
         is_approval = self._run.has_signalled_answers and not wants_text(question.response_schema)
+        ctx = self._run.adapter.ctx
         match answer:
             case False:
-                return denial_for(answer)
+                return denial_for(ctx, answer)
             case str() if is_declared_no(answer, question.response_schema):
-                return denial_for(False)
+                return denial_for(ctx, False)
             case str() | None if is_approval:  # A client sends a no with a reason as that reason.
-                return denial_for(answer)
+                return denial_for(ctx, answer)
             case {"type": "reject"} if actions_of(question.value):
-                return denial_for(answer.get("message"))
+                return denial_for(ctx, answer.get("message"))
         return None
 
     async def record_answers(self) -> None:

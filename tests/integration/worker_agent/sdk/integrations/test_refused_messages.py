@@ -16,12 +16,14 @@ import pytest
 
 from coordinator.features.threads.history import REFUSED, SUMMARY_OPENING, UNCHECKED
 from tests.integration.worker_agent.sdk.integrations.test_long_threads import (
+    FRAMEWORKS,
     Chat,
     answer,
     graph_cart,
     look,
 )
 from tests.integration.worker_agent.sdk.integrations.test_one_view import (
+    PAYMENT,
     PHOTO,
     act,
     each_caller,
@@ -341,3 +343,19 @@ async def test_an_edit_of_a_refused_message_is_checked_again() -> None:
         await chat.say("hello", replaces="Please")
         assert chat.texts == ["hello"]
         assert not has_reached_model(chat)
+
+
+@pytest.mark.parametrize("is_guarded", [True, False])
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+async def test_a_denials_reason_is_dropped_if_the_turn_began_with_a_guard(framework: str, is_guarded: bool) -> None:
+    """A deployment adds or removes the guard between two denials, and the turn still replays."""
+    model = StandInModel([PAYMENT, PAYMENT], default=answer)
+    async with Chat(partial(make_turn, framework), model, guard=guard if is_guarded else None) as chat:
+        turn = await post(chat, "pay")
+        for _ in range(2):
+            (signal,) = chat.waits_for(turn)
+            await chat.signal(turn, signal, ATTACK, sender="user")
+            chat._app.handlers["chat"].guard = None if is_guarded else guard
+        await chat.result(turn)
+        await chat.say("well?")
+        assert has_reached_model(chat) != is_guarded
