@@ -3,6 +3,7 @@
 import asyncio
 from typing import Any
 
+import httpx
 import pytest
 
 from tests.integration.worker_agent.sdk.integrations.test_guides import approve, echo, file_of, load, say, texts
@@ -60,7 +61,9 @@ async def ask_for_seat(tester: AppTester) -> str:
     return await tester.post("assistant", "Book 12A", user="ann", thread="a")
 
 
-@pytest.mark.parametrize(("error", "reply"), [(None, "Booked Row 12 A for $40."), (ConnectionError(), "may have gone")])
+@pytest.mark.parametrize(
+    ("error", "reply"), [(None, "Booked Row 12 A for $40."), (httpx.ReadTimeout(""), "may have gone")]
+)
 async def test_a_yes_pays_the_shown_price_once(error: Exception | None, reply: str) -> None:
     office = BoxOffice()
     office.error = error
@@ -71,6 +74,30 @@ async def test_a_yes_pays_the_shown_price_once(error: Exception | None, reply: s
         await tester.advance(300)
         assert reply in await approve(tester, turn)
     assert office.payments == [40]
+
+
+@pytest.mark.parametrize("error", [None, httpx.ReadTimeout("")])
+async def test_a_regenerated_turn_does_not_pay_again(error: Exception | None) -> None:
+    office = BoxOffice()
+    office.error = error
+    async with office.serve(BOOK, echo, BOOK, echo) as tester:
+        await approve(tester, await ask_for_seat(tester))
+        first_holds = set(office.holds)
+        turn = await tester.regenerate("assistant", 1, user="ann", thread="a")
+        assert "An earlier booking" in await approve(tester, turn)
+    assert office.payments == [40]
+    assert office.holds == first_holds
+
+
+@pytest.mark.parametrize(("other_seat", "payments"), [("Row 12 A", [40]), ("12B", [40, 40])])
+async def test_two_chats_pay_once_for_each_seat(other_seat: str, payments: list[int]) -> None:
+    office = BoxOffice()
+    async with office.serve(BOOK, ToolCall("book", {"seat": other_seat}), echo, echo) as tester:
+        turns = [await tester.post("assistant", "Book it", user="ann", thread=each) for each in "ab"]
+        questions = [tester.transcript(each, user="ann")[-1] for each in "ab"]
+        await asyncio.gather(*(tester.signal(each.turn, each.signal, True) for each in questions))
+        await asyncio.gather(*map(tester.result, turns))
+    assert office.payments == payments
 
 
 async def test_a_crash_during_the_payment_does_not_repeat_it() -> None:
@@ -129,6 +156,14 @@ async def test_later_prompts_have_only_what_the_guard_returned() -> None:
     assert "Use [card]" in prompt
     assert "4242" not in prompt
     assert "idiot" not in prompt
+
+
+@pytest.mark.parametrize("separator", ["", " ", "-", ".", "  ", "\N{NO-BREAK SPACE}", "\r\n", " - "])
+async def test_the_guard_masks_every_digit_of_a_card(separator: str) -> None:
+    check = load(file_of("../tutorial.md"))["check"]
+    card = separator.join(["4242"] * 4)
+    assert await check(None, f"Use {card} for 12A", []) == "Use [card] for 12A"
+    assert await check(None, f"Order 1234567890 {card}", []) == "Order [card]"
 
 
 async def test_a_fact_reaches_only_its_own_users_threads() -> None:
