@@ -146,6 +146,8 @@ def describe_lost_variables(session: Session, deployment: Deployment) -> str:
     if not names:
         return ""
     needed = format_names(sorted(names))
+    if names <= deployed.keys():  # The file may have a key that has since been rotated.
+        return f".env differs from the deployed {needed}; if it is newer, run `clusterctl env set --env-file .env`"
     return f"a release has no .env; to use that file's {needed}, run `clusterctl env set --env-file .env`"
 
 

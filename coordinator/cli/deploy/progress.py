@@ -17,6 +17,7 @@ from coordinator.common.console.table import Column, table
 from coordinator.common.model.errors import CoordinatorError, DefiniteError
 from coordinator.common.model.formatting import format_names
 from coordinator.common.rpc.retry import may_retry
+from coordinator.features.deployments.environment import read_llm
 from coordinator.features.deployments.history import describe_content
 
 POLL_S = 0.2
@@ -92,6 +93,8 @@ def releases_text(listed: records.AppReleases) -> str:
             for each in listed.releases
         ]
         heading = join_lines(listed.app, table(columns, rows))
+        if listed.releases[0].llm:  # Only an operator gets it.
+            heading = join_lines(heading, "", f"model: {read_llm(listed.releases[0].llm).model}")
     columns = [Column("INSTANCE"), Column("RELEASE"), Column("VERSION"), Column("STATE", wrap=True)]
     rows = [
         [each.id, str(each.report.release or "-"), each.report.version or "-", _describe_state(each)]

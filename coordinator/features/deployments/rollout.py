@@ -82,7 +82,7 @@ def find_differences(app: str, current: Release, instances: Sequence[InstanceRol
     for names, ids in _group({each.id: ", ".join(each.report.shadowed_variables) for each in serving}).items():
         yield (
             f"on {format_names(ids)}, the machine's value of {names} is shadowed by the deployed one; "
-            "remove it there, usually from worker.env, and run `clusterctl releases reload`"
+            "remove it from worker.env and run `clusterctl releases reload`, or restart from a shell without it"
         )
     for names, ids in _group({each.id: ", ".join(each.report.needs_restart) for each in serving}).items():
         yield f"restart {format_names(ids)} to apply the change of {names}"
