@@ -14,6 +14,8 @@ const ALLOWED = {
   ALLOW_DATA_ATTR: false,
   RETURN_DOM_FRAGMENT: true,
 };
+/** A longer number, such as the whole answer "1024.", would be cut off in the margin of its list. */
+const HANGING_NUMBER_MAX = 99;
 const COPIED_MS = 1500;
 const reducedMotion = matchMedia("(prefers-reduced-motion)");
 
@@ -24,6 +26,9 @@ function toFragment(text) {
     link.after(linkNote(link.textContent, link.getAttribute("href") ?? ""));
   }
   for (const scrollable of fragment.querySelectorAll("pre code, table")) scrollable.tabIndex = 0;
+  for (const item of fragment.querySelectorAll("li")) {
+    if (item.value > HANGING_NUMBER_MAX) item.className = "long-number";
+  }
   for (const block of fragment.children) block.dir = "auto";
   return fragment;
 }

@@ -211,6 +211,8 @@ async def test_a_reader_sees_what_the_model_meant(page: Page, chats: Chats) -> N
         assert shown.split() == case.shown.split()
     await page.evaluate(show, "3. a\n2. b")
     await expect(page.get_by_role("listitem").last).to_have_attribute("value", "2")
+    await page.evaluate(show, "1024.")
+    await expect(page.get_by_role("listitem").last).to_have_css("list-style-position", "inside")
 
 
 async def test_axe_finds_no_serious_fault(page: Page, chats: Chats) -> None:
