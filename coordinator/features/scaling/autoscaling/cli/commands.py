@@ -138,10 +138,12 @@ def unblock(session: Session) -> None:
 def _format_shard_workers(status: ShardScalingStatus) -> str:
     limit = f" of at most {status.workers_max}" if status.workers_max else ""
     pairs = [("shard workers", f"{status.workers}{limit}"), ("load", status.load)]
-    if status.hold:
-        pairs.append(("hold", f"{status.hold}: {status.advice}"))
     if status.drain_candidate:
-        pairs.append(("advice", f"fewer would do; run `clusterctl nodes drain {status.drain_candidate}`"))
+        drain = f"`clusterctl nodes drain {status.drain_candidate} --wait`"
+        remove = f"`clusterctl nodes remove {status.drain_candidate}`"
+        pairs.append(("advice", f"fewer would do; run {drain}, stop that worker for good, and run {remove}"))
+    elif status.hold:
+        pairs.append(("hold", f"{status.hold}: {status.advice}"))
     return facts(pairs)
 
 
