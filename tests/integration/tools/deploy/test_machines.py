@@ -157,13 +157,14 @@ def test_the_autoscaler_starts_a_worker_over_ssh(site: Site) -> None:
     """The fourth machine still has the package from the last test, and becomes the guide's spare one."""
     site.workstation.wait_for("clusterctl nodes remove w4")
     site.machines[3].run("systemctl stop fleet-worker; rm -r /var/lib/fleet-worker /etc/fleet-coordinator")
-    page = "scale/shard-workers.md"
     for machine in site.machines[:3]:
         for name in ("id_ed25519", "known_hosts"):
             machine.write(f"/var/lib/fleet-master/.ssh/{name}", site.run(f"cat ~/.ssh/{name}") + "\n")
         machine.run("cd /var/lib/fleet-master; chown -R fleet-master .ssh; chmod -R go= .ssh")
-        machine.write("/usr/local/bin/start-shard-worker", block(page, "Write the start command"))
-        machine.write("/root/scaling.toml", block(page, "Turn it on") + "\nbusy_percent = 0\nfor_s = 1\n")
+        machine.write("/usr/local/bin/start-shard-worker", block("scale/shard-workers.md", "Write the start command"))
+        machine.write(
+            "/root/scaling.toml", block("scale/shard-workers.md", "Turn it on") + "\nbusy_percent = 0\nfor_s = 1\n"
+        )
         machine.run("chmod 755 /usr/local/bin/start-shard-worker")
         machine.run("cat /root/scaling.toml >> /etc/fleet-coordinator/cluster.toml; systemctl restart fleet-master")
     site.workstation.wait_for("clusterctl scale status | grep -E 'maximum:|failed start'")

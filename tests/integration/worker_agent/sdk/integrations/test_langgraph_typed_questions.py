@@ -195,7 +195,7 @@ async def test_a_no_or_an_unusable_message_does_not_enter_the_tool(messages: lis
         """Refund an order."""
         nonlocal entries
         entries += 1
-        return interrupt("Pay?", response_schema=Literal["yes", "no"])
+        return interrupt("Pay?", response_schema=Literal["yes", "no"])  # type: ignore[call-overload]
 
     app = App()
 

@@ -16,7 +16,6 @@ import pytest
 
 from coordinator.features.threads.history import REFUSED, SUMMARY_OPENING, UNCHECKED
 from tests.integration.worker_agent.sdk.integrations.test_long_threads import (
-    FRAMEWORKS,
     Chat,
     answer,
     graph_cart,
@@ -32,6 +31,7 @@ from tests.integration.worker_agent.sdk.integrations.test_one_view import (
     stop,
     stop_in_reply,
 )
+from tests.support.apps.frameworks.threads import FRAMEWORKS
 from tests.support.waiting import eventually
 from worker_agent import Context, PermanentError, Refuse
 from worker_agent.integrations.openai_agents import StateSession, run
