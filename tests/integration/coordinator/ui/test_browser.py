@@ -119,7 +119,7 @@ async def click(scope: Page | Locator, name: str) -> None:
 async def test_submit_stream_and_cancel(page: Page, errors: list[str]) -> None:
     """Input survives live updates and a refusal, and output appears while the task runs."""
     await page.goto("/tasks/new?name=echo")
-    await page.get_by_label("User").fill(MARKUP)
+    await page.get_by_role("textbox", name="User").fill(MARKUP)
     await page.get_by_label("Arguments").fill("{")
     await click(page, "Submit")
     await expect(page.get_by_role("status")).to_contain_text("not valid JSON")
