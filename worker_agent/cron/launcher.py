@@ -39,6 +39,7 @@ from typing import Any
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model import Clock, Monotonic
+from coordinator.common.model.clock import NO_LEASE
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.threads import in_thread
 from coordinator.features.tasks.client import AsyncTasksClient
@@ -62,7 +63,6 @@ from worker_agent.process.confinement.plan import NO_CONFINEMENT, Confinement
 from worker_agent.process.exec_limited import NOT_STARTED_STATUS
 from worker_agent.process.finder import OrphanSweeper, RunFinder, kill_runs
 from worker_agent.process.watchdog import Watchdog
-from worker_agent.session.machine import NO_LEASE
 
 _log = logging.getLogger(__name__)
 REPORTED_OUTPUT_BYTES = 1_024

@@ -48,7 +48,6 @@ from worker_agent.errors import (
 from worker_agent.handler.data_files import DataFileReporter
 from worker_agent.handler.error_tracking import log_failure
 from worker_agent.handler.loader import format_traceback, load_app, locate_error, skip_breakpoints
-from worker_agent.handler.log_pipe import LogWriter, Notice
 from worker_agent.handler.loop_holder import answer_with_loop_holder
 from worker_agent.handler.pinning import PinnedCode
 from worker_agent.handler.runner import Runner, describe_error
@@ -82,6 +81,7 @@ from worker_agent.protocol.commands import (
     TakeSnapshot,
     VerifyWebhook,
 )
+from worker_agent.protocol.log_pipe import LogWriter, Notice
 from worker_agent.protocol.requests import (
     Append,
     AwaitProvider,

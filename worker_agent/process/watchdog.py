@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from coordinator.common.model import Monotonic
+from coordinator.common.model.clock import NO_LEASE
 from worker_agent.process import watchdog_main
-from worker_agent.session.machine import NO_LEASE
 
 RESTART_S = 0.5
 """Delay before restarting the watchdog, which keeps a crash loop cheap."""

@@ -10,7 +10,8 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any, TextIO
 
-LINE_CHARS_MAX = 8_192
+from worker_agent.protocol.log_pipe import LINE_CHARS_MAX
+
 LOG_FORMAT = "%(levelname)s %(name)s: %(message)s"
 CUT_MARK = " [line cut]"
 FAILURE_LOGGER = "task.failure"

@@ -17,6 +17,7 @@ from typing import Any, Protocol, assert_never
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.common.discovery.interface import Discovery
 from coordinator.common.model import Monotonic
+from coordinator.common.model.clock import NO_LEASE
 from coordinator.common.rpc.digests import SHARD_MAP
 from coordinator.common.rpc.masters import Masters
 from coordinator.common.runtime.background import BackgroundTasks
@@ -29,7 +30,7 @@ from worker_agent.session import interface
 from worker_agent.session.assignments import AssignmentTracker, Persist
 from worker_agent.session.cluster_clock import ClusterClock
 from worker_agent.session.interface import Phase
-from worker_agent.session.machine import NO_LEASE, WorkerSession
+from worker_agent.session.machine import WorkerSession
 from worker_agent.session.stream import MasterStream
 
 START_REPORT_DELAY_S = 0.05

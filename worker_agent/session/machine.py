@@ -45,6 +45,7 @@ from typing import assert_never
 
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.common.model import Monotonic
+from coordinator.common.model.clock import NO_LEASE
 from coordinator.common.model.slowness import SLOWDOWN_MAX, Lateness, bounded
 from coordinator.common.runtime.backoff import backoff_s
 from worker_agent.session.interface import (
@@ -80,7 +81,6 @@ from worker_agent.session.transit import DelayEstimator
 
 PROTOCOL_VERSION = 2
 TIMEOUT_FACTOR_MAX = 8
-NO_LEASE = Monotonic(float("-inf"))
 
 
 class SessionLease:

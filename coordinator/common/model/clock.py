@@ -17,6 +17,9 @@ from coordinator.common.model.errors import InvalidRequest
 Monotonic = NewType("Monotonic", float)
 """Seconds on a monotonic clock. Readings are comparable only within one process."""
 
+NO_LEASE = Monotonic(float("-inf"))
+"""The expiry time of a lease that is not held: earlier than any reading."""
+
 WallMs = NewType("WallMs", int)
 """Wall time, in milliseconds since 1970-01-01T00:00:00Z; may step in either direction."""
 

@@ -33,7 +33,7 @@ SUMMARY_ARGUMENTS_CHARS_MAX = 1_000
 View: TypeAlias = Literal["all", "visible", "history"]
 """Which events a read returns. See `ThreadRange.view` in thread.proto."""
 
-HEAD, EVENTS, RECENT, TOTALS = (THREAD_PREFIX + name for name in ("head/", "events/", "recent/", "totals"))
+HEAD, EVENTS, RECENT = (THREAD_PREFIX + name for name in ("head/", "events/", "recent/"))
 """The hidden keys: head/ID has a ThreadRow, events/ID/POSITION a ThreadEvent, and recent/SEQUENCE/ID is empty."""
 REWINDS = THREAD_PREFIX + "rewinds/"
 """rewinds/ID has a RewindsRow, once the thread has a rewind, a reset or a refusal."""

@@ -15,7 +15,7 @@ from coordinator.api.v1.task_pb2 import ListTasksRequest
 from coordinator.api.v1.thread_pb2 import ThreadTotals
 from coordinator.api.v1.user_pb2 import ResumeUserRequest, SuspendUserRequest
 from coordinator.common.model.errors import CoordinatorError, CorruptData, InvalidRequest, RefusalReason, Refused
-from coordinator.common.model.keys import IMPORT_KEY, SUSPENDED_KEY, SYSTEM_PREFIX, check_key
+from coordinator.common.model.keys import IMPORT_KEY, SUSPENDED_KEY, SYSTEM_PREFIX, THREAD_TOTALS_KEY, check_key
 from coordinator.common.rpc.blocking import blocking
 from coordinator.common.rpc.connection import BlockingNamespace, Namespace
 from coordinator.common.rpc.locator import StrPath
@@ -27,7 +27,6 @@ from coordinator.features.schedules.client import AsyncSchedulesClient
 from coordinator.features.secrets.client import AsyncSecretsClient
 from coordinator.features.tasks.client import open_router
 from coordinator.features.tasks.model import LIST_TASKS_MAX, state_name
-from coordinator.features.threads.model import TOTALS as THREAD_TOTALS
 from coordinator.features.users.erase import (
     call_owner,
     erase,
@@ -80,7 +79,7 @@ class AsyncUsersClient(Namespace):
             blob_bytes=(await blobs.usage(user)).used_bytes,
             has_workspace=bool(await read_hidden(connection, user, WORKSPACE_KEY)),
             residents=[each.key.removeprefix(RESIDENT_PREFIX) for each in checkpoints.items],
-            thread_bytes=ThreadTotals.FromString(await read_hidden(connection, user, THREAD_TOTALS)).bytes,
+            thread_bytes=ThreadTotals.FromString(await read_hidden(connection, user, THREAD_TOTALS_KEY)).bytes,
             secrets=len(await connection.shared(AsyncSecretsClient).list(user=user)),
             schedules=len(schedules),
             paused_schedules=sum(each.state == "paused" for each in schedules),

@@ -21,6 +21,7 @@ from coordinator.common.model.keys import (
     SCHEDULE_STATUS_PREFIX,
     SUSPENDED_KEY,
     SYSTEM_PREFIX,
+    THREAD_TOTALS_KEY,
     check_key,
 )
 from coordinator.common.model.logs import WRITE_ENTRIES_MAX, check_count
@@ -30,8 +31,8 @@ from coordinator.features.blobs.client import AsyncBlobsClient
 from coordinator.features.blobs.reference import RESIDENT_PREFIX, WORKSPACE_KEY, Reference, name_key, parse_reference
 from coordinator.features.blobs.remote import RemoteBlobs
 from coordinator.features.blobs.transfer import sha256
+from coordinator.features.cron.schedule.rate import check_rate, runs_per_minute
 from coordinator.features.schedules.model import check_definition, check_name
-from coordinator.features.schedules.rate import check_rate, runs_per_minute
 from coordinator.features.schedules.status import timer_key
 from coordinator.features.threads import model as threads
 from coordinator.features.threads.spans import REWIND_TYPES, index_entry
@@ -217,7 +218,7 @@ class _ThreadRows:
         rows[threads.HEAD + thread.id] = ThreadRow(
             thread=thread, sequence=1, updated_sequence=sequence
         ).SerializeToString()
-        rows[threads.recent_key(thread.id, sequence)], rows[threads.TOTALS] = b"", totals.SerializeToString()
+        rows[threads.recent_key(thread.id, sequence)], rows[THREAD_TOTALS_KEY] = b"", totals.SerializeToString()
         return [Mutation(key=key, put=value) for key, value in rows.items()]
 
 

@@ -17,10 +17,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from coordinator.api.v1 import session_pb2, types_pb2
+from coordinator.common.model.clock import NO_LEASE
 from tests.sim.cron.time import Alarm
 from worker_agent.session import interface
 from worker_agent.session.driver import START_REPORT_DELAY_S
-from worker_agent.session.machine import NO_LEASE, WorkerSession
+from worker_agent.session.machine import WorkerSession
 
 if TYPE_CHECKING:
     from tests.sim.cron.net import Stream

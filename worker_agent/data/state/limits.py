@@ -11,8 +11,7 @@ import math
 from coordinator.api.v1.thread_pb2 import ThreadTotals
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model.errors import RefusalReason, Refused
-from coordinator.common.model.keys import JOURNAL_PREFIX
-from coordinator.features.threads.model import TOTALS as THREAD_TOTALS
+from coordinator.common.model.keys import JOURNAL_PREFIX, THREAD_TOTALS_KEY
 from worker_agent.data.state.logs import read_totals, stored_size
 from worker_agent.data.state.references import blob_row_bytes
 from worker_agent.data.storage.interface import Reader, UserSize
@@ -57,7 +56,7 @@ def journal_bytes(reader: Reader, user: str) -> int:
 
 def thread_size(reader: Reader, user: str) -> UserSize:
     """Return about how much of a user's size is threads."""
-    totals = ThreadTotals.FromString(b"".join(item.value for item in reader.get(user, [THREAD_TOTALS])))
+    totals = ThreadTotals.FromString(b"".join(item.value for item in reader.get(user, [THREAD_TOTALS_KEY])))
     return UserSize(totals.rows, totals.bytes)
 
 

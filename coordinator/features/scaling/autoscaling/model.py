@@ -6,27 +6,9 @@ import enum
 from dataclasses import dataclass, replace
 
 from coordinator.api.v1 import scaling_types_pb2
+from coordinator.common.model.scaling import Cause
 
 DECISIONS_KEPT = 200
-
-
-class Cause(enum.StrEnum):
-    """The values of `Decision.rule`, other than the names of threshold rules."""
-
-    INITIAL = "initial"
-    LIMITS = "limits"
-    STEADY = "steady"
-    NO_DATA = "no_data"
-    TRACKING = "tracking"
-    BURST = "burst"
-    ACTIVATION = "activation"
-    RESIDENTS = "residents"
-    IDLE = "idle"
-    PREDICTIVE = "predictive"
-    EMERGENCY = "emergency"
-    REMEDIATION = "remediation"
-    MANUAL = "manual"
-    SHARD_WORKER = "shard_worker"
 
 
 class Limit(enum.StrEnum):

@@ -7,13 +7,14 @@ from coordinator.api.v1.cluster_pb2 import CONSISTENCY_LINEARIZABLE
 from coordinator.api.v1.command_pb2 import Command
 from coordinator.api.v1.scaling_pb2_grpc import ScalingServiceServicer, add_ScalingServiceServicer_to_server
 from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
+from coordinator.common.model.scaling import Cause
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Call, Master, Problem, ServerPart, Service, require_leader
 from coordinator.features.policy.machine import effective_config
 from coordinator.features.scaling.autoscaling.deciding.limits import minimum_size, scale_in_at_ms, scale_out_at_ms
 from coordinator.features.scaling.autoscaling.leader.loop import ScalingLeader
 from coordinator.features.scaling.autoscaling.machine import POOL_SCALES
-from coordinator.features.scaling.autoscaling.model import Cause, Decision, PoolScale
+from coordinator.features.scaling.autoscaling.model import Decision, PoolScale
 from coordinator.features.scaling.autoscaling.pool_names import find_unknown_pools
 from coordinator.features.scaling.autoscaling.requests import describe_fleet, require_settings
 from coordinator.features.scaling.autoscaling.shard_workers.leader import ShardScalingLeader

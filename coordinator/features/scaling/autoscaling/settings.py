@@ -7,8 +7,8 @@ from typing import Annotated, Literal
 from coordinator.common.config.diagnostics import Report
 from coordinator.common.config.toml import KeyPath
 from coordinator.common.model.options import DAY_S, Compare, Range, TableName, Validator
+from coordinator.common.model.scaling import Cause
 from coordinator.features.monitoring.expression import check_expression
-from coordinator.features.scaling.autoscaling.model import Cause
 
 
 def _check_condition(text: str) -> str | None:

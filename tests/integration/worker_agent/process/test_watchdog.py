@@ -16,7 +16,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from coordinator.common.model.clock import monotonic_s
+from coordinator.common.model.clock import NO_LEASE, monotonic_s
 from tests.integration.worker_agent.cron.test_launcher import Desk, find_with_token, script
 from tests.support.faults.freezing import freeze
 from tests.support.waiting import WAIT_S
@@ -26,7 +26,6 @@ from worker_agent.process.child import RunProcess
 from worker_agent.process.finder import is_alive, wait_for_exit
 from worker_agent.process.watchdog import Watchdog
 from worker_agent.process.watchdog_main import AgentState
-from worker_agent.session.machine import NO_LEASE
 
 LEASE_S = 3.0
 GRACE_S = 0.3

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.state_pb2 import Mutation
 from coordinator.common.model.clock import Clock
+from coordinator.common.model.keys import THREAD_TOTALS_KEY
 from coordinator.features.blobs.reference import NAME_PREFIX
 from coordinator.features.threads import model
 from worker_agent.data.state.writes import Accept
@@ -95,7 +96,7 @@ class ThreadDeletion:
             home.put(model.HEAD + thread, None)
             totals.rows -= rows.ROWS_PER_THREAD
             totals.bytes -= model.head_bytes(thread)
-        home.put(model.TOTALS, totals.SerializeToString() or None)
+        home.put(THREAD_TOTALS_KEY, totals.SerializeToString() or None)
         return count
 
     def _continue_at(self, home: Home, thread: str, at_ms: int) -> None:

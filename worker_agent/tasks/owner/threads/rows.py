@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.api.v1.thread_pb2 import RewindsRow, Thread, ThreadEvent, ThreadRow, ThreadTotals, TurnRow
+from coordinator.common.model.keys import THREAD_TOTALS_KEY
 from coordinator.features.threads import model
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.rows import PAGE_BYTES
@@ -38,7 +39,7 @@ def read_head(home: Home, thread: str) -> ThreadRow | None:
 
 def read_totals(home: Home) -> ThreadTotals:
     """Return the number and the size of the rows of all of a home's threads."""
-    return ThreadTotals.FromString(home.get(model.TOTALS) or b"")
+    return ThreadTotals.FromString(home.get(THREAD_TOTALS_KEY) or b"")
 
 
 def read_event(home: Home, thread: str, position: int) -> ThreadEvent:

@@ -10,7 +10,7 @@ from coordinator.api.v1.dispatch_pb2 import Letter
 from coordinator.api.v1.task_pb2 import Task, TaskSubmission
 from coordinator.api.v1.thread_pb2 import RewindsRow, Thread, ThreadEvent, ThreadHeard, ThreadRow, TurnRow, TurnUsage
 from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge, QueueFull
-from coordinator.common.model.keys import SYSTEM_PREFIX
+from coordinator.common.model.keys import SYSTEM_PREFIX, THREAD_TOTALS_KEY
 from coordinator.features.threads import model
 from coordinator.features.threads.spans import Coverage
 from worker_agent.tasks.owner.context import OwnerContext
@@ -80,7 +80,7 @@ class Transcripts:
         """Store the thread's own row, and tell its followers."""
         thread_id = edit.head.thread.id
         edit.home.put(model.HEAD + thread_id, edit.head.SerializeToString())
-        edit.home.put(model.TOTALS, edit.totals.SerializeToString())
+        edit.home.put(THREAD_TOTALS_KEY, edit.totals.SerializeToString())
         self._followers.notify(edit.home, rows.follower_key(thread_id))
 
     def touch(self, edit: ThreadEdit, title: str) -> None:

@@ -19,6 +19,7 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
+from coordinator.common.model.scaling import Cause
 from coordinator.features.scaling.autoscaling.deciding.inputs import ScalingInputs
 from coordinator.features.scaling.autoscaling.deciding.limits import (
     Bound,
@@ -40,7 +41,7 @@ from coordinator.features.scaling.autoscaling.deciding.sizing import Sizer
 from coordinator.features.scaling.autoscaling.deciding.trials import Trials
 from coordinator.features.scaling.autoscaling.measuring.demand import Demand, DemandTracker
 from coordinator.features.scaling.autoscaling.measuring.obstacles import Obstacle, ObstacleFinder
-from coordinator.features.scaling.autoscaling.model import Cause, Decision, Limit, PoolScale
+from coordinator.features.scaling.autoscaling.model import Decision, Limit, PoolScale
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 
 GAP_S_MAX = 15.0

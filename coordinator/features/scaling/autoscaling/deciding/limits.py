@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from coordinator.common.model.scaling import Cause
 from coordinator.features.scaling.autoscaling.deciding.inputs import Fleet
-from coordinator.features.scaling.autoscaling.model import Cause, Limit, PoolScale
+from coordinator.features.scaling.autoscaling.model import Limit, PoolScale
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 
 ADDED_PER_MINUTE_MAX = 10

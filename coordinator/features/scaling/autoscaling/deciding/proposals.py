@@ -7,13 +7,14 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from coordinator.common.model.scaling import Cause
 from coordinator.features.scaling.autoscaling.deciding.inputs import FORECAST_HORIZON_S, ScalingInputs
 from coordinator.features.scaling.autoscaling.deciding.limits import Bound
 from coordinator.features.scaling.autoscaling.deciding.rules import RuleTimers
 from coordinator.features.scaling.autoscaling.deciding.sizing import Sizer
 from coordinator.features.scaling.autoscaling.measuring.demand import Demand
 from coordinator.features.scaling.autoscaling.measuring.obstacles import SHARD_LOOP_BUSY_PERCENT
-from coordinator.features.scaling.autoscaling.model import Cause, Limit, PoolScale
+from coordinator.features.scaling.autoscaling.model import Limit, PoolScale
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingRule
 
 TOLERANCE = 1.125

@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
+from coordinator.common.model.scaling import Cause
 from coordinator.features.monitoring.expression import Expression
 from coordinator.features.monitoring.registry import METRICS
 from coordinator.features.scaling.autoscaling.deciding.inputs import ScalingInputs
 from coordinator.features.scaling.autoscaling.deciding.limits import Bound
 from coordinator.features.scaling.autoscaling.deciding.scale_out_gain import PoolSample, Trial
 from coordinator.features.scaling.autoscaling.deciding.throughput import CATCH_UP_WINDOWS, SidesMeter, ThroughputMeter
-from coordinator.features.scaling.autoscaling.model import Cause, Decision, Limit, PoolScale
+from coordinator.features.scaling.autoscaling.model import Decision, Limit, PoolScale
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 
 TASKS_PER_INSTANCE_MIN = 0.5

@@ -11,6 +11,7 @@ from coordinator.api.v1.enrolment_types_pb2 import CreateJoinToken, WorkerConstr
 from coordinator.api.v1.scaling_pb2 import ShardScalingStatus
 from coordinator.api.v1.scaling_types_pb2 import StartShardWorker
 from coordinator.common.model.errors import CoordinatorError, IndefiniteError
+from coordinator.common.model.scaling import Cause
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.runtime.ticks import IDLE_INTERVAL_S
 from coordinator.core.machine.state import State
@@ -19,7 +20,7 @@ from coordinator.features.auth.enrolment.token import JoinToken
 from coordinator.features.monitoring.monitor import Monitor
 from coordinator.features.monitoring.registry import CLUSTER
 from coordinator.features.policy.machine import effective_config
-from coordinator.features.scaling.autoscaling.model import Cause, Decision
+from coordinator.features.scaling.autoscaling.model import Decision
 from coordinator.features.scaling.autoscaling.settings import ShardScalingSettings
 from coordinator.features.scaling.autoscaling.shard_workers.command import StartCommand
 from coordinator.features.scaling.autoscaling.shard_workers.deciding import (

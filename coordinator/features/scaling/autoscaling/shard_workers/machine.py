@@ -21,12 +21,13 @@ from coordinator.api.v1.scaling_types_pb2 import (
 )
 from coordinator.common.model import Node, NodeState
 from coordinator.common.model.errors import RefusalReason, Refused
+from coordinator.common.model.scaling import Cause
 from coordinator.core.machine.draft import Draft
 from coordinator.core.machine.feature import MachinePart
 from coordinator.core.machine.state import RowChanged, State
 from coordinator.core.machine.table import Table
 from coordinator.features.auth.enrolment.machine import add_token, forget_node
-from coordinator.features.scaling.autoscaling.model import DECISIONS_KEPT, Cause, Decision
+from coordinator.features.scaling.autoscaling.model import DECISIONS_KEPT, Decision
 
 CLUSTER_VERSION = 9
 _ONLY_KEY = ""

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from worker_agent.handler.log_pipe import LogReader, LogWriter
-from worker_agent.runtime.logs import CUT_MARK, LINE_CHARS_MAX, AttemptLog, capture_output, current_logs
+from worker_agent.protocol.log_pipe import LINE_CHARS_MAX, LogReader, LogWriter
+from worker_agent.runtime.logs import CUT_MARK, AttemptLog, capture_output, current_logs
 
 
 @pytest.mark.parametrize("read_bytes", [1, 3, 1000, 1 << 20])

@@ -6,7 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator.features.scaling.autoscaling.model import Cause, Decision, Limit
+from coordinator.common.model.scaling import Cause
+from coordinator.features.scaling.autoscaling.model import Decision, Limit
 from coordinator.features.scaling.autoscaling.settings import ScalingRule
 from tests.support.drivers.scaled_pool import ScaledPool
 

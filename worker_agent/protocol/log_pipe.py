@@ -16,8 +16,7 @@ from typing import NamedTuple
 
 from pydantic import TypeAdapter
 
-from worker_agent.runtime.logs import LINE_CHARS_MAX
-
+LINE_CHARS_MAX = 8_192
 _MARK = b"\0log"
 _RECORD_BYTES_MAX = 8 * LINE_CHARS_MAX
 """JSON needs at most six bytes for a character."""
