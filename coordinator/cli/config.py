@@ -11,6 +11,7 @@ import click
 
 from coordinator.api.v1.backup_pb2 import BackupDestination
 from coordinator.common.config.loader import find_daemon_config, load, read_text
+from coordinator.common.config.scaling import ShardScalingSettings, describe_unknown_pool
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.console.output import join_lines
 from coordinator.common.console.session import Group, Session, pass_session
@@ -24,7 +25,6 @@ from coordinator.features.policy.client import ClusterPolicy, PolicyClient
 from coordinator.features.policy.difference import TableChange, compare, tables_of
 from coordinator.features.policy.model import BackupSchedule, Policy, parse_policy
 from coordinator.features.scaling.autoscaling.client import ScalingClient
-from coordinator.features.scaling.autoscaling.settings import ShardScalingSettings, describe_unknown_pool
 
 
 def summary(path: str, config: ClusterConfig) -> str:

@@ -5,8 +5,8 @@ from collections import Counter
 
 import pytest
 
+from coordinator.common.config.scaling import PoolScalingSettings
 from coordinator.features.scaling.autoscaling.measuring.demand import DemandTracker
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 from tests.sim.overload import CAPACITY_PER_S, Turn, count_refused, first_token_p99_s, running_world
 from tests.support.drivers.owner import POOL
 

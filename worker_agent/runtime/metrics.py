@@ -1,6 +1,6 @@
 """Record metrics in a handler process. The worker collects them about once per second.
 
-Recording is thread-safe and does no I/O. The names are defined in coordinator/features/monitoring/registry.py.
+Recording is thread-safe and does no I/O. The names are defined in coordinator/common/metrics/registry.py.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ import math
 import threading
 from contextvars import ContextVar
 
-from coordinator.features.monitoring.histograms.buckets import Observations, bucket_of
-from coordinator.features.monitoring.registry import LATENCIES, find_metric
+from coordinator.common.metrics.buckets import Observations, bucket_of
+from coordinator.common.metrics.registry import LATENCIES, find_metric
 
 current_pool: ContextVar[str] = ContextVar("current_pool", default="")
 """The pool of the running task."""

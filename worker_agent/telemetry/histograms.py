@@ -10,8 +10,8 @@ from prometheus_client.core import HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from coordinator.api.v1.session_pb2 import Heartbeat
+from coordinator.common.metrics.buckets import BUCKETS_PER_DOUBLING, Observations, bucket_of
 from coordinator.common.model import Clock
-from coordinator.features.monitoring.histograms.buckets import BUCKETS_PER_DOUBLING, Observations, bucket_of
 from coordinator.features.monitoring.histograms.slices import SLICE_MS, WINDOW_MS, Key, encode
 from worker_agent.telemetry.health import PREFIX
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable
 
-from coordinator.features.monitoring.histograms.buckets import BUCKET_MAX, Observations
-from coordinator.features.monitoring.registry import LATENCIES, METRICS, Subject
+from coordinator.common.metrics.buckets import BUCKET_MAX, Observations
+from coordinator.common.metrics.registry import LATENCIES, METRICS, Subject
 from coordinator.features.monitoring.samples import EventWindow, Sample
 
 THIS_NODE = Subject("node")

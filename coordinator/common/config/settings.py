@@ -10,6 +10,7 @@ from typing import Annotated, Literal
 
 from coordinator.common.config.addresses import check_address
 from coordinator.common.config.diagnostics import Report
+from coordinator.common.config.scaling import ScalingSettings
 from coordinator.common.config.sdk import (
     BrowserSettings,
     CacheSettings,
@@ -38,7 +39,6 @@ from coordinator.features.blobs.settings import BlobSettings
 from coordinator.features.cron.settings import CronSettings
 from coordinator.features.monitoring.alerts.settings import AlertSettings
 from coordinator.features.monitoring.settings import MonitoringSettings
-from coordinator.features.scaling.autoscaling.settings import ScalingSettings
 from coordinator.features.scaling.bottlenecks.settings import BottleneckSettings
 from coordinator.features.scaling.provisioning.settings import ProvisionerSettings, ShardProvisionerSettings
 from coordinator.features.tasks.balancing.settings import HealthSettings

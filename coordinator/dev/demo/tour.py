@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from coordinator.api import records
 from coordinator.api.conversion import to_proto
+from coordinator.common.config.scaling import PoolScalingSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.console.table import paragraph
 from coordinator.common.model.errors import CoordinatorError
@@ -17,7 +18,6 @@ from coordinator.dev.errors import LocalError
 from coordinator.dev.local_cluster import LocalCluster, WaitTimeout, wait_until
 from coordinator.dev.quickstart import with_example_jobs
 from coordinator.features.scaling.autoscaling.model import Decision
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 from coordinator.features.tasks.cli.formatting import pool_text
 from coordinator.features.tasks.summary import PoolSummary
 

@@ -21,6 +21,7 @@ from pathlib import Path
 
 from coordinator.api.v1.backup_pb2 import BackupDestination, ScheduledBackup
 from coordinator.api.v1.cluster_pb2 import CONSISTENCY_STALE
+from coordinator.common.metrics.registry import CLUSTER
 from coordinator.common.model.errors import CoordinatorError, RefusalReason, Refused
 from coordinator.common.runtime.backoff import backoff_s
 from coordinator.common.runtime.files import write_durably
@@ -30,7 +31,6 @@ from coordinator.core.serving import Master, Problem, wait_out_hold
 from coordinator.features.backups.destination import OwnDestination, RemoteDestination, cluster_label
 from coordinator.features.backups.location import is_postdated, oldest_first
 from coordinator.features.monitoring.monitor import Monitor
-from coordinator.features.monitoring.registry import CLUSTER
 
 SURVEY_S = 5.0
 """How often the masters are asked for their schedules. It is also the time that workers get to find a new leader."""

@@ -17,13 +17,7 @@ from typing import NamedTuple
 from coordinator.api.v1.metrics_pb2 import HandlerProgress, MetricSample
 from coordinator.api.v1.session_pb2 import Heartbeat, Utilization
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.common.model import NodeState
-from coordinator.common.model.formatting import format_names
-from coordinator.core.machine.shard_summary import summarize_shards, unserved_primaries
-from coordinator.core.machine.state import State
-from coordinator.features.monitoring.hangs import HangDetector
-from coordinator.features.monitoring.planning.measuring import WorkerLoad, measure_groups
-from coordinator.features.monitoring.registry import (
+from coordinator.common.metrics.registry import (
     CLUSTER,
     METRICS,
     SCOPES,
@@ -33,6 +27,12 @@ from coordinator.features.monitoring.registry import (
     find_metric,
     parse_scope,
 )
+from coordinator.common.model import NodeState
+from coordinator.common.model.formatting import format_names
+from coordinator.core.machine.shard_summary import summarize_shards, unserved_primaries
+from coordinator.core.machine.state import State
+from coordinator.features.monitoring.hangs import HangDetector
+from coordinator.features.monitoring.planning.measuring import WorkerLoad, measure_groups
 from coordinator.features.monitoring.samples import Sample, combine, count_users
 from coordinator.features.tasks import catalog
 

@@ -13,8 +13,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import repeat
 
 from coordinator.api.v1.metrics_pb2 import MetricFrame
-from coordinator.features.monitoring.expression import WINDOW_S_MAX
-from coordinator.features.monitoring.registry import NAMES_BY_SCOPE, PERCENTILES, MetricScope
+from coordinator.common.metrics.expression import WINDOW_S_MAX
+from coordinator.common.metrics.registry import NAMES_BY_SCOPE, PERCENTILES, MetricScope
 
 
 def pack(scope: MetricScope, time_ms: int, subjects: Mapping[str, Mapping[str, float]]) -> MetricFrame:

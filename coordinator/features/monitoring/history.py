@@ -18,9 +18,9 @@ from operator import attrgetter
 from pathlib import Path
 
 from coordinator.api.v1.metrics_pb2 import MetricFrame
+from coordinator.common.metrics.registry import SCOPES, MetricScope
 from coordinator.common.model.errors import BackendUnavailable, InvalidRequest
 from coordinator.features.monitoring.frames import average, column, select
-from coordinator.features.monitoring.registry import SCOPES, MetricScope
 
 Points = list[tuple[int, float]]
 """(bucket start in Unix milliseconds, mean), oldest first."""

@@ -28,6 +28,8 @@ from coordinator.api.v1.cluster_pb2 import CONSISTENCY_STALE
 from coordinator.api.v1.metrics_pb2 import MetricFrame
 from coordinator.api.v1.metrics_pb2_grpc import MetricsServiceStub
 from coordinator.api.v1.session_pb2 import Heartbeat
+from coordinator.common.metrics.expression import Expression
+from coordinator.common.metrics.registry import CLUSTER, SCOPES, MetricScope, Subject, find_metric, parse_scope
 from coordinator.common.model.errors import CoordinatorError, NoLeader, Overloaded
 from coordinator.common.model.formatting import format_names
 from coordinator.common.rpc.errors import translate_rpc_errors
@@ -37,10 +39,8 @@ from coordinator.core.machine.state import State
 from coordinator.core.serving import Master
 from coordinator.features.monitoring import frames
 from coordinator.features.monitoring.aggregator import STALE_REPORTS, Aggregator, Snapshot
-from coordinator.features.monitoring.expression import Expression
 from coordinator.features.monitoring.history import DAY_MS, MINUTE_MS, STEPS_MS, History, Points
 from coordinator.features.monitoring.masters import MasterReports
-from coordinator.features.monitoring.registry import CLUSTER, SCOPES, MetricScope, Subject, find_metric, parse_scope
 
 T = TypeVar("T")
 Gap = dict[tuple[MetricScope, int], int]

@@ -14,8 +14,8 @@ from functools import lru_cache
 from typing import Generic, TypeVar
 
 from coordinator.api.v1.metrics_pb2 import MetricSample
+from coordinator.common.metrics.registry import METRICS, RATE_PERIODS_S, MetricScope, Subject
 from coordinator.common.model.keys import is_reserved, key_hash
-from coordinator.features.monitoring.registry import METRICS, RATE_PERIODS_S, MetricScope, Subject
 
 Key = TypeVar("Key", bound=Hashable)
 

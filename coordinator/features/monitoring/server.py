@@ -8,6 +8,16 @@ import math
 from collections.abc import Iterable
 
 from coordinator.api.v1 import cluster_pb2, metrics_pb2, metrics_pb2_grpc
+from coordinator.common.metrics.registry import (
+    CLUSTER,
+    METRICS,
+    NAMES_BY_SCOPE,
+    PERCENTILES,
+    Subject,
+    find_metric,
+    parse_scope,
+    prometheus_name,
+)
 from coordinator.common.model.errors import InvalidRequest, NoLeader, RefusalReason, Refused
 from coordinator.core.serving import Call, Master, ServerPart, Service
 from coordinator.features.monitoring import capacity
@@ -18,16 +28,6 @@ from coordinator.features.monitoring.monitor import Monitor
 from coordinator.features.monitoring.planning.answer import plan_capacity
 from coordinator.features.monitoring.planning.layout import Layout
 from coordinator.features.monitoring.planning.peak import read_peak
-from coordinator.features.monitoring.registry import (
-    CLUSTER,
-    METRICS,
-    NAMES_BY_SCOPE,
-    PERCENTILES,
-    Subject,
-    find_metric,
-    parse_scope,
-    prometheus_name,
-)
 from coordinator.features.policy.machine import effective_config
 from coordinator.features.tasks.catalog import INSTANCES
 

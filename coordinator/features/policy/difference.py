@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple
 
+from coordinator.common.config.scaling import PoolScalingSettings
 from coordinator.common.config.schema import Table, to_table
 from coordinator.common.config.toml import KeyPath, format_key, format_value
 from coordinator.features.policy.model import Policy
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 
 
 class OptionChange(NamedTuple):

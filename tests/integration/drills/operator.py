@@ -17,11 +17,11 @@ from coordinator.api import records
 from coordinator.api.conversion import from_proto
 from coordinator.cli.main import run
 from coordinator.client import ClusterClient
+from coordinator.common.config.scaling import PoolScalingSettings, ScalingSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.dashboard import running_dashboard
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.monitoring.alerts.settings import ChannelSettings
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingSettings
 from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
 from tests.support import speed_up
 from tests.support.app_cluster import wait_for_instances

@@ -15,8 +15,8 @@ from pathlib import Path
 import aiohttp
 from playwright.async_api import Browser, async_playwright
 
+from coordinator.common.config.scaling import PoolScalingSettings
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 from tests.integration.coordinator.features.deployments.fleet import Host
 from tests.integration.together import checks
 from tests.integration.together.diary import Diary, Term

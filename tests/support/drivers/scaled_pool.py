@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
+from coordinator.common.config.scaling import PoolScalingSettings
 from coordinator.features.scaling.autoscaling.deciding.autoscaler import Autoscaler
 from coordinator.features.scaling.autoscaling.deciding.inputs import Fleet, ScalingInputs
 from coordinator.features.scaling.autoscaling.measuring.obstacles import Surroundings
 from coordinator.features.scaling.autoscaling.model import Decision, PoolScale
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 
 START_MS = 1_700_000_000_000
 

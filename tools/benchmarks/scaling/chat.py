@@ -14,9 +14,9 @@ from typing import NamedTuple
 import uvloop
 
 from coordinator.client import ClusterClient
+from coordinator.common.config.scaling import PoolScalingSettings
 from coordinator.dev.daemons import program
 from coordinator.dev.local_cluster import LocalCluster
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 from tools.benchmarks.result import OURS, Emit
 from tools.benchmarks.scaling import limited_pool
 from tools.benchmarks.stream import load

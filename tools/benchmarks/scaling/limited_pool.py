@@ -10,10 +10,10 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
+from coordinator.common.config.scaling import PoolScalingSettings, ScalingSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.dev.machine import new_cluster
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingSettings
 from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
 from tools.benchmarks.turn.benchmark import scratch
 

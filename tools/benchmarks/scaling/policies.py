@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
+from coordinator.common.config.scaling import PoolScalingSettings
 from coordinator.features.scaling.autoscaling.simulation.forecasts import simulate_forecasts
 from coordinator.features.scaling.autoscaling.simulation.model import Workload, simulate_policy
 from coordinator.features.scaling.autoscaling.simulation.policies import POLICIES, HpaPolicy, make_policy

@@ -7,10 +7,10 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
+from coordinator.common.config.scaling import PoolScalingSettings, ScalingSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.app import EXAMPLE_APP
 from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingSettings
 
 POOL = PoolScalingSettings("gpt")
 TASKS = 20

@@ -11,9 +11,9 @@ import click
 from coordinator import client
 from coordinator.api.v1.catalog_pb2 import Catalog, TaskDefinition
 from coordinator.cli.main import cli
+from coordinator.common.metrics.registry import METRICS
 from coordinator.common.model.scope import Scope
 from coordinator.common.rpc.connection import Namespace
-from coordinator.features.monitoring.registry import METRICS
 from coordinator.server.main import main as master
 from worker_agent.main import main as worker
 from worker_agent.tasks.gateway.openapi import Json, openapi_document

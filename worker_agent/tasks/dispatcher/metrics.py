@@ -14,7 +14,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from coordinator.api.v1.task_pb2 import PoolStats
-from coordinator.features.monitoring.histograms.buckets import Observations, bucket_of
+from coordinator.common.metrics.buckets import Observations, bucket_of
 from coordinator.features.monitoring.histograms.slices import SLA
 from coordinator.features.tasks.model import CLASSES, state_name
 from worker_agent.tasks.dispatcher.entries import QueueEntry

@@ -6,13 +6,13 @@ import asyncio
 from collections import Counter
 
 from coordinator.api.v1.cluster_pb2 import CONSISTENCY_STALE
+from coordinator.common.metrics.registry import CLUSTER
 from coordinator.core.machine.state import Transition
 from coordinator.core.serving import Master
 from coordinator.features.cron.launches.job_workers import serving_workers
 from coordinator.features.cron.machine.tables import JOBS, LaunchChanged
 from coordinator.features.cron.model import LaunchState
 from coordinator.features.monitoring.monitor import Monitor
-from coordinator.features.monitoring.registry import CLUSTER
 
 WINDOW_S = 600
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from coordinator.common.metrics.registry import MetricScope, find_metric, prometheus_name
 from coordinator.features.monitoring.alerts.prometheus import select_job
-from coordinator.features.monitoring.registry import MetricScope, find_metric, prometheus_name
 
 _SOURCE = {"type": "prometheus", "uid": "${datasource}"}
 _UNITS = {"%": "percent", "ms": "ms", "/s": "ops", "/min": "opm", "bytes/s": "Bps", "days": "d", "": "short"}

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Container
 
 from coordinator.api.v1.alert_types_pb2 import AlertRule
+from coordinator.common.metrics.expression import Expression, parse
+from coordinator.common.metrics.registry import CLUSTER, METRICS, Subject, parse_scope
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.core.machine.state import State
 from coordinator.features.monitoring.alerts.evaluation import ConditionResult
 from coordinator.features.monitoring.alerts.machine import ALERTS
-from coordinator.features.monitoring.expression import Expression, parse
 from coordinator.features.monitoring.monitor import Monitor
-from coordinator.features.monitoring.registry import CLUSTER, METRICS, Subject, parse_scope
 
 _FALSE, _IDLE = ConditionResult(holds=False), ConditionResult(holds=None)
 

@@ -8,8 +8,8 @@ from collections.abc import Iterable
 from typing import Any
 
 from coordinator.api.v1.alert_types_pb2 import AlertRule
-from coordinator.features.monitoring.expression import parse
-from coordinator.features.monitoring.registry import parse_scope
+from coordinator.common.metrics.expression import parse
+from coordinator.common.metrics.registry import parse_scope
 
 _EXTERNAL = (
     # `absent` also covers the loss of every master.

@@ -13,6 +13,7 @@ from coordinator.api.v1 import alert_pb2, alert_pb2_grpc
 from coordinator.api.v1.alert_types_pb2 import DeleteSilence, Silence
 from coordinator.api.v1.cluster_pb2 import CONSISTENCY_LINEARIZABLE
 from coordinator.api.v1.command_pb2 import Command
+from coordinator.common.metrics.registry import SCOPES
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Call, Master, require_leader
@@ -22,7 +23,6 @@ from coordinator.features.monitoring.alerts.messages import RESOLVED, TEST_RULE,
 from coordinator.features.monitoring.alerts.observation import observe
 from coordinator.features.monitoring.alerts.rules import TEXT_LENGTH_MAX, effective_rules, validate_change
 from coordinator.features.monitoring.monitor import Monitor
-from coordinator.features.monitoring.registry import SCOPES
 
 
 class AlertService(alert_pb2_grpc.AlertServiceServicer):

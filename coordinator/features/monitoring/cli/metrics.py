@@ -12,11 +12,7 @@ from coordinator.common.console.session import Group, Session, now_unix_ms, pass
 from coordinator.common.console.structure import Plain
 from coordinator.common.console.table import Column, table
 from coordinator.common.console.times import MOMENT, parse_duration_s
-from coordinator.common.model.errors import RefusalReason, Refused
-from coordinator.features.monitoring.cli.formatting import format_value
-from coordinator.features.monitoring.cli.service_levels import availability, latency
-from coordinator.features.monitoring.client import MetricsClient
-from coordinator.features.monitoring.registry import (
+from coordinator.common.metrics.registry import (
     CLUSTER,
     METRICS,
     NAMES_BY_SCOPE,
@@ -25,6 +21,10 @@ from coordinator.features.monitoring.registry import (
     find_metric,
     parse_scope,
 )
+from coordinator.common.model.errors import RefusalReason, Refused
+from coordinator.features.monitoring.cli.formatting import format_value
+from coordinator.features.monitoring.cli.service_levels import availability, latency
+from coordinator.features.monitoring.client import MetricsClient
 
 _LONG_RANGE_MS = 6 * 3_600_000
 """Beyond this, the default step exceeds a minute."""

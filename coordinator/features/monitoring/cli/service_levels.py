@@ -11,9 +11,9 @@ from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.console.structure import to_plain
 from coordinator.common.console.table import Column, table
 from coordinator.common.console.times import period_options
+from coordinator.common.metrics.registry import LATENCIES
 from coordinator.features.monitoring.cli.formatting import format_share, format_value
 from coordinator.features.monitoring.client import MetricsClient
-from coordinator.features.monitoring.registry import LATENCIES
 
 
 @click.command(cls=Command)

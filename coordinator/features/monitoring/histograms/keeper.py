@@ -12,6 +12,7 @@ from coordinator.api.v1.cluster_pb2 import CONSISTENCY_STALE
 from coordinator.api.v1.metrics_pb2 import GetHistogramChangesRequest
 from coordinator.api.v1.metrics_pb2_grpc import MetricsServiceStub
 from coordinator.api.v1.session_pb2 import Heartbeat
+from coordinator.common.metrics.registry import CLUSTER, PERCENTILES, Subject
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.errors import translate_rpc_errors
 from coordinator.common.runtime.ticks import next_tick
@@ -21,7 +22,6 @@ from coordinator.features.monitoring.aggregator import STALE_REPORTS, STALE_S_MI
 from coordinator.features.monitoring.histograms import availability, store
 from coordinator.features.monitoring.histograms.slices import Collector
 from coordinator.features.monitoring.monitor import CALL_TIMEOUT_S, REFRESH_S, Monitor
-from coordinator.features.monitoring.registry import CLUSTER, PERCENTILES, Subject
 
 T = TypeVar("T")
 

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from coordinator.api.v1.metrics_pb2 import Histogram, HistogramReport
-from coordinator.features.monitoring.histograms.buckets import BUCKET_MAX, PERCENTS, percentiles_ms
-from coordinator.features.monitoring.registry import CLUSTER, LATENCIES, Subject
+from coordinator.common.metrics.buckets import BUCKET_MAX, PERCENTS, percentiles_ms
+from coordinator.common.metrics.registry import CLUSTER, LATENCIES, Subject
 from coordinator.features.tasks.model import CLASSES
 
 SLICE_MS = 10_000

@@ -12,7 +12,7 @@ from statistics import fmean
 from typing import NamedTuple
 
 from coordinator.api.v1.session_pb2 import OwnUse, Utilization
-from coordinator.features.monitoring.registry import CLUSTER, Subject
+from coordinator.common.metrics.registry import CLUSTER, Subject
 
 
 class WorkerLoad(NamedTuple):

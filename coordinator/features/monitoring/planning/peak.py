@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from statistics import median
 from typing import NamedTuple
 
+from coordinator.common.metrics.registry import MetricScope
 from coordinator.features.monitoring.history import DAY_MS, MINUTE_MS, History
-from coordinator.features.monitoring.registry import MetricScope
 
 STEP_MS = 10_000
 AROUND_MS = 10 * MINUTE_MS

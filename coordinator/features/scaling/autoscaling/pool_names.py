@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from coordinator.common.config.scaling import describe_unknown_pool
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.core.machine.state import State
 from coordinator.features.auth.enrolment.machine import ENROLMENTS
-from coordinator.features.scaling.autoscaling.settings import describe_unknown_pool
 from coordinator.features.tasks.catalog import INSTANCES, TASKS
 
 

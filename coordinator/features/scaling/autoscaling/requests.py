@@ -7,6 +7,7 @@ from statistics import fmean
 
 from coordinator.api.v1.command_pb2 import Command
 from coordinator.api.v1.scaling_types_pb2 import ScalePool
+from coordinator.common.config.scaling import PoolScalingSettings
 from coordinator.common.model.scaling import Cause
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Master
@@ -21,7 +22,6 @@ from coordinator.features.scaling.autoscaling.deciding.scale_out_gain import (
 )
 from coordinator.features.scaling.autoscaling.machine import not_autoscaled, require_scale
 from coordinator.features.scaling.autoscaling.model import Decision, Limit, PoolScale
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 from coordinator.features.scaling.provisioning.machine import get_pool
 from coordinator.features.scaling.provisioning.status import PoolStatus, pool_status
 from coordinator.features.tasks.catalog import INSTANCES

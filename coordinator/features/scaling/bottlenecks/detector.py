@@ -12,9 +12,9 @@ from typing import Protocol
 
 from coordinator.api.v1.bottleneck_pb2 import Bottleneck, BottleneckIndicator
 from coordinator.api.v1.bottleneck_types_pb2 import SetBottleneck
+from coordinator.common.metrics.expression import Expression, parse
+from coordinator.common.metrics.registry import MetricScope, Subject
 from coordinator.core.machine.state import State
-from coordinator.features.monitoring.expression import Expression, parse
-from coordinator.features.monitoring.registry import MetricScope, Subject
 from coordinator.features.scaling.bottlenecks.machine import BOTTLENECKS
 from coordinator.features.scaling.bottlenecks.settings import BottleneckSettings, Signature
 

@@ -13,8 +13,8 @@ from collections.abc import Mapping, Sequence
 
 from coordinator.api.v1.bottleneck_pb2 import PipelineAnalysis, StageLoad
 from coordinator.api.v1.catalog_pb2 import PipelineDefinition
+from coordinator.common.metrics.registry import Subject
 from coordinator.core.machine.state import State
-from coordinator.features.monitoring.registry import Subject
 from coordinator.features.scaling.bottlenecks.detector import Metrics
 from coordinator.features.tasks.catalog import PIPELINES, TASKS
 from coordinator.features.tasks.model import DEFAULT_STAGE_BUFFER

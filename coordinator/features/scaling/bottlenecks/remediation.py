@@ -15,8 +15,8 @@ from coordinator.api.v1.catalog_pb2 import AppInstance, CacheSwitches
 from coordinator.api.v1.provisioning_types_pb2 import ReplaceInstance
 from coordinator.api.v1.scaling_types_pb2 import ScalePool
 from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.metrics.registry import Subject
 from coordinator.core.machine.state import State
-from coordinator.features.monitoring.registry import Subject
 from coordinator.features.scaling.autoscaling.machine import POOL_SCALES
 from coordinator.features.scaling.autoscaling.measuring.obstacles import SHARD_LOOP_BUSY_PERCENT
 from coordinator.features.scaling.autoscaling.requests import plan_scale_out

@@ -5,15 +5,15 @@ from typing import Annotated, Literal, NamedTuple
 
 from coordinator.common.config.diagnostics import Report
 from coordinator.common.config.toml import KeyPath
+from coordinator.common.metrics.expression import check_expression
+from coordinator.common.metrics.registry import MetricScope
 from coordinator.common.model.options import DAY_S, Range
-from coordinator.features.monitoring.expression import check_expression
 from coordinator.features.monitoring.provider import (
     PROVIDER_FAILING,
     PROVIDER_HANGING,
     PROVIDER_THROTTLING,
     PROVIDER_UNAVAILABLE,
 )
-from coordinator.features.monitoring.registry import MetricScope
 
 
 class Signature(NamedTuple):

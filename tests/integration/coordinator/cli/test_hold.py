@@ -14,10 +14,10 @@ import pytest
 from coordinator.api import records
 from coordinator.cli.main import run
 from coordinator.client import Refused
+from coordinator.common.config.scaling import PoolScalingSettings, ScalingSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.features.backups.settings import BackupSettings
 from coordinator.features.monitoring.alerts.settings import AlertSettings, ChannelSettings
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingSettings
 from coordinator.features.tasks.settings import SourceSettings
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.cluster import Cluster

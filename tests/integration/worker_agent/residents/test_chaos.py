@@ -15,11 +15,11 @@ import psutil
 import pytest
 
 from coordinator.client import ClusterClient, connect
+from coordinator.common.config.scaling import PoolScalingSettings, ScalingSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.daemons import program
 from coordinator.dev.local_cluster import LocalCluster, make_config
 from coordinator.dev.quickstart import save_directory
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingSettings
 from tests.integration.coordinator.dev.test_quickstart import Running
 from tests.integration.worker_agent.residents.observers import APP, Beacon, tell
 from tests.support.app_cluster import app_cluster, wait_for_instances

@@ -13,6 +13,7 @@ from coordinator.api.conversion import to_proto
 from coordinator.api.records import ResidentInfo
 from coordinator.client import ClusterClient
 from coordinator.common.config.environment import CONFIG_VARIABLE
+from coordinator.common.config.scaling import PoolScalingSettings, ScalingSettings
 from coordinator.common.config.sdk import LlmSettings, PriceSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import TaskFailed
@@ -20,7 +21,6 @@ from coordinator.common.model.scope import Scope
 from coordinator.common.tls.certificates import Role
 from coordinator.dev.dashboard import running_dashboard
 from coordinator.dev.local_cluster import LocalCluster
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingSettings
 from tests.support.access import certify, clusterctl
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.apps.residents import MEMORY_MB, app

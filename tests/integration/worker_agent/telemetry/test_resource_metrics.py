@@ -11,8 +11,8 @@ import psutil
 import pytest
 
 from coordinator.api.v1.session_pb2 import Heartbeat
+from coordinator.common.metrics.registry import METRICS, Subject
 from coordinator.common.model.clock import ManualClock
-from coordinator.features.monitoring.registry import METRICS, Subject
 from tests.support.fakes.dispatcher import IdleDispatcher
 from worker_agent.process.cgroup_limits import read_limits
 from worker_agent.runtime import metrics

@@ -4,6 +4,7 @@ import pytest
 
 from coordinator.api.v1.command_pb2 import SetClusterVersion
 from coordinator.api.v1.policy_pb2 import AppliedPolicy
+from coordinator.common.config.scaling import PoolScalingSettings, ScalingSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import ConfigError
 from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
@@ -11,7 +12,6 @@ from coordinator.features.backups.settings import BackupSettings
 from coordinator.features.policy.difference import OptionChange, TableChange, compare
 from coordinator.features.policy.machine import effective_config, stored_policy
 from coordinator.features.policy.model import Policy, parse_policy
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingSettings
 from tests.support.drivers.machine import MachineDriver
 
 DESTINATION = '[backup]\nurl = "s3://key:secret@backups"\nrecipients = ["ssh-ed25519 AAAA"]\n'

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from coordinator.api.v1.session_pb2 import Heartbeat
+from coordinator.common.metrics.registry import Subject
 from coordinator.common.model.usage import Usage
 from coordinator.features.monitoring.alerts.observation import observe
 from coordinator.features.monitoring.alerts.problems import alert_problems
 from coordinator.features.monitoring.alerts.rules import BUILT_IN
-from coordinator.features.monitoring.registry import Subject
 from coordinator.features.monitoring.samples import Sample
 from tests.unit.coordinator.features.monitoring.test_monitor import Leader
 from tests.unit.worker_agent.quotas.test_ledger import Driver

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import click
 
+from coordinator.common.config.scaling import PoolScalingSettings
 from coordinator.common.console.formatting import duration
 from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import Command, Session, pass_session
@@ -18,7 +19,6 @@ from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.extras import requires_extra
 from coordinator.common.model.options import DAY_S
 from coordinator.features.policy.client import PolicyClient
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 from coordinator.features.scaling.autoscaling.simulation.model import (
     Workload,
     missing_metrics,

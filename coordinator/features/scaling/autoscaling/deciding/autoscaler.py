@@ -19,6 +19,7 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
+from coordinator.common.config.scaling import PoolScalingSettings
 from coordinator.common.model.scaling import Cause
 from coordinator.features.scaling.autoscaling.deciding.inputs import ScalingInputs
 from coordinator.features.scaling.autoscaling.deciding.limits import (
@@ -42,7 +43,6 @@ from coordinator.features.scaling.autoscaling.deciding.trials import Trials
 from coordinator.features.scaling.autoscaling.measuring.demand import Demand, DemandTracker
 from coordinator.features.scaling.autoscaling.measuring.obstacles import Obstacle, ObstacleFinder
 from coordinator.features.scaling.autoscaling.model import Decision, Limit, PoolScale
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 
 GAP_S_MAX = 15.0
 """A longer gap in the data restarts all averages and timers. A shard's failover is shorter."""

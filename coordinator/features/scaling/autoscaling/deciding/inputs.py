@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from coordinator.features.monitoring.expression import Window
+from coordinator.common.metrics.expression import Window
 from coordinator.features.scaling.autoscaling.measuring.obstacles import Surroundings
 
 FORECAST_HORIZON_S = 900

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from coordinator.common.config.scaling import PoolScalingSettings
 from coordinator.common.model.scaling import Cause
 from coordinator.features.scaling.autoscaling.deciding.inputs import Fleet
 from coordinator.features.scaling.autoscaling.model import Limit, PoolScale
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 
 ADDED_PER_MINUTE_MAX = 10
 """The most instances added per minute. Under target tracking, a pool with more ready instances may double instead."""

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from coordinator.common.config.scaling import PoolScalingSettings, ScalingRule
 from coordinator.common.model.scaling import Cause
 from coordinator.features.scaling.autoscaling.deciding.inputs import FORECAST_HORIZON_S, ScalingInputs
 from coordinator.features.scaling.autoscaling.deciding.limits import Bound
@@ -15,7 +16,6 @@ from coordinator.features.scaling.autoscaling.deciding.sizing import Sizer
 from coordinator.features.scaling.autoscaling.measuring.demand import Demand
 from coordinator.features.scaling.autoscaling.measuring.obstacles import SHARD_LOOP_BUSY_PERCENT
 from coordinator.features.scaling.autoscaling.model import Limit, PoolScale
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingRule
 
 TOLERANCE = 1.125
 """Mean demand may differ from the target by this factor: 62% to 79% for a target of 70%."""

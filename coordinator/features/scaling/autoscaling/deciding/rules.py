@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from coordinator.features.monitoring.expression import parse
-from coordinator.features.scaling.autoscaling.deciding.inputs import ScalingInputs
-from coordinator.features.scaling.autoscaling.settings import (
+from coordinator.common.config.scaling import (
     CPU_RULES,
     INDIRECT_RULES,
     PoolScalingSettings,
     ScalingRule,
 )
+from coordinator.common.metrics.expression import parse
+from coordinator.features.scaling.autoscaling.deciding.inputs import ScalingInputs
 
 
 class RuleTimers:

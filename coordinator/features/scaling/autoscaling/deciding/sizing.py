@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import math
 
+from coordinator.common.config.scaling import PoolScalingSettings
 from coordinator.features.scaling.autoscaling.deciding.inputs import ScalingInputs
 from coordinator.features.scaling.autoscaling.measuring.capacity import CapacityMeter
 from coordinator.features.scaling.autoscaling.measuring.headroom import Headroom
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 
 DEFAULT_SLOTS = 10.0
 """Assumed slots per instance until one reports."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 
+from coordinator.common.config.scaling import PoolScalingSettings
 from coordinator.features.scaling.autoscaling.deciding.inputs import ScalingInputs
 from coordinator.features.scaling.autoscaling.deciding.scale_out_gain import PoolSample, Sides
 from coordinator.features.scaling.autoscaling.measuring.windows import MeanWindow
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 
 KEEPING_UP_SHARE = 0.95
 CATCH_UP_WINDOWS = 2

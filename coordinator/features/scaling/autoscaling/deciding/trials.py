@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
+from coordinator.common.config.scaling import PoolScalingSettings
+from coordinator.common.metrics.expression import Expression
+from coordinator.common.metrics.registry import METRICS
 from coordinator.common.model.scaling import Cause
-from coordinator.features.monitoring.expression import Expression
-from coordinator.features.monitoring.registry import METRICS
 from coordinator.features.scaling.autoscaling.deciding.inputs import ScalingInputs
 from coordinator.features.scaling.autoscaling.deciding.limits import Bound
 from coordinator.features.scaling.autoscaling.deciding.scale_out_gain import PoolSample, Trial
 from coordinator.features.scaling.autoscaling.deciding.throughput import CATCH_UP_WINDOWS, SidesMeter, ThroughputMeter
 from coordinator.features.scaling.autoscaling.model import Decision, Limit, PoolScale
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 
 TASKS_PER_INSTANCE_MIN = 0.5
 """With fewer tasks per instance, high CPU or memory use is not caused by tasks, so more instances would not help."""

@@ -7,11 +7,11 @@ import logging
 from contextlib import suppress
 
 from coordinator.api.v1.scaling_pb2 import DemandForecast
+from coordinator.common.config.scaling import PoolScalingSettings
+from coordinator.common.metrics.registry import Subject
 from coordinator.core.serving import Master
 from coordinator.features.monitoring.monitor import Monitor
-from coordinator.features.monitoring.registry import Subject
 from coordinator.features.scaling.autoscaling import prediction
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 
 _log = logging.getLogger(__name__)
 

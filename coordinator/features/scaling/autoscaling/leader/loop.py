@@ -10,11 +10,12 @@ from functools import partial
 from coordinator.api.v1.cluster_pb2 import CONSISTENCY_STALE
 from coordinator.api.v1.command_pb2 import Command
 from coordinator.api.v1.scaling_types_pb2 import DeletePoolScale
+from coordinator.common.config.scaling import PoolScalingSettings
+from coordinator.common.metrics.registry import Subject
 from coordinator.common.model.errors import CoordinatorError, Refused
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Master, wait_out_hold
 from coordinator.features.monitoring.monitor import Monitor
-from coordinator.features.monitoring.registry import Subject
 from coordinator.features.policy.machine import effective_config
 from coordinator.features.scaling.autoscaling import prediction
 from coordinator.features.scaling.autoscaling.deciding.autoscaler import Autoscaler
@@ -26,7 +27,6 @@ from coordinator.features.scaling.autoscaling.machine import CLUSTER_VERSION, PO
 from coordinator.features.scaling.autoscaling.model import Decision
 from coordinator.features.scaling.autoscaling.pool_names import find_unknown_pools
 from coordinator.features.scaling.autoscaling.requests import commit_decision
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 from coordinator.features.scaling.provisioning.driver import Reconciler, replace_instance
 from coordinator.features.scaling.provisioning.machine import MANAGED_POOLS
 from coordinator.features.scaling.provisioning.settings import ProvisionerSettings

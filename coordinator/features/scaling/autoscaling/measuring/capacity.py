@@ -12,9 +12,9 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 
+from coordinator.common.config.scaling import PoolScalingSettings
 from coordinator.common.model.options import DAY_S
 from coordinator.features.scaling.autoscaling.measuring.windows import MeanWindow, MedianWindow, PeakWindow
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 
 TASKS_MIN = 5
 """With fewer tasks on each instance, their cost cannot be told from the instance's own."""

@@ -6,11 +6,11 @@ import math
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from coordinator.features.monitoring.expression import parse
+from coordinator.common.config.scaling import PoolScalingSettings
+from coordinator.common.metrics.expression import parse
 from coordinator.features.monitoring.provider import PROVIDER_SLOW
 from coordinator.features.scaling.autoscaling.measuring.headroom import BurstMeter, Headroom
 from coordinator.features.scaling.autoscaling.measuring.windows import MeanWindow, PeakWindow
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 from coordinator.features.tasks.model import CLASSES, DEFAULT_PRIORITY
 
 BACKLOG_DRAIN_S = 30.0

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from coordinator.common.config.scaling import PoolScalingSettings
 from coordinator.features.scaling.autoscaling.measuring.windows import MedianWindow
 from coordinator.features.scaling.autoscaling.model import Limit
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 
 MACHINE_BUSY_PERCENT = 80.0
 SHARD_LOOP_BUSY_PERCENT = 70.0

@@ -10,6 +10,8 @@ from coordinator.api.v1.command_pb2 import Command
 from coordinator.api.v1.enrolment_types_pb2 import CreateJoinToken, WorkerConstraints
 from coordinator.api.v1.scaling_pb2 import ShardScalingStatus
 from coordinator.api.v1.scaling_types_pb2 import StartShardWorker
+from coordinator.common.config.scaling import ShardScalingSettings
+from coordinator.common.metrics.registry import CLUSTER
 from coordinator.common.model.errors import CoordinatorError, IndefiniteError
 from coordinator.common.model.scaling import Cause
 from coordinator.common.runtime.threads import in_thread
@@ -18,10 +20,8 @@ from coordinator.core.machine.state import State
 from coordinator.core.serving import Master, ServerPart
 from coordinator.features.auth.enrolment.token import JoinToken
 from coordinator.features.monitoring.monitor import Monitor
-from coordinator.features.monitoring.registry import CLUSTER
 from coordinator.features.policy.machine import effective_config
 from coordinator.features.scaling.autoscaling.model import Decision
-from coordinator.features.scaling.autoscaling.settings import ShardScalingSettings
 from coordinator.features.scaling.autoscaling.shard_workers.command import StartCommand
 from coordinator.features.scaling.autoscaling.shard_workers.deciding import (
     Evaluation,

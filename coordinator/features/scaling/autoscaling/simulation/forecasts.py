@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import numpy as np
 
+from coordinator.common.config.scaling import PoolScalingSettings
 from coordinator.features.scaling.autoscaling.deciding.inputs import FORECAST_HORIZON_S
 from coordinator.features.scaling.autoscaling.forecast import Forecaster
 from coordinator.features.scaling.autoscaling.prediction import HISTORY_S, STEP_S
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 from coordinator.features.scaling.autoscaling.simulation.trace import Trace
 
 

@@ -12,9 +12,9 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from coordinator.features.monitoring.expression import parse
+from coordinator.common.config.scaling import PoolScalingSettings, ScalingRule
+from coordinator.common.metrics.expression import parse
 from coordinator.features.scaling.autoscaling.deciding.inputs import Fleet, ScalingInputs
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingRule
 from coordinator.features.scaling.autoscaling.simulation.policies import ScalingPolicy
 from coordinator.features.scaling.autoscaling.simulation.score import PolicyScore, Scorecard
 from coordinator.features.scaling.autoscaling.simulation.trace import Trace

@@ -8,12 +8,12 @@ from dataclasses import replace
 from itertools import takewhile
 from typing import Protocol
 
-from coordinator.features.monitoring.expression import WINDOW_S_MAX
+from coordinator.common.config.scaling import PoolScalingSettings
+from coordinator.common.metrics.expression import WINDOW_S_MAX
 from coordinator.features.scaling.autoscaling.deciding.autoscaler import Autoscaler
 from coordinator.features.scaling.autoscaling.deciding.inputs import ScalingInputs
 from coordinator.features.scaling.autoscaling.measuring.windows import MeanWindow, PeakWindow
 from coordinator.features.scaling.autoscaling.model import PoolScale
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 
 POLICIES = ("tracking", "rules", "hpa")
 

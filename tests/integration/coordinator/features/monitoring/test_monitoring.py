@@ -14,9 +14,9 @@ from prometheus_client.parser import text_string_to_metric_families
 from coordinator.client import ClusterClient
 from coordinator.common.config.environment import CONFIG_VARIABLE
 from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.metrics.expression import parse
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.dev.local_cluster import LocalCluster
-from coordinator.features.monitoring.expression import parse
 from coordinator.features.monitoring.frames import pack
 from coordinator.features.monitoring.history import HOUR_MS, MINUTE_MS, History
 from coordinator.features.monitoring.monitor import HISTORY_FILE

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.features.monitoring.expression import parse
-from coordinator.features.monitoring.registry import prometheus_name
+from coordinator.common.metrics.expression import parse
+from coordinator.common.metrics.registry import prometheus_name
 from tests.support.servers.programs import PROMETHEUS, require_program
 
 

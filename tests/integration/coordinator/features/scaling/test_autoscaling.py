@@ -13,10 +13,10 @@ import pytest
 
 from coordinator.api.records import ScalingDecision, ScalingStatus
 from coordinator.common.config.environment import CONFIG_VARIABLE
+from coordinator.common.config.scaling import PoolScalingSettings, ScalingRule, ScalingSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster, make_config
 from coordinator.dev.quickstart import save_directory
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingRule, ScalingSettings
 from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
 from coordinator.features.tasks.client import TaskHandle
 from tests.integration.coordinator.dev.test_quickstart import Running

@@ -16,11 +16,11 @@ import pytest
 from coordinator.api.records import Bottleneck
 from coordinator.client import ClusterClient
 from coordinator.common.config.environment import CONFIG_VARIABLE
+from coordinator.common.config.scaling import PoolScalingSettings, ScalingSettings
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.model.errors import QueueFull
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.monitoring.settings import MonitoringSettings
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingSettings
 from coordinator.features.scaling.bottlenecks.settings import BottleneckSettings
 from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
 from coordinator.features.tasks.model import DEFAULT_POOL

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from coordinator.common.metrics.expression import parse
+from coordinator.common.metrics.registry import METRICS
 from coordinator.features.monitoring import capacity
 from coordinator.features.monitoring.alerts.rules import BUILT_IN
-from coordinator.features.monitoring.expression import parse
-from coordinator.features.monitoring.registry import METRICS
 from coordinator.features.scaling.bottlenecks.settings import SIGNATURES, BottleneckSettings
 
 IDLE = dict.fromkeys(METRICS, 0.0) | {

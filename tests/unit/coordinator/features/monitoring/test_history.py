@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from coordinator.api.v1.metrics_pb2 import MetricFrame
+from coordinator.common.metrics.registry import MetricScope
 from coordinator.common.model.errors import BackendUnavailable
 from coordinator.features.monitoring.frames import pack
 from coordinator.features.monitoring.history import DAY_MS, HOUR_MS, MINUTE_MS, RAW, STEPS_MS, History
-from coordinator.features.monitoring.registry import MetricScope
 
 START_MS = 20_000 * DAY_MS
 

@@ -10,6 +10,7 @@ import pytest
 
 from coordinator.api.v1.metrics_pb2 import PlanCapacityResponse
 from coordinator.api.v1.session_pb2 import OwnUse, Utilization
+from coordinator.common.metrics.registry import CLUSTER, Subject
 from coordinator.common.model import ClusterSettings
 from coordinator.features.monitoring.frames import pack
 from coordinator.features.monitoring.history import DAY_MS, History
@@ -17,7 +18,6 @@ from coordinator.features.monitoring.planning.answer import STREAMS_PER_WORKER, 
 from coordinator.features.monitoring.planning.layout import Layout
 from coordinator.features.monitoring.planning.measuring import WorkerLoad, measure_groups
 from coordinator.features.monitoring.planning.peak import STEP_MS, read_peak
-from coordinator.features.monitoring.registry import CLUSTER, Subject
 from tools.dev.environment import ROOT
 
 Samples = list[dict[str, float]]

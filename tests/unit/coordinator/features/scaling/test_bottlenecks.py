@@ -16,15 +16,15 @@ from coordinator.api.v1.command_pb2 import SetClusterVersion
 from coordinator.api.v1.provisioning_types_pb2 import ManagedPool, UpdateInstances
 from coordinator.api.v1.scaling_types_pb2 import ScalePool, ScalingDecision, SetScalingPaused
 from coordinator.common.config.loader import parse, render
+from coordinator.common.config.scaling import PoolScalingSettings, ScalingSettings
 from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.metrics.expression import Expression
+from coordinator.common.metrics.registry import MetricScope, Subject
 from coordinator.common.model import WallMs
 from coordinator.common.model.errors import ConfigError
 from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.dev.local_cluster import make_config
-from coordinator.features.monitoring.expression import Expression
-from coordinator.features.monitoring.registry import MetricScope, Subject
 from coordinator.features.scaling.autoscaling.machine import POOL_SCALES
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingSettings
 from coordinator.features.scaling.bottlenecks.detector import Detector
 from coordinator.features.scaling.bottlenecks.pipelines import analyze_pipelines
 from coordinator.features.scaling.bottlenecks.remediation import plan_remediations

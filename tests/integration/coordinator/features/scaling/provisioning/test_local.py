@@ -9,9 +9,9 @@ import psutil
 import pytest
 
 from coordinator.cli.main import run
+from coordinator.common.config.scaling import PoolScalingSettings, ScalingSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingSettings
 from coordinator.features.scaling.provisioning.model import Phase
 from coordinator.features.scaling.provisioning.provisioners.local import find_processes
 from tests.support.app_cluster import app_cluster

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from coordinator.cli.main import run
+from coordinator.common.config.scaling import PoolScalingSettings, ScalingSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import UnknownTask
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingSettings
 from tests.support.app_cluster import app_cluster
 from tests.support.waiting import WAIT_S, wait_until
 

@@ -5,8 +5,8 @@ from unittest.mock import ANY
 
 import pytest
 
+from coordinator.common.config.scaling import ScalingRule
 from coordinator.features.scaling.autoscaling.deciding.inputs import Fleet
-from coordinator.features.scaling.autoscaling.settings import ScalingRule
 from tests.support.drivers.scaled_pool import START_MS, ScaledPool
 
 both_policies = pytest.mark.parametrize("policy", ["tracking", "rules"])

@@ -5,8 +5,8 @@ import random
 
 import pytest
 
+from coordinator.common.config.scaling import PoolScalingSettings
 from coordinator.features.scaling.autoscaling.measuring.headroom import DEVIATIONS, BurstMeter
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 from coordinator.features.scaling.autoscaling.simulation.model import Workload, simulate_policy
 from coordinator.features.scaling.autoscaling.simulation.policies import make_policy
 from coordinator.features.scaling.autoscaling.simulation.score import PolicyScore

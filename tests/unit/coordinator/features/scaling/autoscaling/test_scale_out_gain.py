@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
+from coordinator.common.config.scaling import ScalingRule
 from coordinator.common.model.scaling import Cause
 from coordinator.features.scaling.autoscaling.model import Decision, Limit
-from coordinator.features.scaling.autoscaling.settings import ScalingRule
 from tests.support.drivers.scaled_pool import ScaledPool
 
 Model = Callable[[int], dict[str, float]]

@@ -15,6 +15,7 @@ from coordinator.api.v1.session_pb2 import NodeMetrics, OwnUse, Utilization
 from coordinator.api.v1.snapshot_pb2 import BackupHeader
 from coordinator.api.v1.types_pb2 import Node
 from coordinator.common.config.diagnostics import Report
+from coordinator.common.config.scaling import PoolScalingSettings, ScalingSettings, ShardScalingSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import MoveKind, NodeState
 from coordinator.core.machine import backup
@@ -22,7 +23,6 @@ from coordinator.core.placement.plan import Plan, PlannedMove
 from coordinator.features.auth.enrolment.machine import JOIN_TOKENS
 from coordinator.features.auth.enrolment.token import JoinToken
 from coordinator.features.policy.model import parse_policy, read_applied
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingSettings, ShardScalingSettings
 from coordinator.features.scaling.autoscaling.shard_workers.deciding import (
     Evaluation,
     ShardAutoscaler,

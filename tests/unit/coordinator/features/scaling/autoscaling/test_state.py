@@ -8,6 +8,7 @@ import pytest
 from coordinator.api.v1.command_pb2 import SetClusterVersion
 from coordinator.api.v1.scaling_types_pb2 import DeletePoolScale, ScalePool, SetScalingPaused
 from coordinator.common.config.loader import parse, render
+from coordinator.common.config.scaling import PoolScalingSettings, ScalingRule, ScalingSettings
 from coordinator.common.model.errors import ConfigError, Refused
 from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.dev.local_cluster import make_config
@@ -15,7 +16,6 @@ from coordinator.features.scaling.autoscaling.machine import POOL_SCALES
 from coordinator.features.scaling.autoscaling.model import DECISIONS_KEPT, Decision
 from coordinator.features.scaling.autoscaling.prediction import Predictor, trusted_slots
 from coordinator.features.scaling.autoscaling.requests import plan_scale_out
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingRule, ScalingSettings
 from tests.support.drivers.machine import MachineDriver
 
 

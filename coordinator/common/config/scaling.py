@@ -6,9 +6,9 @@ from typing import Annotated, Literal
 
 from coordinator.common.config.diagnostics import Report
 from coordinator.common.config.toml import KeyPath
+from coordinator.common.metrics.expression import check_expression
 from coordinator.common.model.options import DAY_S, Compare, Range, TableName, Validator
 from coordinator.common.model.scaling import Cause
-from coordinator.features.monitoring.expression import check_expression
 
 
 def _check_condition(text: str) -> str | None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import difflib
 from typing import Literal, NamedTuple, get_args
 
+from coordinator.common.metrics.buckets import PERCENTS
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.monitoring.histograms.buckets import PERCENTS
 
 MetricScope = Literal["cluster", "pool", "node", "class", "stage"]
 SCOPES: tuple[MetricScope, ...] = get_args(MetricScope)

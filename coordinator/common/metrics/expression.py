@@ -19,8 +19,8 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any, NamedTuple
 
+from coordinator.common.metrics.registry import METRICS, SCOPES, MetricScope, find_metric, prometheus_name
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.monitoring.registry import METRICS, SCOPES, MetricScope, find_metric, prometheus_name
 
 Values = Mapping[str, float | None]
 Window = Callable[[str, float], Sequence[float]]

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from coordinator.common.metrics.expression import check_expression, parse
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.monitoring.expression import check_expression, parse
 
 
 @pytest.mark.parametrize(
