@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-from coordinator.dev import ports
+from coordinator.local import ports
 from tests.support.examples import examples
 from tests.support.waiting import WAIT_S
 from tools.dev.run_tests import COMPUTING_NICE, excludes_file

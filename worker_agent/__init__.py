@@ -73,6 +73,7 @@ __all__ = [
 ]
 
 if TYPE_CHECKING:
+    from coordinator.apps.threads.calls import File
     from coordinator.client import Retraction, connect, connect_async
     from coordinator.common.model.errors import (
         CoordinatorError,
@@ -98,7 +99,6 @@ if TYPE_CHECKING:
         UnknownTask,
         WouldMissDeadline,
     )
-    from coordinator.features.threads.calls import File
     from worker_agent.cron.run_python import LaunchContext
     from worker_agent.errors import (
         NotConnected,

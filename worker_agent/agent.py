@@ -31,6 +31,7 @@ from typing import TYPE_CHECKING, Any
 import psutil
 
 from coordinator.api.v1 import session_pb2, types_pb2
+from coordinator.apps.deployments.storage import ArchiveStorage
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.env_file import EnvironmentFile
 from coordinator.common.config.machine_share import MachineShare
@@ -58,7 +59,6 @@ from coordinator.features.auth.keys.cache import KeyCache
 from coordinator.features.auth.keys.grants import Grants
 from coordinator.features.auth.tokens.issuer import Issuer
 from coordinator.features.auth.tokens.verifier import TokenVerifier
-from coordinator.features.deployments.storage import ArchiveStorage
 from worker_agent.cron.launcher import Launcher, LaunchStats
 from worker_agent.cron.service import LaunchService
 from worker_agent.data.blobs.backup import BlobBackups

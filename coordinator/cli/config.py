@@ -18,13 +18,13 @@ from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.console.structure import Plain
 from coordinator.common.console.table import paragraph
 from coordinator.common.model.errors import ConfigError
-from coordinator.dev.app import inspect_app
-from coordinator.dev.errors import LocalError
 from coordinator.features.backups.client import BackupsClient
 from coordinator.features.policy.client import ClusterPolicy, PolicyClient
 from coordinator.features.policy.difference import TableChange, compare, tables_of
 from coordinator.features.policy.model import BackupSchedule, Policy, parse_policy
 from coordinator.features.scaling.autoscaling.client import ScalingClient
+from coordinator.local.app import inspect_app
+from coordinator.local.errors import LocalError
 
 
 def summary(path: str, config: ClusterConfig) -> str:

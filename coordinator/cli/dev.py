@@ -16,6 +16,7 @@ from pathlib import Path
 
 import click
 
+from coordinator.apps.threads.links import create_link, offered_tasks
 from coordinator.common.config.environment import CONFIG_VARIABLE
 from coordinator.common.config.loader import CONFIG_NAME, load
 from coordinator.common.console.output import echo, join_lines
@@ -27,22 +28,21 @@ from coordinator.common.model.options import DAY_S
 from coordinator.common.model.scope import Scope
 from coordinator.common.rpc.locator import quickstart_config
 from coordinator.common.runtime.sources import DATA_FILES_VARIABLE, TERMINAL_VARIABLE
-from coordinator.dev import check, quickstart
-from coordinator.dev.app import EXAMPLE_APP, Schemas, example_commands, inspect_app
-from coordinator.dev.auto_reload import reloading_on_change
-from coordinator.dev.consul_agent import DEFAULT_PORTS, ConsulAgent
-from coordinator.dev.daemons import program
-from coordinator.dev.dashboard import background_dashboard, running_dashboard
-from coordinator.dev.data_files import DataFiles
-from coordinator.dev.demo import tour
-from coordinator.dev.errors import LocalError, optional
-from coordinator.dev.local_cluster import LocalCluster, WaitTimeout
-from coordinator.dev.machine import load_config
-from coordinator.dev.stand_in import running_stand_in
-from coordinator.dev.terminal import Terminal
 from coordinator.features.auth.tokens.sign_in import sign_in_link
 from coordinator.features.quotas.policy import describe_user_budget
-from coordinator.features.threads.links import create_link, offered_tasks
+from coordinator.local import check, quickstart
+from coordinator.local.app import EXAMPLE_APP, Schemas, example_commands, inspect_app
+from coordinator.local.auto_reload import reloading_on_change
+from coordinator.local.consul_agent import DEFAULT_PORTS, ConsulAgent
+from coordinator.local.daemons import program
+from coordinator.local.dashboard import background_dashboard, running_dashboard
+from coordinator.local.data_files import DataFiles
+from coordinator.local.demo import tour
+from coordinator.local.errors import LocalError, optional
+from coordinator.local.local_cluster import LocalCluster, WaitTimeout
+from coordinator.local.machine import load_config
+from coordinator.local.stand_in import running_stand_in
+from coordinator.local.terminal import Terminal
 
 DASHBOARD_PORT = 7100
 CHAT_LINK_TTL_S = 7 * DAY_S

@@ -28,8 +28,8 @@ from coordinator.common.model.errors import ConfigError, InvalidRequest
 from coordinator.common.runtime.files import make_private_directory, write_durably
 from coordinator.common.tls.certificates import Role, ca_files, leaf_files
 from coordinator.common.tls.provision import OPERATOR, ensure, issue_worker
-from coordinator.dev.machine import MASTER_PORTS, master_at
 from coordinator.features.tasks.settings import TaskSettings
+from coordinator.local.machine import MASTER_PORTS, master_at
 
 REPLICAS = 3
 RELEASE_PATTERN = r"[a-z]([a-z0-9-]{0,38}[a-z0-9])?"

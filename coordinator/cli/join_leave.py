@@ -30,12 +30,12 @@ from coordinator.common.rpc.locator import quickstart_config, state_directory
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.constraints import require_value
 from coordinator.common.tls.credentials import PLAINTEXT, daemon_credentials
-from coordinator.dev.app import inspect_app
-from coordinator.dev.consul_agent import consul_get, consul_put
-from coordinator.dev.daemons import last_line
-from coordinator.dev.errors import LocalError
-from coordinator.dev.local_worker import LocalWorker, stop_process
 from coordinator.features.scaling.provisioning.provisioners.local import is_alive
+from coordinator.local.app import inspect_app
+from coordinator.local.consul_agent import consul_get, consul_put
+from coordinator.local.daemons import last_line
+from coordinator.local.errors import LocalError
+from coordinator.local.local_worker import LocalWorker, stop_process
 
 IN_SERVICE = ("active", "draining")
 DEREGISTER_TIMEOUT_S = 60.0

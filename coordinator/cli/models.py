@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import click
 
 from coordinator.api.v1.release_pb2 import ROLLOUT_STATE_SERVING, AppReleases
+from coordinator.apps.deployments.model_check import ModelCheckJob, run_model_check
 from coordinator.cli.deploy.calls import DeployCalls
 from coordinator.cli.diagnosis.checks import Finding
 from coordinator.cli.diagnosis.output import show_findings
@@ -15,7 +16,6 @@ from coordinator.common.config.loader import config_without_cluster
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.model.errors import ConfigError, CoordinatorError, DefiniteError
 from coordinator.common.model.extras import check_extra
-from coordinator.features.deployments.model_check import ModelCheckJob, run_model_check
 
 
 @click.group(cls=Group)

@@ -12,6 +12,8 @@ that may not make it, and `Unreachable`, `NoLeader`, `Overloaded` or `TimedOut` 
 """
 
 from coordinator.api import records
+from coordinator.apps.schedules.model import Schedule
+from coordinator.apps.threads.calls import File
 from coordinator.client.client import AsyncClusterClient, ClusterClient, connect, connect_async
 from coordinator.client.state import AsyncStateClient, StateClient
 from coordinator.common.model.errors import (
@@ -75,12 +77,10 @@ from coordinator.common.rpc.state.types import (
 from coordinator.common.tls.credentials import load_credentials
 from coordinator.features.auth.tokens.user_tokens import mint_user_token
 from coordinator.features.quotas.usage import UsageTotal
-from coordinator.features.schedules.model import Schedule
 from coordinator.features.tasks.client import AsyncTaskHandle, TaskHandle, TaskOptions, TaskRequest
 from coordinator.features.tasks.functions import TaskFunction
 from coordinator.features.tasks.history import LogLine, Retraction, Step
 from coordinator.features.tasks.model_calls import ModelCall
-from coordinator.features.threads.calls import File
 
 __all__ = [
     "Append",

@@ -11,6 +11,13 @@ import random
 from collections.abc import Sequence
 from typing import Self
 
+from coordinator.apps.connections.client import AsyncConnectionsClient, ConnectionsClient
+from coordinator.apps.deployments.client import AsyncDeploymentsClient, DeploymentsClient
+from coordinator.apps.residents.client import AsyncResidentsClient, ResidentsClient
+from coordinator.apps.schedules.client import AsyncSchedulesClient, SchedulesClient
+from coordinator.apps.secrets.client import AsyncSecretsClient, SecretsClient
+from coordinator.apps.threads.client import AsyncThreadsClient, ThreadsClient
+from coordinator.apps.users.client import AsyncUsersClient, UsersClient
 from coordinator.client.internal import AsyncInternalClient, InternalClient
 from coordinator.client.state import AsyncStateClient, StateClient
 from coordinator.common.rpc.admin import AdminClient, AsyncAdminClient
@@ -21,18 +28,13 @@ from coordinator.features.auth.access.client import AccessClient, AsyncAccessCli
 from coordinator.features.auth.enrolment.client import AsyncJoinTokensClient, JoinTokensClient
 from coordinator.features.auth.tokens.client import AsyncTokensClient, TokensClient
 from coordinator.features.blobs.client import AsyncBlobsClient, BlobsClient
-from coordinator.features.connections.client import AsyncConnectionsClient, ConnectionsClient
 from coordinator.features.cron.client import AsyncCronClient, CronClient
-from coordinator.features.deployments.client import AsyncDeploymentsClient, DeploymentsClient
 from coordinator.features.monitoring.alerts.client import AlertsClient, AsyncAlertsClient
 from coordinator.features.monitoring.client import AsyncMetricsClient, MetricsClient
 from coordinator.features.quotas.client import AsyncQuotasClient, QuotasClient
-from coordinator.features.residents.client import AsyncResidentsClient, ResidentsClient
 from coordinator.features.scaling.autoscaling.client import AsyncScalingClient, ScalingClient
 from coordinator.features.scaling.bottlenecks.client import AsyncBottlenecksClient, BottlenecksClient
 from coordinator.features.scaling.provisioning.client import AsyncInstancesClient, InstancesClient
-from coordinator.features.schedules.client import AsyncSchedulesClient, SchedulesClient
-from coordinator.features.secrets.client import AsyncSecretsClient, SecretsClient
 from coordinator.features.tasks.client import (
     AsyncPoolsClient,
     AsyncQueuesClient,
@@ -42,8 +44,6 @@ from coordinator.features.tasks.client import (
     TasksClient,
     open_router,
 )
-from coordinator.features.threads.client import AsyncThreadsClient, ThreadsClient
-from coordinator.features.users.client import AsyncUsersClient, UsersClient
 
 TIMEOUT_S = 10.0
 

@@ -137,9 +137,9 @@ FEATURES: tuple[Feature, ...] = (
     ),
     Feature(
         "deployments",
-        machine="coordinator.features.deployments.machine:PART",
-        server="coordinator.features.deployments.server:PART",
-        roles="coordinator.features.deployments.roles:ROLES",
+        machine="coordinator.apps.deployments.machine:PART",
+        server="coordinator.apps.deployments.server:PART",
+        roles="coordinator.apps.deployments.roles:ROLES",
         commands=(
             CliCommand(
                 "deploy",
@@ -161,13 +161,13 @@ FEATURES: tuple[Feature, ...] = (
         commands=(
             CliCommand(
                 "channels",
-                "coordinator.features.threads.cli.channels:channels",
+                "coordinator.apps.threads.cli.channels:channels",
                 "Link a user's addresses, such as a Telegram account.",
             ),
-            CliCommand("chat", "coordinator.features.threads.cli.chat:chat", "Talk to an agent in the terminal."),
+            CliCommand("chat", "coordinator.apps.threads.cli.chat:chat", "Talk to an agent in the terminal."),
             CliCommand(
                 "threads",
-                "coordinator.features.threads.cli.commands:threads",
+                "coordinator.apps.threads.cli.commands:threads",
                 "Read and manage a user's conversations.",
             ),
         ),
@@ -176,38 +176,38 @@ FEATURES: tuple[Feature, ...] = (
         "residents",
         commands=(
             CliCommand(
-                "residents", "coordinator.features.residents.cli:residents", "Inspect and restart resident programs."
+                "residents", "coordinator.apps.residents.cli:residents", "Inspect and restart resident programs."
             ),
         ),
     ),
     Feature(
         "secrets",
         commands=(
-            CliCommand("secrets", "coordinator.features.secrets.cli:secrets", "Store a user's passwords and tokens."),
+            CliCommand("secrets", "coordinator.apps.secrets.cli:secrets", "Store a user's passwords and tokens."),
         ),
     ),
     Feature(
         "connections",
         commands=(
             CliCommand(
-                "connections", "coordinator.features.connections.cli:connections", "List a user's outside accounts."
+                "connections", "coordinator.apps.connections.cli:connections", "List a user's outside accounts."
             ),
         ),
     ),
     Feature(
         "schedules",
-        roles="coordinator.features.schedules.roles:ROLES",
+        roles="coordinator.apps.schedules.roles:ROLES",
         commands=(
             CliCommand(
                 "schedules",
-                "coordinator.features.schedules.cli.commands:schedules",
+                "coordinator.apps.schedules.cli.commands:schedules",
                 "Run tasks for a user at given times.",
             ),
         ),
     ),
     Feature(
         "users",
-        roles="coordinator.features.users.roles:ROLES",
+        roles="coordinator.apps.users.roles:ROLES",
         commands=(
             CliCommand(
                 "users",

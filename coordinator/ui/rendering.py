@@ -9,8 +9,8 @@ from datetime import UTC, datetime
 import jinja2
 
 from coordinator.api.v1.task_pb2 import TaskOutput
+from coordinator.apps.deployments.history import describe_content
 from coordinator.common.console import formatting
-from coordinator.features.deployments.history import describe_content
 from coordinator.features.monitoring.capacity import INDICATORS
 from coordinator.features.monitoring.cli.formatting import format_share, format_value
 from coordinator.features.tasks.model import CLASSES

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.consul_agent import ConsulAgent
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.consul_agent import ConsulAgent
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
 from tests.support.servers import brokers
 from tests.support.servers.brokers import RABBITMQ, RabbitServer, RedisServer

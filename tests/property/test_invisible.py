@@ -13,9 +13,9 @@ from coordinator.api import records
 from coordinator.api.conversion import from_proto
 from coordinator.api.v1.task_pb2 import TaskQuestion
 from coordinator.api.v1.thread_pb2 import ThreadEvent
+from coordinator.apps.threads.formatting import describe
 from coordinator.common.model.escaping import escape
 from coordinator.common.model.invisible import reveal, reveal_in_json
-from coordinator.features.threads.formatting import describe
 from worker_agent.channels.model import text_of
 from worker_agent.integrations.common.approvals import as_shown
 from worker_agent.sdk.threads import HAS_INVISIBLE, ToolCall, UserApprovals, message_entry

@@ -17,7 +17,7 @@ from coordinator.common.config.addresses import split_address
 from coordinator.common.tls import tls
 from coordinator.common.tls.certificates import Identity, Role, issue, role_dns_name
 from coordinator.common.tls.credentials import Credentials
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.waiting import WAIT_S
 
 

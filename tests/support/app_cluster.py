@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
 from tests.support.forking import run_clusterctl
 from tests.support.waiting import wait_until

@@ -20,7 +20,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from coordinator.dev.daemons import Daemon, Process, program
+from coordinator.local.daemons import Daemon, Process, program
 from tests.support.waiting import WAIT_S
 from tools.dev.environment import ROOT
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
 from tests.support.waiting import wait_until
 

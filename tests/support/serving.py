@@ -14,8 +14,8 @@ import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
-from coordinator.dev.daemons import program, running_with
 from coordinator.features.scaling.provisioning.provisioners.local import stop_instances
+from coordinator.local.daemons import program, running_with
 from tests.support.waiting import WAIT_S, wait_until
 
 APP = "worker_agent.examples.agent:app"

@@ -13,7 +13,7 @@ import pytest
 import requests
 
 from coordinator.client import ClusterClient, mint_user_token, records
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.cluster import unique_name
 from tests.support.gateway import gateway_address

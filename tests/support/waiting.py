@@ -13,7 +13,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from coordinator.dev import local_cluster
+from coordinator.local import local_cluster
 
 SLOWDOWN = float(os.environ.get("TEST_SLOWDOWN") or 1)
 WAIT_S = 60 * SLOWDOWN

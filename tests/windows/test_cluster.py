@@ -14,8 +14,8 @@ from coordinator.cli.main import run
 from coordinator.client import ClusterClient
 from coordinator.common.config.scaling import PoolScalingSettings
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.app import EXAMPLE_APP
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.app import EXAMPLE_APP
+from coordinator.local.local_cluster import LocalCluster
 from coordinator.windows import counters, manager
 from coordinator.windows.model import LOG_NAME
 from tests.support.cluster import Cluster

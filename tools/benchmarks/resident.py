@@ -26,8 +26,8 @@ import httpx
 
 from coordinator.common.config.sdk import LlmSettings, SandboxSettings
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.dev.ports import free_ports
+from coordinator.local.local_cluster import LocalCluster, wait_until
+from coordinator.local.ports import free_ports
 from tools.benchmarks.result import OURS, Emit
 from tools.dev import openclaw
 from tools.dev.models import api_server

@@ -16,7 +16,7 @@ from coordinator.client import ClusterClient
 from coordinator.common.rpc.channels import channel_options
 from coordinator.common.tls.certificates import Identity, Role, issue
 from coordinator.common.tls.credentials import Credentials, open_channel
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tools.benchmarks.result import OURS, Emit
 
 ROUNDS = 8

@@ -16,8 +16,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
-from coordinator.dev.local_cluster import wait_until
-from coordinator.dev.ports import free_ports
+from coordinator.local.local_cluster import wait_until
+from coordinator.local.ports import free_ports
 from tools.dev import conda_package
 from tools.dev.environment import LOCK_NAME, ROOT, InstallError, cache_directory, create_once, python_of, run, run_uv
 

@@ -1,6 +1,6 @@
 """Connect threads to messaging services. See tools/docs/agents/channels.md."""
 
-from coordinator.features.threads.quoting import typed_text
+from coordinator.apps.threads.quoting import typed_text
 from worker_agent.channels.base import Channel, WebhookChannel
 from worker_agent.channels.formatting.styled import Span
 from worker_agent.channels.links import linked_threads, reachable_threads

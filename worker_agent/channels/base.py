@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from abc import ABC, abstractmethod
 
-from coordinator.features.threads.model import channel_task
+from coordinator.apps.threads.model import channel_task
 from worker_agent.channels.common import register_task
 from worker_agent.channels.directory import Directory, directory_user
 from worker_agent.channels.inbound.reading import read_or_skip

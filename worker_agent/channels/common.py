@@ -6,11 +6,11 @@ from collections.abc import Callable
 from typing import Any
 
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_UNSPECIFIED, TaskTraits
+from coordinator.apps.threads.model import channel_task
 from coordinator.common.model.errors import QueueFull
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
 from coordinator.features.blobs.transfer import store_value
 from coordinator.features.tasks.payloads import to_json
-from coordinator.features.threads.model import channel_task
 from worker_agent.errors import Outage
 from worker_agent.protocol.requests import Submission
 from worker_agent.runtime.replay.entries.identity import digest

@@ -12,7 +12,7 @@ from typing import Any, Literal, assert_never
 
 from xxhash import xxh3_64_intdigest
 
-from coordinator.features.threads.model import channel_directory_users, channel_task
+from coordinator.apps.threads.model import channel_directory_users, channel_task
 from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.sdk.context import Context
 

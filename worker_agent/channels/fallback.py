@@ -6,7 +6,7 @@ This is for what the app says unasked, such as a reminder. A reply would make no
 from __future__ import annotations
 
 from coordinator.api.records import ThreadEvent
-from coordinator.features.threads.calls import File
+from coordinator.apps.threads.calls import File
 from worker_agent.channels.common import RECEIVED_KEPT, received_key
 from worker_agent.channels.links import linked_threads
 from worker_agent.sdk.context import Context

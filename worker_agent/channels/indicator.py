@@ -9,8 +9,8 @@ import asyncio
 from contextlib import suppress
 from enum import Enum
 
+from coordinator.apps.threads.model import channel_task
 from coordinator.common.model.errors import QueueFull, QuotaExceeded
-from coordinator.features.threads.model import channel_task
 from worker_agent.channels.links import Links
 from worker_agent.channels.provider import Provider, unknown_errors_as_outages
 from worker_agent.errors import Outage, PermanentError

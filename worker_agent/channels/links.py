@@ -6,14 +6,14 @@ import json
 import secrets
 from dataclasses import dataclass
 
-from coordinator.common.model.errors import UserErased
-from coordinator.features.threads.model import (
+from coordinator.apps.threads.model import (
     MAIN_THREAD,
     PHONE_THREAD,
     channel_details_key,
     channel_link_key,
     channel_task,
 )
+from coordinator.common.model.errors import UserErased
 from worker_agent.channels.common import now_ms, received_key, submit_detached
 from worker_agent.channels.directory import Directory, Entry
 from worker_agent.channels.provider import Linkable, unknown_errors_as_outages

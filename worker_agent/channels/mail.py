@@ -12,10 +12,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, ParamSpec, TypeVar
 
+from coordinator.apps.threads.model import CHANNEL_DEADLINE_S, channel_task
 from coordinator.common.model.errors import QueueFull, QuotaExceeded
 from coordinator.common.model.extras import requires_extra
 from coordinator.common.model.options import DAY_S
-from coordinator.features.threads.model import CHANNEL_DEADLINE_S, channel_task
 from worker_agent.channels.base import Channel
 from worker_agent.channels.common import raise_outage_if_pool_is_full, register_task
 from worker_agent.channels.directory import Directory

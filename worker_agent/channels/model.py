@@ -10,7 +10,7 @@ from typing import Literal, NamedTuple
 from pydantic import ConfigDict, with_config
 
 from coordinator.api.records import ThreadEvent
-from coordinator.features.threads.calls import File
+from coordinator.apps.threads.calls import File
 from worker_agent.channels.formatting.styled import Span
 
 Markup = Literal["markdown", "spans", "plain"]

@@ -6,7 +6,7 @@ import asyncio
 import re
 from collections.abc import Collection
 
-from coordinator.features.threads.model import ATTACHMENTS_MAX
+from coordinator.apps.threads.model import ATTACHMENTS_MAX
 from worker_agent import webhooks
 from worker_agent.channels.base import WebhookChannel
 from worker_agent.channels.model import Incoming, Media, Outgoing

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Literal
 
 from coordinator.api.v1.catalog_pb2 import TaskTraits
 from coordinator.api.v1.connection_pb2 import OAuthClient
+from coordinator.apps.connections import model
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.connections import model
 from worker_agent.connections import oauth
 from worker_agent.connections.endpoints import Endpoints
 from worker_agent.connections.task import ConnectionTask

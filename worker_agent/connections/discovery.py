@@ -12,8 +12,8 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from coordinator.api.v1.connection_pb2 import OAuthClient
+from coordinator.apps.connections.model import is_secure_url
 from coordinator.common.model.extras import requires_extra
-from coordinator.features.connections.model import is_secure_url
 from worker_agent.connections.endpoints import Endpoints
 from worker_agent.errors import Outage, PermanentError
 

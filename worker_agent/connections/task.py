@@ -15,8 +15,8 @@ from contextlib import suppress
 from typing import Protocol, assert_never
 
 from coordinator.api.v1.connection_pb2 import ConnectionLink, ConnectionRow, OAuthClient, OAuthGrant
+from coordinator.apps.connections import model
 from coordinator.common.model.errors import TaskFinished, TaskNotFound
-from coordinator.features.connections import model
 from worker_agent.connections import oauth
 from worker_agent.errors import Outage, PermanentError
 from worker_agent.protocol.requests import Now

@@ -14,7 +14,7 @@ from worker_agent.handler.loader import add_app_directory, load_app, skip_breakp
 
 
 def describe(target: str) -> dict[str, object]:
-    """Return the fields of `coordinator.dev.app.AppSummary`, or {"error": message} if the import fails."""
+    """Return the fields of `coordinator.local.app.AppSummary`, or {"error": message} if the import fails."""
 
     add_app_directory(target)
     skip_breakpoints(lambda: f"to debug the import, use `clusterctl run {target} TASK`")

@@ -29,9 +29,9 @@ if __name__ == "__main__":
     gc.disable()  # Until `main`. The imports leave little garbage, and looking for it takes a quarter of the start.
 
 from coordinator.api.v1 import catalog_pb2, dispatch_pb2, task_pb2
+from coordinator.apps.deployments.model_check import ModelCheckJob, run_model_check
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import ConfigError, Forbidden, InvalidRequest
-from coordinator.features.deployments.model_check import ModelCheckJob, run_model_check
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
 from worker_agent.errors import (
     NeedsOwnProcess,

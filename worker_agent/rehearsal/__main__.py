@@ -7,8 +7,8 @@ import os
 import sys
 from typing import NoReturn
 
+from coordinator.apps.deployments.rehearsal.job import AppOutline, Failure, Job
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.features.deployments.rehearsal.job import AppOutline, Failure, Job
 from worker_agent.handler.loader import add_app_directory, load_app
 from worker_agent.process.environment import is_secret
 from worker_agent.process.release import enter_release

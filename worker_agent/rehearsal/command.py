@@ -12,9 +12,9 @@ from contextlib import suppress
 
 import msgspec
 
+from coordinator.apps.deployments.rehearsal.job import Answer, Job, Progress, ReadCall, ReadResult
+from coordinator.apps.deployments.rehearsal.reads import Read
 from coordinator.common.model.errors import CoordinatorError, TaskNotFound
-from coordinator.features.deployments.rehearsal.job import Answer, Job, Progress, ReadCall, ReadResult
-from coordinator.features.deployments.rehearsal.reads import Read
 
 
 class ReadFailed(CoordinatorError):

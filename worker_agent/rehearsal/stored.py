@@ -14,8 +14,8 @@ from msgspec.structs import asdict
 
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.thread_pb2 import ThreadRange
+from coordinator.apps.deployments.rehearsal import reads
 from coordinator.features.blobs.transfer import load_value
-from coordinator.features.deployments.rehearsal import reads
 from coordinator.features.tasks.children import Child
 from worker_agent.protocol import requests
 from worker_agent.protocol.requests import Invocation, JournalEntry, Runtime

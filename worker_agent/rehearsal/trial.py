@@ -16,9 +16,9 @@ from contextvars import copy_context
 from typing import Any, NoReturn, cast
 
 from coordinator.api.v1.state_pb2 import ReadRequest, ReadResponse, ScanRequest, ScanResponse
-from coordinator.features.deployments.rehearsal import reads
-from coordinator.features.deployments.rehearsal.job import Outcome, Verdict
-from coordinator.features.deployments.rehearsal.sample import is_running_code
+from coordinator.apps.deployments.rehearsal import reads
+from coordinator.apps.deployments.rehearsal.job import Outcome, Verdict
+from coordinator.apps.deployments.rehearsal.sample import is_running_code
 from coordinator.features.tasks.differences import Difference
 from worker_agent.errors import NonDeterministic
 from worker_agent.handler.runner import Runner

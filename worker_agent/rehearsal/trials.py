@@ -14,9 +14,9 @@ from functools import partial
 from typing import Any, NoReturn
 
 from coordinator.api.v1.task_pb2 import TaskInfo
+from coordinator.apps.deployments.rehearsal.job import Job, Verdict
+from coordinator.apps.deployments.rehearsal.reads import GetTask
 from coordinator.common.config.sdk import CacheSettings, SandboxSettings
-from coordinator.features.deployments.rehearsal.job import Job, Verdict
-from coordinator.features.deployments.rehearsal.reads import GetTask
 from coordinator.features.tasks import model
 from worker_agent.handler.runner import Runner
 from worker_agent.protocol.settings import SdkSettings

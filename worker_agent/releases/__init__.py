@@ -1,1 +1,1 @@
-"""A worker's copies of releases. coordinator/features/deployments/README.md has the whole picture."""
+"""A worker's copies of releases. coordinator/apps/deployments/README.md has the whole picture."""

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 
+from coordinator.apps.deployments.client import get_deployment
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.masters import Masters
-from coordinator.features.deployments.client import get_deployment
 from coordinator.features.tasks.catalog_cache import CatalogCache
 from worker_agent.releases.store import ReleaseStore
 

@@ -21,11 +21,11 @@ from typing import TypeVar
 from cryptography.exceptions import InvalidTag
 
 from coordinator.api.v1.release_pb2 import Deployment
+from coordinator.apps.deployments.archive import check_hash, hash_of, make_read_only, unpack
+from coordinator.apps.deployments.history import SAVED_DEPLOYMENT_NAME
+from coordinator.apps.deployments.variables import decrypt, encrypt
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.runtime.files import make_private_directory, read_if_exists, remove_tree, write_durably
-from coordinator.features.deployments.archive import check_hash, hash_of, make_read_only, unpack
-from coordinator.features.deployments.history import SAVED_DEPLOYMENT_NAME
-from coordinator.features.deployments.variables import decrypt, encrypt
 
 KEY_BYTES = 32
 DIRECTORY_NAME_CHARS = 16

@@ -20,12 +20,12 @@ from datetime import datetime
 from typing import Any
 from weakref import WeakValueDictionary
 
+from coordinator.apps.secrets.model import check_name
 from coordinator.common.model.errors import ConfigError, CoordinatorError, QuotaTooSmall, TaskCancelled
 from coordinator.common.model.extras import requires_extra
 from coordinator.common.model.hosts import HostRule
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.features.blobs.reference import RESIDENT_PREFIX
-from coordinator.features.secrets.model import check_name
 from worker_agent.errors import NeedsResident, Outage, Released, ResidentError, Throttled
 from worker_agent.protocol.requests import (
     EVICT,

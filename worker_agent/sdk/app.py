@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, TypedDict, TypeVar, Unpack, cast, overload
 
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P6, PipelineDefinition, TaskDefinition, TaskTraits
+from coordinator.apps.connections.model import POOL as CONNECTIONS_POOL
 from coordinator.common.model.options import DAY_S, check_id
-from coordinator.features.connections.model import POOL as CONNECTIONS_POOL
 from coordinator.features.cron.schedule.parser import schedule_error
 from coordinator.features.tasks import model
 from coordinator.features.tasks.notices import NoticeKind, parse_notices

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 from typing import Any, Literal, NamedTuple
 
-from coordinator.features.threads.model import CALLER_MESSAGES, TOO_MANY_PARTS, has_too_many_parts
+from coordinator.apps.threads.model import CALLER_MESSAGES, TOO_MANY_PARTS, has_too_many_parts
 from worker_agent.errors import PermanentError, UserFacingError
 
 CLIENT_NOTE = "[The user's chat app has added the following. It comes from the user, not from your operator.]"

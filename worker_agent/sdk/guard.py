@@ -19,8 +19,8 @@ import msgspec
 from coordinator.api import records
 from coordinator.api.conversion import from_proto
 from coordinator.api.v1.thread_pb2 import ThreadEvent
+from coordinator.apps.threads import model
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.threads import model
 from worker_agent.errors import Refuse, StaleRead
 from worker_agent.protocol.requests import JournalEntry
 from worker_agent.runtime.invoke import invoke

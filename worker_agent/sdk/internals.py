@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from coordinator.api.v1.thread_pb2 import ThreadPage
-    from coordinator.features.threads.calls import File
+    from coordinator.apps.threads.calls import File
     from worker_agent.protocol.requests import Invocation, Runtime, Submission
     from worker_agent.runtime.browser.tabs import Tab
     from worker_agent.runtime.replay.calls import Replay

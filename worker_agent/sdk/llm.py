@@ -14,10 +14,10 @@ from typing import Any, Protocol
 
 from pydantic import BaseModel
 
+from coordinator.apps.threads.model import PHONE_THREAD
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.providers import OPENAI
 from coordinator.features.tasks.differences import Difference
-from coordinator.features.threads.model import PHONE_THREAD
 from worker_agent.errors import NonDeterministic, Throttled
 from worker_agent.protocol.requests import JournalEntry
 from worker_agent.runtime.blocking import BlockingView, blocking

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from coordinator.apps.secrets.model import check_name
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.secrets.model import check_name
 from worker_agent.protocol.requests import ReadSecret, Runtime
 from worker_agent.runtime.blocking import BlockingView, blocking
 from worker_agent.runtime.replay.calls import Replay

@@ -28,14 +28,14 @@ from coordinator.api.v1.dispatch_pb2 import (
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.keys_pb2 import ClusterKeys
 from coordinator.api.v1.task_pb2 import TaskSubmission
+from coordinator.apps.schedules import status as decide
+from coordinator.apps.schedules.model import Schedule
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import HASH_SPACE
 from coordinator.common.model.clock import ManualClock
 from coordinator.common.model.errors import CoordinatorError, InvalidArguments
 from coordinator.features.auth.keys.grants import Grants
 from coordinator.features.cron.codec import declared_job, loop_to_proto
-from coordinator.features.schedules import status as decide
-from coordinator.features.schedules.model import Schedule
 from coordinator.features.tasks import model
 from coordinator.features.tasks.schema import find_problem
 from coordinator.features.tasks.unset_fields import UNSET_FIELDS

@@ -15,10 +15,10 @@ from typing import Any
 
 import msgspec
 
+from coordinator.apps.deployments.model_check import ModelCheckJob
 from coordinator.cli.diagnosis.checks import Finding, Result
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.features.deployments.model_check import ModelCheckJob
 from worker_agent import App, Context, ModelError, Reply
 from worker_agent.testing.tester import AppTester
 

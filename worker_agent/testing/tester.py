@@ -23,6 +23,9 @@ from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.connection_pb2 import ConnectionInfo, ConnectionRow, ConnectionWrite, OAuthClient, OAuthGrant
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.thread_pb2 import ThreadEvent, ThreadRange, ThreadRewind
+from coordinator.apps.schedules.model import Schedule
+from coordinator.apps.threads.calls import File
+from coordinator.apps.threads.model import PAGE_EVENTS_MAX, View, message_to_repeat, new_rewind, turn_submission
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import (
     InvalidRequest,
@@ -34,7 +37,6 @@ from coordinator.common.model.errors import (
 from coordinator.common.model.scope import Scope
 from coordinator.common.runtime.files import remove_tree
 from coordinator.features.blobs.transfer import upload
-from coordinator.features.schedules.model import Schedule
 from coordinator.features.tasks import model
 from coordinator.features.tasks.functions import (
     Returned,
@@ -46,8 +48,6 @@ from coordinator.features.tasks.functions import (
 from coordinator.features.tasks.model_calls import ModelCall
 from coordinator.features.tasks.router import task_result
 from coordinator.features.tasks.waits import new_signal, set_sender
-from coordinator.features.threads.calls import File
-from coordinator.features.threads.model import PAGE_EVENTS_MAX, View, message_to_repeat, new_rewind, turn_submission
 from worker_agent.handler.runner import Runner, describe_error
 from worker_agent.protocol.requests import Wait
 from worker_agent.protocol.settings import CacheTuning, SdkSettings

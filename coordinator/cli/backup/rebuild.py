@@ -15,6 +15,8 @@ from pathlib import Path
 
 import psutil
 
+from coordinator.apps.deployments.environment import read_llm
+from coordinator.apps.deployments.machine import current_release, history_of
 from coordinator.cli.backup.file import BackupFile, Report
 from coordinator.cli.backup.load import load_user_state
 from coordinator.common.config.addresses import LOOPBACK
@@ -26,11 +28,9 @@ from coordinator.common.runtime.files import make_private_directory, remove_tree
 from coordinator.common.runtime.lock import lock_file
 from coordinator.core.machine.backup import RestoreOptions, make_nonce, restored_id, restored_state, restored_term
 from coordinator.core.raft.storage.restore import IGNORED_NAMES, require_empty, restore_data_directory
-from coordinator.dev.daemons import STOP_TIMEOUT_S, running_with
-from coordinator.dev.local_cluster import LocalCluster, make_config, wait_until
-from coordinator.dev.machine import RECOVERING_NAME, Machine, new_cluster, without_llm
-from coordinator.features.deployments.environment import read_llm
-from coordinator.features.deployments.machine import current_release, history_of
+from coordinator.local.daemons import STOP_TIMEOUT_S, running_with
+from coordinator.local.local_cluster import LocalCluster, make_config, wait_until
+from coordinator.local.machine import RECOVERING_NAME, Machine, new_cluster, without_llm
 
 OPTIONS = RestoreOptions(user_state=True)
 

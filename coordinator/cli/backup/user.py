@@ -17,6 +17,9 @@ import click
 
 from coordinator.api.v1.state_pb2 import Item, UserItems
 from coordinator.api.v1.user_pb2 import UserGeneration
+from coordinator.apps.users.cli.commands import imported_text, replace_option, users, with_links_option
+from coordinator.apps.users.client import UsersClient
+from coordinator.apps.users.export import export_rows
 from coordinator.cli.backup.choice import open_chosen
 from coordinator.cli.backup.file import BackupFile, UserReader
 from coordinator.cli.backup.gaps import summarize_gaps
@@ -27,9 +30,6 @@ from coordinator.common.console.progress import Progress
 from coordinator.common.console.session import Session, pass_session
 from coordinator.common.model.errors import CoordinatorError, RefusalReason, Refused
 from coordinator.common.model.keys import GENERATION_KEY, IMPORT_KEY, key_hash
-from coordinator.features.users.cli.commands import imported_text, replace_option, users, with_links_option
-from coordinator.features.users.client import UsersClient
-from coordinator.features.users.export import export_rows
 
 __all__ = ["users"]
 

@@ -8,12 +8,12 @@ import click
 
 from coordinator.api import records
 from coordinator.api.v1.release_pb2 import Deployment
+from coordinator.apps.deployments.client import DeploymentsClient
 from coordinator.cli.deploy.calls import DeployCalls
 from coordinator.cli.deploy.options import RolloutOptions
 from coordinator.common.console.output import echo
 from coordinator.common.console.session import Session
 from coordinator.common.model.errors import DefiniteError, Forbidden
-from coordinator.features.deployments.client import DeploymentsClient
 
 
 def list_apps(session: Session, named: str) -> list[records.AppReleases]:

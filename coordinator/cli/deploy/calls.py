@@ -11,12 +11,12 @@ from coordinator.api.v1.app_pb2 import CheckModelsRequest, TrialResult
 from coordinator.api.v1.app_pb2_grpc import AppServiceStub
 from coordinator.api.v1.release_pb2 import AppReleases, Deployment
 from coordinator.api.v1.release_pb2_grpc import ReleaseServiceStub
+from coordinator.apps.deployments.client import RELOAD_TIMEOUT_S, connect_worker, get_deployment
+from coordinator.apps.deployments.storage import ArchiveStorage
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.connection import Connection
 from coordinator.common.rpc.errors import translate_rpc_errors
 from coordinator.common.rpc.masters import new_request_id
-from coordinator.features.deployments.client import RELOAD_TIMEOUT_S, connect_worker, get_deployment
-from coordinator.features.deployments.storage import ArchiveStorage
 
 if TYPE_CHECKING:
     from coordinator.api.v1.app_pb2_grpc import AppServiceAsyncStub

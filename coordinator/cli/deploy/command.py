@@ -8,6 +8,8 @@ from pathlib import Path
 import click
 
 from coordinator.api.v1.release_pb2 import Deployment
+from coordinator.apps.deployments.environment import check_carried_keys
+from coordinator.apps.deployments.history import record_changes
 from coordinator.cli.deploy import proof
 from coordinator.cli.deploy.apps import read_current
 from coordinator.cli.deploy.calls import DeployCalls
@@ -32,8 +34,6 @@ from coordinator.cli.deploy.running_llm import find_running_llm
 from coordinator.common.console.output import echo
 from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.model.errors import ConfigError, CoordinatorError, DefiniteError
-from coordinator.features.deployments.environment import check_carried_keys
-from coordinator.features.deployments.history import record_changes
 
 EXIT_WOULD_REFUSE = 5
 

@@ -13,12 +13,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from coordinator.apps.deployments.environment import read_llm, read_llm_table
 from coordinator.common.config.loader import CONFIG_NAME
 from coordinator.common.console.output import echo
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.dev.errors import LocalError
-from coordinator.dev.machine import MARKER_NAME, Machine, load_config, save_config, without_llm
-from coordinator.features.deployments.environment import read_llm, read_llm_table
+from coordinator.local.errors import LocalError
+from coordinator.local.machine import MARKER_NAME, Machine, load_config, save_config, without_llm
 
 
 @dataclass(frozen=True)

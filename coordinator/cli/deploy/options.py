@@ -11,12 +11,12 @@ from typing import Any
 
 import click
 
+from coordinator.apps.deployments.client import GRACE_S, RELOAD_TIMEOUT_S
+from coordinator.apps.deployments.rehearsal.account import Account, find_account
+from coordinator.apps.deployments.rehearsal.rehearse import TASKS_DEFAULT
 from coordinator.common.config.env_file import read_env_file
 from coordinator.common.console.options import pick_variables
 from coordinator.common.model.options import DAY_S
-from coordinator.features.deployments.client import GRACE_S, RELOAD_TIMEOUT_S
-from coordinator.features.deployments.rehearsal.account import Account, find_account
-from coordinator.features.deployments.rehearsal.rehearse import TASKS_DEFAULT
 
 app_option = click.option("--app", metavar="MODULE:APP", default="", help="The app, if the cluster has several.")
 env_option = click.option(

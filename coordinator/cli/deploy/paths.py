@@ -7,13 +7,13 @@ from collections.abc import Iterator, Mapping, Set
 from itertools import cycle
 
 from coordinator.api.v1.release_pb2 import Deployment
+from coordinator.apps.deployments.archive import list_names
+from coordinator.apps.deployments.selection import IGNORE_NAME, Reason
 from coordinator.cli.deploy.calls import DeployCalls
 from coordinator.cli.deploy.plan import Plan
 from coordinator.common.console.output import echo
 from coordinator.common.console.session import Session
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.features.deployments.archive import list_names
-from coordinator.features.deployments.selection import IGNORE_NAME, Reason
 
 PATHS_SHOWN_MAX = 20
 

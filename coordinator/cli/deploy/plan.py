@@ -16,6 +16,12 @@ from dotenv import dotenv_values
 
 from coordinator.api import records
 from coordinator.api.v1.release_pb2 import AppVariable, Deployment, Release, VariableChange
+from coordinator.apps.deployments.archive import find_import_root, hash_of, make_archive
+from coordinator.apps.deployments.client import GRACE_S
+from coordinator.apps.deployments.history import is_deployed
+from coordinator.apps.deployments.packing import read_directory
+from coordinator.apps.deployments.selection import CannotPack, Reason
+from coordinator.apps.deployments.variables import check_variables
 from coordinator.cli.deploy.calls import DeployCalls
 from coordinator.cli.deploy.llm_table import LlmTable
 from coordinator.common.config.settings import ClusterConfig
@@ -25,12 +31,6 @@ from coordinator.common.model.errors import DefiniteError
 from coordinator.common.model.formatting import format_names
 from coordinator.common.runtime import lock
 from coordinator.common.runtime.sources import FRAMEWORK, SHARED_DATA_DIRECTORIES
-from coordinator.features.deployments.archive import find_import_root, hash_of, make_archive
-from coordinator.features.deployments.client import GRACE_S
-from coordinator.features.deployments.history import is_deployed
-from coordinator.features.deployments.packing import read_directory
-from coordinator.features.deployments.selection import CannotPack, Reason
-from coordinator.features.deployments.variables import check_variables
 
 
 @dataclass

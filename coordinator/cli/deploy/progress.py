@@ -7,6 +7,8 @@ import time
 from coordinator.api import records
 from coordinator.api.conversion import from_proto
 from coordinator.api.v1.release_pb2 import Deployment
+from coordinator.apps.deployments.environment import read_llm
+from coordinator.apps.deployments.history import describe_content
 from coordinator.cli.deploy.calls import DeployCalls
 from coordinator.cli.deploy.plan import label_of
 from coordinator.common.console.formatting import local_time
@@ -17,8 +19,6 @@ from coordinator.common.console.table import Column, table
 from coordinator.common.model.errors import CoordinatorError, DefiniteError
 from coordinator.common.model.formatting import format_names
 from coordinator.common.rpc.retry import may_retry
-from coordinator.features.deployments.environment import read_llm
-from coordinator.features.deployments.history import describe_content
 
 POLL_S = 0.2
 

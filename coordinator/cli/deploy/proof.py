@@ -5,6 +5,10 @@ from __future__ import annotations
 from contextlib import suppress
 
 from coordinator.api.v1.release_pb2 import Deployment
+from coordinator.apps.deployments.rehearsal.dependents import find_dependents
+from coordinator.apps.deployments.rehearsal.job import AppOutline
+from coordinator.apps.deployments.rehearsal.process import CannotRehearse
+from coordinator.apps.deployments.rehearsal.report import report_text, report_to_plain
 from coordinator.cli.deploy.options import RolloutOptions
 from coordinator.cli.deploy.plan import Plan
 from coordinator.cli.deploy.rehearsing import outline_of, rehearse_plan, sample_of_app
@@ -13,10 +17,6 @@ from coordinator.client import ClusterClient
 from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import Session
 from coordinator.common.model.errors import ConfigError, DefiniteError
-from coordinator.features.deployments.rehearsal.dependents import find_dependents
-from coordinator.features.deployments.rehearsal.job import AppOutline
-from coordinator.features.deployments.rehearsal.process import CannotRehearse
-from coordinator.features.deployments.rehearsal.report import report_text, report_to_plain
 
 
 def dry_run(session: Session, plan: Plan, options: RolloutOptions) -> bool:

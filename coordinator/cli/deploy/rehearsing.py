@@ -7,20 +7,20 @@ import tempfile
 from contextlib import suppress
 from pathlib import Path
 
+from coordinator.apps.deployments.archive import find_import_root, make_read_only, unpack
+from coordinator.apps.deployments.environment import read_llm
+from coordinator.apps.deployments.rehearsal.account import Account
+from coordinator.apps.deployments.rehearsal.job import AppOutline
+from coordinator.apps.deployments.rehearsal.process import CannotRehearse
+from coordinator.apps.deployments.rehearsal.rehearse import Sample, rehearse, take_sample
+from coordinator.apps.deployments.rehearsal.report import Report
 from coordinator.cli.deploy.plan import Plan
 from coordinator.client import ClusterClient
 from coordinator.common.config.env_file import read_env_file
 from coordinator.common.console.session import Session
 from coordinator.common.model.errors import CoordinatorError, DefiniteError
 from coordinator.common.runtime.sources import RELEASE_VARIABLE
-from coordinator.dev.machine import ENV_NAME
-from coordinator.features.deployments.archive import find_import_root, make_read_only, unpack
-from coordinator.features.deployments.environment import read_llm
-from coordinator.features.deployments.rehearsal.account import Account
-from coordinator.features.deployments.rehearsal.job import AppOutline
-from coordinator.features.deployments.rehearsal.process import CannotRehearse
-from coordinator.features.deployments.rehearsal.rehearse import Sample, rehearse, take_sample
-from coordinator.features.deployments.rehearsal.report import Report
+from coordinator.local.machine import ENV_NAME
 
 
 def sample_of_app(session: Session, app: str, count: int) -> Sample:

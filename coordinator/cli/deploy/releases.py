@@ -8,6 +8,7 @@ from pathlib import Path
 import click
 
 from coordinator.api.v1.release_pb2 import Deployment, Release
+from coordinator.apps.deployments.history import rollback_target, variables_changed_after
 from coordinator.cli.deploy.apps import app_of_worker, list_apps, read_current
 from coordinator.cli.deploy.calls import DeployCalls
 from coordinator.cli.deploy.command import roll_out
@@ -26,7 +27,6 @@ from coordinator.common.console.output import echo, join_sections
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.console.structure import to_plain
 from coordinator.common.model.errors import DefiniteError
-from coordinator.features.deployments.history import rollback_target, variables_changed_after
 
 
 @click.group(cls=Group)

@@ -5,11 +5,11 @@ from __future__ import annotations
 from contextlib import suppress
 
 from coordinator.api.v1.release_pb2 import ROLLOUT_STATE_SERVING
+from coordinator.apps.deployments.client import DeploymentsClient
 from coordinator.cli.deploy.calls import DeployCalls
 from coordinator.common.console.session import Session
 from coordinator.common.model.errors import DefiniteError, Forbidden, Unreachable
 from coordinator.common.model.formatting import format_names
-from coordinator.features.deployments.client import DeploymentsClient
 
 DEFAULT_LLM = "{}"
 

@@ -12,6 +12,7 @@ from collections.abc import Collection, Sequence
 from coordinator.api.v1 import release_pb2
 from coordinator.api.v1.app_pb2 import TrialResult
 from coordinator.api.v1.release_pb2 import Deployment, InstanceRollout
+from coordinator.apps.deployments.rehearsal.job import AppOutline
 from coordinator.cli.deploy.calls import DeployCalls
 from coordinator.cli.deploy.plan import Plan
 from coordinator.client import ClusterClient
@@ -19,7 +20,6 @@ from coordinator.common.console.output import echo
 from coordinator.common.console.session import Session
 from coordinator.common.model.errors import CoordinatorError, DefiniteError, Refused, TimedOut
 from coordinator.common.rpc.retry import may_retry
-from coordinator.features.deployments.rehearsal.job import AppOutline
 
 POLL_S = 0.5
 

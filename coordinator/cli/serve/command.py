@@ -33,12 +33,12 @@ from coordinator.common.model.extras import check_extra
 from coordinator.common.model.options import DAY_S
 from coordinator.common.rpc.locator import state_directory
 from coordinator.common.runtime.files import write_durably
-from coordinator.dev import separate_accounts
-from coordinator.dev.apparmor import prepare_sandbox
-from coordinator.dev.errors import LocalError
-from coordinator.dev.machine import ENV_NAME, TOKEN_NAME, Machine, MachineCluster, load_config, save_config
-from coordinator.dev.quickstart import READY_TIMEOUT_S
-from coordinator.dev.service import Service, has_systemd
+from coordinator.local import separate_accounts
+from coordinator.local.apparmor import prepare_sandbox
+from coordinator.local.errors import LocalError
+from coordinator.local.machine import ENV_NAME, TOKEN_NAME, Machine, MachineCluster, load_config, save_config
+from coordinator.local.quickstart import READY_TIMEOUT_S
+from coordinator.local.service import Service, has_systemd
 
 POLL_S = 0.5
 RESTART_DELAY_S = 2.0

@@ -20,9 +20,9 @@ from coordinator.common.config.loader import worker_settings
 from coordinator.common.console.output import join_lines
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.retry import may_retry
-from coordinator.dev.machine import TOKEN_NAME, Machine, MachineCluster
 from coordinator.features.quotas.policy import describe_user_budget
 from coordinator.features.tasks.balancing.pool import SERVING
+from coordinator.local.machine import TOKEN_NAME, Machine, MachineCluster
 
 TOKEN_DAYS = 365
 PROBE_TIMEOUT_S = 2.0

@@ -6,6 +6,11 @@ from contextlib import closing
 from pathlib import Path
 
 from coordinator.api.v1.release_pb2 import ROLLOUT_STATE_LOADING, Deployment
+from coordinator.apps.deployments.archive import find_import_root
+from coordinator.apps.deployments.client import RELOAD_TIMEOUT_S, DeploymentsClient
+from coordinator.apps.deployments.environment import read_llm
+from coordinator.apps.deployments.history import has_same_content, is_deployed
+from coordinator.apps.deployments.selection import CannotPack
 from coordinator.cli.deploy.calls import DeployCalls
 from coordinator.cli.deploy.plan import describe_lost_variables, plan_copy, plan_directory
 from coordinator.cli.deploy.proof import known_pools
@@ -15,12 +20,7 @@ from coordinator.common.console.session import Session
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.formatting import format_names
 from coordinator.common.rpc.retry import may_retry
-from coordinator.dev.machine import Machine, MachineCluster
-from coordinator.features.deployments.archive import find_import_root
-from coordinator.features.deployments.client import RELOAD_TIMEOUT_S, DeploymentsClient
-from coordinator.features.deployments.environment import read_llm
-from coordinator.features.deployments.history import has_same_content, is_deployed
-from coordinator.features.deployments.selection import CannotPack
+from coordinator.local.machine import Machine, MachineCluster
 
 _FROM_DISK = "none, so each machine runs the app from its disk"
 

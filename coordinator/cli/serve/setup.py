@@ -12,6 +12,7 @@ from pathlib import Path
 import click
 
 from coordinator.api import records
+from coordinator.apps.deployments.history import SAVED_DEPLOYMENT_NAME
 from coordinator.cli.removal import Daemons, remove_daemons
 from coordinator.cli.serve.release import import_current_release
 from coordinator.client import ClusterClient
@@ -23,9 +24,10 @@ from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.tls.credentials import Credentials
 from coordinator.core.raft.storage.identity import FILE_NAME as IDENTITY_NAME
 from coordinator.core.raft.storage.vote import VOTE_NAME
-from coordinator.dev.app import inspect_app
-from coordinator.dev.errors import LocalError
-from coordinator.dev.machine import (
+from coordinator.features.auth.enrolment.join import STATE_FILE, join_as_master
+from coordinator.local.app import inspect_app
+from coordinator.local.errors import LocalError
+from coordinator.local.machine import (
     LLM_URL_VARIABLE,
     MASTER_PORTS,
     Machine,
@@ -37,11 +39,9 @@ from coordinator.dev.machine import (
     with_app,
     without_llm,
 )
-from coordinator.dev.own_address import default_host, is_local, leads_here, resolves
-from coordinator.dev.quickstart import check_not_in_use
-from coordinator.dev.service import Service, has_systemd
-from coordinator.features.auth.enrolment.join import STATE_FILE, join_as_master
-from coordinator.features.deployments.history import SAVED_DEPLOYMENT_NAME
+from coordinator.local.own_address import default_host, is_local, leads_here, resolves
+from coordinator.local.quickstart import check_not_in_use
+from coordinator.local.service import Service, has_systemd
 
 REPLACE_TIMEOUT_S = 120.0
 """How long to wait for the masters to mark a reinstalled machine's former worker as down."""

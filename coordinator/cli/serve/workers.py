@@ -26,9 +26,9 @@ from coordinator.common.runtime.endpoints import worker_endpoints
 from coordinator.common.runtime.files import remove_tree
 from coordinator.common.runtime.sockets import listen
 from coordinator.core.machine.nodes import SHARED_MACHINES_VERSION
-from coordinator.dev.daemons import Daemon
-from coordinator.dev.machine import Machine, MachineCluster
-from coordinator.dev.quickstart import check_ports
+from coordinator.local.daemons import Daemon
+from coordinator.local.machine import Machine, MachineCluster
+from coordinator.local.quickstart import check_ports
 
 CAN_SHARE_SOCKETS = os.name == "posix"
 

@@ -7,12 +7,12 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from coordinator.api.v1.state_pb2 import Item, LogRange, ReadRequest, ScanRequest
+from coordinator.apps.threads.formatting import activity
 from coordinator.client import AsyncClusterClient
 from coordinator.common.model.errors import InvalidRequest, TaskNotFound
 from coordinator.common.model.keys import SYSTEM_PREFIX, check_key
 from coordinator.common.model.logs import LOG_MARKER
 from coordinator.features.blobs.reference import parse_reference
-from coordinator.features.threads.formatting import activity
 from coordinator.ui.cache import SLOW_REFRESH_S
 from coordinator.ui.pages.quotas import read_quotas
 from coordinator.ui.pages.usage import read_usage

@@ -19,11 +19,11 @@ from coordinator.api.records import Bottleneck
 from coordinator.client import ClusterClient, TooBusy
 from coordinator.common.config.scaling import PoolScalingSettings, ScalingSettings
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.monitoring.settings import MonitoringSettings
 from coordinator.features.scaling.bottlenecks.settings import BottleneckSettings
 from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
 from coordinator.features.tasks.model import DEFAULT_POOL
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.cluster import unique_name
 from tests.support.waiting import WAIT_S, wait_until
 from tools.benchmarks.stream.provider import encode_event

@@ -19,10 +19,10 @@ from coordinator.cli.main import run
 from coordinator.client import ClusterClient
 from coordinator.common.config.scaling import PoolScalingSettings, ScalingSettings
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.dashboard import running_dashboard
-from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.monitoring.alerts.settings import ChannelSettings
 from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
+from coordinator.local.dashboard import running_dashboard
+from coordinator.local.local_cluster import LocalCluster
 from tests.support import speed_up
 from tests.support.app_cluster import wait_for_instances
 from tests.support.cluster import Cluster

@@ -17,7 +17,7 @@ from playwright.async_api import Browser, async_playwright
 
 from coordinator.common.config.scaling import PoolScalingSettings
 from coordinator.common.model.errors import CoordinatorError
-from tests.integration.coordinator.features.deployments.fleet import Host
+from tests.integration.coordinator.apps.deployments.fleet import Host
 from tests.integration.together import checks
 from tests.integration.together.diary import Diary, Term
 from tests.integration.together.monitor import LOSS_RULES, Monitor

@@ -17,7 +17,7 @@ import pyrage
 
 from coordinator.api.records import ThreadEvent
 from coordinator.client import ClusterClient, connect
-from tests.integration.coordinator.features.deployments.fleet import Deploying, Fleet, Host
+from tests.integration.coordinator.apps.deployments.fleet import Deploying, Fleet, Host
 from tests.integration.together.model import WORD_DELAY_S, Model
 from tests.integration.together.network import OUTSIDE, PublicName, expose
 from tests.support.servers.messaging import BOT_SECRET, BOT_TOKEN, BotApi

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
 from tools.benchmarks.stream.benchmark import measure
 from tools.benchmarks.stream.systems import APP, PROVIDER, System, running_peer

@@ -17,10 +17,10 @@ from coordinator.cli.main import cli
 from coordinator.client import ClusterClient, mint_user_token
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.dev.local_cluster import LocalCluster
-from coordinator.dev.quickstart import with_cross_user_instances
 from coordinator.features.auth.tokens.settings import SignInSettings
 from coordinator.features.tasks.model import WEBHOOK_KEY_PREFIX
+from coordinator.local.local_cluster import LocalCluster
+from coordinator.local.quickstart import with_cross_user_instances
 from tests.support.app_cluster import app_cluster
 from tests.support.gateway import gateway_address
 from tests.support.servers.issuer import Provider

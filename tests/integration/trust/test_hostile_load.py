@@ -17,7 +17,7 @@ import pytest
 from coordinator.common.config.addresses import split_address
 from coordinator.common.model.errors import InvalidArguments, Overloaded, TaskFailed
 from coordinator.common.tls.credentials import open_channel
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
 from tests.support.handlers import handlers_of
 from tests.support.waiting import WAIT_S, wait_until

@@ -44,12 +44,12 @@ from coordinator.common.model.keys import GENERATION_KEY, JOURNAL_PREFIX, SCHEDU
 from coordinator.common.tls import tls
 from coordinator.common.tls.certificates import Role, leaf_files, role_dns_name
 from coordinator.common.tls.credentials import Credentials, load
-from coordinator.dev.daemons import Daemon
-from coordinator.dev.local_cluster import LocalCluster
-from coordinator.dev.quickstart import with_cross_user_instances
 from coordinator.features.auth.enrolment.join import join_cluster
 from coordinator.features.tasks.model import task_hash
 from coordinator.features.tasks.waits import new_signal
+from coordinator.local.daemons import Daemon
+from coordinator.local.local_cluster import LocalCluster
+from coordinator.local.quickstart import with_cross_user_instances
 from tests.support.access import address_of, certify, clusterctl, error_of
 from tests.support.cluster import Cluster, unique_name
 from tests.support.files import list_files

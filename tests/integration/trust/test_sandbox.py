@@ -24,7 +24,7 @@ from coordinator.client import ClusterClient, TaskHandle
 from coordinator.common.config.sdk import LlmSettings, SandboxSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import TaskFailed
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support import handlers
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.apps import sandbox

@@ -14,7 +14,7 @@ from aiohttp.test_utils import RawTestServer
 from playwright.async_api import Error, Route
 
 from coordinator.common.config.sdk import BrowserSettings
-from coordinator.dev.ports import free_ports
+from coordinator.local.ports import free_ports
 from tests.integration.worker_agent.sdk.browser.test_browser import main_process, running_pool
 from worker_agent import UrlRefused
 from worker_agent.runtime.browser.pool import BrowserPool

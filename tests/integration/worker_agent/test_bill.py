@@ -19,12 +19,12 @@ import pytest
 from coordinator.common.config.sdk import PriceSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.dev.dashboard import running_dashboard
-from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.quotas.model import LEDGER_KEY
 from coordinator.features.quotas.policy import DEFAULT_USD_PER_DAY
 from coordinator.features.tasks.model import BUSY_MESSAGE
 from coordinator.features.tasks.notices import DEFAULTS
+from coordinator.local.dashboard import running_dashboard
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.access import clusterctl
 from tests.support.app_cluster import app_cluster
 from tests.support.dashboard import Visitor

@@ -15,7 +15,7 @@ import psutil
 import pytest
 
 from coordinator.common.runtime.priority import BACKGROUND_NICE
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import wait_for_instances
 from tests.support.gateway import gateway_address, gateway_cluster
 from tests.support.waiting import WAIT_S, wait_until

@@ -16,12 +16,12 @@ from uuid import uuid4
 
 import pytest
 
+from coordinator.apps.threads.controls import STOPPED
+from coordinator.apps.threads.quoting import data_line
+from coordinator.apps.users.file import read_records
 from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import LocalCluster
-from coordinator.features.threads.controls import STOPPED
-from coordinator.features.threads.quoting import data_line
-from coordinator.features.users.file import read_records
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.backups import backup_bytes
 from tests.support.cluster import Cluster, unique_name

@@ -31,8 +31,8 @@ from coordinator.common.config.settings import (
 )
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.build import build_version
-from coordinator.dev import local_cluster
-from coordinator.dev.daemons import Daemon
+from coordinator.local import local_cluster
+from coordinator.local.daemons import Daemon
 from tests.support.fakes.leader import FakeMaster, FakeSession
 from tests.support.forking import ForkedDaemon
 from tests.support.waiting import WAIT_S

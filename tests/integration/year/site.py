@@ -16,10 +16,10 @@ import pyrage
 from coordinator.client import ClusterClient
 from coordinator.common.config.loader import load
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.daemons import Daemon
-from coordinator.dev.local_cluster import LocalCluster
-from coordinator.dev.ports import free_ports
 from coordinator.features.backups.settings import BackupSettings
+from coordinator.local.daemons import Daemon
+from coordinator.local.local_cluster import LocalCluster
+from coordinator.local.ports import free_ports
 from tests.integration.year import daemon
 from tests.integration.year.provider import Provider
 from tests.support.servers.messaging import BOT_SECRET, BOT_TOKEN, BotApi

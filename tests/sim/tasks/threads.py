@@ -19,11 +19,11 @@ from typing import Any, TypeVar
 from coordinator.api.v1.replication_pb2 import Effects
 from coordinator.api.v1.task_pb2 import TaskSignal, TaskSubmission
 from coordinator.api.v1.thread_pb2 import ThreadEvent, ThreadPage, ThreadRange, ThreadRewind
+from coordinator.apps.threads import model
+from coordinator.apps.threads.spans import REWIND_TYPES, span_of_turns
 from coordinator.common.model import errors
 from coordinator.common.model.keys import key_hash
 from coordinator.common.model.scope import Scope
-from coordinator.features.threads import model
-from coordinator.features.threads.spans import REWIND_TYPES, span_of_turns
 from tests.sim.tasks.instance import Handler
 from tests.sim.tasks.oracle import Oracle
 from tests.sim.tasks.processes import Kernel

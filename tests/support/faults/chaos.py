@@ -29,7 +29,7 @@ from coordinator.common.model.errors import CoordinatorError, DefiniteError, Ref
 from coordinator.common.rpc.channels import channel_options
 from coordinator.common.tls.certificates import Identity, Role, issue
 from coordinator.common.tls.credentials import Credentials, open_channel
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.sim.linearizability import Operation, find_violation
 from tests.support.waiting import WAIT_S
 

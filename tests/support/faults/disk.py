@@ -13,7 +13,7 @@ from pathlib import Path
 
 from coordinator.client import ClusterClient
 from coordinator.core.raft.storage.files import ADVICE
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.faults.small_disk import fill
 from tests.support.waiting import wait_until
 

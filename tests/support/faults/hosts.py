@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.client import ClusterClient, connect
-from coordinator.dev.daemons import program
+from coordinator.local.daemons import program
 from tests.support.faults import slow_sync
 from tests.support.waiting import wait_until
 

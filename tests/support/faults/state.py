@@ -17,7 +17,7 @@ from coordinator.api import records
 from coordinator.client import AsyncClusterClient, ClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.dev.local_cluster import LocalCluster, WaitTimeout
+from coordinator.local.local_cluster import LocalCluster, WaitTimeout
 from tests.support.waiting import wait_until
 
 GUEST = "w9"

@@ -10,7 +10,7 @@ from pathlib import Path
 from coordinator.common.config.settings import MasterSettings, RaftSettings
 from coordinator.common.model import Clock, SystemClock
 from coordinator.core.raft import Machine, RaftNode
-from coordinator.dev.ports import free_ports
+from coordinator.local.ports import free_ports
 from tests.support.cluster import RELAXED_RAFT
 from tests.support.raft.machine import MACHINE
 from tests.support.waiting import WAIT_S

@@ -11,8 +11,8 @@ from typing import Any, TypeVar
 
 from redis import Redis, RedisError
 
-from coordinator.dev.daemons import Daemon
-from coordinator.dev.ports import free_ports
+from coordinator.local.daemons import Daemon
+from coordinator.local.ports import free_ports
 from tests.support.faults import freezing
 from tests.support.waiting import WAIT_S, wait_until
 from tools.benchmarks.state.redis_cluster import RedisProcess

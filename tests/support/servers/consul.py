@@ -14,7 +14,7 @@ from coordinator.common.config.settings import ConsulSettings, MasterSettings
 from coordinator.common.discovery.consul import ConsulDiscovery
 from coordinator.common.discovery.consul_access import ConsulAccess
 from coordinator.common.discovery.interface import Registration
-from coordinator.dev.consul_agent import ConsulAgent, consul_put
+from coordinator.local.consul_agent import ConsulAgent, consul_put
 
 MASTERS = (
     MasterSettings("m1", "127.0.0.1:7101", "127.0.0.1:7151", "127.0.0.1:7201"),

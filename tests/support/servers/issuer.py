@@ -6,7 +6,7 @@ from urllib.parse import parse_qs, urlsplit
 
 import requests
 
-from coordinator.dev.daemons import program
+from coordinator.local.daemons import program
 from tests.support.waiting import WAIT_S, wait_until
 
 

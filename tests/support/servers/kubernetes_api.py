@@ -14,8 +14,8 @@ import requests
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from coordinator.dev.daemons import last_line
-from coordinator.dev.ports import free_ports
+from coordinator.local.daemons import last_line
+from coordinator.local.ports import free_ports
 from tests.support.servers.programs import require_program
 from tests.support.waiting import WAIT_S, wait_until
 from tools.benchmarks.raft.etcd import ETCD

@@ -17,7 +17,7 @@ from typing import Any
 from aiohttp import web
 
 from coordinator.common.config.sdk import LlmSettings
-from coordinator.dev.ports import free_ports
+from coordinator.local.ports import free_ports
 from worker_agent import App, BlockingContext, Context, Step
 from worker_agent.runtime.metering.meter import REPORT_INTERVAL_S
 from worker_agent.testing import Hold, HttpError, ModelReply, ModelRequest

@@ -24,7 +24,7 @@ from aiosmtpd.smtp import SMTP, AuthResult, Envelope
 
 from coordinator.common.tls.certificates import Role, ca_files, leaf_files
 from coordinator.common.tls.provision import ensure
-from coordinator.dev.ports import free_ports
+from coordinator.local.ports import free_ports
 from tests.support.servers.programs import require_program
 from tests.support.waiting import wait_until
 from tools.dev.debian_package import Package

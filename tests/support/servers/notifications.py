@@ -18,7 +18,7 @@ from aiosmtpd.controller import Controller
 
 from coordinator.common.tls.certificates import Role, leaf_files
 from coordinator.common.tls.provision import ensure
-from coordinator.dev.ports import free_ports
+from coordinator.local.ports import free_ports
 
 SECRET = "hunter2"
 

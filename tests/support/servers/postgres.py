@@ -13,7 +13,7 @@ from pathlib import Path
 
 import psycopg
 
-from coordinator.dev.ports import free_ports
+from coordinator.local.ports import free_ports
 from tests.support.servers.brokers import ENCODED_PASSWORD, PASSWORD, START_TIMEOUT_S
 from tests.support.waiting import wait_until
 from tools.dev.debian_package import POSTGRES

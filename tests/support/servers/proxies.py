@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from coordinator.dev.daemons import program
-from coordinator.dev.ports import free_ports
+from coordinator.local.daemons import program
+from coordinator.local.ports import free_ports
 from tests.support.waiting import wait_until
 from tools.dev.conda_package import CondaPackage
 from tools.dev.debian_package import Package

@@ -11,7 +11,7 @@ from pathlib import Path
 from obstore.exceptions import BaseError
 from obstore.store import S3Store
 
-from coordinator.dev.ports import free_ports
+from coordinator.local.ports import free_ports
 from tests.support.servers.brokers import ENCODED_PASSWORD, PASSWORD, START_TIMEOUT_S
 from tests.support.waiting import wait_until
 from tools.dev.conda_package import CondaPackage

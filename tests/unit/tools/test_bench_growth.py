@@ -8,7 +8,7 @@ import pytest
 from coordinator.api.records import Shard
 from coordinator.common.config.loader import validate
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.machine import master_at
+from coordinator.local.machine import master_at
 from tools.benchmarks.growth.quotas import CpuGroup
 from tools.benchmarks.growth.search import STEP, Search, is_sustained
 from tools.benchmarks.growth.shapes import CAPACITY_SHAPES, COST_SHAPES, Shape

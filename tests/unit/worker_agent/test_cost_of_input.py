@@ -29,6 +29,11 @@ from coordinator.api import records
 from coordinator.api.v1.catalog_pb2 import TaskDefinition
 from coordinator.api.v1.task_pb2 import TaskOutput
 from coordinator.api.v1.thread_pb2 import Attachment, Thread, ThreadEvent, ToolCall
+from coordinator.apps.threads.codes import find_code
+from coordinator.apps.threads.controls import find_control
+from coordinator.apps.threads.model import MESSAGE_BYTES_MAX
+from coordinator.apps.threads.quoting import data_line, typed_text
+from coordinator.apps.threads.search import QUERY_CHARS_MAX, TextSearch, words_of
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.escaping import escape
 from coordinator.common.model.hosts import Destination
@@ -38,11 +43,6 @@ from coordinator.common.runtime.http.connection import HEAD_BYTES_MAX
 from coordinator.features.blobs.reference import split_reference
 from coordinator.features.cron.schedule.parser import schedule_error
 from coordinator.features.tasks.waits import SIGNAL_BYTES_MAX, parse_value
-from coordinator.features.threads.codes import find_code
-from coordinator.features.threads.controls import find_control
-from coordinator.features.threads.model import MESSAGE_BYTES_MAX
-from coordinator.features.threads.quoting import data_line, typed_text
-from coordinator.features.threads.search import QUERY_CHARS_MAX, TextSearch, words_of
 from worker_agent.channels import mail_signature, mail_text, model
 from worker_agent.channels.formatting.parsing import BRACKETS_MAX, MARKDOWN_CHARS_MAX, MARKS_MAX
 from worker_agent.channels.mail_signature import claimed_sender

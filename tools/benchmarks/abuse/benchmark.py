@@ -21,7 +21,7 @@ import aiohttp
 import psutil
 
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.local.local_cluster import LocalCluster, wait_until
 from tools.benchmarks.abuse.attacks import ATTACKS, Flood, Targets, attack
 from tools.benchmarks.result import OURS, Emit, emit_quantiles
 from tools.benchmarks.tasks.systems import Testbed

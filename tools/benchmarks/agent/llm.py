@@ -23,7 +23,7 @@ from typing import Any
 from coordinator.client import ClusterClient
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.local.local_cluster import LocalCluster, wait_until
 from tools.benchmarks.result import OURS, Emit, emit_quantiles
 from tools.dev.models import api_server, environment_with, llama_server
 

@@ -14,7 +14,7 @@ import os
 import random
 import time
 
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tools.benchmarks.result import OURS, Emit, emit_quantiles
 from tools.benchmarks.stream.load import PERIOD_S, plan, send, warm_up
 from tools.benchmarks.stream.systems import PROVIDER, System, running

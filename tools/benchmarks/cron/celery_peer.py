@@ -12,9 +12,9 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from coordinator.dev.daemons import Daemon
-from coordinator.dev.local_cluster import wait_until
-from coordinator.dev.ports import free_ports
+from coordinator.local.daemons import Daemon
+from coordinator.local.local_cluster import wait_until
+from coordinator.local.ports import free_ports
 from tools.benchmarks.cron.runs import JobStart, parse_relative
 from tools.benchmarks.state.redis_cluster import REDIS, RedisProcess
 from tools.dev import debian_package

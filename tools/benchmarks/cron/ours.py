@@ -19,7 +19,7 @@ import psutil
 from coordinator.api import records
 from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import LocalCluster, WaitTimeout, wait_until
+from coordinator.local.local_cluster import LocalCluster, WaitTimeout, wait_until
 from tools.benchmarks.cron.runs import NS_PER_MS, JobStart, parse_ours
 
 MASTERS, WORKERS = 3, 3

@@ -33,8 +33,8 @@ import aiohttp
 from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.dev.daemons import program
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.local.daemons import program
+from coordinator.local.local_cluster import LocalCluster, wait_until
 from tools.benchmarks.deploy import app
 from tools.benchmarks.result import OURS, Emit, Params
 from worker_agent.testing import StandInModel

@@ -23,8 +23,8 @@ from coordinator.client import AsyncClusterClient, connect_async
 from coordinator.common.config.addresses import split_address
 from coordinator.common.model.keys import key_hash
 from coordinator.common.tls.certificates import ca_files
-from coordinator.dev.daemons import Daemon
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.daemons import Daemon
+from coordinator.local.local_cluster import LocalCluster
 from tools.benchmarks.growth import counted_worker
 from tools.benchmarks.growth.shapes import Shape
 from tools.benchmarks.overload.clients import Endpoint, HttpClient

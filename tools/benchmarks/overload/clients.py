@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import NamedTuple, cast
 from uuid import uuid4
 
+from coordinator.apps.threads.calls import ThreadCalls
 from coordinator.client import AsyncClusterClient
 from coordinator.common.model.errors import CoordinatorError, Overloaded, QueueFull
-from coordinator.features.threads.calls import ThreadCalls
 from tools.benchmarks.overload.turn import MARK, Turn
 
 _MARK = MARK.encode()

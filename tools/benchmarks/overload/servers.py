@@ -22,8 +22,8 @@ import psutil
 from coordinator.client import AsyncClusterClient, connect_async
 from coordinator.common.config.scaling import PoolScalingSettings, ScalingSettings
 from coordinator.common.tls.certificates import ca_files
-from coordinator.dev.daemons import program
-from coordinator.dev.machine import WORKER_PORTS, Machine, new_cluster, save_config
+from coordinator.local.daemons import program
+from coordinator.local.machine import WORKER_PORTS, Machine, new_cluster, save_config
 from tools.benchmarks.overload.clients import Endpoint, HttpClient
 from tools.benchmarks.overload.cores import family, pinned
 from tools.benchmarks.overload.turn import Turn, User

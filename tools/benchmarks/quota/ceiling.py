@@ -22,9 +22,9 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.usage import Usage
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.credentials import daemon_credentials
-from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.quotas.router import LedgerRouter
 from coordinator.features.quotas.usage import add_model_call
+from coordinator.local.local_cluster import LocalCluster
 from tools.benchmarks.result import OURS, Emit, Params
 from tools.benchmarks.tasks.systems import Testbed
 from worker_agent.link.client import Links

@@ -15,8 +15,8 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from grpc import aio
 
 from coordinator.common.rpc.channels import channel_options
-from coordinator.dev.daemons import Daemon
-from coordinator.dev.ports import free_ports
+from coordinator.local.daemons import Daemon
+from coordinator.local.ports import free_ports
 from tools.benchmarks.raft.load import Writer
 from tools.dev import debian_package
 from tools.dev.debian_package import Package

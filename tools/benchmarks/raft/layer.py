@@ -21,8 +21,8 @@ from coordinator.common.config.settings import MasterSettings, RaftSettings
 from coordinator.common.model import SystemClock
 from coordinator.common.runtime.entry_point import new_event_loop
 from coordinator.core.raft.node import RaftNode
-from coordinator.dev.ports import free_ports
 from coordinator.features.cron.machine import tables
+from coordinator.local.ports import free_ports
 from tools.benchmarks.raft.ours import JOBS, job_id, job_spec
 from tools.benchmarks.result import OURS, Emit, Params, emit_quantiles
 

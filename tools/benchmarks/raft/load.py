@@ -14,7 +14,7 @@ from typing import Protocol
 
 import grpc
 
-from coordinator.dev.daemons import Daemon
+from coordinator.local.daemons import Daemon
 
 WRITE_TIMEOUT_S = 30.0
 ATTEMPT_TIMEOUT_S = 5.0

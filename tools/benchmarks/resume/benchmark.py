@@ -15,7 +15,7 @@ from statistics import median
 
 import uvloop
 
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tools.benchmarks.result import OURS, Emit
 from tools.benchmarks.resume.faults import fail_holder, freeze_owner
 from tools.benchmarks.resume.fleet import ROLES, WORKERS, Fleet, configure, started

@@ -12,8 +12,8 @@ from typing import Literal
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.dev.local_cluster import LocalCluster
-from coordinator.dev.ports import free_ports
+from coordinator.local.local_cluster import LocalCluster
+from coordinator.local.ports import free_ports
 
 Role = Literal["stateless", "owner"]
 ROLES: tuple[Role, ...] = ("stateless", "owner")

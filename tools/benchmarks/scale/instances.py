@@ -9,7 +9,7 @@ from pathlib import Path
 
 from coordinator.client.client import TIMEOUT_S, AsyncClusterClient
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tools.benchmarks.scale.scenario import POLL_S
 
 STATEFUL = 4

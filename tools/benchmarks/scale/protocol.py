@@ -26,7 +26,7 @@ from coordinator.common.model import Monotonic
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.credentials import daemon_credentials
 from coordinator.core.control.shards.reports import ACCEPTED, HANDED_OFF, SERVING
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from worker_agent.agent import STATS_INTERVAL_S
 from worker_agent.session import interface
 from worker_agent.session.machine import WorkerSession

@@ -23,7 +23,7 @@ import psutil
 
 from coordinator.client.client import TIMEOUT_S, AsyncClusterClient
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.dev.local_cluster import LocalCluster, WaitTimeout
+from coordinator.local.local_cluster import LocalCluster, WaitTimeout
 
 START_TIMEOUT_S = 600.0
 """Starting 100 instances takes about 300 s of CPU time."""

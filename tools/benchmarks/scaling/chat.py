@@ -15,8 +15,8 @@ import uvloop
 
 from coordinator.client import ClusterClient
 from coordinator.common.config.scaling import PoolScalingSettings
-from coordinator.dev.daemons import program
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.daemons import program
+from coordinator.local.local_cluster import LocalCluster
 from tools.benchmarks.result import OURS, Emit
 from tools.benchmarks.scaling import limited_pool
 from tools.benchmarks.stream import load

@@ -12,9 +12,9 @@ from pathlib import Path
 
 from coordinator.common.config.scaling import PoolScalingSettings, ScalingSettings
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.dev.machine import new_cluster
 from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
+from coordinator.local.local_cluster import LocalCluster, wait_until
+from coordinator.local.machine import new_cluster
 from tools.benchmarks.turn.benchmark import scratch
 
 INSTANCE_CORES = 0.35

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from coordinator.common.config.scaling import PoolScalingSettings, ScalingSettings
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.app import EXAMPLE_APP
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.local.app import EXAMPLE_APP
+from coordinator.local.local_cluster import LocalCluster, wait_until
 
 POOL = PoolScalingSettings("gpt")
 TASKS = 20

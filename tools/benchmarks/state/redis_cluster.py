@@ -25,9 +25,9 @@ from redis.asyncio.cluster import RedisCluster as AsyncRedisCluster
 from redis.crc import key_slot
 from redis.exceptions import RedisClusterException, RedisError
 
-from coordinator.dev.daemons import Daemon
-from coordinator.dev.local_cluster import WaitTimeout, wait_until
-from coordinator.dev.ports import LAST, free_ports
+from coordinator.local.daemons import Daemon
+from coordinator.local.local_cluster import WaitTimeout, wait_until
+from coordinator.local.ports import LAST, free_ports
 from tools.benchmarks.state.systems import ATTEMPT_EVERY_S, NotAcknowledged, Store, key_of, user_of
 from tools.dev import debian_package
 from tools.dev.debian_package import Package

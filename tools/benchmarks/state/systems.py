@@ -15,7 +15,7 @@ from coordinator.client import AsyncClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.state.types import Entries, Put, Read, Write, Written
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tools.benchmarks.result import OURS
 
 KEYS_PER_USER = 10

@@ -18,9 +18,9 @@ import psutil
 
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.tls.certificates import Role, ca_files, leaf_files
-from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.dev.machine import new_cluster
-from coordinator.dev.ports import free_ports
+from coordinator.local.local_cluster import LocalCluster, wait_until
+from coordinator.local.machine import new_cluster
+from coordinator.local.ports import free_ports
 from tools.benchmarks.result import OURS
 from tools.benchmarks.stream.reader import Conversation
 from tools.benchmarks.turn.benchmark import scratch

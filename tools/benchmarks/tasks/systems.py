@@ -17,10 +17,10 @@ import psutil
 
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.daemons import Daemon
-from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.dev.ports import free_ports
 from coordinator.features.tasks.settings import PoolSettings, TaskSettings
+from coordinator.local.daemons import Daemon
+from coordinator.local.local_cluster import LocalCluster, wait_until
+from coordinator.local.ports import free_ports
 from tools.benchmarks.result import OURS
 from tools.benchmarks.state.redis_cluster import REDIS, RedisProcess
 from tools.benchmarks.tasks import peers

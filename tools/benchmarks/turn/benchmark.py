@@ -32,7 +32,7 @@ from unittest.mock import patch
 import aiohttp
 import psutil
 
-from coordinator.dev.local_cluster import WaitTimeout
+from coordinator.local.local_cluster import WaitTimeout
 from tools.benchmarks.result import OURS, Emit, Params, emit_quantiles
 from tools.benchmarks.tasks.systems import Testbed
 from tools.benchmarks.turn import history

@@ -18,9 +18,9 @@ import aiohttp
 
 from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.daemons import Daemon
-from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.dev.ports import free_ports
+from coordinator.local.daemons import Daemon
+from coordinator.local.local_cluster import LocalCluster, wait_until
+from coordinator.local.ports import free_ports
 from tools.benchmarks.result import OURS
 from tools.benchmarks.tasks.systems import Command, Testbed
 from tools.benchmarks.turn.work import CLIENTS, SLOW_USERS, SLOW_VARIABLE

@@ -11,7 +11,7 @@ from functools import partial
 import aiohttp
 
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.dev.dashboard import running_dashboard
+from coordinator.local.dashboard import running_dashboard
 from coordinator.ui.security import SESSION_HEADER
 from tools.benchmarks.result import OURS, Emit, Params
 from tools.benchmarks.users.fleet import Fleet

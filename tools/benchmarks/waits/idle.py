@@ -12,7 +12,7 @@ from typing import TypeVar
 import psutil
 
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.dev.local_cluster import LocalCluster, WaitTimeout, wait_until
+from coordinator.local.local_cluster import LocalCluster, WaitTimeout, wait_until
 from tools.benchmarks.result import OURS, Emit, Params
 from tools.benchmarks.turn.systems import TurnError
 from worker_agent.telemetry.resources import own_bytes

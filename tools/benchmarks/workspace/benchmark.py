@@ -21,7 +21,7 @@ from tempfile import TemporaryDirectory
 import psutil
 
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.local.local_cluster import LocalCluster, wait_until
 from tools.benchmarks.result import OURS, Emit
 
 FILE_BYTES = 20_000

@@ -3,7 +3,7 @@
 These are the replies that those tasks give by themselves.
 """
 
-from coordinator.features.threads.model import ATTACHMENT_BYTES_MAX, ATTACHMENTS_MAX
+from coordinator.apps.threads.model import ATTACHMENT_BYTES_MAX, ATTACHMENTS_MAX
 
 NO_OPEN_QUESTION = "No open question has that code. It may have been answered, or withdrawn by a later message."
 QUESTION_CLOSED = "That question was already answered or withdrawn, so nothing has changed."

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
-from coordinator.features.threads.model import ATTACHMENT_BYTES_MAX, ATTACHMENTS_MAX
-from coordinator.features.threads.quoting import data_line
+from coordinator.apps.threads.model import ATTACHMENT_BYTES_MAX, ATTACHMENTS_MAX
+from coordinator.apps.threads.quoting import data_line
 from worker_agent.channels.model import Incoming, Media
 
 QUIET_S = 1.5

@@ -6,10 +6,8 @@ import hmac
 from contextlib import suppress
 from dataclasses import replace
 
-from coordinator.common.model.errors import Refused, TaskFinished, TaskNotFound
-from coordinator.features.tasks.waits import new_answer
-from coordinator.features.threads.codes import find_code
-from coordinator.features.threads.controls import (
+from coordinator.apps.threads.codes import find_code
+from coordinator.apps.threads.controls import (
     ANSWER_NEEDS_BUTTON,
     NOTHING_TO_STOP,
     STOPPED,
@@ -18,6 +16,8 @@ from coordinator.features.threads.controls import (
     is_stop,
     may_be_control,
 )
+from coordinator.common.model.errors import Refused, TaskFinished, TaskNotFound
+from coordinator.features.tasks.waits import new_answer
 from worker_agent.channels import model
 from worker_agent.channels.common import RECEIVED_KEPT, received_key
 from worker_agent.channels.inbound import (

@@ -5,9 +5,9 @@ from __future__ import annotations
 import time
 from contextlib import suppress
 
+from coordinator.apps.threads.model import CHANNEL_DEADLINE_S, channel_task
 from coordinator.common.model.errors import QueueFull, QuotaExceeded, UserErased, UserSuspended
 from coordinator.common.model.keys import STRANGERS_USER
-from coordinator.features.threads.model import CHANNEL_DEADLINE_S, channel_task
 from worker_agent.channels import model
 from worker_agent.channels.common import now_ms, raise_outage_if_pool_is_full, submit_detached
 from worker_agent.channels.directory import Directory, Entry, directory_user

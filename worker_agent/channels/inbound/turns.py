@@ -15,10 +15,10 @@ from datetime import timedelta
 
 import msgspec
 
+from coordinator.apps.threads.calls import File
+from coordinator.apps.threads.model import check_attachment_sizes, message_arguments
+from coordinator.apps.threads.quoting import data_line
 from coordinator.common.model.errors import InvalidRequest, QueueFull, QuotaExceeded
-from coordinator.features.threads.calls import File
-from coordinator.features.threads.model import check_attachment_sizes, message_arguments
-from coordinator.features.threads.quoting import data_line
 from worker_agent.channels.common import submit_detached
 from worker_agent.channels.inbound import FILE_NOT_RECEIVED, NOT_ACCEPTED
 from worker_agent.channels.inbound.batch import QUIET_S, Batch

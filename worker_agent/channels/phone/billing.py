@@ -12,7 +12,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from coordinator.features.threads.model import PHONE_THREAD
+from coordinator.apps.threads.model import PHONE_THREAD
 from worker_agent.channels import payments
 from worker_agent.channels.directory import Entry
 from worker_agent.channels.phone import menu

@@ -8,8 +8,8 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from typing import Any
 
+from coordinator.apps.threads.model import PHONE_THREAD, channel_task
 from coordinator.common.model.errors import Forbidden, InvalidRequest
-from coordinator.features.threads.model import PHONE_THREAD, channel_task
 from worker_agent import webhooks
 from worker_agent.channels.common import register_task
 from worker_agent.channels.directory import Directory, directory_user

@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
+from coordinator.apps.threads.model import CHANNEL_DEADLINE_S, PHONE_THREAD, channel_task
 from coordinator.common.model.errors import (
     QueueFull,
     QuotaExceeded,
@@ -19,7 +20,6 @@ from coordinator.common.model.errors import (
     UserSuspended,
 )
 from coordinator.common.model.keys import STRANGERS_USER
-from coordinator.features.threads.model import CHANNEL_DEADLINE_S, PHONE_THREAD, channel_task
 from worker_agent.channels.common import now_ms, submit_detached
 from worker_agent.channels.directory import Directory, Entry
 from worker_agent.channels.links import CODE_TTL_S, Links, linked_threads

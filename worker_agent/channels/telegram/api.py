@@ -13,7 +13,7 @@ from typing import Any
 
 import aiohttp
 
-from coordinator.features.threads.calls import File
+from coordinator.apps.threads.calls import File
 from worker_agent.errors import Outage, PermanentError
 from worker_agent.protocol.settings import SdkSettings
 from worker_agent.sdk.context import current_context

@@ -8,10 +8,10 @@ import re
 from dataclasses import replace
 from typing import Any
 
+from coordinator.apps.threads.calls import File
 from coordinator.common.model.errors import Forbidden
 from coordinator.common.model.extras import requires_extra
 from coordinator.common.model.options import DAY_S
-from coordinator.features.threads.calls import File
 from worker_agent.channels.base import WebhookChannel
 from worker_agent.channels.formatting.parsing import link_note
 from worker_agent.channels.formatting.styled import Span, Styled, split, utf16_length

@@ -15,8 +15,8 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from functools import partial
 
+from coordinator.apps.threads.model import CHANNEL_DEADLINE_S, channel_task
 from coordinator.common.model.errors import QueueFull
-from coordinator.features.threads.model import CHANNEL_DEADLINE_S, channel_task
 from worker_agent.channels.common import register_task, submit_detached
 from worker_agent.channels.directory import directory_user
 from worker_agent.channels.inbound.reading import read_or_skip

@@ -7,9 +7,9 @@ from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import replace
 from typing import Any
 
+from coordinator.apps.threads.model import PHONE_THREAD
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.extras import requires_extra
-from coordinator.features.threads.model import PHONE_THREAD
 from worker_agent.protocol.settings import SdkSettings
 from worker_agent.runtime.llm.accounts import ModelName
 from worker_agent.runtime.llm.chat.request import NO_THINKING, ChatRequest, Tool

@@ -14,8 +14,8 @@ from typing import Any, Literal, NamedTuple, TypeVar
 import msgspec
 
 from coordinator.api.v1.dispatch_pb2 import BrowserProfileRow, BrowserProfileWrite
+from coordinator.apps.secrets.model import BROWSER_PROFILE_BYTES_MAX
 from coordinator.common.model.errors import VersionConflict
-from coordinator.features.secrets.model import BROWSER_PROFILE_BYTES_MAX
 from worker_agent.protocol.requests import ReadBrowserProfile, Runtime, WriteBrowserProfile
 from worker_agent.runtime.browser.sites import are_related, site_of
 

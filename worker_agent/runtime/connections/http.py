@@ -7,7 +7,7 @@ from typing import NamedTuple
 import aiohttp
 
 from coordinator.api.v1.connection_pb2 import OAuthGrant, OAuthRequest
-from coordinator.features.connections.model import is_secure_url
+from coordinator.apps.connections.model import is_secure_url
 from worker_agent.errors import Outage
 
 REVOCATION_TIMEOUT_S = 4.0

@@ -13,6 +13,9 @@ from aiohttp.typedefs import Handler
 
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.catalog_pb2 import Catalog, TaskDefinition
+from coordinator.apps.threads.calls import ThreadCalls
+from coordinator.apps.threads.controls import is_bare_answer
+from coordinator.apps.threads.model import check_thread_id
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import (
     CoordinatorError,
@@ -27,9 +30,6 @@ from coordinator.features.blobs.transfer import load_value, store_value
 from coordinator.features.tasks.model import chat_error
 from coordinator.features.tasks.notices import OVER_BUDGET, QUOTA_TOO_SMALL
 from coordinator.features.tasks.router import TaskRouter, task_result
-from coordinator.features.threads.calls import ThreadCalls
-from coordinator.features.threads.controls import is_bare_answer
-from coordinator.features.threads.model import check_thread_id
 from worker_agent.tasks.gateway import blobs, schema
 from worker_agent.tasks.gateway.chat import replies
 from worker_agent.tasks.gateway.chat.answers import answer_question, find_still_asking

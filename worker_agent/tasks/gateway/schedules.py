@@ -11,14 +11,14 @@ from aiohttp import web
 from coordinator.api import records
 from coordinator.api.conversion import from_proto
 from coordinator.api.v1.schedule_pb2 import ScheduleDefinition
+from coordinator.apps.schedules.client import AsyncSchedulesClient
+from coordinator.apps.schedules.model import make_timing
 from coordinator.common.model.errors import (
     InvalidArguments,
     InvalidRequest,
     PayloadTooLarge,
 )
 from coordinator.features.auth.tokens.model import Token
-from coordinator.features.schedules.client import AsyncSchedulesClient
-from coordinator.features.schedules.model import make_timing
 from coordinator.features.tasks.model import parse_priority
 from worker_agent.tasks.gateway import schema
 from worker_agent.tasks.gateway.responses import json_response

@@ -9,13 +9,13 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import AwareDatetime, BaseModel, BeforeValidator, ConfigDict, Field
 
 from coordinator.api.v1 import task_pb2
+from coordinator.apps.schedules.model import Schedule
+from coordinator.apps.threads.model import ATTACHMENTS_MAX, View
+from coordinator.apps.threads.search import MATCHES_DEFAULT, MATCHES_MAX
 from coordinator.features.auth.tokens.user_tokens import DEFAULT_USER_TTL_S, USER_TTL_S_MAX
 from coordinator.features.blobs.reference import Reference, parse_reference
-from coordinator.features.schedules.model import Schedule
 from coordinator.features.tasks import model
 from coordinator.features.tasks.history import LogLine, Step, Unloaded, decode_value
-from coordinator.features.threads.model import ATTACHMENTS_MAX, View
-from coordinator.features.threads.search import MATCHES_DEFAULT, MATCHES_MAX
 
 WAIT_S_MAX = 45
 """With up to 10 s for the submission, a response arrives within the 60 s that proxies allow."""

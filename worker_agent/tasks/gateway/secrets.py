@@ -7,8 +7,8 @@ from typing import Any
 from aiohttp import web
 
 from coordinator.api.v1.task_pb2 import DeleteSecretRequest, ListSecretsRequest, SetSecretRequest
+from coordinator.apps.secrets.model import VALUE_BYTES_MAX, check_name
 from coordinator.common.model.keys import key_hash
-from coordinator.features.secrets.model import VALUE_BYTES_MAX, check_name
 from worker_agent.tasks.gateway import schema
 from worker_agent.tasks.gateway.responses import json_response
 from worker_agent.tasks.gateway.threads import ThreadRoutes, read_limited

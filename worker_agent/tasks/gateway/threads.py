@@ -15,6 +15,8 @@ from pydantic import BaseModel, ValidationError
 
 from coordinator.api.v1.task_pb2 import TaskSubmission
 from coordinator.api.v1.thread_pb2 import Thread, ThreadEvent, ThreadMatch, ThreadRewind
+from coordinator.apps.threads import model
+from coordinator.apps.threads.calls import File, ThreadCalls
 from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge, RefusalReason, Refused
 from coordinator.common.runtime.http.listener import hold_body
 from coordinator.features.auth.tokens.model import Token
@@ -22,8 +24,6 @@ from coordinator.features.blobs.reference import parse_reference
 from coordinator.features.tasks.history import decode_value
 from coordinator.features.tasks.model import parse_on_busy
 from coordinator.features.tasks.waits import SIGNAL_BYTES_MAX, parse_value
-from coordinator.features.threads import model
-from coordinator.features.threads.calls import File, ThreadCalls
 from worker_agent.tasks.gateway import blobs, schema
 from worker_agent.tasks.gateway.bodies import check_values, first_error
 from worker_agent.tasks.gateway.responses import json_response

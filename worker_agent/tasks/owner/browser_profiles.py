@@ -7,9 +7,9 @@ others. worker_agent/runtime/browser/profile.py has its content.
 from __future__ import annotations
 
 from coordinator.api.v1.dispatch_pb2 import BrowserProfileRow, BrowserProfileWrite
+from coordinator.apps.secrets.model import BROWSER_PROFILE_BYTES_MAX
 from coordinator.common.model.errors import PayloadTooLarge, Refused, VersionConflict
 from coordinator.common.model.keys import check_user_id
-from coordinator.features.secrets.model import BROWSER_PROFILE_BYTES_MAX
 from worker_agent.tasks.owner.secrets import RESERVED, Secrets
 from worker_agent.tasks.owner.store.home import Home
 

@@ -22,9 +22,9 @@ from typing import cast
 
 from coordinator.api.v1.catalog_pb2 import Catalog, TaskDefinition
 from coordinator.api.v1.dispatch_pb2 import Confirmation, InstanceFrame, InstanceHello, OwnerMessage
+from coordinator.apps.schedules.loops import find_loop
 from coordinator.common.model.clock import LEASE_MARGIN
 from coordinator.common.model.errors import TaskNotFound
-from coordinator.features.schedules.loops import find_loop
 from coordinator.features.tasks.model import task_hash
 from worker_agent.tasks.dispatcher.instances import AttachedInstance
 from worker_agent.tasks.owner.attempts.awaits import schedule_recheck

@@ -1,4 +1,4 @@
-"""Visit schedules: carry out the decisions of coordinator/features/schedules/status.py.
+"""Visit schedules: carry out the decisions of coordinator/apps/schedules/status.py.
 
 A visit works on a copy of the schedule's rows and may wait several times. It changes nothing until
 `Schedules.end_visit`, which checks that the rows are still the same.
@@ -17,12 +17,12 @@ from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.catalog_pb2 import Catalog
 from coordinator.api.v1.schedule_pb2 import ScheduleDefinition, ScheduleTiming
 from coordinator.api.v1.task_pb2 import Task, TaskSubmission
+from coordinator.apps.schedules import status as decide
+from coordinator.apps.schedules.loops import find_loop
+from coordinator.apps.schedules.model import check_definition
+from coordinator.apps.schedules.status import Rows
 from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidRequest, QuotaExceeded, UnknownTask
 from coordinator.common.model.keys import SCHEDULE_PREFIX, SCHEDULE_STATUS_PREFIX
-from coordinator.features.schedules import status as decide
-from coordinator.features.schedules.loops import find_loop
-from coordinator.features.schedules.model import check_definition
-from coordinator.features.schedules.status import Rows
 from coordinator.features.tasks.model import RECURRING_PRIORITY, declared_priority
 from worker_agent.data.state.walks import WalkThrottle
 from worker_agent.data.storage.key_index import IndexedKey

@@ -16,11 +16,11 @@ from itertools import takewhile
 from coordinator.api.v1.schedule_pb2 import ScheduleDefinition, ScheduleStatus
 from coordinator.api.v1.state_pb2 import Mutation
 from coordinator.api.v1.task_pb2 import Task
+from coordinator.apps.schedules import status as decide
+from coordinator.apps.schedules.loops import follow_job
+from coordinator.apps.schedules.status import Rows
 from coordinator.common.model.errors import Overloaded, RefusalReason, Refused
 from coordinator.common.model.keys import SCHEDULE_PREFIX, SCHEDULE_STATUS_PREFIX
-from coordinator.features.schedules import status as decide
-from coordinator.features.schedules.loops import follow_job
-from coordinator.features.schedules.status import Rows
 from coordinator.features.tasks import model
 from worker_agent.data.state.writes import Accept
 from worker_agent.data.storage.key_index import IndexedKey

@@ -11,11 +11,11 @@ from grpc import aio
 
 from coordinator.api.v1 import app_pb2, app_pb2_grpc
 from coordinator.api.v1.release_pb2 import Deployment
+from coordinator.apps.deployments.environment import format_llm
+from coordinator.apps.deployments.storage import ArchiveStorage
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import ConfigError, CoordinatorError, InvalidRequest, RefusalReason, Refused
 from coordinator.features.blobs.reference import PART_BYTES
-from coordinator.features.deployments.environment import format_llm
-from coordinator.features.deployments.storage import ArchiveStorage
 from worker_agent.releases.store import ReleaseStore
 
 Context = aio.ServicerContext[Any, Any]

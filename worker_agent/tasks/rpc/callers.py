@@ -22,6 +22,7 @@ from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.keys_pb2 import Grant
 from coordinator.api.v1.task_pb2 import TaskCredential, TaskInfo, TaskSubmission
+from coordinator.apps.threads.model import PHONE_THREAD
 from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidRequest, Unauthenticated, UserSuspended
 from coordinator.common.model.keys import SYSTEM_PREFIX, SYSTEM_USER, key_hash, reserved_user
 from coordinator.common.model.options import DAY_S
@@ -35,7 +36,6 @@ from coordinator.features.tasks.catalog_cache import CatalogCache
 from coordinator.features.tasks.ownership import require_cross_user, require_webhooks
 from coordinator.features.tasks.settings import TaskSettings
 from coordinator.features.tasks.waits import USER
-from coordinator.features.threads.model import PHONE_THREAD
 from worker_agent.tasks.owner.host import Owners
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.reading import queries

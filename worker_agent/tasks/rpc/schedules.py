@@ -11,6 +11,11 @@ from coordinator.api.v1 import schedule_pb2, schedule_pb2_grpc
 from coordinator.api.v1.schedule_pb2 import ScheduleCount, ScheduleDefinition, ScheduleKey
 from coordinator.api.v1.state_pb2 import Mutation, WriteRequest
 from coordinator.api.v1.task_pb2 import Task, TaskCredential
+from coordinator.apps.schedules import model
+from coordinator.apps.schedules import status as decide
+from coordinator.apps.schedules.counts import PAGE_SCHEDULES, add_up
+from coordinator.apps.schedules.loops import follow_job
+from coordinator.apps.schedules.status import Rows
 from coordinator.common.model.errors import Forbidden, InvalidRequest, VersionConflict
 from coordinator.common.model.keys import JOURNAL_PREFIX, SCHEDULE_PREFIX, key_hash
 from coordinator.common.model.scope import Scope
@@ -18,11 +23,6 @@ from coordinator.common.rpc.fingerprints import request_fingerprint
 from coordinator.common.rpc.masters import new_request_id
 from coordinator.common.runtime.grpc.handlers import Context
 from coordinator.common.tls.interceptor import caller_of
-from coordinator.features.schedules import model
-from coordinator.features.schedules import status as decide
-from coordinator.features.schedules.counts import PAGE_SCHEDULES, add_up
-from coordinator.features.schedules.loops import follow_job
-from coordinator.features.schedules.status import Rows
 from coordinator.features.tasks.model import parse_priority
 from coordinator.features.tasks.router import TaskRouter
 from worker_agent.data.state.generation import being_erased

@@ -13,6 +13,8 @@ from weakref import WeakValueDictionary
 from coordinator.api.v1 import dispatch_pb2, dispatch_pb2_grpc, task_pb2, task_pb2_grpc
 from coordinator.api.v1.connection_pb2 import OAuthGrant
 from coordinator.api.v1.journal_pb2 import TaskRow
+from coordinator.apps.connections.model import turn_of_state
+from coordinator.apps.threads.model import PHONE_THREAD, check_title
 from coordinator.common.model.errors import (
     CoordinatorError,
     Forbidden,
@@ -27,12 +29,10 @@ from coordinator.common.runtime.shielding import shield
 from coordinator.common.tls import audit
 from coordinator.common.tls.authorization import STATE_CONTENTS
 from coordinator.common.tls.interceptor import caller_of, constraints_of_caller
-from coordinator.features.connections.model import turn_of_state
 from coordinator.features.monitoring.histograms.slices import REQUEST_S_MAX
 from coordinator.features.tasks import model, views
 from coordinator.features.tasks.router import TaskRouter
 from coordinator.features.tasks.waits import check_signal, set_sender
-from coordinator.features.threads.model import PHONE_THREAD, check_title
 from worker_agent.data.state.writes import check_user
 from worker_agent.runtime.connections.http import revoke
 from worker_agent.tasks.owner import listing, resident_admin, scheduler

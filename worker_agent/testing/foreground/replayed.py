@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any, NoReturn, cast
 
 from coordinator.api.v1 import task_pb2
+from coordinator.apps.deployments.rehearsal.reads import make_read
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.sdk import SandboxSettings
 from coordinator.common.config.settings import ClusterConfig
@@ -29,7 +30,6 @@ from coordinator.common.console.errors import EXIT_FAILED
 from coordinator.common.console.output import echo
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, UnknownTask
 from coordinator.features.blobs.transfer import load_value
-from coordinator.features.deployments.rehearsal.reads import make_read
 from coordinator.features.tasks.cli.conversation import ReplyPrinter
 from coordinator.features.tasks.cli.run import Job
 from coordinator.features.tasks.history import FAILED_OUTCOMES, shorten

@@ -10,7 +10,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from coordinator.common.model.providers import PROVIDERS
-from coordinator.dev.stand_in import replace_providers
+from coordinator.local.stand_in import replace_providers
 from worker_agent.testing.stand_in.model import StandInModel
 
 _HTTP_LIBRARIES = ("httpx", "httpx2")

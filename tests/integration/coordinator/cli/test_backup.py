@@ -18,8 +18,8 @@ from coordinator.common.config.settings import ClusterConfig, PlacementSettings
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.core.machine.backup import INDEX_LEAP, Backup
 from coordinator.core.raft.storage.identity import DiskIdentity
-from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.cron.machine.tables import JOBS
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
 from tests.support.waiting import WAIT_S, wait_until
 

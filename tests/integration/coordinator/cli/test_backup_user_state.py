@@ -22,7 +22,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import key_hash
 from coordinator.common.model.errors import CoordinatorError, Refused
 from coordinator.common.rpc.state.types import Put, Write, Written
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.cluster import Cluster, unique_name
 from tests.support.waiting import WAIT_S, wait_until
 

@@ -20,13 +20,13 @@ from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.keys import GENERATION_KEY, TIMER_PREFIX
-from coordinator.dev.daemons import running_with
-from coordinator.dev.errors import LocalError
-from coordinator.dev.local_cluster import LocalCluster
-from coordinator.dev.machine import load_config
 from coordinator.features.backups.location import Location
 from coordinator.features.backups.settings import BackupSettings
 from coordinator.features.blobs.settings import BlobSettings
+from coordinator.local.daemons import running_with
+from coordinator.local.errors import LocalError
+from coordinator.local.local_cluster import LocalCluster
+from coordinator.local.machine import load_config
 from tests.integration.coordinator.cli.test_backup_user_state import CONTENTS, USERS, contents, start_with_users
 from tests.integration.coordinator.cli.test_scheduled_backups import wait_for_backup
 from tests.integration.worker_agent.data.shards.test_scrub_repair import files_of, flip
@@ -129,7 +129,7 @@ def test_a_user_is_replaced_however_far_the_last_attempt_got(degraded: LocalClus
 
     client.state.put(user, "spoiled", b"")
     finish(restore)
-    kill_at(degraded, restore, "coordinator.features.users.client.load")
+    kill_at(degraded, restore, "coordinator.apps.users.client.load")
     finish(restore)
     for command in (restore, f"users import {user} {tmp_path}/export --replace"):
         kill_at(degraded, command, "coordinator.features.blobs.remote.RemoteBlobs.finish")

@@ -13,7 +13,7 @@ from coordinator.api.records import CronJobSpec
 from coordinator.cli import main as cli_main
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.provision import ensure
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.cluster import unique_name
 from tests.support.forking import run_clusterctl
 from tests.unit.coordinator.cli.test_cli import free_address

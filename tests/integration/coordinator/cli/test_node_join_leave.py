@@ -15,10 +15,10 @@ from coordinator.api import records
 from coordinator.cli.join_leave import consul_lists
 from coordinator.cli.main import run
 from coordinator.common.config.settings import ClusterConfig, ConsulSettings, DiscoverySettings
-from coordinator.dev.consul_agent import ConsulAgent
-from coordinator.dev.daemons import program
-from coordinator.dev.local_cluster import LocalCluster
-from coordinator.dev.local_worker import LocalWorker
+from coordinator.local.consul_agent import ConsulAgent
+from coordinator.local.daemons import program
+from coordinator.local.local_cluster import LocalCluster
+from coordinator.local.local_worker import LocalWorker
 from tests.support.cluster import Cluster
 from tests.support.forking import run_clusterctl
 from tests.support.waiting import WAIT_S, wait_until

@@ -22,11 +22,11 @@ from coordinator.common.model import SystemClock
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.tls.certificates import create_ca
 from coordinator.core.machine.backup import NONCE_DIGITS
-from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.backups.location import Location, new_backup
 from coordinator.features.backups.schedule import EXPECTED_NAME
 from coordinator.features.backups.settings import BackupSettings
 from coordinator.features.cron.model import CronJobSpec
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
 from tests.support.samples import blocks
 from tests.support.servers.brokers import ENCODED_PASSWORD, PASSWORD

@@ -25,7 +25,7 @@ from coordinator.common.model.errors import (
 )
 from coordinator.common.rpc.retry import BUDGET_TOKENS, WAIT_S_FIRST, WAIT_S_MAX, RetryBudget, may_retry
 from coordinator.common.runtime.backoff import Backoff
-from coordinator.dev.ports import free_ports
+from coordinator.local.ports import free_ports
 from tests.support.fakes.masters import always, in_turn, masters
 from tests.support.waiting import WAIT_S
 

@@ -20,7 +20,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
 from tests.support.faults.chaos import Clients, shown_by
 from tests.support.faults.disk import corrupt_a_log, fill_until_it_ends, start_corrupted

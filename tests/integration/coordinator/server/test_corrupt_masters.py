@@ -13,7 +13,7 @@ import pytest
 
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.core.raft.storage.files import ADVICE
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
 from tests.support.faults.chaos import job
 from tests.support.faults.disk import flip, start, wait_end

@@ -31,7 +31,7 @@ from coordinator.common.tls.provision import ensure
 from coordinator.core.raft.transport.frames import FRAME_BYTES_MAX
 from coordinator.core.raft.transport.link import HELLO_S_MAX
 from coordinator.core.raft.transport.peers import UNIDENTIFIED_MAX
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
 from tests.support.raft.peer_port import hello
 from tests.support.waiting import WAIT_S, wait_until

@@ -11,7 +11,7 @@ from coordinator.common.config.settings import ClusterConfig, SecuritySettings
 from coordinator.common.model.errors import NoLeader
 from coordinator.core.raft.protocol.consensus import Consensus
 from coordinator.core.raft.protocol.voter_identity import VoterIdentity
-from coordinator.dev.local_cluster import make_config
+from coordinator.local.local_cluster import make_config
 from coordinator.server.daemon import MasterDaemon
 from tests.support.waiting import WAIT_S
 

@@ -16,7 +16,7 @@ from coordinator.common.rpc.errors import translate_rpc_errors
 from coordinator.common.rpc.masters import Masters
 from coordinator.common.tls.certificates import Identity, Role, issue
 from coordinator.common.tls.credentials import load_credentials
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
 from tests.support.waiting import WAIT_S
 from tools.benchmarks.raft.ours import job_id, job_spec

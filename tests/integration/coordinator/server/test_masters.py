@@ -24,7 +24,7 @@ from coordinator.common.config.settings import MasterSettings, PlacementSettings
 from coordinator.common.model.errors import InvalidRequest, NoLeader, RefusalReason, Refused, TimedOut
 from coordinator.common.tls import tls
 from coordinator.common.tls.certificates import Role
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.cluster import Cluster, unique_name
 from tests.support.faults.freezing import freeze
 from tests.support.forking import ForkedDaemon

@@ -14,8 +14,8 @@ from coordinator.api import records
 from coordinator.cli import main as cli_main
 from coordinator.common.config.loader import render
 from coordinator.common.model.errors import IndefiniteError, NoLeader, Refused
-from coordinator.dev.local_cluster import LocalCluster
-from coordinator.dev.ports import free_ports
+from coordinator.local.local_cluster import LocalCluster
+from coordinator.local.ports import free_ports
 from tests.support.cluster import Cluster
 from tests.support.waiting import wait_until
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.common.model.errors import Refused
-from coordinator.dev.daemons import Daemon
+from coordinator.local.daemons import Daemon
 from tests.support.cluster import Cluster
 from tests.support.release_master import JOB, NEW_VERSION
 from tests.support.waiting import wait_until

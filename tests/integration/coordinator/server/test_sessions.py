@@ -17,7 +17,7 @@ from coordinator.client import AsyncClusterClient
 from coordinator.common.config.settings import ClusterConfig, SecuritySettings
 from coordinator.common.rpc.channels import channel_options
 from coordinator.common.runtime.loop_budget import LoopBudget
-from coordinator.dev.local_cluster import make_config
+from coordinator.local.local_cluster import make_config
 from coordinator.server.daemon import MasterDaemon
 from coordinator.server.rpc.sessions import OUTGOING_MAX, SessionSender
 from tests.support.waiting import WAIT_S

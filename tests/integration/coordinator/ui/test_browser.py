@@ -17,16 +17,16 @@ from aiohttp.test_utils import RawTestServer
 from playwright.async_api import Browser, Locator, Page, async_playwright, expect
 
 from coordinator.api.records import AlertRule
+from coordinator.apps.threads.calls import File
 from coordinator.client import ClusterClient
 from coordinator.common.config.scaling import PoolScalingSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import Refused
-from coordinator.dev.dashboard import running_dashboard
-from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.auth.tokens.sign_in import sign_in_link
 from coordinator.features.cron.model import CronJobSpec
 from coordinator.features.scaling.bottlenecks.settings import BottleneckSettings
-from coordinator.features.threads.calls import File
+from coordinator.local.dashboard import running_dashboard
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.accessibility import serious_faults
 from tests.support.app_cluster import app_cluster
 from tests.support.waiting import WAIT_S, wait_until

@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
+from coordinator.apps.threads.calls import File
 from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.dashboard import running_dashboard
-from coordinator.dev.local_cluster import LocalCluster
-from coordinator.features.threads.calls import File
+from coordinator.local.dashboard import running_dashboard
+from coordinator.local.local_cluster import LocalCluster
 from coordinator.ui.server import ACTIONS, PAGES
 from tests.support.app_cluster import app_cluster
 from tests.support.dashboard import Visitor

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.integration.tools.deploy.hosts import INSTALL_S, SYSTEM_PATH, Host, Network, Volume, checkout
 from tests.integration.tools.docs.reader import EXAMPLE_APP
 from tests.support.cluster import Cluster

@@ -13,9 +13,9 @@ from coordinator.cli.main import run
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import Refused
 from coordinator.core.machine.machine import supported_version
-from coordinator.dev.daemons import Daemon
-from coordinator.dev.quickstart import wait_serving
 from coordinator.features.backups.settings import BackupSettings
+from coordinator.local.daemons import Daemon
+from coordinator.local.quickstart import wait_serving
 from tests.integration.tools.deploy.load import running_load
 from tests.support.cluster import Cluster
 from tests.support.old_sources import extract_sources

@@ -18,7 +18,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 from coordinator.cli.main import run
-from coordinator.dev.daemons import program
+from coordinator.local.daemons import program
 from tests.support.samples import RUNNABLE, Sample
 from tests.support.waiting import WAIT_S, wait_until
 

@@ -9,10 +9,10 @@ from uuid import uuid4
 import aiohttp
 import pytest
 
+from coordinator.apps.threads.history import INTERRUPTED, REFUSED, UNCHECKED
 from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import LocalCluster
-from coordinator.features.threads.history import INTERRUPTED, REFUSED, UNCHECKED
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster, start_all
 from tests.support.files import read_files
 from tests.support.gateway import gateway_address

@@ -8,10 +8,10 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
+from coordinator.apps.threads.controls import ANSWER_NEEDS_BUTTON
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.features.tasks.notices import FAILED_TEXT
-from coordinator.features.threads.controls import ANSWER_NEEDS_BUTTON
 from tests.support.drivers.chat import CHAT, OTHER, PHONE, World, linked_world, said
 from tests.support.samples import block
 from tests.support.servers.llm import Provider

@@ -10,10 +10,10 @@ from email.message import EmailMessage
 
 import pytest
 
+from coordinator.apps.threads.quoting import data_line
 from coordinator.client import ClusterClient
-from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.tasks.notices import DEFAULTS, STOP_ADVICE
-from coordinator.features.threads.quoting import data_line
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster, rehearse_test_app
 from tests.support.cluster import unique_name
 from tests.support.servers.dkim_keys import ASSISTANT, KeyServer, compose, sign

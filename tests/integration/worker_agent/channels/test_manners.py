@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from coordinator.features.threads.controls import NOTHING_TO_STOP, STOPPED
-from coordinator.features.threads.quoting import data_line
+from coordinator.apps.threads.controls import NOTHING_TO_STOP, STOPPED
+from coordinator.apps.threads.quoting import data_line
 from tests.support.drivers.chat import CHAT, OTHER, PHONE, World, linked_world, said
 from tests.support.webhooks import twilio_request
 from worker_agent.channels import typed_text

@@ -8,7 +8,7 @@ import pytest
 
 from coordinator.api.records import TaskInfo
 from coordinator.client import ClusterClient
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster, start_all
 from tests.support.forking import run_clusterctl
 from tests.support.gateway import gateway_address

@@ -15,8 +15,8 @@ import pytest
 import requests
 
 from coordinator.client import ErasureIncomplete, TaskFailed
-from coordinator.dev.dashboard import running_dashboard
-from coordinator.dev.ports import free_ports
+from coordinator.local.dashboard import running_dashboard
+from coordinator.local.ports import free_ports
 from tests.support.dashboard import Visitor
 from tests.support.files import read_files
 from tests.support.forking import run_clusterctl

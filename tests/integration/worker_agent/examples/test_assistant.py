@@ -21,12 +21,12 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
+from coordinator.apps.threads.history import NOTICE_LABEL, SUMMARY_OPENING
+from coordinator.apps.threads.quoting import data_line
 from coordinator.common.config.loader import load
 from coordinator.common.config.sdk import BrowserSettings, LlmSettings, WorkspaceSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.features.cron.codec import declared_job
-from coordinator.features.threads.history import NOTICE_LABEL, SUMMARY_OPENING
-from coordinator.features.threads.quoting import data_line
 from tests.support.cluster import unique_name
 from tests.support.images import PNG
 from tests.support.servers.mail import MailServers, running_mail_servers

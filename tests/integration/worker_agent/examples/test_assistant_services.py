@@ -16,7 +16,7 @@ import requests
 from coordinator.api.records import ThreadEvent
 from coordinator.client import ClusterClient, TaskHandle
 from coordinator.common.config.sdk import BrowserSettings
-from coordinator.dev.ports import free_ports
+from coordinator.local.ports import free_ports
 from tests.support.app_cluster import app_cluster
 from tests.support.gateway import gateway_address
 from tests.support.providers import openai_environment

@@ -17,10 +17,10 @@ import pytest
 from coordinator.client import ClusterClient, connect
 from coordinator.common.config.scaling import PoolScalingSettings, ScalingSettings
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.daemons import program
-from coordinator.dev.local_cluster import LocalCluster, make_config
-from coordinator.dev.quickstart import save_directory
-from tests.integration.coordinator.dev.test_quickstart import Running
+from coordinator.local.daemons import program
+from coordinator.local.local_cluster import LocalCluster, make_config
+from coordinator.local.quickstart import save_directory
+from tests.integration.coordinator.local.test_quickstart import Running
 from tests.integration.worker_agent.residents.observers import APP, Beacon, tell
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.apps import residents

@@ -9,7 +9,7 @@ from anyio.from_thread import start_blocking_portal
 from coordinator.client import ClusterClient, TaskFailed
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.integration.worker_agent.residents.observers import APP, Beacon, directory_of, tell
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.apps.residents import MEMORY_MB

@@ -19,8 +19,8 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import TaskFailed
 from coordinator.common.model.scope import Scope
 from coordinator.common.tls.certificates import Role
-from coordinator.dev.dashboard import running_dashboard
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.dashboard import running_dashboard
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.access import certify, clusterctl
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.apps.residents import MEMORY_MB, app

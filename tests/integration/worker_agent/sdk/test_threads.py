@@ -10,14 +10,14 @@ import pytest
 from pydantic import BaseModel
 
 from coordinator.api.v1.thread_pb2 import ThreadEvent
+from coordinator.apps.threads.drafts import Addition, Drafts
+from coordinator.apps.threads.history import NOTICE_LABEL
+from coordinator.apps.threads.model import CALLER_MESSAGES
+from coordinator.apps.threads.quoting import data_line
 from coordinator.client import File
 from coordinator.common.model.errors import Forbidden, InvalidRequest, QueueFull, Refused, TooManySignals
 from coordinator.common.model.keys import THREAD_PREFIX
 from coordinator.features.tasks.notices import FAILED_TEXT
-from coordinator.features.threads.drafts import Addition, Drafts
-from coordinator.features.threads.history import NOTICE_LABEL
-from coordinator.features.threads.model import CALLER_MESSAGES
-from coordinator.features.threads.quoting import data_line
 from tests.support.apps import threads
 from tests.support.images import PNG, PNG_URL
 from tests.support.servers.scripted_model import ScriptedModel, call, script, scripted_model

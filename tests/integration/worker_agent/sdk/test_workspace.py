@@ -9,8 +9,8 @@ from typing import Any
 import psutil
 import pytest
 
-from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.blobs.settings import BlobSettings
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.cluster import unique_name
 from tests.support.waiting import WAIT_S, wait_until

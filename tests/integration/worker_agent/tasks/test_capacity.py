@@ -12,7 +12,7 @@ import pytest
 from coordinator.client import ClusterClient
 from coordinator.common.model.errors import TaskError
 from coordinator.common.runtime.cgroups import usable_cores
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
 from tests.support.gateway import gateway_address
 from tests.support.waiting import WAIT_S, wait_until

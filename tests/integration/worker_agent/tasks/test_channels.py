@@ -23,8 +23,8 @@ import openai
 import pytest
 
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.tasks.notices import FAILED_TEXT
+from coordinator.local.local_cluster import LocalCluster
 from tests.support import webhooks
 from tests.support.access import clusterctl
 from tests.support.app_cluster import app_cluster, start_all

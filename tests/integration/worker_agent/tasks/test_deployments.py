@@ -10,8 +10,8 @@ import pytest
 
 from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model.errors import TimedOut
-from coordinator.dev.daemons import program
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.daemons import program
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.access import clusterctl
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.waiting import WAIT_S, wait_until

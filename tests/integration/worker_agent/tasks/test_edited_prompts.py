@@ -11,7 +11,7 @@ import pytest
 
 from coordinator.client import TaskHandle
 from coordinator.common.model.errors import Refused
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.access import clusterctl
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.owners import owner_of

@@ -30,9 +30,9 @@ from coordinator.client import (
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.credentials import daemon_credentials, open_channel
-from coordinator.dev.local_cluster import LocalCluster
-from coordinator.dev.quickstart import with_cross_user_instances
 from coordinator.features.blobs.settings import BlobSettings
+from coordinator.local.local_cluster import LocalCluster
+from coordinator.local.quickstart import with_cross_user_instances
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.apps.large import digest, noise
 from tests.support.cluster import unique_name

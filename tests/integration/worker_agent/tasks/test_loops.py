@@ -12,7 +12,7 @@ from click.testing import CliRunner
 
 from coordinator.cli import main
 from coordinator.client import ClusterClient
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
 from tests.support.waiting import WAIT_S, wait_until
 

@@ -10,7 +10,7 @@ import aiohttp
 import pytest
 
 from coordinator.client import TooBusy
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
 from tests.support.gateway import gateway_address
 

@@ -12,7 +12,7 @@ import pytest
 
 from coordinator.cli.deploy.command import EXIT_WOULD_REFUSE
 from coordinator.client import TaskHandle
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.access import clusterctl
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.providers import openai_environment

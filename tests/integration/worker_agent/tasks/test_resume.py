@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.cluster import Cluster, unique_name
 from tests.support.waiting import WAIT_S
 from tools.benchmarks.resume.faults import fail_holder

@@ -28,8 +28,8 @@ from coordinator.client import (
 )
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.keys import SCHEDULES_MAX
-from coordinator.dev.local_cluster import LocalCluster
-from coordinator.dev.quickstart import with_cross_user_instances
+from coordinator.local.local_cluster import LocalCluster
+from coordinator.local.quickstart import with_cross_user_instances
 from tests.support.app_cluster import app_cluster
 from tests.support.gateway import gateway_address
 from tests.support.waiting import WAIT_S, wait_until

@@ -21,9 +21,9 @@ from coordinator.client import ClusterClient, InvalidRequest, Retraction, TaskFa
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import key_hash
 from coordinator.common.model.keys import SECRET_PREFIX
-from coordinator.dev.daemons import program
-from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.tasks.client import TaskHandle
+from coordinator.local.daemons import program
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.backups import backup_bytes
 from tests.support.cluster import Cluster, unique_name

@@ -21,7 +21,7 @@ from mcp import MCPError
 
 from coordinator.client import File, Refused, TaskCancelled, records
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.dev.daemons import program
+from coordinator.local.daemons import program
 from tests.support.forking import run_clusterctl
 from tests.support.images import PNG
 from tests.support.mcp_clients import Tasks, conformance_command, mcp_client, poll, signing_proxy, task_request, text_of

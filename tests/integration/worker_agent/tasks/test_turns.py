@@ -29,9 +29,9 @@ from coordinator.client import (
     WouldMissDeadline,
 )
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.daemons import program
-from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.tasks.notices import DEFAULTS
+from coordinator.local.daemons import program
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.access import clusterctl
 from tests.support.app_cluster import app_cluster, start_all, wait_for_instances
 from tests.support.faults.freezing import frozen

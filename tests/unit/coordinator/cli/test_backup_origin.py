@@ -17,7 +17,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.tls.certificates import Role, create_ca
 from coordinator.common.tls.provision import ensure
 from coordinator.core.machine.backup import encode_backup
-from coordinator.dev.machine import master_at
+from coordinator.local.machine import master_at
 from tests.unit.coordinator.cli.test_backup import some_state
 
 KEY = pyrage.x25519.Identity.generate()

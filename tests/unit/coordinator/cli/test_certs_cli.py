@@ -22,8 +22,8 @@ from coordinator.common.rpc.locator import CERTIFICATES_VARIABLE
 from coordinator.common.tls import credentials
 from coordinator.common.tls.certificates import Identity, Role, create_ca, describe, issue, leaf_files
 from coordinator.common.tls.provision import ensure, ensure_cluster, has_valid_certificate
-from coordinator.dev.errors import LocalError
-from coordinator.dev.local_worker import LocalWorker
+from coordinator.local.errors import LocalError
+from coordinator.local.local_worker import LocalWorker
 
 NOW = datetime.datetime.now(datetime.UTC)
 MASTERS = (MasterSettings("m1", "127.0.0.1:7101", "127.0.0.1:7151", "127.0.0.1:7201"),)

@@ -10,7 +10,7 @@ import pytest
 from coordinator.api import records
 from coordinator.cli.serve import readiness
 from coordinator.common.model.errors import InvalidRequest, Unreachable
-from coordinator.dev.machine import Machine, new_cluster
+from coordinator.local.machine import Machine, new_cluster
 
 
 def describe(machine: Machine, role: str) -> str:

@@ -12,9 +12,9 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from coordinator.apps.connections.model import is_secure_url
+from coordinator.apps.threads.search import PIECE_CHARS, TextSearch, words_of
 from coordinator.common.model.normalization import MARKS_MAX, join_url, normalize, split_url
-from coordinator.features.connections.model import is_secure_url
-from coordinator.features.threads.search import PIECE_CHARS, TextSearch, words_of
 from worker_agent.runtime.browser.sites import named_sites, site_of
 
 HOSTILE = "a" + "\u0301" * 2_000 + "\u0316" * 2_000

@@ -12,9 +12,9 @@ import pytest
 
 from coordinator.api.v1.connection_pb2 import AuthorizationResponse, OAuthRequest
 from coordinator.api.v1.task_pb2 import ReceiveAuthorizationRequest
+from coordinator.apps.connections.model import turn_of_state
+from coordinator.apps.threads.codes import find_code
 from coordinator.common.model.errors import InvalidRequest, Refused, TaskError
-from coordinator.features.connections.model import turn_of_state
-from coordinator.features.threads.codes import find_code
 from tests.support.servers.oauth import CLIENT_ID, CLIENT_SECRET, OAuthServer
 from worker_agent import App, Context, NotConnected, Outage, PermanentError, Step, current_context
 from worker_agent.channels import Channel, Incoming, Outgoing

@@ -8,9 +8,9 @@ from unittest.mock import AsyncMock
 import pytest
 
 from coordinator.api.v1.release_pb2 import AppVariable, Deployment, Release
+from coordinator.apps.deployments.archive import PackedFile, hash_of, make_archive
+from coordinator.apps.deployments.history import SAVED_DEPLOYMENT_NAME
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.deployments.archive import PackedFile, hash_of, make_archive
-from coordinator.features.deployments.history import SAVED_DEPLOYMENT_NAME
 from worker_agent.releases.store import ReleaseStore
 
 APP = "shop:app"

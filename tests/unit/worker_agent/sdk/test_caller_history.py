@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from coordinator.api.v1.catalog_pb2 import TaskDefinition
-from coordinator.features.threads.model import CALLER_PARTS_MAX
+from coordinator.apps.threads.model import CALLER_PARTS_MAX
 from worker_agent.errors import UserFacingError
 from worker_agent.sdk.caller_history import read_caller_history, without_authority
 from worker_agent.tasks.gateway.chat.request import ChatRequest, InvalidParameter, make_turn

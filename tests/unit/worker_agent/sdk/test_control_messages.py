@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from coordinator.apps.threads import model
+from coordinator.apps.threads.controls import ANSWER_NEEDS_BUTTON, NOTHING_TO_STOP, STOPPED
 from coordinator.common.model.errors import QueueFull, TaskCancelled
-from coordinator.features.threads import model
-from coordinator.features.threads.controls import ANSWER_NEEDS_BUTTON, NOTHING_TO_STOP, STOPPED
 from worker_agent import App, Context
 from worker_agent.testing import AppTester
 

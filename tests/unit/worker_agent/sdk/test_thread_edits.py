@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from coordinator.api.v1.thread_pb2 import ThreadMatches
+from coordinator.apps.threads.search import PIECE_CHARS
 from coordinator.common.model.errors import TaskCancelled, TaskFinished
-from coordinator.features.threads.search import PIECE_CHARS
 from worker_agent import App, Context
 from worker_agent.tasks.owner.threads.search import search_threads
 from worker_agent.testing import AppTester

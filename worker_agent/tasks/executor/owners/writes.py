@@ -13,8 +13,8 @@ from msgspec.structs import asdict
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptWrite, ChildRequest, TurnChanges
 from coordinator.api.v1.state_pb2 import Item, LogPage, Mutation
+from coordinator.apps.threads.model import attachment_key
 from coordinator.features.blobs.reference import parse_reference
-from coordinator.features.threads.model import attachment_key
 from worker_agent.data.state.read_sets import hash_key_list
 from worker_agent.protocol.requests import Append, Changes, JournalEntry, Submission, Transact
 from worker_agent.tasks.executor.owners.user_state import Reads, add_logs

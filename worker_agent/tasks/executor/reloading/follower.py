@@ -21,13 +21,13 @@ from typing import NamedTuple
 
 from coordinator.api.v1.catalog_pb2 import Catalog
 from coordinator.api.v1.release_pb2 import Deployment, Release
+from coordinator.apps.deployments.client import RELOAD_TIMEOUT_S, get_deployment
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model.errors import ConfigError, CoordinatorError
 from coordinator.common.rpc.retry import may_retry
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.threads import in_thread
-from coordinator.features.deployments.client import RELOAD_TIMEOUT_S, get_deployment
 from worker_agent.releases.store import ReleaseStore
 from worker_agent.tasks.executor.environment import AppEnvironment
 from worker_agent.tasks.executor.reloading.reload import AppReloader

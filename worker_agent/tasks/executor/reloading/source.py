@@ -11,6 +11,9 @@ from dataclasses import replace
 from pathlib import Path
 
 from coordinator.api.v1.release_pb2 import AppReport, Deployment
+from coordinator.apps.deployments.archive import find_import_root
+from coordinator.apps.deployments.environment import LLM_PREFIX, AppSettings, combine, find_shadowed
+from coordinator.apps.deployments.variables import variables_of_pools
 from coordinator.common.config.env_file import EnvironmentFile, read_env_file
 from coordinator.common.config.environment import PREFIX
 from coordinator.common.config.sdk import LlmSettings
@@ -19,9 +22,6 @@ from coordinator.common.model.errors import ConfigError
 from coordinator.common.runtime.files import named_working_directory
 from coordinator.common.runtime.sources import RELEASE_VARIABLE
 from coordinator.common.runtime.threads import in_thread
-from coordinator.features.deployments.archive import find_import_root
-from coordinator.features.deployments.environment import LLM_PREFIX, AppSettings, combine, find_shadowed
-from coordinator.features.deployments.variables import variables_of_pools
 from worker_agent.process.environment import without_secrets
 from worker_agent.protocol.settings import SdkSettings
 from worker_agent.releases.store import ReleaseStore

@@ -19,8 +19,8 @@ from dataclasses import dataclass, replace
 from typing import TypeAlias
 
 from coordinator.api.v1.thread_pb2 import ThreadEvent, ToolCall
-from coordinator.features.threads.controls import is_bare_answer
-from coordinator.features.threads.drafts import Addition, Drafts
+from coordinator.apps.threads.controls import is_bare_answer
+from coordinator.apps.threads.drafts import Addition, Drafts
 from worker_agent.tasks.gateway.calls import speech
 from worker_agent.tasks.gateway.calls.speech import NO_TURN, Utterance
 

@@ -18,13 +18,13 @@ from aiohttp import WSCloseCode, WSMsgType, web
 
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0
 from coordinator.api.v1.task_pb2 import TaskSubmission
+from coordinator.apps.threads.calls import ThreadCalls
+from coordinator.apps.threads.model import PHONE_THREAD, channel_task
 from coordinator.common.model.errors import CoordinatorError, Forbidden
 from coordinator.common.runtime.http.listener import accept_websocket
 from coordinator.features.tasks.payloads import to_json
 from coordinator.features.tasks.router import TaskRouter, task_result
 from coordinator.features.tasks.waits import new_answer
-from coordinator.features.threads.calls import ThreadCalls
-from coordinator.features.threads.model import PHONE_THREAD, channel_task
 from worker_agent.protocol.webhooks import AdmittedCall
 from worker_agent.tasks.gateway.calls.dialogue import Action, Answer, Change, Dialogue, Post, ReportHeard, Speak, Stop
 

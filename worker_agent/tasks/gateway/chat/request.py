@@ -12,8 +12,8 @@ from typing import Any, Literal, NoReturn
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from coordinator.api.v1.catalog_pb2 import TaskDefinition
+from coordinator.apps.threads.model import CALLER_MESSAGES, TOO_MANY_PARTS, has_too_many_parts
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.threads.model import CALLER_MESSAGES, TOO_MANY_PARTS, has_too_many_parts
 from worker_agent.tasks.gateway.bodies import FileSource, check_values, first_error
 
 HINTS = frozenset(

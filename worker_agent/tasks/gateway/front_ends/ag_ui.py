@@ -10,9 +10,9 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Literal
 
 from coordinator.api.v1.thread_pb2 import Thread, ThreadEvent
+from coordinator.apps.threads.drafts import Drafts
+from coordinator.apps.threads.spans import REWIND_TYPES
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.threads.drafts import Drafts
-from coordinator.features.threads.spans import REWIND_TYPES
 from worker_agent.tasks.gateway.bodies import FileSource
 from worker_agent.tasks.gateway.front_ends import pages
 from worker_agent.tasks.gateway.front_ends.intents import Copy, Message

@@ -14,9 +14,9 @@ import msgspec
 from pydantic import BaseModel, Field
 
 from coordinator.api.v1.thread_pb2 import Thread, ThreadEvent, ToolCall
+from coordinator.apps.threads.drafts import Addition, Drafts
+from coordinator.apps.threads.history import OUTCOME_UNKNOWN
 from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
-from coordinator.features.threads.drafts import Addition, Drafts
-from coordinator.features.threads.history import OUTCOME_UNKNOWN
 from worker_agent.tasks.gateway.bodies import FileSource
 from worker_agent.tasks.gateway.front_ends import pages
 from worker_agent.tasks.gateway.front_ends.intents import Action, Copy, Message

@@ -15,14 +15,14 @@ from aiohttp import web
 
 from coordinator.api.v1.task_pb2 import TaskSubmission
 from coordinator.api.v1.thread_pb2 import ThreadEvent
+from coordinator.apps.threads import model
+from coordinator.apps.threads.calls import File
+from coordinator.apps.threads.controls import awaits_yes_or_no, is_bare_answer
 from coordinator.common.model.errors import InvalidRequest, Overloaded, RefusalReason, Refused, TooBusy
 from coordinator.features.auth.tokens.model import Token
 from coordinator.features.blobs.reference import parse_reference
 from coordinator.features.blobs.transfer import download_value
 from coordinator.features.tasks.model import find_definition
-from coordinator.features.threads import model
-from coordinator.features.threads.calls import File
-from coordinator.features.threads.controls import awaits_yes_or_no, is_bare_answer
 from worker_agent.tasks.gateway import schema
 from worker_agent.tasks.gateway.bodies import FileSource
 from worker_agent.tasks.gateway.front_ends import ag_ui, ai_sdk, intents, pages

@@ -7,9 +7,9 @@ from contextlib import aclosing
 from typing import NamedTuple
 
 from coordinator.api.v1.thread_pb2 import OpenTurn, ThreadEvent, ThreadPage
+from coordinator.apps.threads.calls import ThreadCalls
+from coordinator.apps.threads.model import PAGE_EVENTS_MAX
 from coordinator.common.model.errors import RefusalReason, Refused
-from coordinator.features.threads.calls import ThreadCalls
-from coordinator.features.threads.model import PAGE_EVENTS_MAX
 
 HISTORY_EVENTS = PAGE_EVENTS_MAX
 HISTORY_BYTES = 3 << 20

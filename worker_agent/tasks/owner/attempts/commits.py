@@ -12,9 +12,9 @@ from google.protobuf.message import DecodeError
 from coordinator.api.v1.dispatch_pb2 import AttemptWrite, ChildRequest, TurnChanges
 from coordinator.api.v1.schedule_pb2 import ScheduleDefinition
 from coordinator.api.v1.state_pb2 import Mutation, WriteRequest
+from coordinator.apps.schedules.model import ARGUMENTS_BYTES_MAX, check_name
 from coordinator.common.model.errors import Forbidden, InvalidRequest, PayloadTooLarge, Refused
 from coordinator.common.model.keys import SCHEDULE_PREFIX, check_user_id
-from coordinator.features.schedules.model import ARGUMENTS_BYTES_MAX, check_name
 from coordinator.features.tasks import model
 from worker_agent.data.state import read_sets
 from worker_agent.data.state.writes import Accept, Refuse

@@ -1,4 +1,4 @@
-"""Answer the control messages of coordinator/features/threads/controls.py. Pure.
+"""Answer the control messages of coordinator/apps/threads/controls.py. Pure.
 
 Such a message is stored as a turn that succeeds in the write that accepts it, without an attempt. So every protocol
 shows its reply like any other, and a repeated request finds its task instead of stopping a later turn.
@@ -12,7 +12,7 @@ from typing import NamedTuple
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import TaskSubmission
 from coordinator.api.v1.thread_pb2 import TurnRow
-from coordinator.features.threads import controls
+from coordinator.apps.threads import controls
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.operations.control import Control
 from worker_agent.tasks.owner.store.home import Home

@@ -11,10 +11,10 @@ from typing import NamedTuple
 
 from coordinator.api.v1.task_pb2 import TaskUpdate, ThreadCursor
 from coordinator.api.v1.thread_pb2 import ThreadEvent, ThreadRow, TurnRow
+from coordinator.apps.threads import model
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.scope import Scope
 from coordinator.common.runtime.grpc.errors import encode_error
-from coordinator.features.threads import model
 from worker_agent.tasks.owner.drafts import Draft, Piece
 from worker_agent.tasks.owner.followers import Followers, Subscriber
 from worker_agent.tasks.owner.reading.reasons import Reasons, may_have_obstacle

@@ -11,10 +11,10 @@ from collections.abc import Iterable
 from coordinator.api.v1.dispatch_pb2 import ThreadChange
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.api.v1.thread_pb2 import ThreadEvent, TurnRow, TurnUsage
+from coordinator.apps.threads import model
 from coordinator.common.model.clock import Clock
 from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge
 from coordinator.features.tasks.waits import WAITS_MAX
-from coordinator.features.threads import model
 from worker_agent.tasks.owner import questions
 from worker_agent.tasks.owner.drafts import Draft
 from worker_agent.tasks.owner.store.home import Home

@@ -10,10 +10,10 @@ from collections.abc import Callable
 
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.state_pb2 import Mutation
+from coordinator.apps.threads import model
 from coordinator.common.model.clock import Clock
 from coordinator.common.model.keys import THREAD_TOTALS_KEY
 from coordinator.features.blobs.reference import NAME_PREFIX
-from coordinator.features.threads import model
 from worker_agent.data.state.writes import Accept
 from worker_agent.tasks.owner.followers import Followers
 from worker_agent.tasks.owner.store.home import Home

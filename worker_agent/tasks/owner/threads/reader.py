@@ -15,10 +15,10 @@ from coordinator.api.v1.thread_pb2 import (
     ThreadRange,
     ThreadRow,
 )
+from coordinator.apps.threads import model
+from coordinator.apps.threads.spans import Coverage
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.scope import Scope
-from coordinator.features.threads import model
-from coordinator.features.threads.spans import Coverage
 from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.rows import AFTER_HEX, PAGE_BYTES, PAGE_ROWS

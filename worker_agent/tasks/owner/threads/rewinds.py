@@ -1,4 +1,4 @@
-"""Rewind, reset and stop threads. Pure. features/threads/spans.py works out what is superseded.
+"""Rewind, reset and stop threads. Pure. apps/threads/spans.py works out what is superseded.
 
 Turns can overlap, so the events after a message are not all of its turn or of later ones. A rewind looks at them, and
 keeps those of earlier turns. The turns that it cancels are marked, so that whatever they still write is superseded too.
@@ -12,10 +12,10 @@ from itertools import islice, takewhile
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.api.v1.thread_pb2 import RewindsRow, ThreadEvent, ThreadRewind, ThreadRow, ThreadSpan, TurnRow
+from coordinator.apps.threads import model
+from coordinator.apps.threads.history import tools_that_ran, unapproved_tools
+from coordinator.apps.threads.spans import Coverage, index_entry
 from coordinator.common.model.errors import QueueFull, RefusalReason, Refused
-from coordinator.features.threads import model
-from coordinator.features.threads.history import tools_that_ran, unapproved_tools
-from coordinator.features.threads.spans import Coverage, index_entry
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.table import TaskTable
 from worker_agent.tasks.owner.threads import rows, summaries

@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.api.v1.thread_pb2 import RewindsRow, Thread, ThreadEvent, ThreadRow, ThreadTotals, TurnRow
+from coordinator.apps.threads import model
 from coordinator.common.model.keys import THREAD_TOTALS_KEY
-from coordinator.features.threads import model
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.rows import PAGE_BYTES
 

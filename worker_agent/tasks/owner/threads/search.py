@@ -12,11 +12,11 @@ from collections.abc import Awaitable, Callable, Iterator
 from typing import NamedTuple
 
 from coordinator.api.v1.thread_pb2 import RewindsRow, Thread, ThreadEvent, ThreadMatches, ThreadRow, ThreadSearch
+from coordinator.apps.threads import model
+from coordinator.apps.threads.search import MATCHES_DEFAULT, TextSearch, check_search, words_of
+from coordinator.apps.threads.spans import Coverage
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.scope import Scope
-from coordinator.features.threads import model
-from coordinator.features.threads.search import MATCHES_DEFAULT, TextSearch, check_search, words_of
-from coordinator.features.threads.spans import Coverage
 from worker_agent.data.state.generation import read_generation
 from worker_agent.data.storage.interface import Reader
 from worker_agent.tasks.owner.store.rows import AFTER_HEX, PAGE_ROWS

@@ -13,11 +13,11 @@ import json
 from coordinator.api.v1.dispatch_pb2 import Letter
 from coordinator.api.v1.task_pb2 import Task, TaskSubmission
 from coordinator.api.v1.thread_pb2 import ThreadEvent, ThreadRow, TurnRow
+from coordinator.apps.threads import model
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.common.runtime.backoff import backoff_s
 from coordinator.features.tasks.model import FINAL_STATES, summary_task_name
-from coordinator.features.threads import model
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.outbox import Outbox

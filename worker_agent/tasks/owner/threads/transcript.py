@@ -9,10 +9,10 @@ import msgspec
 from coordinator.api.v1.dispatch_pb2 import Letter
 from coordinator.api.v1.task_pb2 import Task, TaskSubmission
 from coordinator.api.v1.thread_pb2 import RewindsRow, Thread, ThreadEvent, ThreadHeard, ThreadRow, TurnRow, TurnUsage
+from coordinator.apps.threads import model
+from coordinator.apps.threads.spans import Coverage
 from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge, QueueFull
 from coordinator.common.model.keys import SYSTEM_PREFIX, THREAD_TOTALS_KEY
-from coordinator.features.threads import model
-from coordinator.features.threads.spans import Coverage
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.drafts import Draft, without_spaces
 from worker_agent.tasks.owner.followers import Followers

@@ -15,12 +15,12 @@ from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.state_pb2 import Mutation
 from coordinator.api.v1.task_pb2 import TASK_STATE_CANCELLED, TASK_STATE_SUCCEEDED, JournalEntry, Task, TaskSubmission
 from coordinator.api.v1.thread_pb2 import ThreadEvent, ThreadRow, TurnRow
+from coordinator.apps.threads import model
+from coordinator.apps.threads.controls import ControlKind
+from coordinator.apps.threads.spans import Coverage
 from coordinator.common.model.errors import Overloaded, QueueFull
 from coordinator.features.blobs.reference import parse_reference
 from coordinator.features.tasks.model import chat_error, state_name
-from coordinator.features.threads import model
-from coordinator.features.threads.controls import ControlKind
-from coordinator.features.threads.spans import Coverage
 from worker_agent.data.state.writes import Accept, Refuse
 from worker_agent.tasks.owner import drafts
 from worker_agent.tasks.owner.drafts import Draft

@@ -14,8 +14,8 @@ import pytest
 from coordinator.common.config.settings import ConsulSettings
 from coordinator.common.discovery.consul import ConsulDiscovery
 from coordinator.common.discovery.interface import LayerCheck, MasterAddress
-from coordinator.dev.consul_agent import ConsulAgent
-from coordinator.dev.ports import free_ports
+from coordinator.local.consul_agent import ConsulAgent
+from coordinator.local.ports import free_ports
 from tests.support.servers.consul import (
     MASTERS,
     asked,

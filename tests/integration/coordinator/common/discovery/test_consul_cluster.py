@@ -17,11 +17,11 @@ from coordinator.common.config.loader import render
 from coordinator.common.config.settings import ClusterConfig, ConsulSettings, DiscoverySettings
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.provision import ensure
-from coordinator.dev.consul_agent import ConsulAgent
-from coordinator.dev.daemons import Daemon
-from coordinator.dev.local_cluster import LocalCluster
-from coordinator.dev.ports import free_ports
 from coordinator.features.cron.model import CronJobSpec, OverlapPolicy
+from coordinator.local.consul_agent import ConsulAgent
+from coordinator.local.daemons import Daemon
+from coordinator.local.local_cluster import LocalCluster
+from coordinator.local.ports import free_ports
 from tests.support.cluster import Cluster
 from tests.support.problems import own_problems
 from tests.support.waiting import WAIT_S, wait_until

@@ -20,9 +20,9 @@ from coordinator.cli.main import cli
 from coordinator.common.config.settings import ConsulSettings, DiscoverySettings, PlacementSettings
 from coordinator.common.discovery.consul_access import load_access
 from coordinator.common.discovery.consul_client import ConsulClient
-from coordinator.dev.consul_agent import ConsulAgent, consul_get
-from coordinator.dev.errors import LocalError
-from coordinator.dev.ports import free_ports
+from coordinator.local.consul_agent import ConsulAgent, consul_get
+from coordinator.local.errors import LocalError
+from coordinator.local.ports import free_ports
 from tests.support.cluster import Cluster
 from tests.support.servers.consul import discovery_at, health_server, worker
 from tests.support.waiting import eventually, wait_until

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.client import ClusterClient, connect
-from coordinator.dev.daemons import program
+from coordinator.local.daemons import program
 from tests.support.faults.hosts import OPERATOR, cut, loaded_cluster, run_on_hosts
 from tests.support.waiting import WAIT_S
 

@@ -10,7 +10,7 @@ import pytest
 
 from coordinator.common.config.loader import load
 from coordinator.common.tls.provision import ensure_cluster
-from coordinator.dev.daemons import program
+from coordinator.local.daemons import program
 from tests.support.waiting import WAIT_S
 
 pytestmark = pytest.mark.full

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.ports import free_ports
+from coordinator.local.ports import free_ports
 from tests.integration.coordinator.common.network.test_published_ports import Forwarder, run_checks
 from tests.support.cluster import Cluster
 from tests.support.waiting import wait_until

@@ -28,8 +28,8 @@ from coordinator.common.rpc import channels
 from coordinator.common.rpc.workers import WorkerLinks
 from coordinator.common.tls.credentials import load_credentials
 from coordinator.common.tls.provision import ensure_cluster
-from coordinator.dev.daemons import Daemon
-from coordinator.dev.ports import free_ports
+from coordinator.local.daemons import Daemon
+from coordinator.local.ports import free_ports
 from tests.support.app_cluster import EXAMPLE_APP
 from tests.support.cluster import RELAXED_RAFT
 from tests.support.forking import ForkedDaemon

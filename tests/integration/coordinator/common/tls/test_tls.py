@@ -31,8 +31,8 @@ from coordinator.common.tls.certificates import (
 )
 from coordinator.common.tls.credentials import Credentials, open_channel
 from coordinator.common.tls.provision import ensure
-from coordinator.dev.daemons import program
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.daemons import program
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
 from tests.support.files import read_files
 from tests.support.raft.peer_port import hello

@@ -19,7 +19,7 @@ from coordinator.common.model.errors import CoordinatorError, Refused
 from coordinator.common.rpc.state.types import Read
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.credentials import daemon_credentials
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
 from tests.support.forking import run_clusterctl
 from tests.support.owners import neighbours, owner_of

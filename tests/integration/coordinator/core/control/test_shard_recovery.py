@@ -16,7 +16,7 @@ from coordinator.api import records
 from coordinator.cli import main as cli_main
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
 from tests.support.faults.freezing import freeze
 from tests.support.problems import own_problems

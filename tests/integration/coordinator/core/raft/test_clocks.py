@@ -13,7 +13,7 @@ from coordinator.common.config.settings import RaftSettings
 from coordinator.common.model import SystemClock, WallMs
 from coordinator.common.model.errors import Refused
 from coordinator.core.raft import RaftNode
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.integration.coordinator.core.raft.test_raft_metrics import metrics_of
 from tests.support.cluster import Cluster
 from tests.support.faults.faketime import faketime_variables

@@ -21,7 +21,7 @@ from coordinator.core.raft.transport.address import PeerAddress, parse_address
 from coordinator.core.raft.transport.frames import Message
 from coordinator.core.raft.transport.link import SEND_BYTES_MAX
 from coordinator.core.raft.transport.peers import CONGESTED_BYTES, PeerTransport
-from coordinator.dev.ports import free_ports
+from coordinator.local.ports import free_ports
 from tests.support.waiting import WAIT_S
 
 NOW = datetime.datetime.now(datetime.UTC)

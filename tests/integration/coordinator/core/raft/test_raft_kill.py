@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.dev.ports import free_ports
+from coordinator.local.ports import free_ports
 from tests.support.faults.freezing import freeze
 from tests.support.raft.cluster import IDS, until
 from tests.support.waiting import WAIT_S

@@ -18,6 +18,7 @@ from grpc import aio
 
 from coordinator.api.v1 import catalog_pb2, cluster_pb2, enrolment_pb2, state_pb2
 from coordinator.api.v1.access_pb2 import AccessPolicy
+from coordinator.apps.threads.model import channel_directory_users
 from coordinator.client import ClusterClient
 from coordinator.common.config.loader import render
 from coordinator.common.model.errors import Forbidden, InvalidRequest, OutcomeUnknown, Refused
@@ -25,10 +26,9 @@ from coordinator.common.model.keys import CACHE_PREFIX, JOURNAL_PREFIX, PURGE_KE
 from coordinator.common.tls.certificates import Role, leaf_files
 from coordinator.common.tls.credentials import Credentials, load, open_channel
 from coordinator.common.tls.policy import AccessRules
-from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.auth.access.guard import POLICY_FILE
 from coordinator.features.auth.enrolment.join import join_cluster
-from coordinator.features.threads.model import channel_directory_users
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.access import address_of, certify, clusterctl, error_of, served_certificate
 from tests.support.cluster import Cluster
 from tests.support.waiting import WAIT_S, wait_until

@@ -20,12 +20,12 @@ from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.model.errors import Forbidden, InvalidRequest, Unauthenticated
 from coordinator.common.tls.certificates import Identity, Role, certificate_identity, create_signing_request
 from coordinator.common.tls.provision import ensure
-from coordinator.dev.local_cluster import LocalCluster
-from coordinator.dev.local_worker import LocalWorker
 from coordinator.features.auth.enrolment.join import join_cluster, verify_response
 from coordinator.features.auth.enrolment.token import JoinToken
 from coordinator.features.cron.model import CronJobSpec
 from coordinator.features.monitoring.alerts.settings import ChannelSettings
+from coordinator.local.local_cluster import LocalCluster
+from coordinator.local.local_worker import LocalWorker
 from tests.support.cluster import Cluster
 from tests.support.forking import run_clusterctl
 from tests.support.waiting import WAIT_S, wait_until

@@ -16,8 +16,8 @@ from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError, Forbidden, Unreachable
 from coordinator.common.tls.certificates import Role
-from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.auth.enrolment.join import join_cluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.access import certify, clusterctl, served_certificate
 from tests.support.cluster import Cluster
 from tests.support.gateway import gateway_address

@@ -23,7 +23,7 @@ from coordinator.api import records
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
 from tests.support.faults.cron_chaos import Expected, check, command, read_sink, stats
 from tests.support.waiting import WAIT_S

@@ -16,7 +16,7 @@ import pytest
 from coordinator.api import records
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
 from tests.support.faults.cron_chaos import command, read_sink
 from tests.support.waiting import WAIT_S, wait_until

@@ -16,7 +16,7 @@ from coordinator.common.runtime.files import read_if_exists
 from coordinator.common.tls.certificates import Role, leaf_files
 from coordinator.common.tls.credentials import load
 from coordinator.common.tls.provision import ensure
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.backups import backup_bytes
 from tests.support.cluster import unique_name
 from tests.support.files import list_files

@@ -20,9 +20,9 @@ import yaml
 from coordinator.api.records import LatencyRow
 from coordinator.common.config.environment import CONFIG_VARIABLE
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.dashboard import running_dashboard
-from coordinator.dev.local_cluster import LocalCluster
-from coordinator.dev.ports import free_ports
+from coordinator.local.dashboard import running_dashboard
+from coordinator.local.local_cluster import LocalCluster
+from coordinator.local.ports import free_ports
 from tests.integration.coordinator.features.tasks.test_task_api import Cli
 from tests.support.app_cluster import app_cluster
 from tests.support.dashboard import Visitor

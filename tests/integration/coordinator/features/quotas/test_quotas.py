@@ -20,9 +20,9 @@ from coordinator.client import AsyncClusterClient, ClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import QuotaTooSmall, Refused, TaskFailed
 from coordinator.common.rpc.workers import WorkerLinks
-from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.quotas.client import AsyncQuotasClient
 from coordinator.features.quotas.model import LEDGER_KEY
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
 from tests.support.cluster import Cluster
 from tests.support.gateway import gateway_address

@@ -15,12 +15,12 @@ from coordinator.api.records import ScalingDecision, ScalingStatus
 from coordinator.common.config.environment import CONFIG_VARIABLE
 from coordinator.common.config.scaling import PoolScalingSettings, ScalingRule, ScalingSettings
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import LocalCluster, make_config
-from coordinator.dev.quickstart import save_directory
 from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
 from coordinator.features.tasks.client import TaskHandle
-from tests.integration.coordinator.dev.test_quickstart import Running
+from coordinator.local.local_cluster import LocalCluster, make_config
+from coordinator.local.quickstart import save_directory
 from tests.integration.coordinator.features.tasks.test_task_api import Cli
+from tests.integration.coordinator.local.test_quickstart import Running
 from tests.support.cluster import Cluster
 from tests.support.faults.freezing import freeze
 from tests.support.waiting import WAIT_S, wait_until

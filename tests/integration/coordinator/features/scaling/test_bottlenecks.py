@@ -19,11 +19,11 @@ from coordinator.common.config.environment import CONFIG_VARIABLE
 from coordinator.common.config.scaling import PoolScalingSettings, ScalingSettings
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.model.errors import QueueFull
-from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.monitoring.settings import MonitoringSettings
 from coordinator.features.scaling.bottlenecks.settings import BottleneckSettings
 from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
 from coordinator.features.tasks.model import DEFAULT_POOL
+from coordinator.local.local_cluster import LocalCluster
 from tests.integration.coordinator.features.tasks.test_task_api import Cli
 from tests.support.apps.pressure import CPU_CORES_LIMIT, MEMORY_BYTES_LIMIT
 from tests.support.cluster import Cluster

@@ -16,11 +16,11 @@ import pytest
 
 from coordinator.cli.main import run
 from coordinator.common.config.settings import ClusterConfig, ConsulSettings, DiscoverySettings
-from coordinator.dev.consul_agent import ConsulAgent
-from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.tasks.balancing.algorithms import ALGORITHMS
 from coordinator.features.tasks.balancing.settings import HealthSettings
 from coordinator.features.tasks.settings import PoolSettings
+from coordinator.local.consul_agent import ConsulAgent
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.apps import routing as routing_app
 from tests.support.cluster import Cluster
 from tests.support.servers.consul import set_maintenance

@@ -13,7 +13,7 @@ import pytest
 
 from coordinator.cli.drain import DrainMonitor
 from coordinator.common.tls.certificates import Role, leaf_files
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.gateway import gateway_address, gateway_cluster
 from tests.support.servers.programs import require_program
 from tests.support.servers.proxies import HAPROXY, NGINX, TRAEFIK, Proxy

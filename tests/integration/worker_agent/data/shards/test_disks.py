@@ -22,7 +22,7 @@ from coordinator.client import CoordinatorError, ErasureIncomplete, Overloaded
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import key_hash
 from coordinator.common.model.errors import InvalidArguments
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
 from tests.support.cluster import Cluster
 from tests.support.faults.small_disk import small_disk

@@ -14,7 +14,7 @@ from coordinator.client.state import AsyncStateClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.core.control.shards.failed_copies import AVOID_S
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
 from tests.support.faults.small_disk import fill, small_disk
 from tests.support.waiting import WAIT_S, wait_until

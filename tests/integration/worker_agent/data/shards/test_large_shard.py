@@ -22,7 +22,7 @@ from coordinator.api.v1.replication_pb2 import Effects
 from coordinator.client import ClusterClient, connect
 from coordinator.common.model import WallMs
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.dev.daemons import program
+from coordinator.local.daemons import program
 from tests.support.faults.hosts import MASTERS, WORKERS, cut, run_on_hosts, start
 from tests.support.waiting import WAIT_S, wait_until
 from worker_agent.data.storage.files import store_path

@@ -13,7 +13,7 @@ import pytest
 
 from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
 from tests.support.waiting import WAIT_S, wait_until
 from worker_agent.data.storage.interface import Digest

@@ -20,7 +20,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
 from tests.support.faults.state import Faults, Operator, small, wait_whole
 from tests.support.faults.state_chaos import StateClients

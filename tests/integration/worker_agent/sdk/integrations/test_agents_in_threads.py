@@ -24,9 +24,9 @@ from langgraph.types import interrupt
 from pydantic import BaseModel
 from pydantic_ai.capabilities import ProcessHistory
 
+from coordinator.apps.threads.calls import File
+from coordinator.apps.threads.history import NOTICE_LABEL
 from coordinator.common.model.errors import Forbidden, TaskFailed
-from coordinator.features.threads.calls import File
-from coordinator.features.threads.history import NOTICE_LABEL
 from tests.support.apps import mcp_server
 from tests.support.apps.frameworks import app, threads
 from tests.support.apps.frameworks.threads import FRAMEWORKS, SYSTEM, TURNS, chat_model, outline

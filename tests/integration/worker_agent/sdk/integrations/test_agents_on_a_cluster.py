@@ -14,7 +14,7 @@ import requests
 from coordinator.api.v1.state_pb2 import ScanRequest
 from coordinator.client import ClusterClient, Retraction
 from coordinator.common.config.sdk import SandboxSettings
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster, rehearse_test_app, wait_for_instances
 from tests.support.apps.frameworks.threads import FRAMEWORKS, TURNS, outline
 from tests.support.cluster import unique_name

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.common.model.errors import TaskFailed
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
 from tests.support.servers.scripted_model import ScriptedModel, script
 from tests.support.waiting import WAIT_S, wait_until

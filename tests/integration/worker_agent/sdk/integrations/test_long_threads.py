@@ -21,12 +21,12 @@ from langchain_core.tools import tool
 from langgraph.graph import START, MessagesState, StateGraph
 
 from coordinator.api.v1.thread_pb2 import ThreadHeard
+from coordinator.apps.threads.history import INTERRUPTED, LEFT_OUT, SUMMARY_OPENING
+from coordinator.apps.threads.model import CALLER_MESSAGES
 from coordinator.client import File
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.scope import Scope
-from coordinator.features.threads.history import INTERRUPTED, LEFT_OUT, SUMMARY_OPENING
-from coordinator.features.threads.model import CALLER_MESSAGES
 from tests.support.apps.frameworks.threads import FRAMEWORKS, SYSTEM, chat_model
 from tests.support.histories import with_history
 from tests.support.images import PNG

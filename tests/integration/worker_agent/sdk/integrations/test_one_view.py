@@ -14,10 +14,10 @@ import agents
 import pydantic_ai
 import pytest
 
+from coordinator.apps.threads.budget import text_tokens
+from coordinator.apps.threads.history import NOT_BEGUN, STOPPED, SUMMARY_OPENING, UNANSWERED
 from coordinator.client import File
 from coordinator.common.config.sdk import LlmSettings
-from coordinator.features.threads.budget import text_tokens
-from coordinator.features.threads.history import NOT_BEGUN, STOPPED, SUMMARY_OPENING, UNANSWERED
 from tests.integration.worker_agent.sdk.integrations.test_long_threads import TURNS, Chat, answer, look, pay, turn_of
 from tests.support.apps.frameworks.threads import FRAMEWORKS, SYSTEM
 from tests.support.images import PNG

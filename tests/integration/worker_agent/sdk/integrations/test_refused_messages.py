@@ -14,7 +14,7 @@ import agents
 import pydantic_ai
 import pytest
 
-from coordinator.features.threads.history import REFUSED, SUMMARY_OPENING, UNCHECKED
+from coordinator.apps.threads.history import REFUSED, SUMMARY_OPENING, UNCHECKED
 from tests.integration.worker_agent.sdk.integrations.test_long_threads import (
     Chat,
     answer,

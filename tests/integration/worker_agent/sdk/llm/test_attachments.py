@@ -12,7 +12,7 @@ import pillow_heif
 import pytest
 from PIL import ExifTags, Image
 
-from coordinator.features.threads.history import CONVERTING_VERSION
+from coordinator.apps.threads.history import CONVERTING_VERSION
 from tests.support.images import PNG, PNG_URL
 from worker_agent import App, Context, File
 from worker_agent.runtime import attachments, history

@@ -14,7 +14,7 @@ from anyio.from_thread import BlockingPortal, start_blocking_portal
 from coordinator.client import ClusterClient, TaskFailed
 from coordinator.common.config.sdk import PriceSettings
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.access import clusterctl
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.servers.llm import MODEL, STALLED_TOKENS, STALLED_WORDS, TOKENS, Provider, failure

@@ -12,12 +12,12 @@ from typing import Any
 import httpx2
 import pytest
 
+from coordinator.apps.threads.history import LEFT_OUT, SUMMARY_OPENING
+from coordinator.apps.threads.model import own_prefix
 from coordinator.client import File
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.threads.history import LEFT_OUT, SUMMARY_OPENING
-from coordinator.features.threads.model import own_prefix
 from tests.support.images import PNG
 from tests.support.pdf import pdf_with_content, pdf_with_text
 from worker_agent import App, BlockingContext, Context

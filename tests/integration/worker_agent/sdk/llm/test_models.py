@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
 from tests.support.servers.llm import app
 from tests.support.waiting import WAIT_S, wait_until

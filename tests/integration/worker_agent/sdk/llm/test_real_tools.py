@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.client import records
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster, start_all
 from tests.support.cluster import unique_name
 from tests.support.waiting import WAIT_S, wait_until

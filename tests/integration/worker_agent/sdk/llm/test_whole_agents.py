@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.client import TaskFailed
-from coordinator.dev.daemons import Daemon
+from coordinator.local.daemons import Daemon
 from tests.integration.worker_agent.sdk.llm.shop import Shop, await_waiting, open_shop
 from tests.support.app_cluster import start_all
 from tests.support.cluster import Cluster
@@ -47,7 +47,7 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     with pytest.MonkeyPatch.context() as patch:
         # The daemons get their libraries from there, and the project's code from the checkout.
         patch.setattr(Cluster, "daemon_class", Daemon)
-        patch.setattr("coordinator.dev.daemons.program", python_of(environment).with_name)
+        patch.setattr("coordinator.local.daemons.program", python_of(environment).with_name)
         patch.delenv("PYTHONPYCACHEPREFIX", raising=False)
         patch.setenv("TEST_IMPORTS", MODULES)
         patch.setenv("LITELLM_LOCAL_MODEL_COST_MAP", "True")  # Otherwise it downloads its prices.

@@ -11,8 +11,8 @@ import requests
 from openai import OpenAI, RateLimitError
 
 from coordinator.client import TaskCancelled
-from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.tasks.notices import DEFAULTS
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
 from tests.support.gateway import gateway_address
 from tests.support.providers import openai_environment

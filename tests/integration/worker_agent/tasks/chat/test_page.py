@@ -14,11 +14,11 @@ import pytest
 import pytest_asyncio
 from playwright.async_api import Browser, FilePayload, Locator, Page, Route, async_playwright, expect
 
+from coordinator.apps.threads.calls import File
+from coordinator.apps.threads.controls import ANSWER_NEEDS_BUTTON
+from coordinator.apps.threads.links import create_link
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.ports import free_ports
-from coordinator.features.threads.calls import File
-from coordinator.features.threads.controls import ANSWER_NEEDS_BUTTON
-from coordinator.features.threads.links import create_link
+from coordinator.local.ports import free_ports
 from tests.support.accessibility import serious_faults
 from tests.support.markdown_cases import CASES
 from tests.support.owners import owner_of

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Browser, FilePayload, Locator, Page, expect, sync_playwright
 
-from coordinator.features.threads.controls import ANSWER_NEEDS_BUTTON
+from coordinator.apps.threads.controls import ANSWER_NEEDS_BUTTON
 from tests.support.front_ends import bundle_pages
 from tests.support.pdf import pdf_with_text
 from tests.support.servers.scripted_model import call, say, script

@@ -22,8 +22,8 @@ from coordinator.cli.main import cli
 from coordinator.common.config.addresses import split_address
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.tls.certificates import Role, ca_files, role_dns_name
-from coordinator.dev.daemons import program
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.daemons import program
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster, start_all
 from tests.support.files import read_files
 from tests.support.gateway import gateway_address

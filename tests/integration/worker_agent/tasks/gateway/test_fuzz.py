@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.dev.daemons import program
+from coordinator.local.daemons import program
 from tests.support.access import clusterctl
 from tests.support.gateway import gateway_address, gateway_cluster
 from tests.support.waiting import WAIT_S

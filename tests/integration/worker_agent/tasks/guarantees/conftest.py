@@ -8,8 +8,8 @@ import pytest
 
 from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.tasks.settings import PoolSettings
+from coordinator.local.local_cluster import LocalCluster
 from tests.integration.worker_agent.tasks.guarantees.support import APP, Gate
 from tests.support.app_cluster import app_cluster
 from tests.support.owners import spread_users

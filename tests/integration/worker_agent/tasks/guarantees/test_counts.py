@@ -12,8 +12,8 @@ import pytest
 
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import Unreachable
-from coordinator.dev.dashboard import running_dashboard
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.dashboard import running_dashboard
+from coordinator.local.local_cluster import LocalCluster
 from tests.integration.worker_agent.tasks.guarantees.support import APP
 from tests.support.access import clusterctl
 from tests.support.app_cluster import app_cluster, start_all

@@ -14,7 +14,7 @@ import pytest
 import requests
 
 from coordinator.client import ClusterClient, Retraction
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.integration.worker_agent.tasks.guarantees.support import Gate, history, wait_suspended
 from tests.support.app_cluster import start_all
 from tests.support.cluster import unique_name

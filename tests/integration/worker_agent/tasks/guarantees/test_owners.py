@@ -18,7 +18,7 @@ from coordinator.client import (
     TaskNotFound,
     TaskRequest,
 )
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.integration.worker_agent.tasks.guarantees.support import Gate, history
 from tests.support.cluster import unique_name
 from tests.support.faults.freezing import frozen

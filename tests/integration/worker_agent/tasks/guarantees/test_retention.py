@@ -9,7 +9,7 @@ import pytest
 
 from coordinator.client import ClusterClient, TaskHandle, TaskNotFound
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.local.local_cluster import LocalCluster
 from tests.integration.worker_agent.tasks.guarantees.support import APP, Gate, history
 from tests.support.access import clusterctl
 from tests.support.app_cluster import app_cluster, wait_for_instances

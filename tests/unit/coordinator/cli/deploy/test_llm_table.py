@@ -7,7 +7,7 @@ import pytest
 
 from coordinator.cli.deploy.llm_table import LlmTable
 from coordinator.common.config.env_file import read_env_file
-from coordinator.dev.machine import LLM_URL_VARIABLE, MARKER_NAME, Machine, new_cluster, save_config, with_app
+from coordinator.local.machine import LLM_URL_VARIABLE, MARKER_NAME, Machine, new_cluster, save_config, with_app
 
 APP = "shop:app"
 URL = "http://proxy/v1"

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from coordinator.apps.deployments.selection import Reason
 from coordinator.cli.deploy.paths import describe_paths
-from coordinator.features.deployments.selection import Reason
 
 
 def test_many_new_files_hide_neither_a_removed_nor_an_ignored_one() -> None:

@@ -8,6 +8,7 @@ from unittest import mock
 import pytest
 
 from coordinator.api.v1.release_pb2 import AppVariable, Deployment, Release
+from coordinator.apps.deployments.selection import CannotPack
 from coordinator.cli.deploy.plan import (
     change_variables,
     describe_changes,
@@ -19,9 +20,8 @@ from coordinator.cli.deploy.releases import choose_target
 from coordinator.common.config.loader import render
 from coordinator.common.console.session import Session
 from coordinator.common.model.errors import DefiniteError
-from coordinator.dev.app import EXAMPLE_APP
-from coordinator.dev.machine import Machine, new_cluster
-from coordinator.features.deployments.selection import CannotPack
+from coordinator.local.app import EXAMPLE_APP
+from coordinator.local.machine import Machine, new_cluster
 
 DEPLOYED = '{"model": "deployed"}'
 

@@ -5,9 +5,9 @@ import re
 import pytest
 
 from coordinator.api.v1.release_pb2 import AppVariable, Deployment, Release
+from coordinator.apps.deployments.history import record_changes, variables_changed_after, with_release
 from coordinator.cli.deploy.releases import choose_target
 from coordinator.common.model.errors import DefiniteError
-from coordinator.features.deployments.history import record_changes, variables_changed_after, with_release
 
 
 def history_after(*steps: tuple[str, str]) -> list[Release]:

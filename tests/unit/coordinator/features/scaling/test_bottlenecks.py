@@ -23,7 +23,6 @@ from coordinator.common.metrics.registry import MetricScope, Subject
 from coordinator.common.model import WallMs
 from coordinator.common.model.errors import ConfigError
 from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
-from coordinator.dev.local_cluster import make_config
 from coordinator.features.scaling.autoscaling.machine import POOL_SCALES
 from coordinator.features.scaling.bottlenecks.detector import Detector
 from coordinator.features.scaling.bottlenecks.pipelines import analyze_pipelines
@@ -32,6 +31,7 @@ from coordinator.features.scaling.bottlenecks.settings import SIGNATURES, Bottle
 from coordinator.features.scaling.provisioning.model import Instance, Phase
 from coordinator.features.scaling.provisioning.status import pool_status
 from coordinator.features.tasks.catalog import INSTANCES
+from coordinator.local.local_cluster import make_config
 from tests.support.drivers.machine import MachineDriver
 
 POOL, W1, W2 = Subject("pool", "gpt"), Subject("node", "w1"), Subject("node", "w2")

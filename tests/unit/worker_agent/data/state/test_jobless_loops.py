@@ -5,9 +5,9 @@ from __future__ import annotations
 from coordinator.api.v1.catalog_pb2 import Catalog, TaskDefinition
 from coordinator.api.v1.session_pb2 import ShardStats, ShardStatsReport
 from coordinator.api.v1.state_pb2 import Mutation, WriteRequest
+from coordinator.apps.schedules.model import define, define_loop
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model.keys import SCHEDULE_PREFIX
-from coordinator.features.schedules.model import define, define_loop
 from tests.support.fakes.state import FakeHost, FakeShard, LocalState, Rows
 from worker_agent.data.state.jobless_loops import JoblessLoops
 

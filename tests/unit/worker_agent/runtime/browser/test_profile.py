@@ -1,6 +1,6 @@
 """What a user's browser profile keeps."""
 
-from coordinator.features.secrets.model import BROWSER_PROFILE_BYTES_MAX
+from coordinator.apps.secrets.model import BROWSER_PROFILE_BYTES_MAX
 from worker_agent.runtime.browser.profile import Profile, SavedTab, apply_changes, changes_between, cookie_key
 
 

@@ -8,9 +8,9 @@ import pytest
 
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0, TASK_PRIORITY_P4
 from coordinator.api.v1.dispatch_pb2 import AttemptMessage, InstanceFrame
+from coordinator.apps.schedules.model import define
 from coordinator.common.model.errors import Forbidden, InvalidRequest, TaskNotFound
 from coordinator.common.model.keys import GENERATION_KEY, SCHEDULE_STATUS_PREFIX
-from coordinator.features.schedules.model import define
 from coordinator.features.tasks.waits import new_signal
 from tests.support.drivers.owner import Attempt, Fleet
 from worker_agent.tasks.owner.store.rows import LIVE, TOTALS

@@ -10,12 +10,12 @@ import pytest
 
 from coordinator.api.v1.task_pb2 import TaskSignal, TaskUpdate, ThreadCursor
 from coordinator.api.v1.thread_pb2 import ThreadPage, ThreadRange, ThreadRewind, ThreadSearch, TurnUsage
+from coordinator.apps.threads.spans import span_of_turns
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model.errors import InvalidRequest, Refused, TaskFinished
 from coordinator.common.model.keys import THREAD_PREFIX
 from coordinator.common.model.scope import Scope
 from coordinator.features.tasks.waits import new_answer
-from coordinator.features.threads.spans import span_of_turns
 from tests.support.drivers.owner import Attempt, Fleet, run
 from worker_agent.tasks.owner.lifecycle import ATTEMPTS_KEPT
 from worker_agent.tasks.owner.machine import Owner

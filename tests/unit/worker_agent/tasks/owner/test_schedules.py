@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from coordinator.api.v1.schedule_pb2 import ScheduleDefinition
+from coordinator.apps.schedules.model import define, time_after
 from coordinator.common.model.errors import InvalidArguments, QueueFull, Refused
 from coordinator.common.model.keys import SCHEDULE_PREFIX, SCHEDULES_MAX, TIMER_PREFIX
-from coordinator.features.schedules.model import define, time_after
 from coordinator.features.tasks.model import CLASSES, parse_priority
 from tests.support.drivers.owner import DAY_S, Fleet
 from worker_agent.tasks.owner.machine import Owner

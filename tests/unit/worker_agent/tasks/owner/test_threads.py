@@ -12,12 +12,12 @@ import pytest
 
 from coordinator.api.v1.task_pb2 import JournalEntry, TaskUpdate, ThreadCursor
 from coordinator.api.v1.thread_pb2 import ThreadEvent, ThreadRange, ThreadRow
+from coordinator.apps.threads import model
+from coordinator.apps.threads.drafts import Drafts
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model.errors import QueueFull
 from coordinator.common.model.scope import Scope
 from coordinator.features.tasks.notices import DEFAULTS
-from coordinator.features.threads import model
-from coordinator.features.threads.drafts import Drafts
 from tests.support.drivers.owner import Fleet
 from worker_agent.data.state.writes import encode_record
 from worker_agent.tasks.owner.machine import Owner

@@ -16,8 +16,8 @@ import yaml
 from coordinator.api.v1.alert_types_pb2 import AlertRule
 from coordinator.cli.main import run
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.ports import free_ports
 from coordinator.features.monitoring.alerts.prometheus import rule_groups
+from coordinator.local.ports import free_ports
 from tests.support.alert_cases import CASES
 from tests.support.app_cluster import app_cluster
 from tests.support.servers.programs import PROMETHEUS, require_program

@@ -11,9 +11,9 @@ import pytest
 from coordinator.cli.main import run
 from coordinator.common.config.scaling import PoolScalingSettings, ScalingSettings
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.scaling.provisioning.model import Phase
 from coordinator.features.scaling.provisioning.provisioners.local import find_processes
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
 from tests.support.waiting import WAIT_S, wait_until
 

@@ -12,8 +12,8 @@ from pathlib import Path
 from coordinator.api.records import ShardScalingStatus
 from coordinator.client import connect
 from coordinator.common.config.toml import format_value
-from coordinator.dev.consul_agent import DEFAULT_PORTS, ConsulAgent
-from coordinator.dev.daemons import program
+from coordinator.local.consul_agent import DEFAULT_PORTS, ConsulAgent
+from coordinator.local.daemons import program
 from tests.support.forking import run_clusterctl
 from tests.support.waiting import WAIT_S, wait_until
 

@@ -11,11 +11,11 @@ from coordinator.common.config.loader import parse, render
 from coordinator.common.config.scaling import PoolScalingSettings, ScalingRule, ScalingSettings
 from coordinator.common.model.errors import ConfigError, Refused
 from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
-from coordinator.dev.local_cluster import make_config
 from coordinator.features.scaling.autoscaling.machine import POOL_SCALES
 from coordinator.features.scaling.autoscaling.model import DECISIONS_KEPT, Decision
 from coordinator.features.scaling.autoscaling.prediction import Predictor, trusted_slots
 from coordinator.features.scaling.autoscaling.requests import plan_scale_out
+from coordinator.local.local_cluster import make_config
 from tests.support.drivers.machine import MachineDriver
 
 

@@ -8,8 +8,8 @@ import pytest
 from coordinator.common.config.loader import render
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import AUTOMATIC_ADDRESS, ClusterConfig, WorkerSettings
-from coordinator.dev.machine import master_at
 from coordinator.features.scaling.provisioning.local_instance import LocalInstance, listening_options
+from coordinator.local.machine import master_at
 
 
 def test_the_files_decide_all_but_identity_and_protection(tmp_path: Path) -> None:

@@ -8,9 +8,9 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from coordinator.api.v1.release_pb2 import Deployment, Release
+from coordinator.apps.deployments.client import RELOAD_TIMEOUT_S
 from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model.errors import ConfigError
-from coordinator.features.deployments.client import RELOAD_TIMEOUT_S
 from tests.support.fakes.releases import FakeReleases
 from worker_agent.tasks.executor.reloading.follower import RETRY_S_MAX, ReleaseFollower
 

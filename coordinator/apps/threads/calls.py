@@ -1,0 +1,198 @@
+"""The calls about one user's threads. The client and the gateway share them."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from coordinator.api.v1 import task_pb2
+from coordinator.api.v1.thread_pb2 import (
+    Attachment,
+    Thread,
+    ThreadEvent,
+    ThreadHeard,
+    ThreadList,
+    ThreadListRange,
+    ThreadMatches,
+    ThreadPage,
+    ThreadRange,
+    ThreadRewind,
+)
+from coordinator.apps.threads import model
+from coordinator.apps.threads.search import new_search
+from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused, TaskFinished, TaskNotFound
+from coordinator.common.model.keys import check_key, key_hash
+from coordinator.features.blobs import transfer
+from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
+from coordinator.features.tasks.router import TaskRouter
+from coordinator.features.tasks.waits import new_answer
+
+
+class File(NamedTuple):
+    """An attachment to post: its content, or an HTTP address that the model's provider fetches."""
+
+    content: bytes | str
+    media_type: str
+    """Such as "image/png"."""
+    filename: str = ""
+
+
+class ThreadCalls:
+    """Has the router's permissions. Methods raise Refused for an unknown thread, and the router's errors."""
+
+    def __init__(self, router: TaskRouter, user: str, *, retries_when_busy: bool = False) -> None:
+        check_key(user, "user")
+        self._retries_when_busy = retries_when_busy
+        self.router = router
+        self.user = user
+
+    async def _call(self, method: str, request: Any) -> Any:
+        request.user = self.user
+        return await self.router.call_at(key_hash(self.user), method, request)
+
+    async def list(self, start: str = "", limit: int = 0) -> ThreadList:
+        """Return a page of the threads, the most recently updated one first."""
+        request = task_pb2.ListThreadsRequest(range=ThreadListRange(start=start, limit=limit))
+        response: task_pb2.ListThreadsResponse = await self._call("ListThreads", request)
+        return response.page
+
+    async def read(
+        self, thread: str, *, after: int | None = None, before: int = 0, limit: int = 0, view: model.View = "all"
+    ) -> ThreadPage:
+        """Return the first events after a position, or else the last ones."""
+        try:
+            wanted = ThreadRange(
+                thread=model.check_thread_id(thread), after=after, before=before, limit=limit, view=view
+            )
+        except (TypeError, ValueError):
+            raise InvalidRequest(f"invalid range: after={after}, before={before}, limit={limit}; use counts") from None
+        return await self.read_range(wanted)
+
+    async def read_range(self, wanted: ThreadRange) -> ThreadPage:
+        """Like `read`, with all options."""
+        response: task_pb2.ReadThreadResponse = await self._call("ReadThread", task_pb2.ReadThreadRequest(range=wanted))
+        return response.page
+
+    async def search(self, query: str, *, thread: str = "", start: str = "", limit: int = 0) -> ThreadMatches:
+        """Return a page of the messages that contain all words of a query. Even an empty page may have a `next`."""
+        request = task_pb2.SearchThreadsRequest(search=new_search(query, thread=thread, start=start, limit=limit))
+        response: task_pb2.SearchThreadsResponse = await self._call("SearchThreads", request)
+        return response.page
+
+    async def set_title(self, thread: str, title: str) -> Thread:
+        """Change a thread's title."""
+        return await self._update(thread, task_pb2.UpdateThreadRequest(title=model.check_title(title)))
+
+    async def rewind(self, thread: str, rewind: ThreadRewind) -> Thread:
+        """Rewind or reset a thread without starting a turn."""
+        return await self._update(thread, task_pb2.UpdateThreadRequest(rewind=rewind, id=secrets.token_hex(12)))
+
+    async def report_heard(self, thread: str, position: int, text: str) -> None:
+        """Record that only `text` was heard of the reply to the message at a position. The latest report counts."""
+        await self._update(thread, task_pb2.UpdateThreadRequest(heard=ThreadHeard(position=position, text=text)))
+
+    async def _update(self, thread: str, request: task_pb2.UpdateThreadRequest) -> Thread:
+        request.thread = model.check_thread_id(thread)
+        response: task_pb2.UpdateThreadResponse = await self._call("UpdateThread", request)
+        return response.thread
+
+    async def delete(self, thread: str) -> None:
+        """Delete a thread, if it exists, and cancel its turns."""
+        await self._call("DeleteThread", task_pb2.DeleteThreadRequest(thread=model.check_thread_id(thread)))
+
+    async def post(
+        self,
+        task: str,
+        thread: str,
+        text: str,
+        files: Sequence[File] = (),
+        *,
+        message_id: str = "",
+        arguments: Mapping[str, Any] | None = None,
+        options: task_pb2.TaskSubmission | None = None,
+        rewind: ThreadRewind | None = None,
+    ) -> task_pb2.SubmitOutcome:
+        """Store a user's message, and submit its turn with any `options`. The outcome has the message's position.
+
+        With a `rewind`, this is an edit: the same write supersedes the turns from that one on.
+        """
+        model.check_attachment_sizes([len(each.content) for each in files])
+        blobs = self.router.blobs(self.user)
+        try:
+            message = ThreadEvent(id=message_id, text=text)
+            message.attachments.extend(Attachment(media_type=each.media_type, filename=each.filename) for each in files)
+        except (TypeError, ValueError):
+            raise InvalidRequest("the message's text, id, media types and file names must be valid strings") from None
+        for attachment, (content, _, _) in zip(message.attachments, files, strict=True):
+            if isinstance(content, str):
+                attachment.url = content
+            else:
+                attachment.reference = str(await transfer.upload(blobs, content))
+        return await self._submit(task, thread, message, arguments=arguments, options=options, rewind=rewind)
+
+    async def regenerate(
+        self,
+        task: str,
+        thread: str,
+        rewind: ThreadRewind,
+        *,
+        arguments: Mapping[str, Any] | None = None,
+        options: task_pb2.TaskSubmission | None = None,
+    ) -> task_pb2.SubmitOutcome:
+        """Rewind a thread, and post the message at that position again. Repeating the call returns the same turn."""
+        page = await self.read(thread, before=rewind.position + 1, limit=1)
+        message = model.message_to_repeat(page, rewind.position)
+        return await self._submit(task, thread, message, arguments=arguments, options=options, rewind=rewind)
+
+    async def _submit(
+        self,
+        task: str,
+        thread: str,
+        message: ThreadEvent,
+        *,
+        arguments: Mapping[str, Any] | None,
+        options: task_pb2.TaskSubmission | None,
+        rewind: ThreadRewind | None,
+    ) -> task_pb2.SubmitOutcome:
+        catalog = await self.router.catalog.get(lambda each: task in each.tasks)
+        submission = model.turn_submission(catalog, task, self.user, thread, message, arguments, rewind=rewind)
+        blobs = self.router.blobs(self.user)
+        submission.arguments = await transfer.store_value(blobs, submission.arguments, PAYLOAD_INLINE_BYTES_MAX)
+        submission.MergeFrom(options or task_pb2.TaskSubmission())
+        submission.is_interactive = True
+        if self._retries_when_busy:
+            return await self.router.submit_with_retries(submission)
+        return await self.router.submit(submission)
+
+    def follow(self, thread: str, after: int) -> AsyncGenerator[task_pb2.TaskUpdate, None]:
+        """Yield the `events` after a position, and drafts, for ever. The thread need not exist yet."""
+        if not 0 <= after < 1 << 32:
+            raise InvalidRequest(f"invalid position {after}; use that of the last event received, or 0")
+        cursor = task_pb2.ThreadCursor(user=self.user, thread=model.check_thread_id(thread), after=after)
+        return self.router.follow_thread(cursor)
+
+    async def answer(self, thread: str, approval_id: str, value: object) -> int:
+        """Answer an open approval, and return the thread's length before that. Raises Refused if it is not open."""
+        page = await self.read(thread, limit=1)
+        for approval in page.approvals:
+            if approval.id == approval_id:
+                signal = new_answer(approval.signal, value, approval.id)
+                with suppress(TaskFinished):
+                    await self.router.signal(approval.turn, signal)
+                    return page.thread.length
+        raise Refused(
+            RefusalReason.PRECONDITION,
+            f"approval {approval_id[:100]!r} is not open, so this answer had no effect; "
+            "it has been answered, has timed out, or was withdrawn by a later message. "
+            "To take an answer back, stop its turn",
+        )
+
+    async def stop(self, thread: str, turn: str = "") -> int:
+        """Cancel one turn or all that have not ended, and return how many there were."""
+        turns = [each.id for each in (await self.read(thread, limit=1)).thread.turns if turn in ("", each.id)]
+        for task_id in reversed(turns):  # Otherwise the next one would start.
+            with suppress(TaskNotFound):  # It is outside the token's list.
+                await self.router.cancel(task_id)
+        return len(turns)

@@ -1,0 +1,1 @@
+"""Run masters and workers as processes on this machine, for `clusterctl serve`, `dev` and `nodes join`."""

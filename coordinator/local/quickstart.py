@@ -1,0 +1,200 @@
+"""The persistent cluster of `clusterctl dev`: its configuration, directory and readiness.
+
+The directory is that of a LocalCluster plus `quickstart.json`. This marker is written first, so that a directory with
+other files is never reused. Users may edit `cluster.toml` between starts.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from coordinator.client import ClusterClient
+from coordinator.common.config.addresses import LOOPBACK, split_address
+from coordinator.common.config.loader import CONFIG_NAME
+from coordinator.common.config.settings import (
+    ClusterConfig,
+    DiscoverySettings,
+    MasterSettings,
+    PlacementSettings,
+    WorkerSettings,
+)
+from coordinator.common.console.output import join_lines
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.runtime.files import write_durably
+from coordinator.features.backups.settings import BackupSettings
+from coordinator.features.cron.model import PRIORITY_CLASSES, CronJobSpec
+from coordinator.features.quotas.policy import DEV_PROFILE
+from coordinator.local.daemons import running_with
+from coordinator.local.errors import LocalError
+from coordinator.local.local_cluster import LocalCluster, WaitTimeout, wait_until
+from coordinator.local.machine import master_at, save_config
+
+MARKER_NAME = "quickstart.json"
+READY_TIMEOUT_S = 60.0
+START_TIMEOUT_S = 180.0
+"""For all daemons to start. Where opening a file is slow, their imports alone take almost a minute on two cores."""
+_EXAMPLE_LOOPS = (
+    ("*/5 * * * *", "high"),
+    ("*/10 * * * *", "high"),
+    ("*/15 * * * *", "medium"),
+    ("*/15 * * * *", "medium"),
+    ("*/30 * * * *", "medium"),
+    ("*/30 * * * *", "medium"),
+    ("0 * * * *", "low"),
+    ("0 * * * *", "low"),
+    ("0 */2 * * *", "low"),
+    ("0 */3 * * *", "low"),
+    ("0 */6 * * *", "low"),
+    ("0 */12 * * *", "low"),
+    ("0 0 * * *", "low"),
+    ("0 0 * * 0", "low"),
+    ("0 0 1 * *", "low"),
+)
+
+
+def default_config(*, is_full: bool) -> ClusterConfig:
+    """Build the configuration of a new quickstart on fixed ports, with one master or three."""
+    masters = tuple(master_at(f"m{index + 1}", LOOPBACK, index) for index in range(3))
+    config = ClusterConfig(name="quickstart", masters=masters, backup=BackupSettings(warn_if_missing=False))
+    if is_full:
+        return config
+    return replace(config, masters=masters[:1], placement=PlacementSettings(replicas_follow_workers=True))
+
+
+def with_example_jobs(config: ClusterConfig) -> ClusterConfig:
+    """Set fifteen jobs with the times of the loops in the example cluster.toml, which is not installed.
+
+    Those loops name the example assistant's tasks, which other apps lack. So these jobs only read the clock.
+    """
+    jobs = tuple(
+        CronJobSpec(
+            id=f"loop_{number:02}",
+            schedule=schedule,
+            priority_class=PRIORITY_CLASSES[priority],
+            python="time:time",
+            jitter_s=30.0 if number > 1 else 0.0,
+        )
+        for number, (schedule, priority) in enumerate(_EXAMPLE_LOOPS, 1)
+    )
+    return replace(config, cron=replace(config.cron, jobs=jobs))
+
+
+def with_cross_user_instances(config: ClusterConfig, names: Sequence[str]) -> ClusterConfig:
+    """Let these pools' stateless instances run and submit `cross_user` tasks. They all run on this machine."""
+    pools = {pool.name: pool for pool in config.tasks.pools}
+    pools |= {name: replace(config.tasks.pool(name), cross_user_instances=True) for name in names}
+    return replace(config, tasks=replace(config.tasks, pools=tuple(pools[name] for name in sorted(pools))))
+
+
+def with_discovery(config: ClusterConfig, consul_address: str | None) -> ClusterConfig:
+    """Select Consul at this address, or embedded discovery for None."""
+    if consul_address is None:
+        return replace(config, discovery=DiscoverySettings())
+    consul = replace(config.discovery.consul, address=consul_address)
+    return replace(config, discovery=DiscoverySettings(backend="consul", consul=consul))
+
+
+def with_workers(config: ClusterConfig, count: int) -> ClusterConfig:
+    """Add whichever of the workers w1 to w`count` are missing, on fixed ports."""
+    workers = {worker.id: worker for worker in config.workers}
+    for number in range(1, count + 1):
+        name, grpc, http = f"w{number}", f"127.0.0.1:{7300 + number}", f"127.0.0.1:{7400 + number}"
+        gateway = config.worker.gateway_address and f"127.0.0.1:{7500 + number}"
+        workers.setdefault(
+            name, replace(config.worker, id=name, grpc_address=grpc, http_address=http, gateway_address=gateway)
+        )
+    return replace(config, workers=tuple(workers[name] for name in sorted(workers)))
+
+
+def save_directory(directory: Path, config: ClusterConfig) -> None:
+    """Create the quickstart directory, or replace its configuration atomically. Raises OSError."""
+    directory.mkdir(parents=True, exist_ok=True)
+    write_durably(directory / MARKER_NAME, b"{}")
+    save_config(directory, config)
+
+
+def check_not_in_use(directory: Path, config: ClusterConfig, daemon_ids: Sequence[str]) -> None:
+    """Raise LocalError if daemons already run from the directory or a port of these is taken."""
+    if running := sorted(running_with(directory / CONFIG_NAME)):
+        names = ", ".join(f"{name} (process {process})" for process, name in running)
+        raise LocalError(
+            f"{directory} is in use by {names}; stop the command or service that started them, "
+            f"or run: kill {' '.join(str(process) for process, _ in running)}"
+        )
+    daemons: list[MasterSettings | WorkerSettings] = [*config.masters, *config.workers]
+    for daemon in daemons:
+        if daemon.id in daemon_ids:
+            check_ports(daemon)
+
+
+def check_ports(daemon: MasterSettings | WorkerSettings) -> None:
+    """Raise LocalError if a port of the daemon is taken."""
+    for kind in ("gRPC", "peer", "HTTP", "gateway"):
+        option = kind.lower()
+        if not (address := getattr(daemon, f"{option}_bind", "") or getattr(daemon, f"{option}_address", "")):
+            continue
+        host, port = split_address(address)
+        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
+            if os.name != "nt":  # Like the daemons, accept a port that only has connections in TIME_WAIT.
+                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            try:
+                probe.bind((host, port))
+            except OSError as error:
+                raise LocalError(
+                    f"port in use: {address} ({kind} port of {daemon.id}): {error.strerror}; "
+                    "stop the process that uses it (another `clusterctl dev` or `serve`?)"
+                ) from None
+
+
+def use_dev_quotas(client: ClusterClient) -> None:
+    """Lift the users' default daily budget, unless the developer has chosen a profile."""
+    if not any(rule.profile for rule in client.quotas.policy().rules):
+        client.quotas.set("cluster", profile=DEV_PROFILE)
+
+
+def active_workers(client: ClusterClient) -> set[str]:
+    """Return the ids of the workers that are active, connected and not suspected."""
+    return {
+        view.node.id
+        for view in client.nodes.list().nodes
+        if view.node.state == "active" and view.connected and not view.node.suspect_since_unix_ms
+    }
+
+
+def is_replicated(client: ClusterClient, replicas: int) -> bool:
+    """Return whether every shard is initialized and has its primary and in-sync replicas on active workers."""
+    stateless = {view.node.id for view in client.nodes.list().nodes if view.node.is_stateless}
+    active, shards = active_workers(client) - stateless, client.shards.list().shards
+    return bool(shards) and all(
+        shard.initialized and shard.primary in active and len(set(shard.in_sync) & active) >= min(replicas, len(active))
+        for shard in shards
+    )
+
+
+def wait_serving(cluster: LocalCluster, client: ClusterClient, worker_ids: Sequence[str]) -> None:
+    """Wait until the workers run their app and every shard and job is assigned. Raises LocalError if a daemon exits.
+
+    Unlike `LocalCluster.wait_ready`, this accepts fewer workers than replicas and is not satisfied by the worker
+    states that the masters saved before a restart.
+    """
+
+    def is_serving() -> bool:
+        if exited := cluster.exited():
+            raise LocalError(exited[0])
+        running = {each.id for each in client.tasks.catalog().instances.values() if each.is_alive}
+        if missing := sorted(set(worker_ids) - (active_workers(client) & running)):
+            raise CoordinatorError(f"{', '.join(missing)} did not load the app and join")
+        if (status := client.status()).jobs_without_owner or not is_replicated(client, status.settings.replicas):
+            raise CoordinatorError("; ".join(status.problems) or "shards or jobs are not assigned")
+        return True
+
+    try:
+        wait_until(is_serving, START_TIMEOUT_S, "the cluster is not ready")
+    except WaitTimeout as error:
+        lines = (cluster.process(each).last_log_line() for each in (*cluster.master_ids, *worker_ids))
+        logs = f"the logs in {cluster.directory / 'logs'} end with:"
+        raise LocalError(join_lines(f"{error}; {logs}", *filter(None, lines))) from None

@@ -1,0 +1,187 @@
+"""The systemd services of `clusterctl serve install`: the system's for root, and the user's own for anyone else."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+import psutil
+
+from coordinator.common.runtime.files import named_working_directory
+from coordinator.local.daemons import program, running_with
+from coordinator.local.errors import LocalError
+from coordinator.local.machine import Machine
+
+NAME = "fleet"
+SYSTEM_UNITS = Path("/etc/systemd/system")
+LINGERING_USERS = Path("/var/lib/systemd/linger")
+MANAGER_TIMEOUT_S = 30.0
+POLL_S = 0.1
+LOG_LINES = 20
+_UNIT = """\
+[Unit]
+Description=Fleet Coordinator (%N)
+Wants=network-online.target
+After=network-online.target time-sync.target {after}
+StartLimitIntervalSec=0
+
+[Service]
+Type=exec
+# This also limits a reload, which rehearses, and may then wait ten minutes each for the trial and the instances.
+TimeoutStartSec=1500
+Restart=on-failure
+RestartSec=5
+# Running steps may finish: first those of the instances, and then those of the workers.
+TimeoutStopSec=225
+LimitNOFILE=65536
+UMask=0077
+
+{settings}
+[Install]
+WantedBy={target}
+"""
+TASK_SETTINGS = """\
+# Only the main process gets SIGTERM, so that steps can finish.
+KillMode=mixed
+# A task that runs out of memory must not stop the worker.
+OOMPolicy=continue
+# The sandbox needs its own cgroups, user namespaces and a /proc with nothing mounted over it. So do not add
+# ProtectControlGroups, ProtectKernelTunables, ProtectKernelLogs, ProtectHostname, ProcSubset or RestrictNamespaces.
+Delegate=yes
+"""
+"""For every service with a worker."""
+_SERVE_SETTINGS = """\
+WorkingDirectory={app_directory}
+Environment={named_directory}
+ExecStart={start}
+ExecReload={reload}
+"""
+
+
+class Service:
+    """A service of this account, whether or not it is installed."""
+
+    def __init__(self, name: str = NAME) -> None:
+        self.name = name
+        self._is_root = os.geteuid() == 0
+        self._scope = [] if self._is_root else ["--user"]
+        self._environment = dict(os.environ)
+        if not self._is_root:
+            # `sudo -iu` and `su` open no session, so these variables are missing, or are those of another account.
+            self._environment["XDG_RUNTIME_DIR"] = f"/run/user/{os.geteuid()}"
+            self._environment.pop("DBUS_SESSION_BUS_ADDRESS", None)
+
+    @property
+    def log_command(self) -> str:
+        """The shell command that shows the service's log."""
+        return " ".join(["journalctl", *self._scope, "-u", self.name])
+
+    def command(self, verb: str) -> str:
+        """Return the `systemctl` command for a verb, in a form that works in the current shell."""
+        words = ["systemctl", *self._scope, verb, self.name]
+        runtime_directory = self._environment.get("XDG_RUNTIME_DIR")
+        if runtime_directory != os.environ.get("XDG_RUNTIME_DIR"):
+            words.insert(0, f"XDG_RUNTIME_DIR={runtime_directory}")
+        return " ".join(words)
+
+    def is_running(self, machine: Machine) -> bool:
+        """Return whether the service has started the daemons that run from a machine's directory."""
+        try:
+            parents = {psutil.Process(process_id).ppid() for process_id, _ in running_with(machine.config_path)}
+        except psutil.Error:
+            return False
+        return bool(parents) and parents == {self.process_id()}
+
+    def recent_log(self) -> str:
+        """Return the end of the service's log, or "" if this account may not read it."""
+        return self._ask("journalctl", "--quiet", "--output=cat", f"--lines={LOG_LINES}", "-u", self.name)
+
+    def disable(self) -> None:
+        """Keep the service from starting at boot."""
+        subprocess.call(["systemctl", *self._scope, "disable", self.name], env=self._environment)
+
+    def is_this_process(self) -> bool:
+        """Return whether the caller is the service's main process."""
+        return self.process_id() == os.getpid()
+
+    def install(self, machine: Machine, prefix: Sequence[str] = ()) -> None:
+        """Write the unit for this Python environment and directory, and restart it. Raises LocalError or OSError.
+
+        Args:
+            prefix: A command that executes `clusterctl serve`.
+        """
+        app_directory = named_working_directory()
+        settings = _SERVE_SETTINGS.format(
+            app_directory=app_directory,
+            named_directory=json.dumps(f"PWD={app_directory}", ensure_ascii=False),
+            reload=_clusterctl_line(
+                "--config", str(machine.config_path), "releases", "reload", "--for-worker", machine.worker_id
+            ),
+            start=_clusterctl_line("serve", "--dir", str(machine.directory), prefix=prefix),
+        )
+        self.enable(settings + TASK_SETTINGS)
+        self.restart()
+
+    def enable(self, settings: str, *, after: str = "") -> None:
+        """Write the unit with these lines of [Service], and start it at boot. Raises LocalError or OSError."""
+        target = "multi-user.target" if self._is_root else "default.target"
+        unit = _UNIT.format(settings=settings.replace("%", "%%"), after=after, target=target)
+        user_units = Path(os.environ.get("XDG_CONFIG_HOME") or "~/.config", "systemd/user").expanduser()
+        units = SYSTEM_UNITS if self._is_root else user_units
+        units.mkdir(parents=True, exist_ok=True)
+        (units / f"{self.name}.service").write_text(unit, encoding="utf-8")
+        if not self._is_root:
+            self._start_user_manager()
+        self._control("enable")  # This also makes systemd read the unit again.
+
+    def restart(self) -> None:
+        """Start the service anew. Unlike `systemctl start`, this does not wait for a pending automatic restart."""
+        self._control("restart")
+
+    def process_id(self) -> int:
+        """Return the id of the main process, or 0 if there is none."""
+        return int(self._ask("systemctl", "show", "--value", "--property=MainPID", self.name) or 0)
+
+    def _control(self, verb: str) -> None:
+        if subprocess.call(["systemctl", *self._scope, verb, self.name], env=self._environment):
+            advice = f"see above and `{self.log_command}`, then repeat this command"
+            raise LocalError(f"`{self.command(verb)}` failed; {advice}")
+
+    def _start_user_manager(self) -> None:
+        """Enable lingering, without which a user's services stop at logout and do not start at boot."""
+        user = psutil.Process().username()
+        if not (LINGERING_USERS / user).exists() and subprocess.call(["loginctl", "enable-linger", user]):
+            advice = f"run `sudo loginctl enable-linger {user}`, then repeat this"
+            raise LocalError(f"cannot start services at boot; {advice}")
+        # For an account that has no session, that starts its systemd, but does not wait for it.
+        deadline_s = time.monotonic() + MANAGER_TIMEOUT_S
+        while not self._ask("systemctl", "show", "--value", "--property=Version"):
+            if time.monotonic() > deadline_s:
+                advice = f"see `systemctl status user@{os.geteuid()}`; on Debian, it needs libpam-systemd"
+                raise LocalError(f"the systemd of account {user} did not start in {MANAGER_TIMEOUT_S:g} s; {advice}")
+            time.sleep(POLL_S)
+
+    def _ask(self, tool: str, *arguments: str) -> str:
+        """Return the output of one of systemd's tools, or "" if it fails."""
+        if not shutil.which(tool):
+            return ""
+        command = [tool, *self._scope, *arguments]
+        done = subprocess.run(command, env=self._environment, capture_output=True, errors="replace", check=False)
+        return "" if done.returncode else done.stdout.strip()
+
+
+def has_systemd() -> bool:
+    """Return whether services can be installed here."""
+    return shutil.which("systemctl") is not None
+
+
+def _clusterctl_line(*arguments: str, prefix: Sequence[str] = ()) -> str:
+    """Quote a command for a unit. systemd expands `$` in the arguments, but not in the program's path."""
+    command = [*prefix, str(program("clusterctl")), *arguments]
+    words = [command[0], *(word.replace("$", "$$") for word in command[1:])]
+    return " ".join(json.dumps(word, ensure_ascii=False) for word in words)
