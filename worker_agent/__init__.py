@@ -2,7 +2,7 @@
 
 from importlib import import_module
 
-from worker_agent.process.bytecode import use_second_cache
+from worker_agent.common.process.bytecode import use_second_cache
 
 TYPE_CHECKING = False  # Importing `typing` would delay every cron run.
 use_second_cache()  # Here, so that it precedes all imports of a handler process.
@@ -99,7 +99,7 @@ if TYPE_CHECKING:
         UnknownTask,
         WouldMissDeadline,
     )
-    from worker_agent.cron.run_python import LaunchContext
+    from worker_agent.cluster.cron.run_python import LaunchContext
     from worker_agent.errors import (
         NotConnected,
         Outage,
@@ -139,7 +139,7 @@ else:
         "worker_agent.sdk.threads": ("File", "Thread"),
         "worker_agent.sdk.front_end": ("FrontEnd",),
         "worker_agent.sdk.adapter": ("Adapter",),
-        "worker_agent.cron.run_python": ("LaunchContext",),
+        "worker_agent.cluster.cron.run_python": ("LaunchContext",),
         "coordinator.client": ("Retraction", "connect", "connect_async"),
     }
     _COMMON = (

@@ -59,42 +59,56 @@ from coordinator.features.auth.keys.cache import KeyCache
 from coordinator.features.auth.keys.grants import Grants
 from coordinator.features.auth.tokens.issuer import Issuer
 from coordinator.features.auth.tokens.verifier import TokenVerifier
-from worker_agent.cron.launcher import Launcher, LaunchStats
-from worker_agent.cron.service import LaunchService
-from worker_agent.data.blobs.backup import BlobBackups
-from worker_agent.data.blobs.bucket import S3Bucket
-from worker_agent.data.blobs.collector import BlobCollector
-from worker_agent.data.blobs.service import BlobService
-from worker_agent.data.blobs.store import BlobRows
-from worker_agent.data.replication.interface import ReplicaRole
-from worker_agent.data.replication.transport import Replication
-from worker_agent.data.shards.context import replica_settings
-from worker_agent.data.shards.host import Shards
-from worker_agent.data.shards.upkeep import DiskUpkeep
-from worker_agent.data.state.jobless_loops import JoblessLoops
-from worker_agent.data.state.service import StateService
-from worker_agent.data.state.upkeep import Upkeep
-from worker_agent.data.users.service import UserService
-from worker_agent.link.client import Links
-from worker_agent.link.relay import Relays
-from worker_agent.load.meter import UtilizationMeter
-from worker_agent.load.shard_rates import ShardRates
-from worker_agent.load.utilization import AppLoad
-from worker_agent.process.cgroup_limits import read_limits
-from worker_agent.process.confinement.plan import app_directory, plan_confinement, releases_directory
-from worker_agent.process.stop_barrier import StopBarrier
-from worker_agent.protocol.settings import SdkSettings
-from worker_agent.quotas.service import QuotaService
-from worker_agent.releases.mirror import ReleaseMirror
-from worker_agent.releases.store import ReleaseStore
+from worker_agent.cluster.blobs.backup import BlobBackups
+from worker_agent.cluster.blobs.bucket import S3Bucket
+from worker_agent.cluster.blobs.collector import BlobCollector
+from worker_agent.cluster.blobs.service import BlobService
+from worker_agent.cluster.blobs.store import BlobRows
+from worker_agent.cluster.cron.launcher import Launcher, LaunchStats
+from worker_agent.cluster.cron.service import LaunchService
+from worker_agent.cluster.replication.interface import ReplicaRole
+from worker_agent.cluster.replication.transport import Replication
+from worker_agent.cluster.session.assignments import AssignmentTracker, Stored, decode
+from worker_agent.cluster.session.cluster_clock import ClusterClock
+from worker_agent.cluster.session.driver import SessionDriver
+from worker_agent.cluster.session.interface import End, SessionTimeouts
+from worker_agent.cluster.session.machine import WorkerSession
+from worker_agent.cluster.shards.context import replica_settings
+from worker_agent.cluster.shards.host import Shards
+from worker_agent.cluster.shards.upkeep import DiskUpkeep
+from worker_agent.cluster.state.jobless_loops import JoblessLoops
+from worker_agent.cluster.state.service import StateService
+from worker_agent.cluster.state.upkeep import Upkeep
+from worker_agent.cluster.telemetry.health import (
+    WorkerStatus,
+    health_document,
+    health_parts,
+    heartbeat_metrics,
+    make_registry,
+)
+from worker_agent.cluster.telemetry.histograms import HistogramReporter
+from worker_agent.cluster.telemetry.probes import WORKER_PATH, HealthProbes
+from worker_agent.cluster.telemetry.readiness import Readiness
+from worker_agent.cluster.telemetry.recorded import RecordedMetrics
+from worker_agent.cluster.telemetry.reporter import MetricsReporter
+from worker_agent.cluster.telemetry.speed import SpeedProbes
+from worker_agent.cluster.telemetry.system import compute_metrics, read_counters
+from worker_agent.cluster.telemetry.unserved import Unserved
+from worker_agent.common.link.client import Links
+from worker_agent.common.link.relay import Relays
+from worker_agent.common.process.cgroup_limits import read_limits
+from worker_agent.common.process.confinement.plan import app_directory, plan_confinement, releases_directory
+from worker_agent.common.process.stop_barrier import StopBarrier
+from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.server import LINK_METHODS, WorkerServer
-from worker_agent.session.assignments import AssignmentTracker, Stored, decode
-from worker_agent.session.cluster_clock import ClusterClock
-from worker_agent.session.driver import SessionDriver
-from worker_agent.session.interface import End, SessionTimeouts
-from worker_agent.session.machine import WorkerSession
+from worker_agent.tasks.load.meter import UtilizationMeter
+from worker_agent.tasks.load.shard_rates import ShardRates
+from worker_agent.tasks.load.utilization import AppLoad
 from worker_agent.tasks.owner.host import Owners
 from worker_agent.tasks.owner.retention import released_holders
+from worker_agent.tasks.quotas.service import QuotaService
+from worker_agent.tasks.releases.mirror import ReleaseMirror
+from worker_agent.tasks.releases.store import ReleaseStore
 from worker_agent.tasks.rpc.app import AppService
 from worker_agent.tasks.rpc.callers import Callers, check_user_access
 from worker_agent.tasks.rpc.deliveries import Deliveries
@@ -103,15 +117,7 @@ from worker_agent.tasks.rpc.schedules import ScheduleService
 from worker_agent.tasks.rpc.service import TaskService
 from worker_agent.tasks.sources.host import Sources
 from worker_agent.tasks.state_access import check_access
-from worker_agent.telemetry.health import WorkerStatus, health_document, health_parts, heartbeat_metrics, make_registry
-from worker_agent.telemetry.histograms import HistogramReporter
-from worker_agent.telemetry.probes import WORKER_PATH, HealthProbes
-from worker_agent.telemetry.readiness import Readiness
-from worker_agent.telemetry.recorded import RecordedMetrics
-from worker_agent.telemetry.reporter import MetricsReporter
-from worker_agent.telemetry.speed import SpeedProbes
-from worker_agent.telemetry.system import compute_metrics, read_counters
-from worker_agent.telemetry.unserved import Unserved
+from worker_agent.tasks.users.service import UserService
 
 if TYPE_CHECKING:
     from worker_agent.tasks.executor.executor import Executor

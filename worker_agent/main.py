@@ -33,9 +33,9 @@ from coordinator.common.runtime.open_files import raise_open_file_limit
 from coordinator.common.runtime.priority import lower_priority
 from coordinator.common.runtime.reload import Reloader
 from coordinator.common.runtime.stalls import StallMonitor
-from worker_agent.process.environment import erase_from_command_line, is_secret
-from worker_agent.process.heap import trim_periodically
-from worker_agent.session.interface import End
+from worker_agent.cluster.session.interface import End
+from worker_agent.common.process.environment import erase_from_command_line, is_secret
+from worker_agent.common.process.heap import trim_periodically
 
 EXIT_TIMEOUT_S = 3.0
 """How long remaining threads may run after the agent has stopped."""
@@ -171,7 +171,7 @@ def main(
 
 
 def _take_share(share: MachineShare) -> None:
-    from worker_agent.process.cgroup_limits import divide_limits
+    from worker_agent.common.process.cgroup_limits import divide_limits
 
     divide_limits(share.worker_count)
     for descriptor in share.gateway_descriptors:
@@ -191,7 +191,7 @@ def _join(
 def _join_locally(record: Path, worker_id: str, join: _LoadConfig) -> tuple[_LoadConfig, EnvironmentFile | None]:
     """Join as an instance on a master's machine. Return what reads its configuration, and its environment file."""
     from coordinator.features.scaling.provisioning.local_instance import LocalInstance
-    from worker_agent.process.confinement.policy import secrets_of_worker
+    from worker_agent.common.process.confinement.policy import secrets_of_worker
 
     instance = LocalInstance.read(record)
     env_file = load_env_file(instance.env_path, instance.fixed_names) if instance.env_path else None

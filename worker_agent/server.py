@@ -47,9 +47,9 @@ from coordinator.common.runtime.grpc.errors import ErrorInterceptor
 from coordinator.common.runtime.grpc.handlers import Continuation, generic_handlers_only, wrap_handler
 from coordinator.common.tls.credentials import Credentials, add_port
 from coordinator.features.auth.access.guard import SERVICE_NAME, Guard
-from worker_agent.data.replication.transport import OPEN_METHOD
-from worker_agent.link.relay import RELAY_METHOD, Relays
-from worker_agent.link.server import LinkServer
+from worker_agent.cluster.replication.transport import OPEN_METHOD
+from worker_agent.common.link.relay import RELAY_METHOD, Relays
+from worker_agent.common.link.server import LinkServer
 from worker_agent.tasks.rpc.service import TaskService
 
 STOP_GRACE_S = 1.0

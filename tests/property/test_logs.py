@@ -22,11 +22,11 @@ from coordinator.common.model import HASH_SPACE, WallMs
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.logs import LogPage
 from worker_agent import App, Context
-from worker_agent.data.state import limits, logs, writes
-from worker_agent.data.storage.buffer import WriteBuffer
-from worker_agent.data.storage.interface import LogRecord, UserSize
-from worker_agent.data.storage.store import ShardStore, create_store
-from worker_agent.protocol.requests import Invocation, ReadKeys, ReadLog
+from worker_agent.cluster.state import limits, logs, writes
+from worker_agent.cluster.storage.buffer import WriteBuffer
+from worker_agent.cluster.storage.interface import LogRecord, UserSize
+from worker_agent.cluster.storage.store import ShardStore, create_store
+from worker_agent.common.protocol.requests import Invocation, ReadKeys, ReadLog
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.sdk.state import State
 from worker_agent.tasks.executor.owners.user_state import Reads, add_logs, read_keys, read_log

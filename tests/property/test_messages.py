@@ -15,8 +15,8 @@ from coordinator.common.model.errors import TaskCancelled
 from tests.property.test_replay import SETTINGS, Program, Store, blocks, pause
 from tests.support.examples import examples
 from worker_agent import App, Context
+from worker_agent.common.protocol.requests import Invocation, JournalEntry, TakePending
 from worker_agent.handler.runner import Runner
-from worker_agent.protocol.requests import Invocation, JournalEntry, TakePending
 
 STATEMENTS = st.recursive(
     st.tuples(st.sampled_from(["step", "take"]), st.none()),

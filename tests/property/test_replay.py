@@ -18,10 +18,10 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import TaskCancelled
 from tests.support.examples import examples
 from worker_agent import App, Context, Step
+from worker_agent.common.protocol.requests import Append, Invocation, JournalEntry, ReadJournal
+from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.errors import NonDeterministic
 from worker_agent.handler.runner import Runner
-from worker_agent.protocol.requests import Append, Invocation, JournalEntry, ReadJournal
-from worker_agent.protocol.settings import SdkSettings
 
 SETTINGS = SdkSettings.from_config(ClusterConfig(), Path("unused"))
 Program = list[tuple[str, Any]]

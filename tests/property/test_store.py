@@ -17,11 +17,11 @@ from coordinator.common.model import HASH_SPACE, WallMs
 from coordinator.common.model.keys import TIMER_PREFIX
 from tests.support.examples import examples
 from tests.support.fakes.store import ModelStore, merge_models, split_model
-from worker_agent.data.storage.codec import CURSOR_END
-from worker_agent.data.storage.interface import LogRecord
-from worker_agent.data.storage.key_index import IndexedKey
-from worker_agent.data.storage.split_merge import merge_stores, split_store
-from worker_agent.data.storage.store import StoreSettings, create_store, open_store
+from worker_agent.cluster.storage.codec import CURSOR_END
+from worker_agent.cluster.storage.interface import LogRecord
+from worker_agent.cluster.storage.key_index import IndexedKey
+from worker_agent.cluster.storage.split_merge import merge_stores, split_store
+from worker_agent.cluster.storage.store import StoreSettings, create_store, open_store
 
 SETTINGS = StoreSettings(
     remembered_ms=50, requests_kept=6, log_records_kept=8, log_bytes_kept=150, checkpoint_pages=1 << 40

@@ -38,7 +38,7 @@ from coordinator.features.tasks.settings import TaskSettings
 from coordinator.features.tasks.waits import admits, sender_rules
 from tests.support.fakes.tokens import Tokens
 from tests.support.virtual_time import skipping_waits
-from worker_agent.data.blobs.service import check_may_name
+from worker_agent.cluster.blobs.service import check_may_name
 from worker_agent.tasks.gateway.routes import TaskRoutes
 from worker_agent.tasks.rpc.callers import Caller, Callers
 from worker_agent.tasks.rpc.service import _check_may_use_secrets

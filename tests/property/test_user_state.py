@@ -12,7 +12,7 @@ from coordinator.common.config.settings import StateSettings
 from coordinator.common.model.errors import CoordinatorError, Refused, VersionConflict
 from tests.support.examples import examples
 from tests.support.fakes.state import Rows
-from worker_agent.data.state.writes import (
+from worker_agent.cluster.state.writes import (
     Accept,
     AlreadyApplied,
     AlreadyPending,

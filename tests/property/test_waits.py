@@ -18,9 +18,7 @@ from coordinator.common.model.errors import TaskCancelled
 from tests.property.test_replay import SETTINGS, Program, blocks, pause
 from tests.support.examples import examples
 from worker_agent import App, Context
-from worker_agent.errors import StaleRead, Suspended
-from worker_agent.handler.runner import Runner
-from worker_agent.protocol.requests import (
+from worker_agent.common.protocol.requests import (
     Append,
     Changes,
     Commit,
@@ -35,6 +33,8 @@ from worker_agent.protocol.requests import (
     Wait,
     Wakeup,
 )
+from worker_agent.errors import StaleRead, Suspended
+from worker_agent.handler.runner import Runner
 
 STATEMENTS = st.recursive(
     st.tuples(st.sampled_from(["step", "count", "peek", "sleep", "wait_for", "select", "commit"]), st.none()),

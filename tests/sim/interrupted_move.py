@@ -31,7 +31,7 @@ from tests.sim.raft.world import LIVE_S_MAX
 from tests.sim.replica import faults as replica_faults
 from tests.sim.replica import world as replica_world
 from tests.sim.replica.net import Item, Stream
-from worker_agent.data.replication.core import Protections
+from worker_agent.cluster.replication.core import Protections
 
 if TYPE_CHECKING:
     from tests.sim.cluster.net import SessionStream

@@ -21,9 +21,9 @@ from coordinator.features.tasks.screening import BATCH_S
 from tests.support.drivers.owner import POOL, Attempt, Fleet
 from tests.support.fakes.grants import KEYS
 from tests.support.virtual_time import skipping_waits
-from worker_agent.load.rounds import make_round
 from worker_agent.tasks.dispatcher.entries import QueueEntry
 from worker_agent.tasks.dispatcher.pool import Pool
+from worker_agent.tasks.load.rounds import make_round
 
 STEP_S = 0.01
 START_PASSES = 10

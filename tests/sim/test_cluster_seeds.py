@@ -28,8 +28,8 @@ from tests.sim.cluster.world import RESTORED_S_MAX, run_seed
 from tests.sim.raft import faults
 from tests.sim.replica import faults as replica_faults
 from tests.sim.seeds import SeedFailed, assert_decides_everything, digest, of_the_suite, run_campaign
-from worker_agent.data.replication.core import Protections
-from worker_agent.data.storage import commit_log
+from worker_agent.cluster.replication.core import Protections
+from worker_agent.cluster.storage import commit_log
 
 
 @dataclass(frozen=True, slots=True)

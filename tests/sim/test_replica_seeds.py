@@ -20,7 +20,7 @@ import pytest
 from tests.sim.replica.faults import Plan
 from tests.sim.replica.world import run_seed
 from tests.sim.seeds import SeedFailed, assert_decides_everything, digest, of_the_suite, run_campaign
-from worker_agent.data.replication.core import Protections
+from worker_agent.cluster.replication.core import Protections
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ import pytest
 from coordinator.common.model import HASH_SPACE
 from tests.sim.cluster.disk import Disk, install_disks
 from tests.sim.raft.disk import Ended
-from worker_agent.data.storage.store import ShardStore, create_store
+from worker_agent.cluster.storage.store import ShardStore, create_store
 
 
 @pytest.mark.parametrize("seed", range(8))

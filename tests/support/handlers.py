@@ -7,7 +7,7 @@ from functools import cache
 
 import psutil
 
-from worker_agent.protocol.forking import HANDLER_MODULE, SERVER_MODULE
+from worker_agent.common.protocol.forking import HANDLER_MODULE, SERVER_MODULE
 
 
 def handlers_of(worker_pid: int | None) -> list[psutil.Process]:

@@ -6,7 +6,7 @@ import asyncio
 import os
 import sys
 
-from worker_agent.cron.run_python import LaunchContext
+from worker_agent.cluster.cron.run_python import LaunchContext
 
 
 def with_context(context: LaunchContext) -> None:

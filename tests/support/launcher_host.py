@@ -13,8 +13,8 @@ from pathlib import Path
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model import Monotonic, SystemClock
-from worker_agent.cron.launcher import Launcher
-from worker_agent.cron.output import LaunchKey
+from worker_agent.cluster.cron.launcher import Launcher
+from worker_agent.cluster.cron.output import LaunchKey
 
 KEY = LaunchKey("tick", 1_767_268_800_000, 1)
 TREE = r"""

@@ -7,7 +7,7 @@ import pytest
 
 from coordinator.api.v1.quota_pb2 import ReserveQuota
 from coordinator.common.model.usage import Usage
-from worker_agent.quotas.attempt import BudgetSpent
+from worker_agent.tasks.quotas.attempt import BudgetSpent
 from worker_agent.testing.services import MemoryLedger
 
 

@@ -14,11 +14,11 @@ import pytest
 from coordinator.api.v1.session_pb2 import LaunchReport
 from coordinator.common.model.clock import SystemClock
 from coordinator.common.runtime import signals
-from tests.integration.worker_agent.cron.test_launcher import FAILED, SETTINGS, Desk, script
+from tests.integration.worker_agent.cluster.cron.test_launcher import FAILED, SETTINGS, Desk, script
 from tests.windows.support import needs_real_windows, wait_gone
-from worker_agent.process.child import RunProcess
-from worker_agent.process.watchdog import Watchdog
-from worker_agent.quotas.process_limits import limit_process
+from worker_agent.common.process.child import RunProcess
+from worker_agent.common.process.watchdog import Watchdog
+from worker_agent.tasks.quotas.process_limits import limit_process
 
 pytestmark = pytest.mark.windows
 
@@ -31,7 +31,7 @@ os.write(1, b"%d %d\\n" % (os.getpid(), child.pid))
 TREE = [sys.executable, "-c", START_UNMARKED_CHILD + "time.sleep(600)"]
 AGENT = f"""
 import asyncio, os, types
-from worker_agent.process.child import RunProcess
+from worker_agent.common.process.child import RunProcess
 async def main():
     sink = types.SimpleNamespace(feed=lambda data: os.write(1, data))
     run = await RunProcess.start({TREE!r}, os.environ, "dead", sink)
@@ -61,7 +61,7 @@ class Output(asyncio.Queue[bytes]):
 
 @pytest.fixture
 async def desk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Desk]:
-    monkeypatch.setattr("worker_agent.cron.launcher.REPORTED_OUTPUT_BYTES", 4_096)
+    monkeypatch.setattr("worker_agent.cluster.cron.launcher.REPORTED_OUTPUT_BYTES", 4_096)
     desk = Desk(tmp_path / "data", SETTINGS)
     await desk.launcher.start()
     yield desk

@@ -2,6 +2,6 @@
 
 import pytest
 
-from tests.integration.worker_agent.data.storage.test_store_lock import test_a_store_is_opened_once  # noqa: F401
+from tests.integration.worker_agent.cluster.storage.test_store_lock import test_a_store_is_opened_once  # noqa: F401
 
 pytestmark = pytest.mark.windows

@@ -11,8 +11,8 @@ from coordinator.common.model.errors import QueueFull
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
 from coordinator.features.blobs.transfer import store_value
 from coordinator.features.tasks.payloads import to_json
+from worker_agent.common.protocol.requests import Submission
 from worker_agent.errors import Outage
-from worker_agent.protocol.requests import Submission
 from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.runtime.values.blobs import TaskBlobs
 from worker_agent.sdk.app import App

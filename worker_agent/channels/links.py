@@ -17,8 +17,8 @@ from coordinator.common.model.errors import UserErased
 from worker_agent.channels.common import now_ms, received_key, submit_detached
 from worker_agent.channels.directory import Directory, Entry
 from worker_agent.channels.provider import Linkable, unknown_errors_as_outages
+from worker_agent.common.protocol.requests import ReadState
 from worker_agent.errors import Outage, PermanentError, UserFacingError
-from worker_agent.protocol.requests import ReadState
 from worker_agent.sdk.context import Context
 from worker_agent.sdk.internals import Internals
 from worker_agent.sdk.threads import Thread

@@ -8,8 +8,8 @@ from contextlib import asynccontextmanager
 
 from coordinator.common.model.errors import QuotaTooSmall
 from coordinator.common.model.usage import Usage
+from worker_agent.common.protocol.requests import ReserveOutcome, ReserveTokens, Runtime, SettleTokens
 from worker_agent.errors import Outage, PermanentError, Throttled
-from worker_agent.protocol.requests import ReserveOutcome, ReserveTokens, Runtime, SettleTokens
 from worker_agent.runtime.metering.reservations import POLL_S_MIN
 from worker_agent.sdk.context import Context, current_context
 from worker_agent.sdk.internals import Internals

@@ -8,8 +8,8 @@ import sys
 from types import TracebackType
 
 from coordinator.common.model.errors import TaskCancelled
+from worker_agent.common.protocol.requests import Invocation
 from worker_agent.errors import RetryAfter, user_facing
-from worker_agent.protocol.requests import Invocation
 from worker_agent.runtime.app_code import FRAMEWORK_PATHS
 from worker_agent.runtime.logs import FAILURE_LOGGER
 

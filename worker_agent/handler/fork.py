@@ -25,12 +25,20 @@ if __name__ == "__main__":
 import msgspec
 
 from coordinator.common.runtime.sources import RELEASE_VARIABLE
+from worker_agent.common.process.environment import overwrite_in_proc
+from worker_agent.common.process.restrictions import landlock
+from worker_agent.common.process.watchdog_main import RUN_ID_VARIABLE
+from worker_agent.common.protocol.forking import (
+    HANDLER_MODULE,
+    PACKET_BYTES_MAX,
+    SERVER_MODULE,
+    Answer,
+    Fork,
+    Prepare,
+    Reap,
+)
 from worker_agent.handler import main as handler
 from worker_agent.handler.shared_imports import CannotFork, SharedImports
-from worker_agent.process.environment import overwrite_in_proc
-from worker_agent.process.restrictions import landlock
-from worker_agent.process.watchdog_main import RUN_ID_VARIABLE
-from worker_agent.protocol.forking import HANDLER_MODULE, PACKET_BYTES_MAX, SERVER_MODULE, Answer, Fork, Prepare, Reap
 
 
 def _serve(target: str) -> None:

@@ -33,28 +33,9 @@ from coordinator.apps.deployments.model_check import ModelCheckJob, run_model_ch
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import ConfigError, Forbidden, InvalidRequest
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
-from worker_agent.errors import (
-    NeedsOwnProcess,
-    NeedsResident,
-    NonDeterministic,
-    Outage,
-    PermanentError,
-    Released,
-    RetryAfter,
-    Suspended,
-    Throttled,
-    user_facing,
-)
-from worker_agent.handler.data_files import DataFileReporter
-from worker_agent.handler.error_tracking import log_failure
-from worker_agent.handler.loader import format_traceback, load_app, locate_error, skip_breakpoints
-from worker_agent.handler.loop_holder import answer_with_loop_holder
-from worker_agent.handler.pinning import PinnedCode
-from worker_agent.handler.runner import Runner, describe_error
-from worker_agent.handler.webhooks import serve_webhook
-from worker_agent.process.release import enter_release, release_advice
-from worker_agent.protocol.channel import ENDPOINT_VARIABLE, RuntimeChannel
-from worker_agent.protocol.commands import (
+from worker_agent.common.process.release import enter_release, release_advice
+from worker_agent.common.protocol.channel import ENDPOINT_VARIABLE, RuntimeChannel
+from worker_agent.common.protocol.commands import (
     AdmitCall,
     AnnounceMessage,
     AnswerWebhook,
@@ -81,8 +62,8 @@ from worker_agent.protocol.commands import (
     TakeSnapshot,
     VerifyWebhook,
 )
-from worker_agent.protocol.log_pipe import LogWriter, Notice
-from worker_agent.protocol.requests import (
+from worker_agent.common.protocol.log_pipe import LogWriter, Notice
+from worker_agent.common.protocol.requests import (
     Append,
     AwaitProvider,
     Changes,
@@ -94,7 +75,26 @@ from worker_agent.protocol.requests import (
     Result,
     Wait,
 )
-from worker_agent.protocol.settings import SdkSettings
+from worker_agent.common.protocol.settings import SdkSettings
+from worker_agent.errors import (
+    NeedsOwnProcess,
+    NeedsResident,
+    NonDeterministic,
+    Outage,
+    PermanentError,
+    Released,
+    RetryAfter,
+    Suspended,
+    Throttled,
+    user_facing,
+)
+from worker_agent.handler.data_files import DataFileReporter
+from worker_agent.handler.error_tracking import log_failure
+from worker_agent.handler.loader import format_traceback, load_app, locate_error, skip_breakpoints
+from worker_agent.handler.loop_holder import answer_with_loop_holder
+from worker_agent.handler.pinning import PinnedCode
+from worker_agent.handler.runner import Runner, describe_error
+from worker_agent.handler.webhooks import serve_webhook
 from worker_agent.runtime import metrics
 from worker_agent.runtime.llm import health
 from worker_agent.runtime.llm.metered_http.intercept import meter_clients

@@ -24,9 +24,9 @@ from types import CodeType, ModuleType
 from coordinator import __version__
 from coordinator.common.runtime.compression import zstd
 from coordinator.common.runtime.sources import FRAMEWORK, read_sources, version_of
+from worker_agent.common.protocol.commands import CodeSnapshot
 from worker_agent.handler.libraries import imported_libraries
 from worker_agent.handler.loader import add_app_directory
-from worker_agent.protocol.commands import CodeSnapshot
 from worker_agent.runtime.app_code import AppCode
 
 _LOADERS = (

@@ -17,12 +17,12 @@ from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
 from coordinator.features.blobs.transfer import load_value, store_value
 from coordinator.features.tasks.losses import refuses_losses
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
+from worker_agent.common.process.release import release_advice
+from worker_agent.common.protocol.requests import Changes, Invocation, Runtime
+from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.errors import NonDeterministic, PermanentError, RetryAfter, Suspended, Throttled
 from worker_agent.handler.argument_trial import ArgumentDecoder
 from worker_agent.handler.leftovers import describe_leftovers
-from worker_agent.process.release import release_advice
-from worker_agent.protocol.requests import Changes, Invocation, Runtime
-from worker_agent.protocol.settings import SdkSettings
 from worker_agent.runtime.app_code import handler_package
 from worker_agent.runtime.batching import TaskBatcher
 from worker_agent.runtime.browser.pool import BrowserPool

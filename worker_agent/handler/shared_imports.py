@@ -13,9 +13,9 @@ from types import ModuleType
 from typing import NamedTuple
 
 from coordinator.common.runtime.sources import RELEASE_VARIABLE
+from worker_agent.common.protocol.forking import Prepare
 from worker_agent.handler.leading_imports import Import, find_leading_imports
 from worker_agent.handler.loader import add_app_directory
-from worker_agent.protocol.forking import Prepare
 from worker_agent.runtime.app_code import AppCode
 from worker_agent.runtime.llm.chat.loading import import_ahead
 

@@ -7,10 +7,10 @@ import json
 from typing import assert_never
 
 from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidRequest, Unreachable
+from worker_agent.common.protocol.commands import AdmitCall, AnswerWebhook, RouteWebhook, VerifyWebhook, WebhookCommand
+from worker_agent.common.protocol.requests import Response
 from worker_agent.handler.loader import locate_error
 from worker_agent.handler.runner import describe_error
-from worker_agent.protocol.commands import AdmitCall, AnswerWebhook, RouteWebhook, VerifyWebhook, WebhookCommand
-from worker_agent.protocol.requests import Response
 from worker_agent.sdk.app import App
 from worker_agent.webhooks import Outcome, Reply, WebhookRequest
 from worker_agent.webhooks.relay import RelayVerifier

@@ -9,7 +9,7 @@ from typing import Any
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.extras import requires_extra
-from worker_agent.sandbox.bubblewrap import WORKSPACE
+from worker_agent.common.sandbox.bubblewrap import WORKSPACE
 from worker_agent.sdk.adapter import block_on, handler_loop
 from worker_agent.sdk.context import current_context
 from worker_agent.sdk.workspace import READ_BYTES_MAX, RunResult

@@ -9,9 +9,9 @@ from typing import NoReturn
 
 from coordinator.apps.deployments.rehearsal.job import AppOutline, Failure, Job
 from coordinator.common.model.errors import CoordinatorError
+from worker_agent.common.process.environment import is_secret
+from worker_agent.common.process.release import enter_release
 from worker_agent.handler.loader import add_app_directory, load_app
-from worker_agent.process.environment import is_secret
-from worker_agent.process.release import enter_release
 from worker_agent.rehearsal.command import Command
 from worker_agent.rehearsal.effects import EffectGuard
 from worker_agent.rehearsal.hooks import run_startup_hooks

@@ -9,7 +9,7 @@ from typing import assert_never
 
 from coordinator.features.blobs import transfer
 from coordinator.features.blobs.reference import NAME_PREFIX, Reference, parse_reference
-from worker_agent.protocol.requests import (
+from worker_agent.common.protocol.requests import (
     FinishBlob,
     OpenBlob,
     Response,

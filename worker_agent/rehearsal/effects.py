@@ -18,8 +18,8 @@ from contextlib import suppress
 from functools import wraps
 from typing import Any, NoReturn
 
-from worker_agent.process.restrictions import landlock, seccomp
-from worker_agent.process.restrictions.paths import is_within
+from worker_agent.common.process.restrictions import landlock, seccomp
+from worker_agent.common.process.restrictions.paths import is_within
 from worker_agent.runtime.imports import patch_on_import
 
 _GRPC = "worker_agent.grpc"

@@ -17,8 +17,8 @@ from coordinator.api.v1.thread_pb2 import ThreadRange
 from coordinator.apps.deployments.rehearsal import reads
 from coordinator.features.blobs.transfer import load_value
 from coordinator.features.tasks.children import Child
-from worker_agent.protocol import requests
-from worker_agent.protocol.requests import Invocation, JournalEntry, Runtime
+from worker_agent.common.protocol import requests
+from worker_agent.common.protocol.requests import Invocation, JournalEntry, Runtime
 from worker_agent.rehearsal.blobs import MemoryBlobs
 from worker_agent.runtime.replay.state.actions import TAKE_STEP
 from worker_agent.runtime.values.blobs import TaskBlobs

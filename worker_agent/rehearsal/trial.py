@@ -20,10 +20,10 @@ from coordinator.apps.deployments.rehearsal import reads
 from coordinator.apps.deployments.rehearsal.job import Outcome, Verdict
 from coordinator.apps.deployments.rehearsal.sample import is_running_code
 from coordinator.features.tasks.differences import Difference
+from worker_agent.common.protocol import requests
+from worker_agent.common.protocol.requests import R, Request
 from worker_agent.errors import NonDeterministic
 from worker_agent.handler.runner import Runner
-from worker_agent.protocol import requests
-from worker_agent.protocol.requests import R, Request
 from worker_agent.rehearsal.command import ReadFailed
 from worker_agent.rehearsal.stored import GRAPH_RUN_PREFIX, StoredTask
 from worker_agent.runtime.locations import locate_raise

@@ -18,8 +18,8 @@ from coordinator.apps.deployments.rehearsal.job import Job, Verdict
 from coordinator.apps.deployments.rehearsal.reads import GetTask
 from coordinator.common.config.sdk import CacheSettings, SandboxSettings
 from coordinator.features.tasks import model
+from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.handler.runner import Runner
-from worker_agent.protocol.settings import SdkSettings
 from worker_agent.rehearsal.command import Command, ReadFailed
 from worker_agent.rehearsal.stored import StoredTask
 from worker_agent.rehearsal.trial import Trial

@@ -12,8 +12,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, cast
 
 from coordinator.common.model.errors import InvalidRequest
+from worker_agent.common.protocol.requests import Checkpoint
 from worker_agent.errors import NeedsResident
-from worker_agent.protocol.requests import Checkpoint
 from worker_agent.residents.program import Declaration, Program, ResidentSetup, Running
 from worker_agent.runtime.replay.entries.identity import identify
 from worker_agent.runtime.unawaited import must_be_awaited

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any, cast
 
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.background import BackgroundTasks
-from worker_agent.protocol.requests import ConfirmLease, Runtime
+from worker_agent.common.protocol.requests import ConfirmLease, Runtime
+from worker_agent.common.sandbox.client import Child, SandboxClient
 from worker_agent.runtime.metering.attribution import already_metered
 from worker_agent.runtime.workspace.programs import Programs
-from worker_agent.sandbox.client import Child, SandboxClient
 
 if TYPE_CHECKING:
     from httpx import AsyncClient

@@ -26,8 +26,7 @@ from coordinator.common.model.extras import requires_extra
 from coordinator.common.model.hosts import HostRule
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.features.blobs.reference import RESIDENT_PREFIX
-from worker_agent.errors import NeedsResident, Outage, Released, ResidentError, Throttled
-from worker_agent.protocol.requests import (
+from worker_agent.common.protocol.requests import (
     EVICT,
     LEAVE,
     Append,
@@ -40,12 +39,13 @@ from worker_agent.protocol.requests import (
     ResidentState,
     Wait,
 )
-from worker_agent.protocol.settings import SdkSettings
+from worker_agent.common.protocol.settings import SdkSettings
+from worker_agent.common.sandbox.client import Child, SandboxEnded
+from worker_agent.errors import NeedsResident, Outage, Released, ResidentError, Throttled
 from worker_agent.residents.connections import LeaseGate, ProgramLog, http_client
 from worker_agent.runtime.llm.proxy.server import Proxy
 from worker_agent.runtime.llm.proxy.upstream import QUOTA_WAIT_S
 from worker_agent.runtime.workspace.blocks import borrow
-from worker_agent.sandbox.client import Child, SandboxEnded
 from worker_agent.sdk.context import Context
 from worker_agent.sdk.internals import Internals
 from worker_agent.sdk.workspace import Workspace

@@ -25,7 +25,7 @@ from coordinator.apps.threads.model import ATTACHMENT_BYTES_MAX
 from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
 from coordinator.features.blobs.reference import parse_reference
 from coordinator.features.blobs.transfer import download_value, load_value, upload
-from worker_agent.protocol.requests import Runtime
+from worker_agent.common.protocol.requests import Runtime
 from worker_agent.runtime.history import ThreadHistory
 from worker_agent.runtime.llm.conversion import IMAGE_TYPES, Conversions, Outcome, decode_unicode
 from worker_agent.runtime.llm.documents import PDF_TYPE, WORD_TYPE, DocumentTexts

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any, TextIO
 
-from worker_agent.protocol.log_pipe import LINE_CHARS_MAX
+from worker_agent.common.protocol.log_pipe import LINE_CHARS_MAX
 
 LOG_FORMAT = "%(levelname)s %(name)s: %(message)s"
 CUT_MARK = " [line cut]"

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack
 from typing import Protocol, TypeVar, cast
 
-from worker_agent.protocol.settings import SdkSettings
+from worker_agent.common.protocol.settings import SdkSettings
 
 
 class Resource(Protocol):

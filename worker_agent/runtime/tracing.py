@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from worker_agent.protocol.requests import Invocation
+from worker_agent.common.protocol.requests import Invocation
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Span

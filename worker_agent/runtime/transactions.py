@@ -22,8 +22,8 @@ from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.runtime.backoff import backoff_s
 from coordinator.features.blobs.reference import VALUE_BYTES_MAX
 from coordinator.features.blobs.transfer import load_value, store_value
+from worker_agent.common.protocol.requests import Changes, Runtime
 from worker_agent.errors import StaleRead
-from worker_agent.protocol.requests import Changes, Runtime
 from worker_agent.runtime.invoke import current_caller, to_end
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.conflicts import describe_key

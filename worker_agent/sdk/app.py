@@ -12,7 +12,7 @@ from coordinator.common.model.options import DAY_S, check_id
 from coordinator.features.cron.schedule.parser import schedule_error
 from coordinator.features.tasks import model
 from coordinator.features.tasks.notices import NoticeKind, parse_notices
-from worker_agent.protocol.webhooks import Reply
+from worker_agent.common.protocol.webhooks import Reply
 from worker_agent.sdk.context import Context
 from worker_agent.sdk.decorators import Async, BatchDecorator, Declared, P, T, TaskDecorator
 from worker_agent.sdk.handler import Handler

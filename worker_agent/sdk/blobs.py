@@ -12,7 +12,7 @@ from functools import partial
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.blobs import transfer
 from coordinator.features.blobs.reference import NAME_PREFIX, BlobInfo, Reference, name_key, parse_reference
-from worker_agent.protocol.requests import ListBlobs, ReadState, Runtime
+from worker_agent.common.protocol.requests import ListBlobs, ReadState, Runtime
 from worker_agent.runtime.blocking import BlockingView, blocking
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.changes import add_write

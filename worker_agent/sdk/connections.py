@@ -16,8 +16,8 @@ from coordinator.apps.connections import model
 from coordinator.apps.threads.codes import find_code
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.tasks.waits import USER
+from worker_agent.common.protocol.requests import Now, Result, Submission, Submit
 from worker_agent.errors import NotConnected, Outage, PermanentError
-from worker_agent.protocol.requests import Now, Result, Submission, Submit
 from worker_agent.runtime.blocking import BlockingView, blocking
 from worker_agent.runtime.connections.store import ConnectionStore
 from worker_agent.runtime.replay.entries.identity import CallIdentity, digest
@@ -28,7 +28,7 @@ from worker_agent.sdk.threads import UserApprovals
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
-    from worker_agent.protocol.requests import Invocation, Runtime
+    from worker_agent.common.protocol.requests import Invocation, Runtime
     from worker_agent.runtime.replay.calls import Replay
     from worker_agent.runtime.replay.inbox import Inbox
     from worker_agent.runtime.replay.operations.recorded_waits import WaitEnd

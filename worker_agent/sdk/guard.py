@@ -21,8 +21,8 @@ from coordinator.api.conversion import from_proto
 from coordinator.api.v1.thread_pb2 import ThreadEvent
 from coordinator.apps.threads import model
 from coordinator.common.model.errors import InvalidRequest
+from worker_agent.common.protocol.requests import JournalEntry
 from worker_agent.errors import Refuse, StaleRead
-from worker_agent.protocol.requests import JournalEntry
 from worker_agent.runtime.invoke import invoke
 from worker_agent.sdk.context import Context
 from worker_agent.sdk.internals import DROPS_REASONS

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from coordinator.api.v1.thread_pb2 import ThreadPage
     from coordinator.apps.threads.calls import File
-    from worker_agent.protocol.requests import Invocation, Runtime, Submission
+    from worker_agent.common.protocol.requests import Invocation, Runtime, Submission
     from worker_agent.runtime.browser.tabs import Tab
     from worker_agent.runtime.replay.calls import Replay
     from worker_agent.runtime.replay.inbox import Inbox

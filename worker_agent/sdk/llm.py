@@ -18,8 +18,8 @@ from coordinator.apps.threads.model import PHONE_THREAD
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.providers import OPENAI
 from coordinator.features.tasks.differences import Difference
+from worker_agent.common.protocol.requests import JournalEntry
 from worker_agent.errors import NonDeterministic, Throttled
-from worker_agent.protocol.requests import JournalEntry
 from worker_agent.runtime.blocking import BlockingView, blocking
 from worker_agent.runtime.llm.chat.fallback import first_reply
 from worker_agent.runtime.llm.chat.loading import chat_client

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from coordinator.apps.secrets.model import check_name
 from coordinator.common.model.errors import InvalidRequest
-from worker_agent.protocol.requests import ReadSecret, Runtime
+from worker_agent.common.protocol.requests import ReadSecret, Runtime
 from worker_agent.runtime.blocking import BlockingView, blocking
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.unawaited import must_be_awaited

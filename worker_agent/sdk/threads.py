@@ -20,7 +20,14 @@ from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge
 from coordinator.common.model.invisible import reveal, reveal_in_json
 from coordinator.common.model.logs import check_count
 from coordinator.features.blobs.transfer import upload
-from worker_agent.protocol.requests import Invocation, JournalEntry, ListThreads, ReadThread, Runtime, SearchThreads
+from worker_agent.common.protocol.requests import (
+    Invocation,
+    JournalEntry,
+    ListThreads,
+    ReadThread,
+    Runtime,
+    SearchThreads,
+)
 from worker_agent.runtime.attachments import AnyAttachment, ChatMessages, name_part, workspace_path
 from worker_agent.runtime.blocking import BlockingView, blocking
 from worker_agent.runtime.history import ThreadHistory, ThreadReading, read_history, recorded_limits

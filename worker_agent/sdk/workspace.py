@@ -11,14 +11,14 @@ from dataclasses import dataclass
 from typing import Any
 
 from coordinator.common.runtime.shielding import shield
+from worker_agent.common.sandbox.client import Child
+from worker_agent.common.sandbox.client import SandboxEnded as SandboxEnded
 from worker_agent.runtime.blocking import BlockingView, blocking
 from worker_agent.runtime.unawaited import must_be_awaited
 from worker_agent.runtime.workspace import beneath
 from worker_agent.runtime.workspace.beneath import FileInfo
 from worker_agent.runtime.workspace.programs import Programs
 from worker_agent.runtime.workspace.threads import in_own_thread
-from worker_agent.sandbox.client import Child
-from worker_agent.sandbox.client import SandboxEnded as SandboxEnded
 
 OUTPUT_BYTES_MAX = 1 << 20
 READ_BYTES_MAX = 16 << 20

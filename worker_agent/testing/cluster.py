@@ -39,8 +39,8 @@ from coordinator.features.cron.codec import declared_job, loop_to_proto
 from coordinator.features.tasks import model
 from coordinator.features.tasks.schema import find_problem
 from coordinator.features.tasks.unset_fields import UNSET_FIELDS
-from worker_agent.data.state.writes import PendingWrite
-from worker_agent.data.storage.interface import Reader
+from worker_agent.cluster.state.writes import PendingWrite
+from worker_agent.cluster.storage.interface import Reader
 from worker_agent.rehearsal.blobs import MemoryBlobs
 from worker_agent.sdk.app import App
 from worker_agent.tasks.dispatcher.machine import Dispatcher

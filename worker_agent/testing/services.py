@@ -13,11 +13,11 @@ from coordinator.api.v1.quota_pb2 import ReserveQuota
 from coordinator.common.model.errors import QuotaExceeded
 from coordinator.common.model.usage import Usage
 from coordinator.features.blobs.reference import Reference
-from worker_agent.protocol.requests import ReserveTokens
-from worker_agent.protocol.settings import CacheTuning
-from worker_agent.quotas.buckets import Buckets
-from worker_agent.quotas.holds import WaitingAttempts
+from worker_agent.common.protocol.requests import ReserveTokens
+from worker_agent.common.protocol.settings import CacheTuning
 from worker_agent.rehearsal.blobs import MemoryBlobs
+from worker_agent.tasks.quotas.buckets import Buckets
+from worker_agent.tasks.quotas.holds import WaitingAttempts
 from worker_agent.testing.state import StateView
 
 

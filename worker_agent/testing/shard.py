@@ -10,9 +10,9 @@ from contextlib import AbstractContextManager, nullcontext
 
 from coordinator.common.model.errors import CorruptData
 from coordinator.common.model.keys import key_hash
-from worker_agent.data.state.writes import Overlay, PendingWrite, item_bytes
-from worker_agent.data.storage.interface import StateItem, UserSize
-from worker_agent.data.storage.key_index import IndexedKey, select_page
+from worker_agent.cluster.state.writes import Overlay, PendingWrite, item_bytes
+from worker_agent.cluster.storage.interface import StateItem, UserSize
+from worker_agent.cluster.storage.key_index import IndexedKey, select_page
 
 
 class MemoryShard:

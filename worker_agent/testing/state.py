@@ -21,8 +21,8 @@ from coordinator.common.model.logs import LOG_MARKER, PAGE_ENTRIES_MAX
 from coordinator.features.blobs import transfer
 from coordinator.features.blobs.layout import HEAD
 from coordinator.features.blobs.reference import NAME_PREFIX, parse_reference
-from worker_agent.data.state import writes
-from worker_agent.data.storage.interface import Reader
+from worker_agent.cluster.state import writes
+from worker_agent.cluster.storage.interface import Reader
 from worker_agent.rehearsal.blobs import MemoryBlobs
 from worker_agent.testing.shard import MemoryShard
 

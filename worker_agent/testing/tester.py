@@ -48,12 +48,13 @@ from coordinator.features.tasks.functions import (
 from coordinator.features.tasks.model_calls import ModelCall
 from coordinator.features.tasks.router import task_result
 from coordinator.features.tasks.waits import new_signal, set_sender
+from worker_agent.cluster.telemetry.recorded import RecordedMetrics
+from worker_agent.common.protocol.requests import Wait
+from worker_agent.common.protocol.settings import CacheTuning, SdkSettings
+from worker_agent.common.protocol.webhooks import BODY_BYTES_MAX, Reply
+from worker_agent.common.sandbox.service import Sandboxes
 from worker_agent.handler.runner import Runner, describe_error
-from worker_agent.protocol.requests import Wait
-from worker_agent.protocol.settings import CacheTuning, SdkSettings
-from worker_agent.protocol.webhooks import BODY_BYTES_MAX, Reply
 from worker_agent.runtime.values.payloads import encode_arguments
-from worker_agent.sandbox.service import Sandboxes
 from worker_agent.sdk.app import App
 from worker_agent.sdk.connections import Declaration
 from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt
@@ -63,7 +64,6 @@ from worker_agent.tasks.executor.residents import Residents
 from worker_agent.tasks.executor.waiting import FREE_ENTRIES
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.journal import read_arguments
-from worker_agent.telemetry.recorded import RecordedMetrics
 from worker_agent.testing.cluster import FOREVER_S, RESIDENT_MEMORY_MB, SLOTS, MemoryCluster
 from worker_agent.testing.process.local import LocalProcess
 from worker_agent.testing.process.transport import Transport

@@ -1,6 +1,6 @@
 """Turn signed HTTP requests from other services into tasks. See tools/docs/calling/webhooks.md."""
 
-from worker_agent.protocol.webhooks import Reply
+from worker_agent.common.protocol.webhooks import Reply
 from worker_agent.webhooks.google import GooglePubSub
 from worker_agent.webhooks.model import Outcome, Submit, Verifier, WebhookRequest
 from worker_agent.webhooks.standard import StandardWebhooks

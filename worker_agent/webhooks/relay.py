@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 
-from worker_agent.protocol.webhooks import AdmittedCall
+from worker_agent.common.protocol.webhooks import AdmittedCall
 from worker_agent.webhooks.model import Verifier, WebhookRequest
 
 

@@ -9,7 +9,7 @@ Each instance keeps one stream to each shard worker. It carries three protocols:
   announce their demand, and the instance allots each freed slot to one of them. See
   worker_agent/tasks/executor/owners/slots.py.
 - Credit. It limits how fast the tasks of an elastic pool start. A dispatcher that has used its credit asks for more,
-  and the instance answers once its event loops have caught up. See worker_agent/load/README.md.
+  and the instance answers once its event loops have caught up. See worker_agent/tasks/load/README.md.
 - Attempts. The instance numbers an attempt's writes, and keeps them until they are acked. After a broken stream or a
   change of owner, the owner reclaims the attempt, and the instance resends what is not stored. See
   worker_agent/tasks/executor/owners/holder.py.

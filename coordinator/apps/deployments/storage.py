@@ -1,7 +1,7 @@
 """Store and fetch archives.
 
 They are blobs of one system key, so they are replicated and backed up. Every shard worker also keeps a copy of the
-current ones (worker_agent/releases/), so that an instance can start while that key's shard is unavailable.
+current ones (worker_agent/tasks/releases/), so that an instance can start while that key's shard is unavailable.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Read a log from its user's hidden rows, in a shard or in a backup. Pure.
 
-worker_agent/data/state/logs.py describes the rows, and writes them.
+worker_agent/cluster/state/logs.py describes the rows, and writes them.
 """
 
 from __future__ import annotations

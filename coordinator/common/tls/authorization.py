@@ -21,7 +21,7 @@ SUBMITTERS = frozenset({Role.OPERATOR, Role.SERVICE, Role.MASTER})
 # Shard workers need user state because they own tasks and forward calls. Readers may see only its size.
 STATE_CONTENTS = frozenset({Role.OPERATOR, Role.SERVICE, Role.WORKER})
 _STATE_SIZES = STATE_CONTENTS | {Role.READER}
-# An instance needs a grant for each operation (worker_agent/data/state/service.py).
+# An instance needs a grant for each operation (worker_agent/cluster/state/service.py).
 _STATE_OPERATIONS = STATE_CONTENTS | {Role.INSTANCE}
 
 _CLUSTER = "/coordinator.api.v1.ClusterService/"

@@ -125,7 +125,7 @@ class Draft:
         """Return the epoch for a change to the shard. Call this before updating the shard's move.
 
         During a handoff, epoch + 1 is reserved for the successor, which may already be serving in it
-        (worker_agent/data/replication/handoff.py). Every change except the cutover skips that epoch.
+        (worker_agent/cluster/replication/handoff.py). Every change except the cutover skips that epoch.
         """
         move = self.move_on(shard.id)
         is_reserved = move is not None and move.phase is MovePhase.HANDOFF and not move.kind.is_split_or_merge

@@ -27,8 +27,8 @@ from tests.support.apps import intruder
 from tests.support.cluster import unique_name
 from tests.support.servers.programs import require_chromium
 from tests.support.waiting import WAIT_S, wait_until
-from worker_agent.process.exec_limited import command_line
-from worker_agent.process.restrictions.kernel import SIGNALS_ABI, landlock_abi
+from worker_agent.common.process.exec_limited import command_line
+from worker_agent.common.process.restrictions.kernel import SIGNALS_ABI, landlock_abi
 
 pytestmark = [pytest.mark.full, pytest.mark.skipif(landlock_abi() < SIGNALS_ABI, reason="needs Linux 6.12")]
 
@@ -216,7 +216,7 @@ def test_the_browser_starts(cluster: LocalCluster) -> None:
 
 def test_a_join_token_is_erased_from_the_command_line() -> None:
     script = (
-        "import sys; from worker_agent.process.environment import erase_from_command_line as erase;"
+        "import sys; from worker_agent.common.process.environment import erase_from_command_line as erase;"
         "erase(sys.argv[2]); print(open('/proc/self/cmdline').read())"
     )
     output = subprocess.check_output([sys.executable, "-c", script, "--token", "hunter2"], text=True)

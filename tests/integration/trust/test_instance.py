@@ -58,8 +58,8 @@ from tests.support.hostile import Hostile, attach
 from tests.support.owners import owner_of
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
-from worker_agent.link.client import Links
-from worker_agent.link.relay import RELAY_METHOD
+from worker_agent.common.link.client import Links
+from worker_agent.common.link.relay import RELAY_METHOD
 from worker_agent.server import LINK_METHODS
 
 pytestmark = pytest.mark.full

@@ -17,8 +17,8 @@ from coordinator.common.config.sdk import BrowserSettings
 from coordinator.local.ports import free_ports
 from tests.integration.worker_agent.sdk.browser.test_browser import main_process, running_pool
 from worker_agent import UrlRefused
+from worker_agent.common.sandbox import network
 from worker_agent.runtime.browser.pool import BrowserPool
-from worker_agent.sandbox import network
 
 pytestmark = pytest.mark.full
 

@@ -37,8 +37,8 @@ from tests.support.fakes.leader import FakeMaster, FakeSession
 from tests.support.forking import ForkedDaemon
 from tests.support.waiting import WAIT_S
 from worker_agent.agent import WorkerAgent
-from worker_agent.session.assignments import decode
-from worker_agent.session.interface import End
+from worker_agent.cluster.session.assignments import decode
+from worker_agent.cluster.session.interface import End
 
 PRIMARY = session_pb2.REPLICA_ROLE_PRIMARY
 JOINING = session_pb2.REPLICA_ROLE_JOINING

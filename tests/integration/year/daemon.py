@@ -17,8 +17,8 @@ def shorten_master_timers() -> None:
 
 
 def shorten_worker_timers() -> None:
-    from worker_agent.data.blobs import collector
-    from worker_agent.session import cluster_clock
+    from worker_agent.cluster.blobs import collector
+    from worker_agent.cluster.session import cluster_clock
     from worker_agent.tasks.owner import host
 
     # The masters see a jump up to two seconds apart. A worker that followed each leader at once could go forward, back

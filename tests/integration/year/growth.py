@@ -28,8 +28,8 @@ from coordinator.features.quotas.model import RANKED, TOP_USERS_MAX
 from tests.integration.year.operations import clusterctl
 from tests.integration.year.site import Site
 from tests.support.files import list_files
-from worker_agent.data.storage.commit_loop import LOG_BYTES
-from worker_agent.data.storage.store import DEFAULT_SETTINGS as STORE
+from worker_agent.cluster.storage.commit_loop import LOG_BYTES
+from worker_agent.cluster.storage.store import DEFAULT_SETTINGS as STORE
 
 MIB = 1 << 20
 SHARDS = PlacementSettings().shards

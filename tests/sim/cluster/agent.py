@@ -16,18 +16,18 @@ from coordinator.common.runtime.files import read_if_exists
 from tests.sim.cluster.transports import ForwardingLinks, PeerTransport
 from tests.support.fakes.dispatcher import IdleDispatcher
 from worker_agent.agent import ASSIGNMENT_FILE, HANDOFF_TIMEOUT_S, STORES_DIRECTORY
-from worker_agent.data.shards.host import Shards
-from worker_agent.data.state.core import StateCore
-from worker_agent.data.state.operations import Operations, Outcome, request_deadline_s
-from worker_agent.data.state.routing import Router, ShardHint
-from worker_agent.data.storage.commit_loop import CommitLoop
-from worker_agent.session.assignments import AssignmentTracker, decode
-from worker_agent.session.cluster_clock import ClusterClock
-from worker_agent.session.driver import SessionDriver
-from worker_agent.session.machine import WorkerSession
-from worker_agent.telemetry.histograms import HistogramReporter
-from worker_agent.telemetry.recorded import RecordedMetrics
-from worker_agent.telemetry.reporter import MetricsReporter
+from worker_agent.cluster.session.assignments import AssignmentTracker, decode
+from worker_agent.cluster.session.cluster_clock import ClusterClock
+from worker_agent.cluster.session.driver import SessionDriver
+from worker_agent.cluster.session.machine import WorkerSession
+from worker_agent.cluster.shards.host import Shards
+from worker_agent.cluster.state.core import StateCore
+from worker_agent.cluster.state.operations import Operations, Outcome, request_deadline_s
+from worker_agent.cluster.state.routing import Router, ShardHint
+from worker_agent.cluster.storage.commit_loop import CommitLoop
+from worker_agent.cluster.telemetry.histograms import HistogramReporter
+from worker_agent.cluster.telemetry.recorded import RecordedMetrics
+from worker_agent.cluster.telemetry.reporter import MetricsReporter
 
 if TYPE_CHECKING:
     from tests.sim.cluster.worker import Worker

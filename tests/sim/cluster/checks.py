@@ -16,10 +16,10 @@ from coordinator.api.v1 import replication_pb2, session_pb2, state_pb2
 from tests.sim.linearizability import find_violation
 from tests.sim.replica.store import request_of
 from tests.sim.replica.world import Violation
-from worker_agent.data.shards.shard import LocalShard
-from worker_agent.data.state.writes import stored_id
-from worker_agent.data.storage.interface import LogRecord, Reader
-from worker_agent.data.storage.store import ShardStore
+from worker_agent.cluster.shards.shard import LocalShard
+from worker_agent.cluster.state.writes import stored_id
+from worker_agent.cluster.storage.interface import LogRecord, Reader
+from worker_agent.cluster.storage.store import ShardStore
 
 if TYPE_CHECKING:
     from tests.sim.cluster.worker import Worker

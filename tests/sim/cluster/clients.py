@@ -23,7 +23,7 @@ from tests.sim.replica import clients
 from tests.sim.replica.clients import ATTEMPT_S_MAX, ATTEMPTS_MAX
 from tests.sim.replica.store import KEY
 from tests.sim.replica.worker import Reply, Request
-from worker_agent.data.state.routing import ShardHint
+from worker_agent.cluster.state.routing import ShardHint
 
 if TYPE_CHECKING:
     from tests.sim.cluster.master import Master

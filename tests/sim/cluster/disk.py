@@ -25,12 +25,12 @@ import pytest
 
 from coordinator.common.runtime import files
 from tests.sim.raft.disk import Ended
-from worker_agent.data.storage import commit_log, queue, split_merge, store
-from worker_agent.data.storage.commit_log import CommitLog
-from worker_agent.data.storage.database import DatabaseWriter, SyncFailed, check_free_space
-from worker_agent.data.storage.files import sidecar_path
-from worker_agent.data.storage.store import ShardStore
-from worker_agent.session import driver
+from worker_agent.cluster.session import driver
+from worker_agent.cluster.storage import commit_log, queue, split_merge, store
+from worker_agent.cluster.storage.commit_log import CommitLog
+from worker_agent.cluster.storage.database import DatabaseWriter, SyncFailed, check_free_space
+from worker_agent.cluster.storage.files import sidecar_path
+from worker_agent.cluster.storage.store import ShardStore
 
 MEMORY = Path("/dev/shm")
 MEMORY_BYTES_MIN = 256 << 20

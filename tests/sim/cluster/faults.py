@@ -23,7 +23,7 @@ from coordinator.core.machine.state import State
 from tests.sim.raft import faults
 from tests.sim.replica import faults as replica_faults
 from tests.sim.replica.faults import DURATIONS_S, _between
-from worker_agent.data.replication.interface import ReplicaSettings
+from worker_agent.cluster.replication.interface import ReplicaSettings
 
 if TYPE_CHECKING:
     from tests.sim.cluster.worker import Worker

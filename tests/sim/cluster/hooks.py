@@ -17,18 +17,18 @@ from coordinator.core.control.slow import controller as slow_workers
 from coordinator.core.placement import ring
 from tests.sim.cluster.disk import install_disks, intercept, scratch_directory
 from tests.sim.cluster.transports import SessionTransport
-from worker_agent.data.replication.interface import ReplicaRole, ShardView
-from worker_agent.data.replication.replica import Replica
-from worker_agent.data.shards import host, retained, shard
-from worker_agent.data.state.routing import Router
-from worker_agent.data.storage import commit_loop
-from worker_agent.data.storage.buffer import WriteBuffer
-from worker_agent.data.storage.interface import LogRecord
-from worker_agent.data.storage.pools import SerialThread
-from worker_agent.data.storage.store import ShardStore, StoreSettings
-from worker_agent.session import driver
-from worker_agent.session.assignments import AssignmentTracker
-from worker_agent.session.machine import WorkerSession
+from worker_agent.cluster.replication.interface import ReplicaRole, ShardView
+from worker_agent.cluster.replication.replica import Replica
+from worker_agent.cluster.session import driver
+from worker_agent.cluster.session.assignments import AssignmentTracker
+from worker_agent.cluster.session.machine import WorkerSession
+from worker_agent.cluster.shards import host, retained, shard
+from worker_agent.cluster.state.routing import Router
+from worker_agent.cluster.storage import commit_loop
+from worker_agent.cluster.storage.buffer import WriteBuffer
+from worker_agent.cluster.storage.interface import LogRecord
+from worker_agent.cluster.storage.pools import SerialThread
+from worker_agent.cluster.storage.store import ShardStore, StoreSettings
 
 if TYPE_CHECKING:
     from tests.sim.cluster.world import WorkerSide

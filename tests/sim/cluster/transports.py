@@ -13,9 +13,9 @@ from coordinator.common.model.errors import CoordinatorError, TimedOut, Unreacha
 from coordinator.common.rpc.errors import error_of_detail
 from tests.sim.cluster.leader import ACCEPTED
 from tests.sim.replica.net import Stream
-from worker_agent.data.shards.host import Shards
-from worker_agent.data.state.operations import Outcome
-from worker_agent.data.state.routing import ShardHint
+from worker_agent.cluster.shards.host import Shards
+from worker_agent.cluster.state.operations import Outcome
+from worker_agent.cluster.state.routing import ShardHint
 
 if TYPE_CHECKING:
     from tests.sim.cluster.worker import Worker

@@ -24,12 +24,12 @@ from tests.sim.cluster.transports import PeerTransport
 from tests.sim.event_loop import SimLoop
 from tests.sim.raft.disk import Ended
 from worker_agent.agent import STORES_DIRECTORY
-from worker_agent.data.shards.opening import FoundStore
-from worker_agent.data.shards.shard import LocalShard
-from worker_agent.data.state.operations import Outcome
-from worker_agent.data.state.routing import ShardHint
-from worker_agent.data.storage.buffer import WriteBuffer
-from worker_agent.data.storage.files import store_path
+from worker_agent.cluster.shards.opening import FoundStore
+from worker_agent.cluster.shards.shard import LocalShard
+from worker_agent.cluster.state.operations import Outcome
+from worker_agent.cluster.state.routing import ShardHint
+from worker_agent.cluster.storage.buffer import WriteBuffer
+from worker_agent.cluster.storage.files import store_path
 
 if TYPE_CHECKING:
     from tests.sim.cluster.world import WorkerSide

@@ -49,9 +49,9 @@ from tests.sim.replica import world as replica_world
 from tests.sim.replica.clients import Ledger
 from tests.sim.replica.store import KEY
 from tests.sim.seeds import SeedFailed, reproduce
-from worker_agent.data.replication.core import Protections
-from worker_agent.data.storage.interface import Reader
-from worker_agent.session.interface import SessionTimeouts
+from worker_agent.cluster.replication.core import Protections
+from worker_agent.cluster.session.interface import SessionTimeouts
+from worker_agent.cluster.storage.interface import Reader
 
 SESSION = SessionSettings(heartbeat_s=0.25, session_lease_s=2.0, suspect_s=0.8)
 MOVES = MoveSettings(quarantine_workers=4)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from coordinator.api.v1 import session_pb2
 from coordinator.core.control import interface
-from worker_agent.session import interface as session_interface
+from worker_agent.cluster.session import interface as session_interface
 
 if TYPE_CHECKING:
     from tests.sim.cron.leader import Leader

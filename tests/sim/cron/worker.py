@@ -1,4 +1,4 @@
-"""A worker of the cron world: the real session machine, and a fake of worker_agent/cron/launcher.py.
+"""A worker of the cron world: the real session machine, and a fake of worker_agent/cluster/cron/launcher.py.
 
 A kill leaves the synced journal and orphaned runs, which the next agent kills before it sends Hello. The fake launcher
 gives the same guarantees as the real one:
@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, Any
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.common.model.clock import NO_LEASE
 from tests.sim.cron.time import Alarm
-from worker_agent.session import interface
-from worker_agent.session.driver import START_REPORT_DELAY_S
-from worker_agent.session.machine import WorkerSession
+from worker_agent.cluster.session import interface
+from worker_agent.cluster.session.driver import START_REPORT_DELAY_S
+from worker_agent.cluster.session.machine import WorkerSession
 
 if TYPE_CHECKING:
     from tests.sim.cron.net import Stream

@@ -6,7 +6,7 @@ import random
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from worker_agent.data.replication.interface import ReplicaSettings
+from worker_agent.cluster.replication.interface import ReplicaSettings
 
 if TYPE_CHECKING:
     from tests.sim.replica.master import Config

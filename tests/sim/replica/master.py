@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from coordinator.common.model import Monotonic
-from worker_agent.data.replication.interface import Progress, ReplicaRole, ReportReplica, ShardView
+from worker_agent.cluster.replication.interface import Progress, ReplicaRole, ReportReplica, ShardView
 
 if TYPE_CHECKING:
     from tests.sim.replica.world import World

@@ -17,8 +17,8 @@ from itertools import pairwise
 
 from coordinator.api.v1 import replication_pb2
 from tests.support.fakes.store import ModelStore
-from worker_agent.data.storage.interface import CopyChunk, Digest, LogRecord, StoreFull, StorePosition
-from worker_agent.data.storage.store import StoreSettings
+from worker_agent.cluster.storage.interface import CopyChunk, Digest, LogRecord, StoreFull, StorePosition
+from worker_agent.cluster.storage.store import StoreSettings
 
 REGISTER, REQUEST = 1, 2
 ROWS_PER_CHUNK = 4

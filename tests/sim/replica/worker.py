@@ -20,8 +20,8 @@ from coordinator.common.model.errors import CoordinatorError, NotPrimary, Outcom
 from tests.sim.replica.net import Stream
 from tests.sim.replica.store import ModelBacked, SimStore, payload_of
 from tests.support.drivers.replica import perform
-from worker_agent.data.replication.idle import IdleShards
-from worker_agent.data.replication.interface import (
+from worker_agent.cluster.replication.idle import IdleShards
+from worker_agent.cluster.replication.interface import (
     Assigned,
     Barrier,
     PeerConnected,
@@ -37,9 +37,9 @@ from worker_agent.data.replication.interface import (
     ShardView,
     Submit,
 )
-from worker_agent.data.replication.replica import Replica
-from worker_agent.data.storage.interface import Digest, LogRecord
-from worker_agent.data.storage.operations import (
+from worker_agent.cluster.replication.replica import Replica
+from worker_agent.cluster.storage.interface import Digest, LogRecord
+from worker_agent.cluster.storage.operations import (
     AppendRecords,
     ApplyLog,
     ReadChunk,

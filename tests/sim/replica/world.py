@@ -26,9 +26,9 @@ from tests.sim.replica.net import Net
 from tests.sim.replica.store import request_of
 from tests.sim.replica.worker import Hosted, Worker
 from tests.sim.seeds import SeedFailed, reproduce
-from worker_agent.data.replication.core import Protections
-from worker_agent.data.replication.interface import ReportReplica
-from worker_agent.data.storage.interface import LogRecord
+from worker_agent.cluster.replication.core import Protections
+from worker_agent.cluster.replication.interface import ReportReplica
+from worker_agent.cluster.storage.interface import LogRecord
 
 if TYPE_CHECKING:
     from coordinator.common.model import Monotonic

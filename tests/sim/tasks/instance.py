@@ -17,7 +17,7 @@ from tests.sim.tasks.oracle import visible
 from tests.sim.tasks.processes import Pipe, Process
 from tests.sim.tasks.scripts import CATALOG, POOL, SIGNALS, Script
 from tests.sim.tasks.worker import Worker
-from worker_agent.protocol.requests import (
+from worker_agent.common.protocol.requests import (
     Activity,
     Append,
     Changes,

@@ -17,7 +17,7 @@ from coordinator.features.tasks.model import FINAL_STATES, state_name
 from tests.sim.tasks.processes import Kernel
 from tests.sim.tasks.scripts import ERASED, USERS, Script, Scripts
 from tests.sim.tasks.shards import Rows
-from worker_agent.data.state import writes
+from worker_agent.cluster.state import writes
 from worker_agent.tasks.executor.owners.holder import Held
 from worker_agent.tasks.owner.lifecycle import CANCELLED, EXPIRED, FAILED, FORWARDED, RUNNING, SUCCEEDED
 from worker_agent.tasks.owner.store import rows

@@ -30,7 +30,7 @@ from tests.sim.tasks.processes import Kernel
 from tests.sim.tasks.scripts import Scripts
 from tests.sim.tasks.worker import Worker
 from tests.sim.tasks.world import BUSY_S, World
-from worker_agent.protocol.requests import Append, JournalEntry, ReadThread
+from worker_agent.common.protocol.requests import Append, JournalEntry, ReadThread
 from worker_agent.runtime.replay.operations.recorded_waits import WaitEnd
 from worker_agent.sdk.threads import ToolCall, UserApprovals, long_history_entry, message_entry, summary_entry
 from worker_agent.tasks.owner.machine import Owner

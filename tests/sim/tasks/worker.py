@@ -20,10 +20,10 @@ from tests.sim.tasks.processes import Pipe, Process
 from tests.sim.tasks.scripts import CATALOG
 from tests.sim.tasks.shards import Primary
 from tests.support.fakes.grants import KEYS, make_grants
-from worker_agent.data.state.core import StateCore
-from worker_agent.data.state.embedded import locate_primary
-from worker_agent.data.state.interface import Elsewhere
-from worker_agent.data.state.routing import Reroute
+from worker_agent.cluster.state.core import StateCore
+from worker_agent.cluster.state.embedded import locate_primary
+from worker_agent.cluster.state.interface import Elsewhere
+from worker_agent.cluster.state.routing import Reroute
 from worker_agent.tasks.owner.host import Owners
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.store.home import Home

@@ -27,8 +27,8 @@ from tests.sim.tasks.processes import START_MS, Kernel, Pipe, Process
 from tests.sim.tasks.scripts import ERASED, POOL, SIGNALS, USERS, Script, Scripts
 from tests.sim.tasks.shards import Primary
 from tests.sim.tasks.worker import Worker
-from worker_agent.data.users.rows import erase_step
 from worker_agent.tasks.owner.machine import Owner
+from worker_agent.tasks.users.rows import erase_step
 
 T = TypeVar("T")
 BUSY_S = 15.0

@@ -6,7 +6,7 @@ from typing import Any
 
 from tests.support.calls import CallCounter
 from worker_agent import App, Context
-from worker_agent.protocol.channel import RuntimeChannel
+from worker_agent.common.protocol.channel import RuntimeChannel
 from worker_agent.runtime.replay import writer
 
 writer.LEASE_CHECK_S = writer.APPEND_REPLY_S_MAX = 1e9  # The count must not depend on the machine's speed.

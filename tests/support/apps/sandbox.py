@@ -5,7 +5,7 @@ import os
 import subprocess
 
 from worker_agent import App, BlockingContext, Context, RunResult, Workspace, current_context
-from worker_agent.protocol.requests import StartSandbox
+from worker_agent.common.protocol.requests import StartSandbox
 from worker_agent.sdk.internals import Internals
 
 app = App()

@@ -8,10 +8,10 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 from coordinator.common.model import HASH_SPACE
-from tests.unit.worker_agent.data.storage.test_store import record
-from worker_agent.data.storage.commit_loop import LOG_BYTES, CommitLoop
-from worker_agent.data.storage.files import store_path
-from worker_agent.data.storage.operations import (
+from tests.unit.worker_agent.cluster.storage.test_store import record
+from worker_agent.cluster.storage.commit_loop import LOG_BYTES, CommitLoop
+from worker_agent.cluster.storage.files import store_path
+from worker_agent.cluster.storage.operations import (
     AppendRecords,
     ApplyLog,
     Flushed,
@@ -19,9 +19,9 @@ from worker_agent.data.storage.operations import (
     StoreFailed,
     StoreOperation,
 )
-from worker_agent.data.storage.pools import Pools
-from worker_agent.data.storage.queue import StoreQueue
-from worker_agent.data.storage.store import DEFAULT_SETTINGS, ShardStore, create_store
+from worker_agent.cluster.storage.pools import Pools
+from worker_agent.cluster.storage.queue import StoreQueue
+from worker_agent.cluster.storage.store import DEFAULT_SETTINGS, ShardStore, create_store
 
 
 @asynccontextmanager

@@ -9,8 +9,8 @@ from typing import Any, NamedTuple, cast
 
 from coordinator.api.v1.dispatch_pb2 import InstanceFrame
 from coordinator.common.model import HASH_SPACE
-from worker_agent.data.state.writes import PendingWrite
-from worker_agent.data.storage.interface import Reader
+from worker_agent.cluster.state.writes import PendingWrite
+from worker_agent.cluster.storage.interface import Reader
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.testing.cluster import MemoryCluster
 

@@ -24,7 +24,7 @@ from coordinator.features.tasks.settings import PoolSettings, TaskSettings
 from coordinator.features.tasks.waits import new_signal
 from tests.support.fakes.grants import KEYS, make_grants
 from tests.support.fakes.state import Rows
-from worker_agent.data.state.writes import encode_record
+from worker_agent.cluster.state.writes import encode_record
 from worker_agent.tasks.dispatcher.context import CreditSource
 from worker_agent.tasks.dispatcher.machine import Dispatcher
 from worker_agent.tasks.dispatcher.reports import pool_samples, pool_stats

@@ -15,8 +15,8 @@ from coordinator.common.model import Monotonic
 from coordinator.common.model.clock import LEASE_MARGIN
 from tests.sim.replica.store import SimStore, payload_of
 from tests.support.fakes.store import ModelStore
-from worker_agent.data.replication.core import Protections
-from worker_agent.data.replication.interface import (
+from worker_agent.cluster.replication.core import Protections
+from worker_agent.cluster.replication.interface import (
     Assigned,
     PeerConnected,
     PeerLost,
@@ -31,9 +31,9 @@ from worker_agent.data.replication.interface import (
     ShardView,
     Submit,
 )
-from worker_agent.data.replication.replica import Replica
-from worker_agent.data.storage.interface import Digest
-from worker_agent.data.storage.operations import (
+from worker_agent.cluster.replication.replica import Replica
+from worker_agent.cluster.storage.interface import Digest
+from worker_agent.cluster.storage.operations import (
     AppendRecords,
     ApplyLog,
     BeginCopy,

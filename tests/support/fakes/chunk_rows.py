@@ -6,8 +6,8 @@ import sqlite3
 from collections.abc import Iterable
 from contextlib import closing
 
-from worker_agent.data.storage.chunks import TABLES, attached
-from worker_agent.data.storage.codec import (
+from worker_agent.cluster.storage.chunks import TABLES, attached
+from worker_agent.cluster.storage.codec import (
     TABLE_ENTRIES,
     TABLE_REQUESTS,
     request_digest,

@@ -18,12 +18,12 @@ from coordinator.common.model.errors import CoordinatorError, CorruptData, NotPr
 from coordinator.common.rpc.channels import server_options
 from coordinator.common.runtime.grpc.errors import ErrorInterceptor
 from tests.support.waiting import WAIT_S
-from worker_agent.data.state.interface import Elsewhere, HostedShard, NodeAddress
-from worker_agent.data.state.operations import NO_HINT, Started
-from worker_agent.data.state.routing import Routing, ShardHint
-from worker_agent.data.state.service import StateService
-from worker_agent.data.storage.interface import Reader, StateItem, UserSize
-from worker_agent.data.storage.key_index import IndexedKey, select_page
+from worker_agent.cluster.state.interface import Elsewhere, HostedShard, NodeAddress
+from worker_agent.cluster.state.operations import NO_HINT, Started
+from worker_agent.cluster.state.routing import Routing, ShardHint
+from worker_agent.cluster.state.service import StateService
+from worker_agent.cluster.storage.interface import Reader, StateItem, UserSize
+from worker_agent.cluster.storage.key_index import IndexedKey, select_page
 
 
 class Rows:

@@ -1,4 +1,4 @@
-"""An in-memory shard store for simulations. It behaves like worker_agent/data/storage/store.py and can lose power.
+"""An in-memory shard store for simulations. It behaves like worker_agent/cluster/storage/store.py and can lose power.
 
 tests/property/test_store.py checks that the two agree. The model is deliberately simple: it applies one effect at a
 time and caches no derived values except the digest. Its state is one immutable value, and `lose_power` reverts to the
@@ -18,7 +18,7 @@ import immutables
 from coordinator.api.v1 import replication_pb2
 from coordinator.common.model.errors import CorruptData
 from tests.support.fakes.chunk_rows import Row, pack_rows, unpack_rows
-from worker_agent.data.storage.codec import (
+from worker_agent.cluster.storage.codec import (
     CURSOR_END,
     ROW_BYTES,
     TABLE_ENTRIES,
@@ -32,7 +32,7 @@ from worker_agent.data.storage.codec import (
     to_stored,
     user_hash,
 )
-from worker_agent.data.storage.interface import (
+from worker_agent.cluster.storage.interface import (
     CopyChunk,
     Digest,
     LogRecord,
@@ -42,9 +42,9 @@ from worker_agent.data.storage.interface import (
     StoreStats,
     UserSize,
 )
-from worker_agent.data.storage.key_index import IndexedKey, select_page
-from worker_agent.data.storage.rows import TOMBSTONES_DROPPED_MAX
-from worker_agent.data.storage.store import DEFAULT_SETTINGS, REQUESTS_EXPIRED_MAX, StoreSettings
+from worker_agent.cluster.storage.key_index import IndexedKey, select_page
+from worker_agent.cluster.storage.rows import TOMBSTONES_DROPPED_MAX
+from worker_agent.cluster.storage.store import DEFAULT_SETTINGS, REQUESTS_EXPIRED_MAX, StoreSettings
 
 User = tuple[int, bytes]
 """A user's stored hash and name, which define the store's order."""
@@ -419,7 +419,7 @@ def _drop_tombstones(state: ModelState, before: ModelState) -> ModelState:
 
 
 def split_model(parent: ModelStore, children: Sequence[tuple[int, int, int]]) -> list[ModelStore]:
-    """Split a sealed parent into (shard ID, lo, hi) children, like worker_agent/data/storage/split_merge.py."""
+    """Split a sealed parent into (shard ID, lo, hi) children, like worker_agent/cluster/storage/split_merge.py."""
     return [merge_models([parent], child) for child in children]
 
 

@@ -51,9 +51,9 @@ from worker_agent.channels.mailbox import Mail
 from worker_agent.channels.outbound import _text_parts
 from worker_agent.channels.tariff import count_segments
 from worker_agent.channels.telegram.updates import parse_update
+from worker_agent.common.protocol import webhooks
 from worker_agent.errors import UserFacingError
 from worker_agent.integrations.common.browsing.outline import Outline
-from worker_agent.protocol import webhooks
 from worker_agent.runtime.attachments import workspace_path
 from worker_agent.runtime.browser.sites import TEXT_CHARS_MAX, named_sites, site_of, with_scheme
 from worker_agent.runtime.llm.dialect import CHAT

@@ -10,7 +10,7 @@ from coordinator.features.auth.tokens.model import decode_scope
 from coordinator.features.quotas.policy import QuotaRules, Rule, Subject
 from worker_agent import App
 from worker_agent.channels.directory import directory_user
-from worker_agent.data.state.writes import check_write
+from worker_agent.cluster.state.writes import check_write
 from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.testing import AppTester
 

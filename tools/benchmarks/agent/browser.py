@@ -25,7 +25,7 @@ from coordinator.common.config.sdk import BrowserSettings
 from coordinator.common.config.settings import ClusterConfig
 from tools.benchmarks.result import OURS, Emit
 from tools.dev import chromium
-from worker_agent.protocol.settings import SdkSettings
+from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.runtime.browser.pool import BrowserPool
 
 RESPONSE_DELAY_S = 0.05

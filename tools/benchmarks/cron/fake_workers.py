@@ -14,7 +14,7 @@ from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.credentials import Credentials, daemon_credentials
-from worker_agent.session.stream import MasterStream
+from worker_agent.cluster.session.stream import MasterStream
 
 NS_PER_S = 1_000_000_000
 RETRY_S = 0.1

@@ -13,9 +13,9 @@ from array import array
 from pathlib import Path
 
 METHODS = {
-    "commits": "worker_agent.data.shards.shard:LocalShard.submit",
-    "syncs": "worker_agent.data.storage.commit_log:CommitLog.write",
-    "replication_messages": "worker_agent.data.replication.transport:Replication.send",
+    "commits": "worker_agent.cluster.shards.shard:LocalShard.submit",
+    "syncs": "worker_agent.cluster.storage.commit_log:CommitLog.write",
+    "replication_messages": "worker_agent.cluster.replication.transport:Replication.send",
     "dispatcher_frames": "worker_agent.tasks.executor.owners.holder:Holder.on_frame",
     "instance_frames": "worker_agent.tasks.owner.node:TaskNode.on_frame",
 }

@@ -27,7 +27,7 @@ from coordinator.features.quotas.usage import add_model_call
 from coordinator.local.local_cluster import LocalCluster
 from tools.benchmarks.result import OURS, Emit, Params
 from tools.benchmarks.tasks.systems import Testbed
-from worker_agent.link.client import Links
+from worker_agent.common.link.client import Links
 from worker_agent.server import LINK_METHODS
 
 COPIES = 3

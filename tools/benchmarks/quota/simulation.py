@@ -23,12 +23,12 @@ from coordinator.features.quotas.model import TTL_S_MAX
 from coordinator.features.quotas.policy import QuotaRules, Rule, Subject
 from coordinator.features.tasks.model import CLASSES, DEFAULT_PRIORITY, NEVER_MS
 from coordinator.features.tasks.settings import TaskSettings
-from worker_agent.quotas.instance import RECHECK_S_MAX
-from worker_agent.quotas.ledger import Ledger
 from worker_agent.tasks.dispatcher.entries import Phase, QueueEntry
 from worker_agent.tasks.dispatcher.instances import Claim
 from worker_agent.tasks.dispatcher.machine import Dispatcher
 from worker_agent.tasks.executor.owners.slots import Slots
+from worker_agent.tasks.quotas.instance import RECHECK_S_MAX
+from worker_agent.tasks.quotas.ledger import Ledger
 
 USERS = 50
 LOAD = 1.1

@@ -28,9 +28,9 @@ from coordinator.common.tls.credentials import daemon_credentials
 from coordinator.core.control.shards.reports import ACCEPTED, HANDED_OFF, SERVING
 from coordinator.local.local_cluster import LocalCluster
 from worker_agent.agent import STATS_INTERVAL_S
-from worker_agent.session import interface
-from worker_agent.session.machine import WorkerSession
-from worker_agent.session.stream import MasterStream
+from worker_agent.cluster.session import interface
+from worker_agent.cluster.session.machine import WorkerSession
+from worker_agent.cluster.session.stream import MasterStream
 
 SESSION = SessionSettings(heartbeat_s=2.0, suspect_s=6.0, session_lease_s=20.0)
 ZONES = 10

@@ -20,7 +20,7 @@ from coordinator.local.local_cluster import LocalCluster
 from tools.benchmarks.turn.systems import TurnError
 from tools.benchmarks.users.app import THREAD
 from tools.dev.environment import ROOT
-from worker_agent.telemetry.resources import own_bytes
+from worker_agent.cluster.telemetry.resources import own_bytes
 
 APP = "tools.benchmarks.users.app:app"
 WORKERS = 3

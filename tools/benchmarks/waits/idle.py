@@ -15,7 +15,7 @@ from coordinator.common.model.errors import CoordinatorError
 from coordinator.local.local_cluster import LocalCluster, WaitTimeout, wait_until
 from tools.benchmarks.result import OURS, Emit, Params
 from tools.benchmarks.turn.systems import TurnError
-from worker_agent.telemetry.resources import own_bytes
+from worker_agent.cluster.telemetry.resources import own_bytes
 
 Item = TypeVar("Item")
 Outcome = TypeVar("Outcome")

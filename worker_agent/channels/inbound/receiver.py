@@ -36,7 +36,7 @@ from worker_agent.channels.links import Link, Links
 from worker_agent.channels.model import Answer, Command, Incoming
 from worker_agent.channels.outbound import send_once
 from worker_agent.channels.provider import Provider
-from worker_agent.protocol.requests import SendSignal, Signal
+from worker_agent.common.protocol.requests import SendSignal, Signal
 from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.sdk.context import Context, current_context
 from worker_agent.sdk.internals import Internals

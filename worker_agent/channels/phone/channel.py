@@ -20,8 +20,8 @@ from worker_agent.channels.phone.menu import Menu
 from worker_agent.channels.phone.model import Progress, Stage, Ticket, Verdict, Waiter
 from worker_agent.channels.phone.tasks import PhoneLinks, Receptionist, Switchboard
 from worker_agent.channels.tariff import MINUTE, Tariff
+from worker_agent.common.protocol.webhooks import AdmittedCall
 from worker_agent.errors import OutcomeUnknown, PermanentError, Throttled
-from worker_agent.protocol.webhooks import AdmittedCall
 from worker_agent.sdk.app import App
 from worker_agent.sdk.context import Context, current_context
 from worker_agent.sdk.steps import Step

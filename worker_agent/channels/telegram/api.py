@@ -14,8 +14,8 @@ from typing import Any
 import aiohttp
 
 from coordinator.apps.threads.calls import File
+from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.errors import Outage, PermanentError
-from worker_agent.protocol.settings import SdkSettings
 from worker_agent.sdk.context import current_context
 from worker_agent.sdk.internals import Internals
 

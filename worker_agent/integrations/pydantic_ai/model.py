@@ -10,7 +10,7 @@ from typing import Any
 from coordinator.apps.threads.model import PHONE_THREAD
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.extras import requires_extra
-from worker_agent.protocol.settings import SdkSettings
+from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.runtime.llm.accounts import ModelName
 from worker_agent.runtime.llm.chat.request import NO_THINKING, ChatRequest, Tool
 from worker_agent.runtime.llm.endpoint import ModelEndpoint

@@ -13,10 +13,10 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
+from worker_agent.common.sandbox.network import HostRefused
+from worker_agent.common.sandbox.proxy import Proxy
 from worker_agent.errors import UrlRefused
 from worker_agent.runtime.browser.loading import Loading
-from worker_agent.sandbox.network import HostRefused
-from worker_agent.sandbox.proxy import Proxy
 
 if TYPE_CHECKING:
     from playwright.async_api import Browser, Frame, Page, ProxySettings, Request, Response

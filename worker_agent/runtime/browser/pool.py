@@ -17,12 +17,12 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from coordinator.common.model.errors import ConfigError, CoordinatorError
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.shielding import shield
-from worker_agent.protocol.settings import SdkSettings
+from worker_agent.common.protocol.settings import SdkSettings
+from worker_agent.common.sandbox.network import Network
+from worker_agent.common.sandbox.policy import EgressPolicy
 from worker_agent.runtime.browser.process import BrowserProcess
 from worker_agent.runtime.browser.sessions import Sessions
 from worker_agent.runtime.browser.tabs import Tab
-from worker_agent.sandbox.network import Network
-from worker_agent.sandbox.policy import EgressPolicy
 
 if TYPE_CHECKING:
     from playwright.async_api import Page

@@ -18,10 +18,10 @@ from coordinator.common.config.sdk import BrowserSettings
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.extras import requires_extra
 from coordinator.common.runtime.threads import in_thread
-from worker_agent.process.finder import is_alive
+from worker_agent.common.process.finder import is_alive
+from worker_agent.common.sandbox.network import Network
+from worker_agent.common.sandbox.proxy import Proxy
 from worker_agent.runtime.browser.navigation import block_files, proxy_settings
-from worker_agent.sandbox.network import Network
-from worker_agent.sandbox.proxy import Proxy
 
 if TYPE_CHECKING:
     from playwright.async_api import Browser, Playwright

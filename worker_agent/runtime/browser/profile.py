@@ -16,7 +16,7 @@ import msgspec
 from coordinator.api.v1.dispatch_pb2 import BrowserProfileRow, BrowserProfileWrite
 from coordinator.apps.secrets.model import BROWSER_PROFILE_BYTES_MAX
 from coordinator.common.model.errors import VersionConflict
-from worker_agent.protocol.requests import ReadBrowserProfile, Runtime, WriteBrowserProfile
+from worker_agent.common.protocol.requests import ReadBrowserProfile, Runtime, WriteBrowserProfile
 from worker_agent.runtime.browser.sites import are_related, site_of
 
 T = TypeVar("T")

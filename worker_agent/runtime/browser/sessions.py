@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING
 from coordinator.common.config.sdk import BrowserSettings
 from coordinator.common.runtime.background import BackgroundTasks, ignore_error
 from coordinator.common.runtime.shielding import shield
+from worker_agent.common.sandbox.network import Network
+from worker_agent.common.sandbox.proxy import Proxy
 from worker_agent.runtime.browser.navigation import GuardedPage, block_types, proxy_settings
 from worker_agent.runtime.browser.tabs import Tab, Tabs
-from worker_agent.sandbox.network import Network
-from worker_agent.sandbox.proxy import Proxy
 
 if TYPE_CHECKING:
     from playwright.async_api import Browser, BrowserContext, Page

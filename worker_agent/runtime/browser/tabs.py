@@ -18,12 +18,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from coordinator.common.config.sdk import BrowserSettings
 from coordinator.common.runtime.background import BackgroundTasks, ignore_error
 from coordinator.common.runtime.shielding import shield
+from worker_agent.common.sandbox.network import Network
+from worker_agent.common.sandbox.proxy import Proxy
 from worker_agent.runtime.browser.logins import Logins
 from worker_agent.runtime.browser.navigation import GuardedPage, block_types, proxy_settings
 from worker_agent.runtime.browser.pdfs import PdfReader, may_be_pdf, show_as_text
 from worker_agent.runtime.browser.sites import origin_of, site_of
-from worker_agent.sandbox.network import Network
-from worker_agent.sandbox.proxy import Proxy
 
 if TYPE_CHECKING:
     from playwright.async_api import Browser, BrowserContext, CDPSession, Page

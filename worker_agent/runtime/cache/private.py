@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from coordinator.common.model.errors import BackendUnavailable, ConfigError
-from worker_agent.protocol.settings import SdkSettings
+from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.runtime.cache.stores import CacheStore, DiskStore, PostgresStore, RedisStore
 
 PRIVATE = "user-"

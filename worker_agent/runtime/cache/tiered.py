@@ -23,7 +23,7 @@ from cachetools import LRUCache
 from coordinator.common.model.clock import Clock, SystemClock
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.shielding import shield
-from worker_agent.protocol.settings import CacheTuning, SdkSettings
+from worker_agent.common.protocol.settings import CacheTuning, SdkSettings
 from worker_agent.runtime.cache.entry import CachedValue
 from worker_agent.runtime.cache.private import disk_path
 from worker_agent.runtime.cache.stores import DiskStore, PostgresStore, RedisStore

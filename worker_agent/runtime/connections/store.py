@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from coordinator.api.v1.connection_pb2 import ConnectionRow, ConnectionWrite
 from coordinator.common.model.errors import VersionConflict
-from worker_agent.protocol.requests import ReadConnection, Runtime, WriteConnection
+from worker_agent.common.protocol.requests import ReadConnection, Runtime, WriteConnection
 
 T = TypeVar("T")
 

@@ -10,7 +10,7 @@ from weakref import WeakValueDictionary
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.providers import OPENAI
-from worker_agent.protocol.settings import SdkSettings
+from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.runtime.batching import TaskBatcher
 from worker_agent.runtime.llm.accounts import Account
 from worker_agent.runtime.llm.defaults import PLAIN_TOKENS

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from cachetools import TTLCache
 
 from coordinator.common.model.extras import install_advice
-from worker_agent.protocol.settings import SdkSettings
+from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.runtime.llm.documents import CACHED_S
 from worker_agent.runtime.parsing.process import in_turn, run_program
 

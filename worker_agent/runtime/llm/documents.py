@@ -12,7 +12,7 @@ from cachetools import TTLCache
 
 from coordinator.apps.threads.history import TEXT_FILE_CHARS_MAX
 from coordinator.common.model.extras import install_advice
-from worker_agent.protocol.settings import SdkSettings
+from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.runtime.parsing.process import Output, in_turn, run_program
 
 PDF_TYPE = "application/pdf"

@@ -10,7 +10,7 @@ from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.extras import requires_extra
 from coordinator.common.model.providers import OPENAI
-from worker_agent.protocol.settings import SdkSettings
+from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.runtime.llm.accounts import NO_KEY, Accounts
 from worker_agent.runtime.llm.providers import KeyOwner, Providers
 from worker_agent.runtime.llm.recognition import environment_keys, keys_of

@@ -14,7 +14,7 @@ from typing import Any
 
 from cachetools import LRUCache
 
-from worker_agent.protocol.settings import SdkSettings
+from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.runtime.replay.entries.records import compact_json
 
 ENTRIES_MAX = 10_000

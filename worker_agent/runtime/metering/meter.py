@@ -25,8 +25,15 @@ from coordinator.common.model.usage import Usage
 from coordinator.features.quotas.usage import check_model
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
 from coordinator.features.tasks.model_calls import ModelCall
+from worker_agent.common.protocol.requests import (
+    Append,
+    JournalEntry,
+    ReportUsage,
+    ReserveTokens,
+    Runtime,
+    SettleTokens,
+)
 from worker_agent.errors import Outage
-from worker_agent.protocol.requests import Append, JournalEntry, ReportUsage, ReserveTokens, Runtime, SettleTokens
 from worker_agent.runtime.metering.call import CallRefused, ModelRequest, ModelResponse
 from worker_agent.runtime.metering.cutoffs import note_response
 from worker_agent.runtime.metering.message_text import message_text

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from coordinator.common.config.sdk import PriceSettings
 from coordinator.common.model.extras import requires_extra
 from coordinator.common.model.usage import Usage
-from worker_agent.protocol.settings import SdkSettings
+from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.runtime.metering.call import ModelRequest, ModelResponse
 
 if TYPE_CHECKING:

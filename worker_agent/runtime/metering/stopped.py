@@ -18,7 +18,7 @@ from contextvars import Context
 from enum import Enum, auto
 
 from coordinator.common.model.usage import Usage
-from worker_agent.protocol.settings import SdkSettings
+from worker_agent.common.protocol.settings import SdkSettings
 
 
 class TransferEnd(Enum):

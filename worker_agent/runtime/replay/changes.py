@@ -2,7 +2,7 @@
 
 from coordinator.common.model.errors import PayloadTooLarge
 from coordinator.features.blobs.reference import REFERENCE_CHARS_MAX, ROW_INLINE_BYTES_MAX
-from worker_agent.protocol.requests import Changes
+from worker_agent.common.protocol.requests import Changes
 
 WRITE_KEYS_MAX = 900
 WRITE_BYTES_MAX = 6 << 20

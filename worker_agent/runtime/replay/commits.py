@@ -16,8 +16,8 @@ import asyncio
 import itertools
 from collections.abc import Callable
 
+from worker_agent.common.protocol.requests import Changes, Runtime
 from worker_agent.errors import NonDeterministic
-from worker_agent.protocol.requests import Changes, Runtime
 from worker_agent.runtime.invoke import current_caller, to_end
 from worker_agent.runtime.replay.conflicts import Conflicts, describe_key, stale_read
 from worker_agent.runtime.replay.entries.files import StepFiles

@@ -13,8 +13,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import NoReturn, Protocol
 
 from coordinator.features.blobs.reference import NAME_PREFIX, WORKSPACE_KEY
+from worker_agent.common.protocol.requests import Changes, ReadState, Runtime
 from worker_agent.errors import Released, StaleRead
-from worker_agent.protocol.requests import Changes, ReadState, Runtime
 from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.runtime.replay.fatal import Fatal, RequiredRequests
 from worker_agent.runtime.replay.journal import Journal

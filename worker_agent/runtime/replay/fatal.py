@@ -11,8 +11,8 @@ from typing import NoReturn
 
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, parse_reference
 from coordinator.features.blobs.transfer import is_large, load_value, store_value
+from worker_agent.common.protocol.requests import R, Request, Runtime
 from worker_agent.errors import NonDeterministic, Suspended
-from worker_agent.protocol.requests import R, Request, Runtime
 from worker_agent.runtime.locations import locate_call
 from worker_agent.runtime.replay.branches import Branches
 from worker_agent.runtime.replay.entries.records import CallRecord

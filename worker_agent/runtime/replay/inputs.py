@@ -12,7 +12,7 @@ from typing import Any
 
 from msgspec.structs import asdict
 
-from worker_agent.protocol.requests import (
+from worker_agent.common.protocol.requests import (
     Append,
     CheckSubmission,
     Commit,

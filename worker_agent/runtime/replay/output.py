@@ -14,7 +14,7 @@ from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from worker_agent.protocol.requests import JournalEntry
+from worker_agent.common.protocol.requests import JournalEntry
 
 RETRACTION_INDEXES_MAX = 50_000
 """In one entry."""

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.tasks.waits import WAITS_MAX, admits
-from worker_agent.protocol.requests import Activity, Signal, Wait, Wakeup
+from worker_agent.common.protocol.requests import Activity, Signal, Wait, Wakeup
 from worker_agent.runtime.replay.work import Work
 
 WaitOutcome = Signal | str | None

@@ -16,8 +16,8 @@ from contextvars import Context
 from typing import Any
 
 from coordinator.features.tasks.waits import SIGNALS_MAX
+from worker_agent.common.protocol.requests import DropSignals, Result, Runtime, Signal, Wait, Wakeup
 from worker_agent.errors import Released, Suspended
-from worker_agent.protocol.requests import DropSignals, Result, Runtime, Signal, Wait, Wakeup
 from worker_agent.runtime.replay.branches import Branches
 from worker_agent.runtime.replay.commits import Commits
 from worker_agent.runtime.replay.fatal import Fatal, RequiredRequests

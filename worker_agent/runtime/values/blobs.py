@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, Reference, parse_reference
 from coordinator.features.blobs.transfer import is_large, load_value, store_value
-from worker_agent.protocol.requests import Changes, FinishBlob, OpenBlob, ReadBlobPart, Runtime, WriteBlobPart
+from worker_agent.common.protocol.requests import Changes, FinishBlob, OpenBlob, ReadBlobPart, Runtime, WriteBlobPart
 
 
 class TaskBlobs(NamedTuple):

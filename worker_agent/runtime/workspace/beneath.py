@@ -18,8 +18,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Literal
 
-from worker_agent.process.restrictions.paths import SYMLINKS_MAX
-from worker_agent.sandbox.bubblewrap import WORKSPACE
+from worker_agent.common.process.restrictions.paths import SYMLINKS_MAX
+from worker_agent.common.sandbox.bubblewrap import WORKSPACE
 
 IS_POSIX = sys.platform != "win32"
 DEPTH_MAX = 100

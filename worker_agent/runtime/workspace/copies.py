@@ -11,7 +11,7 @@ from contextvars import Context
 from dataclasses import dataclass, field
 
 from coordinator.common.runtime.files import remove_tree
-from worker_agent.protocol.settings import SdkSettings
+from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.runtime.workspace.manifest import Manifest
 from worker_agent.runtime.workspace.threads import in_own_thread
 from worker_agent.runtime.workspace.tree import Listing, Tree

@@ -13,14 +13,14 @@ from coordinator.common.model.errors import CoordinatorError, InvalidRequest
 from coordinator.common.model.hosts import HostRule
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.shielding import shield
+from worker_agent.common.protocol.requests import FreezeSandbox, Runtime, StartSandbox, StopSandbox, UseNetwork
+from worker_agent.common.sandbox.client import Child, SandboxClient
+from worker_agent.common.sandbox.direct import DirectClient
+from worker_agent.common.sandbox.network import Network
+from worker_agent.common.sandbox.policy import EgressPolicy
+from worker_agent.common.sandbox.proxy import Gate
 from worker_agent.errors import WorkspaceTooLarge
-from worker_agent.protocol.requests import FreezeSandbox, Runtime, StartSandbox, StopSandbox, UseNetwork
 from worker_agent.runtime.workspace.tree import Limits
-from worker_agent.sandbox.client import Child, SandboxClient
-from worker_agent.sandbox.direct import DirectClient
-from worker_agent.sandbox.network import Network
-from worker_agent.sandbox.policy import EgressPolicy
-from worker_agent.sandbox.proxy import Gate
 
 DISK_FACTOR = 2
 """While they run, programs may fill the workspace to this many times its limits."""

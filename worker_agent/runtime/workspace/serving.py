@@ -7,10 +7,10 @@ from typing import assert_never
 
 from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.common.model.errors import CoordinatorError, TaskCancelled
-from worker_agent.protocol.requests import FreezeSandbox, Response, SandboxRequest, StartSandbox, StopSandbox
-from worker_agent.sandbox.bubblewrap import StartError
-from worker_agent.sandbox.host import Payer, Sandbox
-from worker_agent.sandbox.service import Sandboxes
+from worker_agent.common.protocol.requests import FreezeSandbox, Response, SandboxRequest, StartSandbox, StopSandbox
+from worker_agent.common.sandbox.bubblewrap import StartError
+from worker_agent.common.sandbox.host import Payer, Sandbox
+from worker_agent.common.sandbox.service import Sandboxes
 
 
 class AttemptSandbox:

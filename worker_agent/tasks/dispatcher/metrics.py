@@ -17,8 +17,8 @@ from coordinator.api.v1.task_pb2 import PoolStats
 from coordinator.common.metrics.buckets import Observations, bucket_of
 from coordinator.features.monitoring.histograms.slices import SLA
 from coordinator.features.tasks.model import CLASSES, state_name
+from worker_agent.cluster.telemetry.health import PREFIX
 from worker_agent.tasks.dispatcher.entries import QueueEntry
-from worker_agent.telemetry.health import PREFIX
 
 BUCKETS_S = sorted({0.005, 0.02, 0.05, 0.1, 1, 10, 3600, *(each.sla_s for each in CLASSES.values())})
 _MILESTONES = {"wait_time": "start", "first_output_time": "first_output", "response_time": "completion"}

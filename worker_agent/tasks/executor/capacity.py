@@ -16,7 +16,7 @@ import logging
 
 from coordinator.common.config.settings import WorkerSettings
 from coordinator.features.tasks.model import DEFAULT_SLOTS
-from worker_agent.protocol.commands import PoolNeeds
+from worker_agent.common.protocol.commands import PoolNeeds
 from worker_agent.tasks.executor.permits import Permits
 
 ELASTIC_SLOTS = 500

@@ -18,11 +18,11 @@ from typing import NamedTuple
 from coordinator.api.v1.dispatch_pb2 import CreditRequest
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.runtime.background import BackgroundTasks
-from worker_agent.load.rounds import make_round
-from worker_agent.protocol.channel import ChannelClosed
-from worker_agent.protocol.commands import Ping
+from worker_agent.common.protocol.channel import ChannelClosed
+from worker_agent.common.protocol.commands import Ping
 from worker_agent.tasks.executor.processes.monitor import UNRESPONSIVE_S
 from worker_agent.tasks.executor.processes.supervisor import Supervisor
+from worker_agent.tasks.load.rounds import make_round
 
 BACKLOG_S = 1.0
 

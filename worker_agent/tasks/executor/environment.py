@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from coordinator.api.v1.release_pb2 import AppReport, Deployment
 from coordinator.common.runtime.sources import RELEASE_VARIABLE
-from worker_agent.protocol.settings import SdkSettings
+from worker_agent.common.protocol.settings import SdkSettings
 
 
 @dataclass(frozen=True)

@@ -9,8 +9,8 @@ import asyncio
 from contextlib import suppress
 
 from coordinator.common.model.errors import CoordinatorError
-from worker_agent.protocol.channel import ChannelClosed
-from worker_agent.protocol.commands import CheckDependencies, Ping
+from worker_agent.common.protocol.channel import ChannelClosed
+from worker_agent.common.protocol.commands import CheckDependencies, Ping
 from worker_agent.tasks.executor.processes.process import HandlerProcess
 from worker_agent.tasks.executor.processes.supervisor import Supervisor
 

@@ -12,10 +12,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from coordinator.common.model import Clock
-from worker_agent.protocol.requests import Checkpoint
-from worker_agent.quotas.instance import InstanceFull
+from worker_agent.common.protocol.requests import Checkpoint
 from worker_agent.tasks.executor.processes.process import AttemptProcess
 from worker_agent.tasks.executor.turn_calls import TurnCalls
+from worker_agent.tasks.quotas.instance import InstanceFull
 
 WARM_S_MIN = 2.0
 """A resident is not evicted this soon after its start or a turn. The turn that has woken it may be on its way."""

@@ -15,7 +15,7 @@ from coordinator.api.v1.dispatch_pb2 import AttemptNotice, TaskAssignment
 from coordinator.api.v1.task_pb2 import TaskSignal, WakeCondition
 from coordinator.common.model import Clock
 from coordinator.features.tasks.waits import admits
-from worker_agent.protocol.requests import Signal, Wait, Wakeup
+from worker_agent.common.protocol.requests import Signal, Wait, Wakeup
 
 IN_MEMORY_S = 5.0
 """How long a waiting attempt stays in memory before it is suspended. A longer sleep is suspended at once."""

@@ -12,8 +12,8 @@ from grpc import StatusCode
 from coordinator.api.v1.task_pb2 import TaskOutput
 from coordinator.common.model.errors import CoordinatorError, PayloadTooLarge, QuotaExceeded, TooBusy
 from coordinator.common.runtime.grpc.errors import error_status, log_internal_error
+from worker_agent.cluster.telemetry.unserved import Unserved
 from worker_agent.tasks.gateway import schema
-from worker_agent.telemetry.unserved import Unserved
 
 UNSERVED = web.AppKey("unserved", Unserved)
 _HTTP_STATUS = {

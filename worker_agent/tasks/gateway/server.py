@@ -24,6 +24,7 @@ from coordinator.common.tls.credentials import Credentials
 from coordinator.features.auth.tokens.settings import SignInSettings
 from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
+from worker_agent.cluster.telemetry.unserved import Unserved
 from worker_agent.tasks.executor.executor import Executor
 from worker_agent.tasks.gateway.calls.sockets import CallSockets
 from worker_agent.tasks.gateway.chat_page.routes import ChatPageRoutes
@@ -40,7 +41,6 @@ from worker_agent.tasks.gateway.schedules import ScheduleRoutes
 from worker_agent.tasks.gateway.secrets import secret_routes
 from worker_agent.tasks.gateway.threads import ThreadRoutes
 from worker_agent.tasks.gateway.webhooks import WebhookRoutes
-from worker_agent.telemetry.unserved import Unserved
 
 LINGER_S = 3.0
 """How long a stopping gateway keeps listening. The rendered proxy configurations need up to two 1 s probes to react."""

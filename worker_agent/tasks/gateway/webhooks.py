@@ -35,10 +35,10 @@ from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX, parse
 from coordinator.features.blobs.transfer import load_value, store_value
 from coordinator.features.tasks.model import parse_priority
 from coordinator.features.tasks.router import TaskRouter
-from worker_agent.protocol.channel import ChannelClosed
-from worker_agent.protocol.commands import AdmitCall, AnswerWebhook, RawRequest, RouteWebhook, VerifyWebhook
-from worker_agent.protocol.requests import R, Request
-from worker_agent.protocol.webhooks import BODY_BYTES_MAX, NO_CONTENT, AdmittedCall, Reply, Routed
+from worker_agent.common.protocol.channel import ChannelClosed
+from worker_agent.common.protocol.commands import AdmitCall, AnswerWebhook, RawRequest, RouteWebhook, VerifyWebhook
+from worker_agent.common.protocol.requests import R, Request
+from worker_agent.common.protocol.webhooks import BODY_BYTES_MAX, NO_CONTENT, AdmittedCall, Reply, Routed
 from worker_agent.tasks.executor.processes.process import HandlerProcess
 from worker_agent.tasks.gateway.calls.sockets import CallSockets
 from worker_agent.tasks.gateway.routes import TaskRoutes

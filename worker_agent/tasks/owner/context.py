@@ -11,8 +11,8 @@ from coordinator.common.config.settings import StateSettings
 from coordinator.common.model.errors import CorruptData
 from coordinator.features.auth.keys.grants import Grants
 from coordinator.features.tasks import model
-from worker_agent.data.state.limits import Refusals
-from worker_agent.data.state.writes import Overlay
+from worker_agent.cluster.state.limits import Refusals
+from worker_agent.cluster.state.writes import Overlay
 from worker_agent.tasks.dispatcher.machine import Dispatcher
 from worker_agent.tasks.owner.requests import Job
 

@@ -20,7 +20,7 @@ from typing import Any, Protocol, TypeVar
 from coordinator.common.model.errors import CoordinatorError, CorruptData, NotPrimary, OutcomeUnknown
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.grpc.errors import log_internal_error
-from worker_agent.data.state.writes import PendingWrite
+from worker_agent.cluster.state.writes import PendingWrite
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.node import TaskNode
 from worker_agent.tasks.owner.requests import Job

@@ -28,17 +28,17 @@ from coordinator.common.runtime.ticks import next_tick
 from coordinator.features.auth.keys.grants import Grants
 from coordinator.features.quotas.policy_cache import PolicyCache
 from coordinator.features.tasks.catalog_cache import CatalogCache
-from worker_agent.data.state.core import StateCore
-from worker_agent.data.state.embedded import locate_primary
-from worker_agent.data.state.interface import HostedShard, ShardHost
-from worker_agent.data.state.routing import Reroute
-from worker_agent.data.state.writes import PendingWrite
-from worker_agent.data.storage.interface import Reader
-from worker_agent.load.rounds import make_round, pass_own_loop
-from worker_agent.session.cluster_clock import ClusterClock
+from worker_agent.cluster.session.cluster_clock import ClusterClock
+from worker_agent.cluster.state.core import StateCore
+from worker_agent.cluster.state.embedded import locate_primary
+from worker_agent.cluster.state.interface import HostedShard, ShardHost
+from worker_agent.cluster.state.routing import Reroute
+from worker_agent.cluster.state.writes import PendingWrite
+from worker_agent.cluster.storage.interface import Reader
 from worker_agent.tasks.dispatcher.machine import Dispatcher
 from worker_agent.tasks.dispatcher.metrics import TaskMetrics
 from worker_agent.tasks.dispatcher.reports import pool_samples, pool_stats
+from worker_agent.tasks.load.rounds import make_round, pass_own_loop
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.driver import Driver
 from worker_agent.tasks.owner.jobs import Cluster, Jobs

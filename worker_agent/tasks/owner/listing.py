@@ -18,7 +18,7 @@ from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.keys import key_hash
 from coordinator.common.model.scope import Scope
 from coordinator.features.tasks import model, views
-from worker_agent.data.storage.key_index import IndexedKey
+from worker_agent.cluster.storage.key_index import IndexedKey
 from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.machine import Owner

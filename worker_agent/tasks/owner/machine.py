@@ -17,7 +17,7 @@ from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import TaskOutput, TaskSignal, TaskSubmission, ThreadCursor
 from coordinator.api.v1.user_pb2 import UserGeneration
 from coordinator.common.model.scope import Scope
-from worker_agent.data.storage.interface import Reader
+from worker_agent.cluster.storage.interface import Reader
 from worker_agent.tasks.dispatcher.entries import QueueEntry
 from worker_agent.tasks.owner.attempts.awaits import Awaits
 from worker_agent.tasks.owner.attempts.children import Children

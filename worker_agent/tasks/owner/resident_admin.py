@@ -12,8 +12,8 @@ from coordinator.api.v1.task_pb2 import ListResidentsRequest, ListResidentsRespo
 from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
 from coordinator.common.model.keys import key_hash
 from coordinator.features.tasks.model import LIST_RESIDENTS_MAX, LIST_TASKS_DEFAULT, RESIDENT_CURSOR_SEPARATOR
-from worker_agent.data.storage.key_index import IndexedKey
-from worker_agent.protocol.requests import ResidentState
+from worker_agent.cluster.storage.key_index import IndexedKey
+from worker_agent.common.protocol.requests import ResidentState
 from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.dispatcher.obstacles import ended_attempts
 from worker_agent.tasks.owner.machine import Owner

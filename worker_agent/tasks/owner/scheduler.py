@@ -24,8 +24,8 @@ from coordinator.apps.schedules.status import Rows
 from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidRequest, QuotaExceeded, UnknownTask
 from coordinator.common.model.keys import SCHEDULE_PREFIX, SCHEDULE_STATUS_PREFIX
 from coordinator.features.tasks.model import RECURRING_PRIORITY, declared_priority
-from worker_agent.data.state.walks import WalkThrottle
-from worker_agent.data.storage.key_index import IndexedKey
+from worker_agent.cluster.state.walks import WalkThrottle
+from worker_agent.cluster.storage.key_index import IndexedKey
 from worker_agent.tasks.owner import admission
 from worker_agent.tasks.owner.driver import Driver
 from worker_agent.tasks.owner.machine import Owner

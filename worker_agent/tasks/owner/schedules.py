@@ -22,8 +22,8 @@ from coordinator.apps.schedules.status import Rows
 from coordinator.common.model.errors import Overloaded, RefusalReason, Refused
 from coordinator.common.model.keys import SCHEDULE_PREFIX, SCHEDULE_STATUS_PREFIX
 from coordinator.features.tasks import model
-from worker_agent.data.state.writes import Accept
-from worker_agent.data.storage.key_index import IndexedKey
+from worker_agent.cluster.state.writes import Accept
+from worker_agent.cluster.storage.key_index import IndexedKey
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.requests import VisitSchedule
 from worker_agent.tasks.owner.store.home import Home

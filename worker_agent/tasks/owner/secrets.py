@@ -21,7 +21,7 @@ from coordinator.api.v1.task_pb2 import Secret
 from coordinator.apps.secrets.model import SECRETS_MAX, check_name, check_value, secrets_key
 from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused, Unreachable
 from coordinator.common.model.keys import SECRET_PREFIX, check_user_id
-from worker_agent.data.state.generation import being_erased
+from worker_agent.cluster.state.generation import being_erased
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.store.home import Home
 

@@ -16,7 +16,7 @@ from coordinator.apps.deployments.storage import ArchiveStorage
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import ConfigError, CoordinatorError, InvalidRequest, RefusalReason, Refused
 from coordinator.features.blobs.reference import PART_BYTES
-from worker_agent.releases.store import ReleaseStore
+from worker_agent.tasks.releases.store import ReleaseStore
 
 Context = aio.ServicerContext[Any, Any]
 

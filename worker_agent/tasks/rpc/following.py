@@ -18,7 +18,7 @@ from coordinator.common.model.errors import CoordinatorError, InvalidRequest, No
 from coordinator.common.model.keys import key_hash
 from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.features.tasks import model, views
-from worker_agent.data.state.writes import check_user
+from worker_agent.cluster.state.writes import check_user
 from worker_agent.tasks.owner.followers import Subscriber
 from worker_agent.tasks.owner.host import Owners
 from worker_agent.tasks.owner.machine import Owner

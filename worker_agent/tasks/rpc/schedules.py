@@ -25,10 +25,10 @@ from coordinator.common.runtime.grpc.handlers import Context
 from coordinator.common.tls.interceptor import caller_of
 from coordinator.features.tasks.model import parse_priority
 from coordinator.features.tasks.router import TaskRouter
-from worker_agent.data.state.generation import being_erased
-from worker_agent.data.state.walks import WalkThrottle
-from worker_agent.data.state.writes import check_user
-from worker_agent.data.storage.key_index import IndexedKey
+from worker_agent.cluster.state.generation import being_erased
+from worker_agent.cluster.state.walks import WalkThrottle
+from worker_agent.cluster.state.writes import check_user
+from worker_agent.cluster.storage.key_index import IndexedKey
 from worker_agent.tasks.owner.host import Owners
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.scheduler import calculate

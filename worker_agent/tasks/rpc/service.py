@@ -33,7 +33,8 @@ from coordinator.features.monitoring.histograms.slices import REQUEST_S_MAX
 from coordinator.features.tasks import model, views
 from coordinator.features.tasks.router import TaskRouter
 from coordinator.features.tasks.waits import check_signal, set_sender
-from worker_agent.data.state.writes import check_user
+from worker_agent.cluster.state.writes import check_user
+from worker_agent.cluster.telemetry.unserved import Unserved
 from worker_agent.runtime.connections.http import revoke
 from worker_agent.tasks.owner import listing, resident_admin, scheduler
 from worker_agent.tasks.owner.host import Owners, ranges_of
@@ -48,7 +49,6 @@ from worker_agent.tasks.rpc.descendants import total_tokens
 from worker_agent.tasks.rpc.following import FollowStream
 from worker_agent.tasks.rpc.intake import Intake
 from worker_agent.tasks.rpc.screening import screen_turns
-from worker_agent.telemetry.unserved import Unserved
 
 T = TypeVar("T")
 

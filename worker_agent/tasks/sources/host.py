@@ -17,8 +17,8 @@ from coordinator.common.runtime.threads import in_thread
 from coordinator.features.monitoring.samples import clean_note
 from coordinator.features.tasks.router import TaskRouter
 from coordinator.features.tasks.settings import SourceSettings
-from worker_agent.data.state.embedded import locate_primary
-from worker_agent.data.state.interface import ShardHost
+from worker_agent.cluster.state.embedded import locate_primary
+from worker_agent.cluster.state.interface import ShardHost
 from worker_agent.tasks.sources.broker import TIMEOUT_S, Broker
 
 RETRY_S = 0.05

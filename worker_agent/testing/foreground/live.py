@@ -16,7 +16,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.features.tasks.cli.conversation import ReplyPrinter
 from coordinator.features.tasks.cli.run import Job
 from coordinator.features.tasks.waits import new_signal
-from worker_agent.protocol.requests import Changes, JournalEntry, Result, RuntimeRequest, SendSignal, Wait
+from worker_agent.common.protocol.requests import Changes, JournalEntry, Result, RuntimeRequest, SendSignal, Wait
 from worker_agent.sdk.app import App
 from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt
 from worker_agent.testing import AppTester

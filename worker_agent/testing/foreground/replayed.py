@@ -33,10 +33,10 @@ from coordinator.features.blobs.transfer import load_value
 from coordinator.features.tasks.cli.conversation import ReplyPrinter
 from coordinator.features.tasks.cli.run import Job
 from coordinator.features.tasks.history import FAILED_OUTCOMES, shorten
+from worker_agent.common.protocol import requests
+from worker_agent.common.protocol.requests import R, Request
+from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.handler.runner import Runner
-from worker_agent.protocol import requests
-from worker_agent.protocol.requests import R, Request
-from worker_agent.protocol.settings import SdkSettings
 from worker_agent.rehearsal.effects import EffectGuard
 from worker_agent.rehearsal.stored import GRAPH_RUN_PREFIX, Reader, StoredTask
 from worker_agent.runtime.locations import app_frames

@@ -13,11 +13,11 @@ from coordinator.api.v1 import task_pb2
 from coordinator.common.model.usage import Usage
 from coordinator.common.runtime.shielding import shield
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
+from worker_agent.common.protocol.channel import resolved
+from worker_agent.common.protocol.commands import AnnounceMessage, HandlerResult, RunResult
+from worker_agent.common.protocol.requests import Changes, Invocation
 from worker_agent.errors import NeedsResident, Released, Suspended, user_facing
 from worker_agent.handler.runner import Runner, describe_error
-from worker_agent.protocol.channel import resolved
-from worker_agent.protocol.commands import AnnounceMessage, HandlerResult, RunResult
-from worker_agent.protocol.requests import Changes, Invocation
 from worker_agent.sdk.app import App
 from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt
 from worker_agent.tasks.executor.processes.process import RunningAttempt

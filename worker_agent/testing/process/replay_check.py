@@ -6,10 +6,10 @@ import asyncio
 from typing import Any, cast
 
 from coordinator.common.model.errors import TaskCancelled
+from worker_agent.common.protocol import requests
+from worker_agent.common.protocol.requests import Invocation, R, Request
 from worker_agent.errors import NonDeterministic
 from worker_agent.handler.runner import Runner, describe_error
-from worker_agent.protocol import requests
-from worker_agent.protocol.requests import Invocation, R, Request
 from worker_agent.testing.process.transport import OUTPUT_KINDS, Transport
 
 

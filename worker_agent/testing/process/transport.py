@@ -15,10 +15,10 @@ from typing import Any, Protocol, cast
 from coordinator.common.model.errors import TaskCancelled, TaskFailed
 from coordinator.common.runtime.shielding import shield
 from coordinator.features.tasks.model_calls import ModelCall
+from worker_agent.common.protocol import requests
+from worker_agent.common.protocol.channel import resolved
+from worker_agent.common.protocol.requests import Changes, JournalEntry, R, Request, RuntimeRequest
 from worker_agent.errors import Throttled
-from worker_agent.protocol import requests
-from worker_agent.protocol.channel import resolved
-from worker_agent.protocol.requests import Changes, JournalEntry, R, Request, RuntimeRequest
 from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt
 from worker_agent.testing.cluster import FOREVER_S, MemoryCluster
 

@@ -131,7 +131,7 @@ class ReplicaControl:
                 shard = event.state.shards.get(change.after.id) if change.after is not None else None
                 if shard is not None and self._first_failing(shard) is not None:
                     # A successor can report in its reserved epoch before that epoch is committed
-                    # (worker_agent/data/replication/handoff.py).
+                    # (worker_agent/cluster/replication/handoff.py).
                     self._failing.add(shard.id)
                 affected |= {change.after.id} & self._failing if change.after is not None else set()
             elif isinstance(change, NodeChanged):

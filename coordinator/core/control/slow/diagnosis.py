@@ -1,4 +1,4 @@
-"""Compare the workers' probes of their disks and links (worker_agent/telemetry/speed.py). Pure.
+"""Compare the workers' probes of their disks and links (worker_agent/cluster/telemetry/speed.py). Pure.
 
 A worker's share of a commit is one round trip and one sync, so those two are compared. A busy process measures long
 times on a good disk and network, and taking it out would only add load. Two rules exclude that:

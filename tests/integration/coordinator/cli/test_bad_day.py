@@ -29,7 +29,7 @@ from coordinator.local.local_cluster import LocalCluster
 from coordinator.local.machine import load_config
 from tests.integration.coordinator.cli.test_backup_user_state import CONTENTS, USERS, contents, start_with_users
 from tests.integration.coordinator.cli.test_scheduled_backups import wait_for_backup
-from tests.integration.worker_agent.data.shards.test_scrub_repair import files_of, flip
+from tests.integration.worker_agent.cluster.shards.test_scrub_repair import files_of, flip
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.cluster import Cluster
 from tests.support.forking import run_clusterctl

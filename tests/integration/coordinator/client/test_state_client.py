@@ -46,7 +46,7 @@ from coordinator.common.rpc.state.types import Entries, Page
 from tests.support.fakes.cluster import cluster, one_shard, promote, two_replicas
 from tests.support.fakes.state import FakeHost, FakeShard, Rows
 from tests.support.waiting import eventually
-from worker_agent.data.state.interface import Elsewhere
+from worker_agent.cluster.state.interface import Elsewhere
 
 ANN = "ann"
 HALF = HASH_SPACE // 2

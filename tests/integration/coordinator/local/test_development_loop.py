@@ -19,7 +19,7 @@ from tests.integration.coordinator.local.test_quickstart import Running
 from tests.support.apps import edited
 from tests.support.forking import run_clusterctl
 from tests.support.waiting import WAIT_S, wait_until
-from worker_agent.process.restrictions import kernel
+from worker_agent.common.process.restrictions import kernel
 
 SOURCE = Path(edited.__file__).read_text()
 ADDITIONS = """

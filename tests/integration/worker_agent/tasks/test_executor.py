@@ -24,7 +24,7 @@ from tests.support.faults.freezing import freeze
 from tests.support.handles import first_output, outcomes
 from tests.support.owners import owner_of
 from tests.support.waiting import WAIT_S, wait_until
-from worker_agent.process.finder import is_alive
+from worker_agent.common.process.finder import is_alive
 from worker_agent.tasks.executor.processes.monitor import BLOCKED_S_MAX
 
 pytestmark = pytest.mark.behaviour

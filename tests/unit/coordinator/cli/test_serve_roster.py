@@ -9,7 +9,7 @@ from coordinator.cli.serve.roster import default_worker_count, resized
 from coordinator.common.config.machine_share import MachineShare
 from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.runtime.cgroups import usable_cores
-from worker_agent.process.cgroup_limits import divide_limits, read_limits
+from worker_agent.common.process.cgroup_limits import divide_limits, read_limits
 
 
 @pytest.mark.parametrize(

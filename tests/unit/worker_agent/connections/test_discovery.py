@@ -12,8 +12,8 @@ import pytest
 from coordinator.common.model.errors import TaskError
 from coordinator.common.model.hosts import Address, parse_address
 from worker_agent import App, Context
+from worker_agent.common.sandbox import network
 from worker_agent.connections import McpServer
-from worker_agent.sandbox import network
 from worker_agent.testing import AppTester
 
 MCP_URL = "https://mcp.example.com/mcp"

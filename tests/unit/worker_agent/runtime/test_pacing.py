@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock, Mock, patch
 import httpx2
 import pytest
 
-from worker_agent.protocol.channel import resolved
+from worker_agent.common.protocol.channel import resolved
 from worker_agent.runtime.llm.formats import describe
 from worker_agent.runtime.llm.metered_http.receiver import Receiver
 from worker_agent.runtime.llm.metered_http.relay import Relay

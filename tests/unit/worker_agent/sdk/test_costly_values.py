@@ -10,9 +10,9 @@ import pytest
 from coordinator.features.tasks import json_budget
 from coordinator.features.tasks.json_budget import JsonBudget, OverBudget
 from worker_agent import App, Context
+from worker_agent.common.protocol.requests import Invocation, Runtime
 from worker_agent.errors import NeedsOwnProcess, Suspended
 from worker_agent.handler.runner import Runner
-from worker_agent.protocol.requests import Invocation, Runtime
 from worker_agent.runtime.replay import calls
 from worker_agent.testing import AppTester
 

@@ -22,8 +22,8 @@ from coordinator.common.model.errors import InvalidRequest, TaskCancelled, TaskF
 from coordinator.features.tasks.client import _submission
 from tests.support.drivers.turn import journal
 from worker_agent import App, BlockingContext, Context, Step, Throttled
+from worker_agent.common.protocol.requests import Append, StartStep
 from worker_agent.errors import NonDeterministic
-from worker_agent.protocol.requests import Append, StartStep
 from worker_agent.runtime.replay.entries.failures import restore_failure, store_failure
 from worker_agent.testing import AppTester
 from worker_agent.testing.process.transport import Transport

@@ -22,8 +22,8 @@ from coordinator.common.model.errors import (
 )
 from coordinator.features.tasks.waits import SIGNALS_MAX
 from worker_agent import App, BlockingContext, Context, Step
+from worker_agent.common.protocol.requests import Wait
 from worker_agent.errors import NonDeterministic
-from worker_agent.protocol.requests import Wait
 from worker_agent.tasks.executor.waiting import in_memory_s
 from worker_agent.testing import AppTester
 

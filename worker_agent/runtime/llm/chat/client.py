@@ -34,7 +34,7 @@ from pydantic_ai.settings import ModelSettings
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest
 from coordinator.common.model.usage import Usage
-from worker_agent.protocol.settings import SdkSettings
+from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.runtime.llm.accounts import NO_KEY, Account, Api, ModelName
 from worker_agent.runtime.llm.chat import conversation, repair
 from worker_agent.runtime.llm.chat.private_parts import PrivateParts

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.extras import requires_extra
-from worker_agent.protocol.settings import SdkSettings
+from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.runtime.llm.accounts import PREFIXES, Accounts, Api
 from worker_agent.runtime.llm.library.catalog import import_factory
 from worker_agent.runtime.metering.prices import Prices

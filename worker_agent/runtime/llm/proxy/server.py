@@ -19,6 +19,7 @@ from coordinator.common.model.providers import ANTHROPIC
 from coordinator.common.runtime.shielding import shield
 from coordinator.common.runtime.threads import in_thread
 from coordinator.features.tasks.json_budget import JsonBudget, OverBudget
+from worker_agent.common.sandbox.client import SandboxClient
 from worker_agent.errors import Throttled
 from worker_agent.runtime.blocking import BlockingView
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
@@ -29,7 +30,6 @@ from worker_agent.runtime.llm.proxy.upstream import Upstream, error_response
 from worker_agent.runtime.metering.call import CallRefused
 from worker_agent.runtime.metering.meter import Meter
 from worker_agent.runtime.workspace.programs import Programs
-from worker_agent.sandbox.client import SandboxClient
 
 if TYPE_CHECKING:
     from aiohttp import web

@@ -14,8 +14,8 @@ from collections.abc import Container
 from typing import TypeVar
 
 from coordinator.features.tasks.differences import Difference
+from worker_agent.common.protocol.requests import Changes
 from worker_agent.errors import NonDeterministic
-from worker_agent.protocol.requests import Changes
 from worker_agent.runtime.replay.entries.identity import digest
 
 T = TypeVar("T")

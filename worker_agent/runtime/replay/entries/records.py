@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Any, Literal, NamedTuple, TypeAlias
 
-from worker_agent.protocol.requests import Checkpoint, EntryKind, JournalEntry
+from worker_agent.common.protocol.requests import Checkpoint, EntryKind, JournalEntry
 
 Role: TypeAlias = Literal["effect", "model", "read", "time", "bookkeeping", "work"]
 """The kind of call. A "model" call has no effect in the world. A random value counts as a "time".

@@ -31,8 +31,8 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from coordinator.features.tasks.differences import Difference, difference_id
+from worker_agent.common.protocol.requests import Invocation
 from worker_agent.errors import NonDeterministic
-from worker_agent.protocol.requests import Invocation
 from worker_agent.runtime.replay.entries.differences import ADVICE
 from worker_agent.runtime.replay.entries.identity import CallIdentity, ModelRequest, differing_inputs
 from worker_agent.runtime.replay.entries.records import AcceptedRequest, CallRecord, RecordedRequest, parent_path

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from worker_agent.protocol.requests import JournalEntry
+from worker_agent.common.protocol.requests import JournalEntry
 from worker_agent.runtime.replay.emitter import Emitter
 from worker_agent.runtime.replay.entries.records import NOTES, CallRecord, Logs
 from worker_agent.runtime.replay.fatal import RequiredRequests

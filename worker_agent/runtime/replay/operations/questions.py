@@ -18,8 +18,8 @@ from dataclasses import dataclass, field
 from typing import TypedDict
 
 from coordinator.features.tasks.differences import Difference, difference_id
+from worker_agent.common.protocol.requests import Invocation, Signal
 from worker_agent.errors import NonDeterministic
-from worker_agent.protocol.requests import Invocation, Signal
 from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.runtime.replay.fatal import Fatal
 from worker_agent.runtime.replay.journal import Journal

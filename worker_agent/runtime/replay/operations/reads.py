@@ -9,8 +9,8 @@ from __future__ import annotations
 import json
 from collections.abc import Awaitable, Callable
 
+from worker_agent.common.protocol.requests import ReadState, Runtime
 from worker_agent.errors import StaleRead
-from worker_agent.protocol.requests import ReadState, Runtime
 from worker_agent.runtime.invoke import current_caller
 from worker_agent.runtime.replay.commits import Commits
 from worker_agent.runtime.replay.conflicts import overwritten_by_branch

@@ -16,8 +16,8 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from worker_agent.common.protocol.requests import AwaitProvider, EndProviderWait, Now, Runtime
 from worker_agent.errors import ProviderOutage
-from worker_agent.protocol.requests import AwaitProvider, EndProviderWait, Now, Runtime
 from worker_agent.runtime.invoke import ignore_outcome
 from worker_agent.runtime.replay.work import Work
 

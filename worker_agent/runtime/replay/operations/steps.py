@@ -18,8 +18,8 @@ from typing import Any
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.blobs.reference import VALUE_BYTES_MAX
 from coordinator.features.tasks.differences import Difference
+from worker_agent.common.protocol.requests import Checkpoint, JournalEntry, Runtime, StartStep
 from worker_agent.errors import NonDeterministic, Throttled
-from worker_agent.protocol.requests import Checkpoint, JournalEntry, Runtime, StartStep
 from worker_agent.runtime.invoke import current_caller
 from worker_agent.runtime.replay.commits import Commits
 from worker_agent.runtime.replay.emitter import Emitter

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from worker_agent.protocol.requests import Changes
+from worker_agent.common.protocol.requests import Changes
 from worker_agent.runtime.replay.entries.records import CallRecord
 from worker_agent.runtime.replay.state.branch_writes import BranchWrites
 

@@ -48,7 +48,7 @@ from typing import NamedTuple
 import msgspec
 
 from coordinator.features.blobs.reference import WORKSPACE_KEY
-from worker_agent.protocol.requests import Changes
+from worker_agent.common.protocol.requests import Changes
 from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.runtime.replay.entries.records import EARLY_COMMIT, CallRecord
 from worker_agent.runtime.replay.state.versions import FetchedVersions

@@ -20,7 +20,7 @@ from coordinator.common.rpc.retry import may_retry
 from coordinator.features.blobs.client import PAGE_NAMES
 from coordinator.features.blobs.reference import Reference, split_reference
 from coordinator.features.blobs.transfer import sha256
-from worker_agent.protocol.requests import (
+from worker_agent.common.protocol.requests import (
     BlobRequest,
     FinishBlob,
     ListBlobs,

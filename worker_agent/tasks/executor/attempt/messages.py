@@ -8,11 +8,11 @@ from coordinator.api.v1 import dispatch_pb2, task_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptResult, AttemptWrite, TaskAssignment
 from coordinator.common.model.errors import InvalidRequest, QuotaExceeded, Refused
 from coordinator.features.tasks import differences, model
+from worker_agent.common.protocol.commands import HandlerResult
+from worker_agent.common.protocol.requests import Invocation
 from worker_agent.errors import user_facing
-from worker_agent.protocol.commands import HandlerResult
-from worker_agent.protocol.requests import Invocation
-from worker_agent.quotas.attempt import AttemptQuotas, BudgetSpent
-from worker_agent.quotas.instance import InstanceFull
+from worker_agent.tasks.quotas.attempt import AttemptQuotas, BudgetSpent
+from worker_agent.tasks.quotas.instance import InstanceFull
 
 PATIENCE_S = 3.0
 """See `Invocation.patience_s`."""

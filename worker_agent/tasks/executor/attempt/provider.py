@@ -6,7 +6,7 @@ not need that provider. An attempt keeps its place from a call's first failure u
 
 from __future__ import annotations
 
-from worker_agent.protocol.requests import AwaitProvider
+from worker_agent.common.protocol.requests import AwaitProvider
 from worker_agent.runtime.llm.errors import describe_fault
 from worker_agent.tasks.executor.attempt.reporter import Reporter
 from worker_agent.tasks.executor.attempt.state import AttemptState, Services

@@ -9,8 +9,7 @@ import math
 from functools import partial
 
 from coordinator.api.v1.dispatch_pb2 import AttemptWrite
-from worker_agent.protocol.requests import EVICT, LEAVE
-from worker_agent.quotas.attempt import AttemptQuotas
+from worker_agent.common.protocol.requests import EVICT, LEAVE
 from worker_agent.tasks.executor.attempt.log import RESIDENT_LOG_BYTES_MAX, AttemptLog
 from worker_agent.tasks.executor.attempt.messages import with_model_usage
 from worker_agent.tasks.executor.attempt.reporter import Reporter
@@ -20,6 +19,7 @@ from worker_agent.tasks.executor.attempt.waits import AttemptWaits
 from worker_agent.tasks.executor.owners.link import OwnerLink
 from worker_agent.tasks.executor.residents import MemoryReservation
 from worker_agent.tasks.executor.turn_calls import TurnCalls
+from worker_agent.tasks.quotas.attempt import AttemptQuotas
 
 WARM_UP_S = 20.0
 """A resident's start counts until this long after it is ready, because its first turn loads the rest of its code."""

@@ -12,10 +12,10 @@ from typing import Protocol
 from coordinator.api.v1.dispatch_pb2 import AttemptResult
 from coordinator.common.model import Clock
 from coordinator.features.tasks.settings import TaskSettings
-from worker_agent.protocol.requests import Wait
-from worker_agent.quotas.attempt import Ledger
+from worker_agent.cluster.telemetry.recorded import RecordedMetrics
+from worker_agent.common.protocol.requests import Wait
+from worker_agent.common.sandbox.service import Sandboxes
 from worker_agent.runtime.workspace.serving import AttemptSandbox
-from worker_agent.sandbox.service import Sandboxes
 from worker_agent.tasks.executor.attempt.blobs import BlobRouter
 from worker_agent.tasks.executor.cache_versions import Versions
 from worker_agent.tasks.executor.capacity import Capacity
@@ -25,7 +25,7 @@ from worker_agent.tasks.executor.processes.process import AttemptProcess
 from worker_agent.tasks.executor.residents import MemoryReservation, Residents
 from worker_agent.tasks.executor.terminal import Terminal
 from worker_agent.tasks.executor.waiting import in_memory_s
-from worker_agent.telemetry.recorded import RecordedMetrics
+from worker_agent.tasks.quotas.attempt import Ledger
 
 
 class Processes(Protocol):

@@ -10,8 +10,8 @@ from collections.abc import Callable
 
 from coordinator.common.model import Clock
 from coordinator.features.quotas.model import AMOUNT_MAX, MEASURED
-from worker_agent.quotas.rates import Rates
-from worker_agent.telemetry.recorded import RecordedMetrics
+from worker_agent.cluster.telemetry.recorded import RecordedMetrics
+from worker_agent.tasks.quotas.rates import Rates
 
 PAUSE_S_MAX = 0.25
 """A long wait is split into pauses of at most this length, because the rate limit can be raised meanwhile."""

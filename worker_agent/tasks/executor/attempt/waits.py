@@ -7,14 +7,14 @@ fill the pool, and the children would never start.
 from __future__ import annotations
 
 from coordinator.api.v1.task_pb2 import Task
-from worker_agent.protocol.requests import Wait, Wakeup
-from worker_agent.quotas.attempt import AttemptQuotas
+from worker_agent.common.protocol.requests import Wait, Wakeup
 from worker_agent.tasks.executor.attempt.messages import PATIENCE_S
 from worker_agent.tasks.executor.attempt.provider import ProviderWaits
 from worker_agent.tasks.executor.attempt.reporter import Reporter
 from worker_agent.tasks.executor.attempt.state import AttemptState, Services
 from worker_agent.tasks.executor.owners.link import OwnerLink
 from worker_agent.tasks.executor.waiting import FULL, TimeLimit, Waiter
+from worker_agent.tasks.quotas.attempt import AttemptQuotas
 
 DOUBLINGS_MAX = 30
 """Keeps the patience of a task that has been paused very often a finite number."""

@@ -11,9 +11,9 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from coordinator.common.runtime.threads import in_thread
-from worker_agent.process.child import RunProcess, Sink
-from worker_agent.process.confinement.plan import Confinement
-from worker_agent.protocol.settings import SdkSettings
+from worker_agent.common.process.child import RunProcess, Sink
+from worker_agent.common.process.confinement.plan import Confinement
+from worker_agent.common.protocol.settings import SdkSettings
 
 
 def new_run_id() -> str:

@@ -18,10 +18,10 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 from coordinator.common.runtime.sources import RELEASE_VARIABLE
-from worker_agent.process.child import RunProcess, has_pidfds
-from worker_agent.process.confinement.plan import Confinement
-from worker_agent.process.watchdog import Watchdog
-from worker_agent.protocol.forking import HANDLER_MODULE, Fork
+from worker_agent.common.process.child import RunProcess, has_pidfds
+from worker_agent.common.process.confinement.plan import Confinement
+from worker_agent.common.process.watchdog import Watchdog
+from worker_agent.common.protocol.forking import HANDLER_MODULE, Fork
 from worker_agent.tasks.executor.environment import AppEnvironment
 from worker_agent.tasks.executor.forking.launch import Handler, Launch
 from worker_agent.tasks.executor.forking.server import ForkServer, NotForked

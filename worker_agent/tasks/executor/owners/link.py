@@ -31,7 +31,7 @@ from coordinator.api.v1.thread_pb2 import ThreadListRange, ThreadRange, ThreadSe
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import CoordinatorError, Refused, TaskCancelled, WaitCycle, WouldMissDeadline
 from coordinator.common.rpc.errors import error_of_detail
-from worker_agent.protocol.requests import (
+from worker_agent.common.protocol.requests import (
     Append,
     Changes,
     CheckSubmission,

@@ -15,8 +15,8 @@ from msgspec import Struct, field
 from coordinator.api.v1.state_pb2 import Item, LogChange, LogPage, LogRange, Mutation, ReadRequest, ScanRequest
 from coordinator.common.model.keys import SCHEDULE_PREFIX
 from coordinator.features.cron.schedule.rate import runs_per_minute
-from worker_agent.data.state.writes import SCAN_ITEMS_MAX
-from worker_agent.protocol.requests import Changes, ReadLog
+from worker_agent.cluster.state.writes import SCAN_ITEMS_MAX
+from worker_agent.common.protocol.requests import Changes, ReadLog
 
 Send = Callable[[ReadRequest | ScanRequest], Awaitable[Any]]
 

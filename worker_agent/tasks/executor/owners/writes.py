@@ -15,8 +15,8 @@ from coordinator.api.v1.dispatch_pb2 import AttemptWrite, ChildRequest, TurnChan
 from coordinator.api.v1.state_pb2 import Item, LogPage, Mutation
 from coordinator.apps.threads.model import attachment_key
 from coordinator.features.blobs.reference import parse_reference
-from worker_agent.data.state.read_sets import hash_key_list
-from worker_agent.protocol.requests import Append, Changes, JournalEntry, Submission, Transact
+from worker_agent.cluster.state.read_sets import hash_key_list
+from worker_agent.common.protocol.requests import Append, Changes, JournalEntry, Submission, Transact
 from worker_agent.tasks.executor.owners.user_state import Reads, add_logs
 
 

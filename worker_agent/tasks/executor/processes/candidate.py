@@ -8,7 +8,7 @@ from pathlib import Path
 
 from coordinator import __version__
 from coordinator.common.model.errors import ConfigError
-from worker_agent.protocol.commands import CodeSnapshot
+from worker_agent.common.protocol.commands import CodeSnapshot
 from worker_agent.tasks.executor.environment import AppEnvironment
 from worker_agent.tasks.executor.processes.process import HandlerProcess, LoadedApp
 

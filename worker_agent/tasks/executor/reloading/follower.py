@@ -28,10 +28,10 @@ from coordinator.common.model.errors import ConfigError, CoordinatorError
 from coordinator.common.rpc.retry import may_retry
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.threads import in_thread
-from worker_agent.releases.store import ReleaseStore
 from worker_agent.tasks.executor.environment import AppEnvironment
 from worker_agent.tasks.executor.reloading.reload import AppReloader
 from worker_agent.tasks.executor.reloading.source import AppSource
+from worker_agent.tasks.releases.store import ReleaseStore
 
 SHARD_WORKER_PATIENCE_S = 1.0
 """How long the question for the first release may keep a starting worker from its shards."""

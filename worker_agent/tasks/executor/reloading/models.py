@@ -7,7 +7,7 @@ import json
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.runtime.sources import RELEASE_VARIABLE
-from worker_agent.protocol.commands import CallChangedModels, ModelVerdict
+from worker_agent.common.protocol.commands import CallChangedModels, ModelVerdict
 from worker_agent.tasks.executor.environment import AppEnvironment
 from worker_agent.tasks.executor.processes.process import HandlerProcess
 

@@ -22,8 +22,8 @@ from coordinator.api.v1 import app_pb2
 from coordinator.api.v1.catalog_pb2 import RegisterAppRequest
 from coordinator.api.v1.release_pb2 import Deployment
 from coordinator.common.model.errors import ConfigError, CoordinatorError
-from worker_agent.protocol.channel import ChannelClosed
-from worker_agent.protocol.commands import CheckModels
+from worker_agent.common.protocol.channel import ChannelClosed
+from worker_agent.common.protocol.commands import CheckModels
 from worker_agent.tasks.executor.environment import AppEnvironment
 from worker_agent.tasks.executor.health import AppChecks
 from worker_agent.tasks.executor.processes.candidate import Candidate

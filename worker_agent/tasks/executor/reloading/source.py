@@ -22,10 +22,10 @@ from coordinator.common.model.errors import ConfigError
 from coordinator.common.runtime.files import named_working_directory
 from coordinator.common.runtime.sources import RELEASE_VARIABLE
 from coordinator.common.runtime.threads import in_thread
-from worker_agent.process.environment import without_secrets
-from worker_agent.protocol.settings import SdkSettings
-from worker_agent.releases.store import ReleaseStore
+from worker_agent.common.process.environment import without_secrets
+from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.tasks.executor.environment import AppEnvironment
+from worker_agent.tasks.releases.store import ReleaseStore
 
 _DAEMON_VARIABLES = re.compile("WORKER_AGENT_.*|OPTIONS")
 """In an environment file, these are the command line of the worker and of its systemd unit."""

@@ -25,7 +25,7 @@ from coordinator.common.runtime.http.listener import accept_websocket
 from coordinator.features.tasks.payloads import to_json
 from coordinator.features.tasks.router import TaskRouter, task_result
 from coordinator.features.tasks.waits import new_answer
-from worker_agent.protocol.webhooks import AdmittedCall
+from worker_agent.common.protocol.webhooks import AdmittedCall
 from worker_agent.tasks.gateway.calls.dialogue import Action, Answer, Change, Dialogue, Post, ReportHeard, Speak, Stop
 
 SETUP_TIMEOUT_S = 10.0

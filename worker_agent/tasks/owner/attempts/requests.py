@@ -22,8 +22,8 @@ from coordinator.common.model.keys import SCHEDULE_PREFIX
 from coordinator.common.model.scope import Scope
 from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.features.tasks.waits import USER, check_signal_form, set_sender
-from worker_agent.data.state import writes
-from worker_agent.data.state.limits import HOW_TO_FREE, Refusals
+from worker_agent.cluster.state import writes
+from worker_agent.cluster.state.limits import HOW_TO_FREE, Refusals
 from worker_agent.tasks.owner import browser_profiles
 from worker_agent.tasks.owner.attempts.awaits import Awaits
 from worker_agent.tasks.owner.attempts.children import Children

@@ -8,7 +8,7 @@ from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import Task, TaskSubmission
 from coordinator.common.model.errors import RefusalReason, Refused, UserErased, UserSuspended
 from coordinator.features.tasks import model
-from worker_agent.data.state.generation import being_erased
+from worker_agent.cluster.state.generation import being_erased
 from worker_agent.tasks.dispatcher import deadlines
 from worker_agent.tasks.dispatcher.entries import QueueEntry
 from worker_agent.tasks.owner import admission

@@ -12,7 +12,7 @@ from coordinator.common.model.errors import CoordinatorError, InvalidRequest
 from coordinator.common.model.keys import SYSTEM_USER
 from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.features.tasks import model
-from worker_agent.data.state.generation import being_erased
+from worker_agent.cluster.state.generation import being_erased
 from worker_agent.tasks.owner.operations.acceptance import Acceptance
 from worker_agent.tasks.owner.operations.control import Control
 from worker_agent.tasks.owner.outbox import addressee

@@ -12,7 +12,7 @@ from operator import attrgetter
 from coordinator.api.v1.dispatch_pb2 import AttemptNotice
 from coordinator.common.model.clock import Clock
 from coordinator.common.model.keys import SUSPENDED_KEY
-from worker_agent.data.state.generation import being_erased
+from worker_agent.cluster.state.generation import being_erased
 from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.owner.followers import Followers
 from worker_agent.tasks.owner.queueing.placement import Placement

@@ -20,9 +20,9 @@ from coordinator.api.v1.user_pb2 import UserGeneration
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model.errors import CorruptData
 from coordinator.common.model.keys import GENERATION_KEY, SUSPENDED_KEY, SYSTEM_PREFIX, key_hash
-from worker_agent.data.state import writes
-from worker_agent.data.state.writes import Accept, Overlay, PendingWrite, Verdict
-from worker_agent.data.storage.interface import Reader
+from worker_agent.cluster.state import writes
+from worker_agent.cluster.state.writes import Accept, Overlay, PendingWrite, Verdict
+from worker_agent.cluster.storage.interface import Reader
 from worker_agent.tasks.owner.store.rows import PAGE_ROWS, TOTALS
 
 T = TypeVar("T")

@@ -17,10 +17,10 @@ from typing import NamedTuple
 from coordinator.api.v1.journal_pb2 import TaskTotals
 from coordinator.common.model.errors import CorruptData, NotPrimary, QueueFull
 from coordinator.common.model.keys import JOURNAL_PREFIX, key_hash
-from worker_agent.data.state.limits import journal_bytes
-from worker_agent.data.state.walks import walk_index, walk_users
-from worker_agent.data.storage.interface import Reader
-from worker_agent.data.storage.key_index import IndexedKey
+from worker_agent.cluster.state.limits import journal_bytes
+from worker_agent.cluster.state.walks import walk_index, walk_users
+from worker_agent.cluster.storage.interface import Reader
+from worker_agent.cluster.storage.key_index import IndexedKey
 from worker_agent.tasks.dispatcher.counts import DELAYED, RestingKey, add_count
 from worker_agent.tasks.dispatcher.machine import Dispatcher
 from worker_agent.tasks.owner.store.home import Home, Shard, Unreadable

@@ -19,7 +19,7 @@ by the module in the second column:
 
 TOKEN is the second half of a task's id. Numbers in keys have a fixed width, so that the keys sort by them.
 
-The shard's key index (worker_agent/data/storage/key_index.py) finds most kinds of rows across all homes.
+The shard's key index (worker_agent/cluster/storage/key_index.py) finds most kinds of rows across all homes.
 """
 
 from __future__ import annotations

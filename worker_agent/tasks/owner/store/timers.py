@@ -21,7 +21,7 @@ from typing import NamedTuple
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.common.model.keys import TIMER_PREFIX
 from coordinator.features.tasks.model import NEVER_MS
-from worker_agent.data.storage.key_index import IndexedKey
+from worker_agent.cluster.storage.key_index import IndexedKey
 from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.homes import Homes

@@ -14,7 +14,7 @@ from coordinator.apps.threads import model
 from coordinator.common.model.clock import Clock
 from coordinator.common.model.keys import THREAD_TOTALS_KEY
 from coordinator.features.blobs.reference import NAME_PREFIX
-from worker_agent.data.state.writes import Accept
+from worker_agent.cluster.state.writes import Accept
 from worker_agent.tasks.owner.followers import Followers
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.rows import PAGE_BYTES

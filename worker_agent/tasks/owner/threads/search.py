@@ -17,8 +17,8 @@ from coordinator.apps.threads.search import MATCHES_DEFAULT, TextSearch, check_s
 from coordinator.apps.threads.spans import Coverage
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.scope import Scope
-from worker_agent.data.state.generation import read_generation
-from worker_agent.data.storage.interface import Reader
+from worker_agent.cluster.state.generation import read_generation
+from worker_agent.cluster.storage.interface import Reader
 from worker_agent.tasks.owner.store.rows import AFTER_HEX, PAGE_ROWS
 from worker_agent.tasks.owner.threads.rows import checked_title
 

@@ -15,7 +15,7 @@ from coordinator.client import ClusterClient
 from tests.support.faults.faketime import faketime_variables
 from tests.support.faults.hosts import MASTERS, WORKERS, loaded_cluster, run_on_hosts
 from tests.support.waiting import WAIT_S, wait_until
-from worker_agent.session.cluster_clock import STEP_AFTER_S
+from worker_agent.cluster.session.cluster_clock import STEP_AFTER_S
 
 pytestmark = [pytest.mark.campaign, pytest.mark.timeout(6 * WAIT_S)]
 

@@ -77,7 +77,7 @@ async def test_no_operation_waits_for_another() -> None:
 
 async def test_operations_are_batched_while_the_worker_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
     """Operations for a worker that is not reading are batched into a few messages, and all are answered."""
-    monkeypatch.setattr("worker_agent.data.state.pipeline.IN_FLIGHT_MAX", 1)
+    monkeypatch.setattr("worker_agent.cluster.state.pipeline.IN_FLIGHT_MAX", 1)
     async with pipeline() as (shard, _worker, client), pipeline() as (_, _, other):
         await client.ask(read("nobody"), 5.0, 1, 1)
         shard.is_held = True
@@ -268,7 +268,7 @@ async def test_oversized_operation_fails_alone() -> None:
 
 async def test_timed_out_operations_are_not_started(monkeypatch: pytest.MonkeyPatch) -> None:
     """A busy worker does not start operations whose callers timed out, except those already on the wire."""
-    monkeypatch.setattr("worker_agent.data.state.pipeline.IN_FLIGHT_MAX", 1)
+    monkeypatch.setattr("worker_agent.cluster.state.pipeline.IN_FLIGHT_MAX", 1)
     async with pipeline() as (shard, _, client):
         shard.is_held = True
         first = client.ask(write(), 5.0, 1, 1)
@@ -285,11 +285,11 @@ async def test_timed_out_operations_are_not_started(monkeypatch: pytest.MonkeyPa
 
 async def test_timed_out_write_frees_its_slot(monkeypatch: pytest.MonkeyPatch) -> None:
     """When a write times out, the worker reports it and takes the next operation."""
-    monkeypatch.setattr("worker_agent.data.state.pipeline.IN_FLIGHT_MAX", 1)
+    monkeypatch.setattr("worker_agent.cluster.state.pipeline.IN_FLIGHT_MAX", 1)
     async with pipeline() as (shard, _, client):
         shard.is_held = True
         with monkeypatch.context() as patch:  # The worker's deadline is far ahead of the client's.
-            patch.setattr("worker_agent.data.state.operations.CALL_TIMEOUT_S", 1.0)
+            patch.setattr("worker_agent.cluster.state.operations.CALL_TIMEOUT_S", 1.0)
             stuck = client.ask(write(), 30.0, 1, 1)
             await shard.has_submitted.wait()
         assert await client.ask(read("nobody"), 5.0, 1, 1) == state_pb2.ReadResponse()
@@ -364,7 +364,7 @@ async def test_closing_waits_for_the_end_of_the_last_write(is_ever_told: bool, m
 
 async def test_worker_limits_concurrent_operations(monkeypatch: pytest.MonkeyPatch) -> None:
     """The worker limits its concurrent operations and eventually answers all of them."""
-    monkeypatch.setattr("worker_agent.data.state.pipeline.IN_FLIGHT_MAX", 3)
+    monkeypatch.setattr("worker_agent.cluster.state.pipeline.IN_FLIGHT_MAX", 3)
     async with pipeline() as (shard, worker, client):
         shard.is_held = True
         answers = [client.ask(write(), 5.0, 1, 1) for _ in range(20)]

@@ -37,7 +37,7 @@ from tests.support.cluster import Cluster
 from tests.support.files import read_files
 from tests.support.raft.peer_port import hello
 from tests.support.waiting import WAIT_S, wait_until
-from worker_agent.data.replication.transport import OPEN_METHOD
+from worker_agent.cluster.replication.transport import OPEN_METHOD
 
 NOW = datetime.datetime.now(datetime.UTC)
 HEALTH = "/grpc.health.v1.Health/Check"

@@ -23,7 +23,7 @@ from tests.support.faults.freezing import freeze
 from tests.support.raft.cluster import until
 from tests.support.waiting import WAIT_S
 from worker_agent import App, BlockingContext
-from worker_agent.protocol.settings import SdkSettings
+from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.runtime.browser.pool import BrowserPool
 from worker_agent.testing import AppTester
 

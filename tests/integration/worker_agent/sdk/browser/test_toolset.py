@@ -13,7 +13,7 @@ from coordinator.common.config.sdk import BrowserSettings
 from coordinator.common.config.settings import ClusterConfig
 from tests.support.apps.browsing import Call, click, fill, make_app
 from tests.support.servers.web_shop import WebShop, web_shop
-from worker_agent.sandbox import network
+from worker_agent.common.sandbox import network
 from worker_agent.testing import AppTester
 
 pytestmark = pytest.mark.full

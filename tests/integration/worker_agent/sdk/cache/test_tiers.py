@@ -19,7 +19,7 @@ from tests.support.faults.freezing import freeze
 from tests.support.raft.cluster import until
 from tests.support.servers.brokers import RedisServer
 from tests.support.servers.postgres import PostgresServer
-from worker_agent.protocol.settings import CacheTuning, SdkSettings
+from worker_agent.common.protocol.settings import CacheTuning, SdkSettings
 from worker_agent.runtime import metrics
 from worker_agent.runtime.cache.private import erase_entries, key_prefix
 from worker_agent.runtime.cache.stores import DiskStore

@@ -3,8 +3,8 @@
 import pytest
 
 from coordinator.common.config.sdk import LlmSettings
+from worker_agent.common.protocol.commands import CallChangedModels, ModelVerdict
 from worker_agent.examples.models import ANTHROPIC_MODEL, GOOGLE_MODEL, OPENAI_MODEL
-from worker_agent.protocol.commands import CallChangedModels, ModelVerdict
 from worker_agent.runtime.llm.trial import call_changed_models
 from worker_agent.testing import HttpError, StandInModel
 

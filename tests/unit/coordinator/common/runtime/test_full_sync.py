@@ -12,9 +12,9 @@ import pytest
 
 from coordinator.common.runtime import files
 from tools.dev.environment import ROOT
-from worker_agent.data.storage.commit_log import CommitLog
-from worker_agent.data.storage.database import connect_writer
-from worker_agent.data.storage.store import create_store
+from worker_agent.cluster.storage.commit_log import CommitLog
+from worker_agent.cluster.storage.database import connect_writer
+from worker_agent.cluster.storage.store import create_store
 
 
 @pytest.mark.parametrize(

@@ -25,7 +25,7 @@ from tests.support.drivers.control import operations
 from tests.support.drivers.machine import MachineDriver
 from tests.support.fakes.placement import assigned, cluster, named
 from tests.unit.coordinator.core.control.test_balance import SETTINGS, Scene
-from worker_agent.data.state.write_times import PERIOD_S, WriteTimes
+from worker_agent.cluster.state.write_times import PERIOD_S, WriteTimes
 
 SLOW_MS = LATENCY_MS_MAX + 1
 

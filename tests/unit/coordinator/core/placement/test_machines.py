@@ -30,7 +30,7 @@ from tests.support.fakes.placement import (
     with_shard,
     worker,
 )
-from worker_agent.session.assignments import AssignmentTracker
+from worker_agent.cluster.session.assignments import AssignmentTracker
 
 SETTINGS = PlacementSettings()
 PLANNER = Planner(SETTINGS)

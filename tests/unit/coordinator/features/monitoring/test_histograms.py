@@ -26,8 +26,8 @@ from coordinator.features.monitoring.histograms import availability, queries, st
 from coordinator.features.monitoring.histograms.slices import SLICE_MS, Collector, Key, encode
 from coordinator.features.monitoring.history import DAY_MS, HOUR_MS, MINUTE_MS, History
 from tools.benchmarks.scaling.leader_cost import fleet_state
-from worker_agent.telemetry.histograms import HistogramReporter
-from worker_agent.telemetry.unserved import Unserved
+from worker_agent.cluster.telemetry.histograms import HistogramReporter
+from worker_agent.cluster.telemetry.unserved import Unserved
 
 START_MS = 20_000 * DAY_MS
 STATE = replace(fleet_state({"w1": ["a"]}), shards=Map({1: Shard(1, 0, 1 << 64, primary="w1")}))

@@ -11,7 +11,7 @@ import pytest
 from coordinator.common.config.sdk import LlmSettings, PriceSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.usage import Usage
-from worker_agent.protocol.settings import SdkSettings
+from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.runtime.llm.formats import describe
 from worker_agent.runtime.metering.call import ModelResponse
 from worker_agent.runtime.metering.counts import ProviderCounts

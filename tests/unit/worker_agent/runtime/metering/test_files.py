@@ -8,7 +8,7 @@ import pytest
 
 from coordinator.common.config.settings import ClusterConfig
 from tests.support.pdf import pdf_with_text
-from worker_agent.protocol.settings import SdkSettings
+from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.runtime.llm.formats import describe, gemini_as_chat
 from worker_agent.runtime.metering.files import DOCUMENT, IMAGE, WINDOW_TOKENS, FileTokens
 from worker_agent.runtime.metering.prices import Prices

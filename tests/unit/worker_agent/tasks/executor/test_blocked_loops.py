@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from coordinator.api.v1.dispatch_pb2 import AttemptResult
 from coordinator.api.v1.journal_pb2 import CrashGroup
 from coordinator.api.v1.task_pb2 import ATTEMPT_OUTCOME_CRASHED, ATTEMPT_OUTCOME_RELEASED
-from worker_agent.protocol.log_pipe import LogReader, Notice
+from worker_agent.common.protocol.log_pipe import LogReader, Notice
 from worker_agent.tasks.executor.processes.blocking import has_bystanders, result_of_block
 
 

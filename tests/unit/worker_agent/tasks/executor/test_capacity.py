@@ -6,7 +6,7 @@ import pytest
 
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0, TASK_PRIORITY_P3, TASK_PRIORITY_P5
 from coordinator.common.config.settings import WorkerSettings
-from worker_agent.protocol.commands import PoolNeeds
+from worker_agent.common.protocol.commands import PoolNeeds
 from worker_agent.tasks.executor.capacity import Capacity
 from worker_agent.tasks.executor.permits import Claimant, Permits
 from worker_agent.tasks.executor.processes.growth import BUSY_S, CALM_S, Growth, ProcessLoad

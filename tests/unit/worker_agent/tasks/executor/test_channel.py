@@ -9,9 +9,9 @@ import pytest
 from msgspec.msgpack import decode, encode
 
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest
-from worker_agent.protocol.channel import CALL, RAISE, RETURN, ChannelClosed, RuntimeChannel, resolved
-from worker_agent.protocol.commands import Command
-from worker_agent.protocol.requests import Now, ReadState, Request, Response, RuntimeRequest
+from worker_agent.common.protocol.channel import CALL, RAISE, RETURN, ChannelClosed, RuntimeChannel, resolved
+from worker_agent.common.protocol.commands import Command
+from worker_agent.common.protocol.requests import Now, ReadState, Request, Response, RuntimeRequest
 
 
 class Peer(NamedTuple):

@@ -10,7 +10,7 @@ from coordinator.common.model.clock import ManualClock
 from coordinator.common.model.errors import GrantExpired, TaskCancelled
 from coordinator.features.tasks.model import DEFAULT_PRIORITY
 from coordinator.features.tasks.settings import TaskSettings
-from worker_agent.protocol.requests import CacheInvalidate, Now
+from worker_agent.common.protocol.requests import CacheInvalidate, Now
 from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt
 from worker_agent.tasks.executor.owners.holder import Held
 from worker_agent.tasks.executor.waiting import Deadline

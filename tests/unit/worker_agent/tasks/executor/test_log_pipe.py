@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from worker_agent.protocol.log_pipe import LINE_CHARS_MAX, LogReader, LogWriter
+from worker_agent.common.protocol.log_pipe import LINE_CHARS_MAX, LogReader, LogWriter
 from worker_agent.runtime.logs import CUT_MARK, AttemptLog, capture_output, current_logs
 
 

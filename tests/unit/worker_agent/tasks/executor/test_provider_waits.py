@@ -8,13 +8,13 @@ from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model.clock import ManualClock
 from coordinator.features.tasks.model import DEFAULT_PRIORITY
 from coordinator.features.tasks.settings import TaskSettings
-from worker_agent.protocol.commands import PoolNeeds
-from worker_agent.protocol.requests import AwaitProvider, EndProviderWait
-from worker_agent.quotas.attempt import AttemptQuotas
+from worker_agent.common.protocol.commands import PoolNeeds
+from worker_agent.common.protocol.requests import AwaitProvider, EndProviderWait
 from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt
 from worker_agent.tasks.executor.capacity import Capacity
 from worker_agent.tasks.executor.owners.holder import Held
 from worker_agent.tasks.executor.permits import Permits
+from worker_agent.tasks.quotas.attempt import AttemptQuotas
 
 WAIT = AwaitProvider(call=1, error="503", delay_s=0, failed_s=0)
 

@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from coordinator.common.model.clock import ManualClock
-from worker_agent.quotas.instance import InstanceFull
 from worker_agent.runtime.replay.order import settle
 from worker_agent.tasks.executor.residents import WARM_S_MIN, MemoryReservation, Residents
+from worker_agent.tasks.quotas.instance import InstanceFull
 
 
 class Instance:

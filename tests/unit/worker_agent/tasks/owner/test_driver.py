@@ -13,7 +13,7 @@ from coordinator.features.tasks import model
 from tests.support.drivers.owner import Fleet
 from tests.support.fakes.grants import KEYS
 from tests.support.fakes.state import Rows
-from worker_agent.data.state.writes import PendingWrite, encode_record
+from worker_agent.cluster.state.writes import PendingWrite, encode_record
 from worker_agent.tasks.owner.driver import Driver
 from worker_agent.tasks.owner.machine import Owner
 

@@ -12,7 +12,7 @@ from coordinator.common.model.errors import QueueFull
 from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.features.tasks.settings import TaskSettings
 from tests.support.drivers.owner import DAY_S, Fleet
-from worker_agent.data.state import writes
+from worker_agent.cluster.state import writes
 
 LARGE = json.dumps({"text": "x" * 10_000})
 

@@ -18,7 +18,7 @@ from coordinator.api.v1.user_pb2 import UserGeneration
 from coordinator.common.model.keys import GENERATION_KEY, SECRET_PREFIX
 from tests.support.drivers.owner import DAY_S, POOL, Fleet, run
 from tests.unit.worker_agent.tasks.owner.test_retention import listed
-from worker_agent.data.state.writes import Accept, encode_record
+from worker_agent.cluster.state.writes import Accept, encode_record
 from worker_agent.tasks.dispatcher.entries import QueueEntry
 from worker_agent.tasks.owner import resident_admin, scheduler
 from worker_agent.tasks.owner.driver import Driver
@@ -71,7 +71,7 @@ class Crowd(Fleet):
 
 @pytest.fixture
 def crowd(monkeypatch: pytest.MonkeyPatch) -> Crowd:
-    monkeypatch.setattr("worker_agent.data.state.walks.PAUSE_S", 0)
+    monkeypatch.setattr("worker_agent.cluster.state.walks.PAUSE_S", 0)
     monkeypatch.setattr("worker_agent.tasks.owner.store.homes.COUNTED_PER_PAGE", PAGE_USERS)
     return Crowd()
 

@@ -16,8 +16,8 @@ from coordinator.common.model.errors import InvalidRequest, Refused
 from coordinator.common.model.scope import Scope
 from coordinator.features.tasks.settings import TaskSettings
 from tests.support.drivers.owner import DAY_S, Fleet
-from worker_agent.data.state import bulk, writes
-from worker_agent.data.state.export import ShardExport
+from worker_agent.cluster.state import bulk, writes
+from worker_agent.cluster.state.export import ShardExport
 from worker_agent.tasks.owner import listing
 from worker_agent.tasks.owner.lifecycle import EXPIRED, FAILED, SUCCEEDED
 from worker_agent.tasks.owner.machine import Owner

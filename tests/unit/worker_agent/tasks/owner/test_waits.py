@@ -8,7 +8,7 @@ import pytest
 
 from coordinator.common.model.errors import TaskFinished
 from tests.support.drivers.owner import DAY_S, Fleet
-from worker_agent.protocol.requests import Wait
+from worker_agent.common.protocol.requests import Wait
 from worker_agent.tasks.executor.waiting import in_memory_s
 
 

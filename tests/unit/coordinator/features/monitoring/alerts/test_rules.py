@@ -19,7 +19,7 @@ from coordinator.features.auth.enrolment.worker_config import worker_config
 from coordinator.features.monitoring.alerts.cli.rule_file import load_rules, to_entry
 from coordinator.features.monitoring.alerts.rules import BUILT_IN, validate_change
 from tools.dev.environment import ROOT
-from worker_agent.process.environment import without_secrets
+from worker_agent.common.process.environment import without_secrets
 
 
 def check(directory: Path, text: str) -> ChangeAlertRules:

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from coordinator.common.config.sdk import LlmSettings
-from worker_agent.protocol.commands import CallChangedModels
+from worker_agent.common.protocol.commands import CallChangedModels
 from worker_agent.runtime.llm.trial import find_changed_models, is_chosen
 
 LLM = LlmSettings(model="gpt", fallback=("anthropic:claude",))

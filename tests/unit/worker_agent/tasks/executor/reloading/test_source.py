@@ -11,7 +11,7 @@ from coordinator.common.config.environment import PREFIX
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.model.errors import ConfigError
-from worker_agent.protocol.settings import SdkSettings
+from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.tasks.executor.environment import AppEnvironment
 from worker_agent.tasks.executor.reloading.source import AppSource
 

@@ -1,0 +1,187 @@
+"""Calls over a link, to another worker and to the worker itself."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+from msgspec.msgpack import encode
+
+from coordinator.api.v1.session_pb2 import NodeMetrics
+from coordinator.api.v1.state_pb2 import Item
+from coordinator.api.v1.task_pb2 import GetTaskRequest, GetTaskResponse, TaskInfo
+from coordinator.api.v1.task_pb2_grpc import TaskServiceServicer, add_TaskServiceServicer_to_server
+from coordinator.common.config.addresses import split_address
+from coordinator.common.model.errors import (
+    CoordinatorError,
+    InvalidRequest,
+    NotPrimary,
+    OutcomeUnknown,
+    TimedOut,
+    Unreachable,
+)
+from coordinator.common.rpc.channels import MESSAGE_BYTES_MAX
+from coordinator.common.runtime.ticks import Activity
+from tests.support.link import peer_port
+from worker_agent.cluster.telemetry import speed
+from worker_agent.common.link import calls
+from worker_agent.common.link.calls import MESSAGE, OPEN, PIECE, WINDOW_BYTES, Call
+from worker_agent.common.link.client import Links
+from worker_agent.common.link.server import LinkServer
+
+GET, FOLLOW = METHODS = [f"/coordinator.api.v1.TaskService/{name}" for name in ("GetTask", "FollowTasks")]
+MEBIBYTE = Item(value=bytes(1 << 20))
+
+
+class Service(TaskServiceServicer):
+    """`GetTask` echoes the id, unless that says what else to do. `FollowTasks` only writes."""
+
+    def __init__(self) -> None:
+        self.written = 0
+        self.hanging, self.cancelled = asyncio.Event(), asyncio.Event()
+
+    async def GetTask(self, request: GetTaskRequest, context: Any) -> GetTaskResponse:
+        if request.id == "moved":
+            raise NotPrimary("moved", "w2", "w2:7301", 7)
+        if request.id == "bug":
+            raise KeyError("secret")
+        if request.id == "hang":
+            self.hanging.set()
+            try:
+                await asyncio.Event().wait()
+            finally:
+                self.cancelled.set()
+        return GetTaskResponse(task=TaskInfo(id=request.id))
+
+    async def FollowTasks(self, requests: Any, context: Any) -> None:  # type: ignore[override]
+        while True:
+            await context.write(MEBIBYTE)
+            self.written += 1
+
+
+class Pair(NamedTuple):
+    service: Service
+    server: LinkServer
+    links: Links
+    address: str
+
+    def get(self, task_id: str, timeout_s: float | None = None) -> Call:
+        return self.links.call(self.address, GET, GetTaskResponse.FromString, GetTaskRequest(id=task_id), timeout_s)
+
+
+@pytest.fixture(params=["remote", "own"])
+async def pair(request: pytest.FixtureRequest) -> AsyncIterator[Pair]:
+    service, links = Service(), Links(None, METHODS)  # type: ignore[abstract]
+    async with peer_port(add_TaskServiceServicer_to_server, service, METHODS) as (address, server):
+        if request.param == "own":
+            links.set_own(address, server)
+        yield Pair(service, server, links, address)
+        await links.close()
+
+
+only_remote = partial(pytest.mark.parametrize, "pair", ["remote"], indirect=True)()
+
+
+async def test_concurrent_calls_of_any_size(pair: Pair) -> None:
+    """The small ones do not wait for the large ones, and a large one that is cancelled damages no other."""
+    await pair.get("connect")
+    cancelled = pair.get("c" * (12 << 20))
+    await asyncio.sleep(0)
+    ids = ["a" * (MESSAGE_BYTES_MAX - 100), "b" * (calls.PIECE_BYTES + 1), "small"]
+    replies = [asyncio.ensure_future(pair.get(each)) for each in ids]
+    cancelled.cancel()
+    assert (await asyncio.wait(replies, return_when=asyncio.FIRST_COMPLETED))[0] == {replies[2]}
+    assert [each.task.id for each in await asyncio.gather(*replies)] == ids
+    with pytest.raises(InvalidRequest, match="send less"):
+        await pair.get("a" * MESSAGE_BYTES_MAX)
+
+
+async def test_errors_keep_their_type_and_a_bug_its_secret(pair: Pair) -> None:
+    with pytest.raises(NotPrimary) as moved:
+        await pair.get("moved")
+    assert (moved.value.primary_address, moved.value.shard_id) == ("w2:7301", 7)
+    with pytest.raises(CoordinatorError, match=r"^internal error \w+; search"):
+        await pair.get("bug")
+    with pytest.raises(InvalidRequest, match="does not serve"):
+        await pair.links.call(pair.address, "/other", bytes)
+
+
+async def test_a_timeout_cancels_the_handler(pair: Pair) -> None:
+    await pair.get("connect")
+    with pytest.raises(TimedOut):
+        await pair.get("hang", 0.05)
+    await pair.service.cancelled.wait()
+
+
+@only_remote
+async def test_probes_time_the_disk_and_the_link(pair: Pair, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A worker that is out pads its pings. A peer that refuses the connection has no time."""
+    monkeypatch.setattr(speed, "INTERVAL_S", 0.01)
+
+    async def peers() -> list[str]:
+        return [pair.address, "127.0.0.1:1"]
+
+    probes = speed.SpeedProbes(tmp_path, pair.links, Activity(), slow_s=0.1, peers=peers, is_out=lambda: True)
+    probing = asyncio.create_task(probes.run())
+    metrics = NodeMetrics()
+    while not (metrics.sync_ms and metrics.round_trips_ms) and not probing.done():
+        await asyncio.sleep(0.01)
+        probes.fill(metrics)
+    probing.cancel()
+    await asyncio.wait([probing])
+    assert list(metrics.round_trips_ms) == [pair.address]
+
+
+async def test_a_slow_reader_holds_up_only_its_own_writer(pair: Pair) -> None:
+    stream = pair.links.call(pair.address, FOLLOW, Item.FromString)
+    for _ in range(100):
+        await pair.get("other")
+    assert pair.service.written == WINDOW_BYTES >> 20
+    for _ in range(20):
+        assert await anext(stream) == MEBIBYTE
+
+
+@only_remote
+async def test_an_error_is_definite_only_if_nothing_was_sent(pair: Pair) -> None:
+    call = pair.get("hang")
+    await pair.service.hanging.wait()
+    await pair.server.stop(0)
+    with pytest.raises(OutcomeUnknown):
+        await call
+    while not call.link.is_closed:  # noqa: ASYNC110
+        await asyncio.sleep(0.01)
+    with pytest.raises(Unreachable, match=f"peer port {pair.server.address}"):
+        await pair.get("again")
+
+
+@only_remote
+async def test_a_silent_peer_is_dropped(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(calls, "PING_S", 0.01)
+    reader, writer = await asyncio.open_connection(*split_address(pair.server.address))
+    assert await reader.read()  # Pings, and then the end.
+    writer.close()
+
+
+@only_remote
+@pytest.mark.parametrize(
+    "frames",
+    [
+        [b"\xc1"],
+        [encode([(OPEN, 1, b"no opening")])],
+        [encode([(PIECE, 1, bytes(1 << 20))])] * 17,
+        [encode([(OPEN, 1, encode((FOLLOW, None, [])))]), *[encode([(MESSAGE, 1, bytes(1 << 20))])] * 5],
+        [encode([(OPEN, each, encode((FOLLOW, None, []))), (MESSAGE, each, bytes(3 << 20))]) for each in range(1, 50)],
+        [encode([(OPEN, each, encode(("/other", None, []))) for each in range(10_000)])],
+        [bytes(calls.FRAME_BYTES_MAX + 1)],
+    ],
+    ids=["no frame", "no call", "endless message", "beyond the window", "many windows", "many messages", "large frame"],
+)
+async def test_a_peer_that_breaks_the_protocol_loses_only_its_link(pair: Pair, frames: list[bytes]) -> None:
+    reader, writer = await asyncio.open_connection(*split_address(pair.server.address))
+    writer.writelines(len(each).to_bytes(4) + each for each in frames)
+    async with asyncio.timeout(calls.PING_S):
+        await asyncio.gather(reader.read(), return_exceptions=True)
+    writer.close()
+    assert (await pair.get("other")).task.id == "other"

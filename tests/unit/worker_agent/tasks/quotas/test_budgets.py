@@ -1,0 +1,129 @@
+"""From the ledger's refusals to the problems of the status, in virtual time."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from coordinator.api.v1.session_pb2 import Heartbeat
+from coordinator.common.metrics.registry import Subject
+from coordinator.common.model.usage import Usage
+from coordinator.features.monitoring.alerts.observation import observe
+from coordinator.features.monitoring.alerts.problems import alert_problems
+from coordinator.features.monitoring.alerts.rules import BUILT_IN
+from coordinator.features.monitoring.samples import Sample
+from tests.unit.coordinator.features.monitoring.test_monitor import Leader
+from tests.unit.worker_agent.tasks.quotas.test_ledger import Driver
+from worker_agent.tasks.quotas.budgets import IDLE_MS, REFUSAL_MS
+from worker_agent.tasks.quotas.history import DAY_MS
+from worker_agent.tasks.quotas.ledger import ACCOUNTS, account_key, read_account
+
+
+def measure(driver: Driver) -> Sample:
+    budgets = driver.ledger.budgets
+    keys = {*map(account_key, budgets.subjects), *(key for key in driver.rows if key.startswith(f"{ACCOUNTS}instance"))}
+    return budgets.measure((read_account(driver.policy, key, driver.rows.get(key)) for key in keys), driver.now_ms)
+
+
+def levels(driver: Driver) -> tuple[float, float]:
+    values = measure(driver).values
+    return values["budget_percent"], values["budgets_spent"]
+
+
+def test_a_shared_budget_warns_and_then_is_the_first_problem(tmp_path: Path) -> None:
+    driver, leader = Driver(cluster={"tokens_per_month": 100}), Leader(tmp_path)
+
+    def problems() -> list[tuple[str, bool]]:
+        leader.monitor.on_heartbeat("w1", Heartbeat(samples=[measure(driver).to_proto(Subject("node"))]))
+        leader.clock.advance(1)
+        leader.monitor.refresh(leader.state)
+        return [*alert_problems(leader.state, leader.monitor, leader.config.alerts, leader.clock.wall_ms())]
+
+    command = "and `clusterctl quota set cluster tokens_per_month=AMOUNT` raises it"
+    assert driver.spend(97)
+    assert not problems()
+    (seen,) = observe(leader.monitor, leader.state, BUILT_IN["budget_nearly_spent"]).values()
+    assert (seen.holds, seen.cause) == (True, f"the cluster's tokens_per_month is at 97 of 100, {command}")
+    assert not driver.reserve(10, "bob").allowed
+    ((text, is_critical),) = problems()
+    assert f"the cluster's tokens_per_month is spent, at 97 of 100, {command}" in text
+    assert is_critical
+
+
+@pytest.mark.parametrize("end", ["raised", "removed", "next day", "nobody asks"])
+def test_a_budget_stops_blocking(end: str) -> None:
+    driver = Driver(cluster={"tokens_per_day": 100})
+    driver.now_ms += DAY_MS // 2 - 1
+    driver.now_ms -= REFUSAL_MS * (end == "nobody asks")
+    driver.spend(100)
+    driver.reserve(1)
+    assert levels(driver) == (100, 1)
+    if end in ("raised", "removed"):
+        driver.policy = Driver(cluster={"tokens_per_day": 200} if end == "raised" else {}).policy
+    else:
+        driver.now_ms += REFUSAL_MS if end == "nobody asks" else 1
+    assert levels(driver) == ({"raised": 50, "nobody asks": 100}.get(end, 0), 0)
+
+
+def test_what_is_not_a_spent_shared_budget() -> None:
+    """A user's own budget, a rate, open reservations, and one request for more than everything."""
+    driver = Driver(user={"tokens_per_day": 10}, cluster={"tokens_per_min": 10})
+    driver.spend(10)
+    assert not driver.reserve(1).allowed
+    assert levels(driver) == (0, 0)
+    driver = Driver(cluster={"tokens_per_day": 100})
+    assert driver.reserve(90).allowed
+    for tokens in (90, 101):
+        assert not driver.reserve(tokens).allowed
+        assert levels(driver) == (0, 0)
+
+
+@pytest.mark.parametrize("limit", [0, 5])
+def test_a_budget_that_is_lowered_below_one_call_is_spent(limit: float) -> None:
+    driver = Driver()
+    driver.spend(10)
+    driver.policy = Driver(cluster={"tokens_per_day": limit}).policy
+    assert driver.reserve(10).error.code == "QuotaTooSmall"
+    assert levels(driver)[1] == 1
+
+
+def test_refused_submissions_count_also_after_a_failover() -> None:
+    driver = Driver(cluster={"submissions_per_day": 1})
+    assert driver.reserve(0, spend={"submissions": 1}).allowed
+    driver.restart()
+    assert levels(driver) == (100, 0)
+    assert not driver.reserve(0, spend={"submissions": 1}).allowed
+    assert levels(driver) == (100, 1)
+
+
+def test_an_instance_is_named_until_it_falls_idle() -> None:
+    driver = Driver(instance={"tokens_per_month": 10})
+    driver.spend(10, instance="w1")
+    driver.reserve(1, instance="w1")
+    note = measure(driver).notes["budgets_spent"]
+    assert note.startswith("instance w1's tokens_per_month is spent")
+    assert "`clusterctl quota set instance w1 tokens_per_month=AMOUNT`" in note
+    driver.now_ms += IDLE_MS
+    assert levels(driver) == (0, 0)
+
+
+def test_many_users_within_their_budgets_raise_an_alert(tmp_path: Path) -> None:
+    """The cluster's total needs no limit to be watched, and starts again each day."""
+    driver = Driver()
+    leader = Leader(tmp_path)
+
+    def is_high() -> bool | None:
+        leader.monitor.on_heartbeat("w1", Heartbeat(samples=[measure(driver).to_proto(Subject("node"))]))
+        leader.clock.advance(1)
+        leader.monitor.refresh(leader.state)
+        return observe(leader.monitor, leader.state, BUILT_IN["daily_cost_high"])["cluster"].holds
+
+    for number in range(13):
+        assert is_high() is False
+        assert driver.call(
+            Usage(4_500_000, cached_tokens=500_000, cost_usd=8 if number % 2 else None), f"stranger{number}"
+        ).allowed
+    assert is_high()
+    driver.now_ms += DAY_MS
+    assert is_high() is False

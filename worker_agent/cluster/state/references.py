@@ -1,0 +1,38 @@
+"""Track which blobs state values refer to, so that they are not garbage-collected. Pure.
+
+A write that stores a reference also stores a holder for that blob, atomically. It is refused if the collector has
+marked the blob, so a key never refers to a blob that is gone.
+"""
+
+from __future__ import annotations
+
+from copy import copy
+
+from coordinator.api.v1.blob_pb2 import BlobHead, BlobHolder, BlobUsage
+from coordinator.api.v1.state_pb2 import WriteRequest
+from coordinator.common.model.errors import RefusalReason, Refused
+from coordinator.common.model.keys import BLOB_PREFIX
+from coordinator.features.blobs.layout import HEAD, USAGE, holder_row
+from coordinator.features.blobs.reference import parse_reference
+from worker_agent.cluster.storage.interface import Reader
+
+
+def with_holders(request: WriteRequest, reader: Reader) -> WriteRequest | Refused:
+    """Return the write with a holder for each reference that it stores, or why it is refused."""
+    result = request
+    for mutation in request.mutations:
+        if (reference := parse_reference(mutation.put)) and not mutation.key.startswith(BLOB_PREFIX):
+            head = BlobHead.FromString(b"".join(each.value for each in reader.get(request.user, [HEAD + reference.id])))
+            is_complete = head.HasField("size_bytes") and head.size_bytes == reference.size_bytes
+            if not is_complete or head.is_marked or head.is_deleted:
+                message = f"key {mutation.key!r} refers to {reference}, which the user does not have; upload it again"
+                return Refused(RefusalReason.PRECONDITION, message)
+            result = copy(request) if result is request else result
+            key, value = holder_row(reference.id, BlobHolder(key=mutation.key))
+            result.mutations.add(key=key, put=value)
+    return result
+
+
+def blob_row_bytes(reader: Reader, user: str) -> int:
+    """Return about how much of a user's size is blobs."""
+    return sum(BlobUsage.FromString(item.value).row_bytes for item in reader.get(user, [USAGE]))

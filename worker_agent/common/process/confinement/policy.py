@@ -1,0 +1,180 @@
+"""Decide which paths handlers and cron jobs may not read or change. The functions here block on the file system."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import site
+import sys
+import tempfile
+import tomllib
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from itertools import pairwise
+from pathlib import Path
+
+import psutil
+
+import coordinator
+from coordinator.common.config.environment import CONFIG_VARIABLE
+from coordinator.common.config.loader import CONFIG_NAME
+from coordinator.common.config.settings import ClusterConfig, WorkerSettings
+from coordinator.common.rpc.locator import CERTIFICATES_VARIABLE, state_directory
+from coordinator.common.runtime import lock
+from coordinator.common.runtime.sources import SHARED_DATA_DIRECTORIES
+from worker_agent.common.process.restrictions.paths import entries_of, is_within
+
+APPS_DIRECTORY = "_apps"
+"""Holds a directory for each worker's handlers and jobs. It is not a valid id, so no daemon's data can be there."""
+RELEASES_DIRECTORY = "_releases"
+"""The same for each worker's unpacked releases."""
+FILE_VARIABLES = (CERTIFICATES_VARIABLE, "CONSUL_HTTP_TOKEN_FILE", "CONSUL_CLIENT_KEY")
+SYSTEM_PATHS = ("/bin", "/boot", "/etc", "/lib", "/lib64", "/run/systemd", "/sbin", "/sys", "/usr", "/var/spool/cron")
+LOGIN_PATHS = (
+    ".bash_profile",
+    ".bashrc",
+    ".config/systemd",
+    ".local/bin",
+    ".profile",
+    ".ssh/authorized_keys",
+    ".zshrc",
+)
+"""In the home directory. They decide what the account runs later, without confinement."""
+SERVICE_SOCKETS = ("/run/systemd/private", "/run/user/{uid}/bus", "/run/user/{uid}/systemd", "/tmp/tmux-{uid}")
+ROOT_SERVICE_SOCKETS = ("/run/dbus/system_bus_socket",)
+"""Their servers start programs for this account, without confinement."""
+ROOT_PATHS = ("/proc",)
+"""The settings of the kernel and of other processes. Other accounts write there to start Chromium's sandbox."""
+GENERATED_MARKERS = ("quickstart.json", "serve.json", "join.json", "worker.log")
+"""Files that show that a directory was created for a daemon, and holds nothing else."""
+_DAEMON_COMMAND = re.compile(
+    r"([^\0]*/)?python[^\0/]*(\0-\w+)*\0([^\0]*/)?(coordinator|worker-agent|worker_agent\.main)\0"
+)
+"""Matches the arguments of a master or worker, each followed by a NUL."""
+
+
+def secrets_of_worker(config: ClusterConfig, settings: WorkerSettings, source: Path | None) -> list[str]:
+    """Return a worker's private paths. `source` is the file that its configuration came from."""
+    data = Path(config.data_directory)
+    ids = {each.id for each in config.masters} | {each.id for each in (settings, *config.workers)}
+    paths = [*_daemon_paths(source, data, Path(config.security.directory)), *(data / each for each in ids if each)]
+    paths += [Path(path) for job in config.cron.jobs for _, path in job.secret_files]
+    paths += [Path(os.path.expanduser(path)) for path in settings.hidden_paths]
+    return [os.path.abspath(path) for path in paths]
+
+
+def secrets_of_account() -> list[str]:
+    """Return the default directories of this account, and the private paths of its running daemons."""
+    with suppress(OSError):  # A path that is created later could not be covered.
+        state_directory().mkdir(parents=True, exist_ok=True)
+    paths = [state_directory(), *(Path(os.environ[name]) for name in FILE_VARIABLES if os.environ.get(name))]
+    # Where `clusterctl` would find the operator's credentials.
+    if os.path.exists(os.environ.get(CONFIG_VARIABLE) or CONFIG_NAME):
+        paths += paths_of_command([], {CONFIG_VARIABLE: os.environ.get(CONFIG_VARIABLE, "")}, Path.cwd())
+    for process in psutil.process_iter():
+        with suppress(psutil.Error, OSError):
+            arguments = process.cmdline()
+            # Another account's process must not decide what is hidden.
+            if _DAEMON_COMMAND.match("\0".join([*arguments, ""])) and process.uids().real == os.getuid():
+                paths += paths_of_command(arguments, process.environ(), Path(process.cwd()))
+    return [os.path.abspath(os.path.expanduser(path)) for path in paths]
+
+
+def service_sockets() -> list[str]:
+    """Return the existing sockets through which a process could leave its confinement."""
+    paths = SERVICE_SOCKETS + (ROOT_SERVICE_SOCKETS if os.geteuid() == 0 else ())
+    return list(filter(os.path.exists, (path.format(uid=os.geteuid()) for path in paths)))
+
+
+def paths_of_command(arguments: list[str], environment: Mapping[str, str], directory: Path) -> list[Path]:
+    """Return the private paths of a daemon that was started with these arguments and variables in `directory`."""
+    options = dict(pairwise(part for argument in arguments for part in argument.split("=", 1)))
+    if joined := options.get("--dir") or environment.get("WORKER_AGENT_DIR"):
+        return _daemon_paths(directory / joined / "join.json", Path("data"), Path("certificates"))
+    if "--join" in options or "WORKER_AGENT_JOIN" in environment:
+        return []  # It uses the default directory.
+    source, document = directory / (options.get("--config") or environment.get(CONFIG_VARIABLE) or CONFIG_NAME), {}
+    with suppress(OSError, ValueError):
+        document = tomllib.loads(source.read_text(encoding="utf-8-sig"))
+
+    def setting(section: str, key: str, default: str) -> Path:
+        table = document.get(section)
+        value = table.get(key, default) if isinstance(table, dict) else default
+        return Path(environment.get(f"CLUSTER__{section}__{key}".upper()) or str(value))
+
+    data, certificates = setting("cluster", "data_directory", "data"), setting("security", "directory", "certificates")
+    return [path for path in _daemon_paths(source, data, certificates) if os.path.exists(path)]
+
+
+def _daemon_paths(source: Path | None, data: Path, certificates: Path) -> list[Path]:
+    paths = []
+    if source is not None:
+        source = source.absolute()
+        data, certificates, paths = source.parent / data, source.parent / certificates, [source]
+        if any(os.path.exists(source.parent / marker) for marker in GENERATED_MARKERS):
+            paths += [source.parent, source.parent / "logs"]
+        paths += filter(os.path.exists, (source.with_name(name) for name in ("master.env", "worker.env")))
+        with suppress(OSError, ValueError, LookupError, TypeError):  # Written by `clusterctl nodes join`.
+            paths.append(Path(json.loads(source.with_name("operator.json").read_bytes())["certificate_directory"]))
+    # The parts stay hidden if the app shares one of the directories; see `spare`.
+    parts = [data / name for name in SHARED_DATA_DIRECTORIES]
+    with suppress(OSError):
+        parts += [*(file.parent for file in data.glob(f"*/{lock.FILE_NAME}")), *certificates.glob("*.key")]
+        parts += data.glob("*/shards")  # It may be a link to another disk.
+    return [*paths, data, certificates, *parts]
+
+
+def needed_paths(*more: str) -> list[str]:
+    """Return the paths that an app cannot work without, resolved."""
+    return [os.path.realpath(path) for path in (os.getcwd(), tempfile.gettempdir(), *more) if path]
+
+
+def spare(paths: Iterable[str], needed: list[str]) -> Iterator[str]:
+    """Yield `paths`, but replace a directory that holds a needed path by its other entries."""
+    for path in paths:
+        real = os.path.realpath(path)
+        if not any(is_within(each, real) for each in needed):
+            yield path
+        elif real not in needed:
+            yield from spare((entry for entry in entries_of(real) if not os.path.islink(entry)), needed)
+
+
+def code_paths() -> list[str]:
+    """Return the paths to make read-only, because the worker or its account executes what is in them.
+
+    They include the worker's whole import path, even the app's or the working directory: Python imports
+    `sitecustomize` and optional modules from any entry.
+    """
+    paths = [*SYSTEM_PATHS, *(ROOT_PATHS if os.geteuid() == 0 else ())]
+    paths += filter(os.path.exists, (os.path.expanduser(f"~/{name}") for name in LOGIN_PATHS))
+    paths += [*coordinator.__path__, str(Path(__file__).parents[3]), *site.getsitepackages()]
+    for prefix in {sys.prefix, sys.base_prefix}:
+        paths += [os.path.join(prefix, name) for name in ("bin", "lib", "lib64", "pyvenv.cfg")]
+    for optional in (site.ENABLE_USER_SITE and site.getusersitepackages(), sys.pycache_prefix):
+        if optional:
+            with suppress(OSError):  # Otherwise a handler could create it.
+                os.makedirs(optional, exist_ok=True)
+            paths.append(os.path.abspath(optional))
+    paths = list(spare(paths, needed_paths()))
+    for entry in map(os.path.abspath, sys.path):
+        if not any(is_within(os.path.realpath(entry), os.path.realpath(path)) for path in paths):
+            with suppress(OSError):  # Otherwise a handler could create it.
+                _reserve(entry)
+        paths.append(entry)
+    return paths
+
+
+def _reserve(entry: str) -> None:
+    if entry.endswith(".__path_hook__"):  # From `pip install -e`. A directory would take the place of its import hook.
+        Path(entry).touch(exist_ok=False)
+    else:
+        os.makedirs(entry, exist_ok=True)
+
+
+def app_sources(app: str, directory: str = ".") -> list[str]:
+    """Return the files that importing the app's module runs first. Other files beside them may be the app's data."""
+    names = app.partition(":")[0].split(".")
+    stems = [os.path.join(root, *names[:end]) for root in (directory, *sys.path) for end in range(1, len(names) + 1)]
+    files = [os.path.abspath(stem + suffix) for stem in stems for suffix in (".py", "/__init__.py")]
+    return list(filter(os.path.isfile, dict.fromkeys(files))) if app else []

@@ -1,1 +1,0 @@
-"""The users' data: shards, their replication and storage, and what is stored in them."""

@@ -1,0 +1,34 @@
+"""Measure this worker's utilization."""
+
+from __future__ import annotations
+
+import time
+
+import psutil
+
+from coordinator.api.v1.session_pb2 import Utilization
+from worker_agent.tasks.load.loops import LoopUse, read_loop_times
+from worker_agent.tasks.load.utilization import AppLoad, compute_own_use, compute_utilization
+
+
+class UtilizationMeter:
+    """Measures a worker that may use `cores` and `memory_bytes`."""
+
+    def __init__(self, *, cores: float, memory_bytes: float) -> None:
+        self._cores = cores
+        self._memory_bytes = memory_bytes
+        self._process = psutil.Process()
+        self._loop = LoopUse(read_loop_times(self._process), time.monotonic())
+
+    def measure(self, app: AppLoad, *, used_bytes: float) -> Utilization:
+        """Return the recent utilization. `used_bytes` is the memory of the worker and all its processes."""
+        self._loop.observe(read_loop_times(self._process), time.monotonic())
+        host = psutil.virtual_memory()
+        # What other programs on the host have taken is not the worker's to use.
+        usable_bytes = min(self._memory_bytes, used_bytes + host.available)
+        memory_share = used_bytes / max(1, usable_bytes)
+        utilization = compute_utilization(self._loop, app, cores=self._cores, memory_share=memory_share)
+        limit_bytes = min(self._memory_bytes, host.total)
+        own = compute_own_use(self._loop, app, cores=self._cores, memory_share=used_bytes / max(1, limit_bytes))
+        utilization.own.CopyFrom(own)
+        return utilization

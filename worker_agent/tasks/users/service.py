@@ -1,0 +1,166 @@
+"""UserService: this worker's part in suspending, exporting and erasing a user."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
+
+from coordinator.api.v1 import user_pb2, user_pb2_grpc
+from coordinator.apps.users.snapshot import export_user
+from coordinator.common.model.errors import CoordinatorError, InvalidRequest, TimedOut
+from coordinator.common.model.keys import key_hash
+from coordinator.common.runtime.grpc.handlers import Context
+from coordinator.features.blobs.layout import TRASH
+from worker_agent.cluster.blobs.bucket import check_writable
+from worker_agent.cluster.blobs.store import BlobRows
+from worker_agent.cluster.shards.upkeep import DiskUpkeep
+from worker_agent.cluster.state.core import StateCore
+from worker_agent.cluster.state.generation import being_erased, read_generation
+from worker_agent.cluster.state.operations import CALL_TIMEOUT_S, request_deadline_s
+from worker_agent.cluster.state.routing import Routing
+from worker_agent.cluster.state.writes import check_user
+from worker_agent.cluster.storage.interface import Reader
+from worker_agent.common.protocol.settings import SdkSettings
+from worker_agent.runtime.cache.private import erase_entries
+from worker_agent.runtime.connections.http import revoke
+from worker_agent.tasks.owner.host import Owners
+from worker_agent.tasks.users.rows import erase_step
+
+WORK_S = 2.0
+"""A call returns after about this long, and the client calls again."""
+GENERATION_MAX = 1 << 53
+
+
+class UserService(user_pb2_grpc.UserServiceServicer):
+    """The methods are documented in user.proto. `forget` makes this worker's handler processes forget a user."""
+
+    def __init__(
+        self,
+        core: StateCore,
+        blobs: BlobRows,
+        owners: Owners,
+        disk: DiskUpkeep,
+        sdk: SdkSettings,
+        forget: Callable[[str], Awaitable[None]] | None,
+        *,
+        has_issuer: bool,
+    ) -> None:
+        self._core = core
+        self._blobs = blobs
+        self._owners = owners
+        self._disk = disk
+        self._sdk = sdk
+        self._forget = forget
+        self._has_issuer = has_issuer
+
+    async def SuspendUser(self, request: user_pb2.SuspendUserRequest, context: Context) -> user_pb2.SuspendUserResponse:
+        await self._set_suspended(request.user, True)
+        return user_pb2.SuspendUserResponse()
+
+    async def ResumeUser(self, request: user_pb2.ResumeUserRequest, context: Context) -> user_pb2.ResumeUserResponse:
+        await self._set_suspended(request.user, False)
+        return user_pb2.ResumeUserResponse()
+
+    async def _set_suspended(self, user: str, is_suspended: bool) -> None:
+        check_user(user)
+        owner, driver = await self._owners.at(key_hash(user)), self._owners.driver
+        self._owners.check_writable(owner)
+        home = driver.apply(owner.home, user)
+        await driver.ask(home, lambda: owner.suspension.set_suspended(home, is_suspended), is_change=True)
+
+    async def EraseUser(self, request: user_pb2.EraseUserRequest, context: Context) -> user_pb2.EraseUserResponse:
+        _check(request.user, request.above)
+        owner = await self._owners.at(key_hash(request.user))
+        if request.keeps_access:  # A filling disk accepts the erasure, but would refuse the import that follows it.
+            self._owners.check_space_for_import(owner)
+        if request.needs_bucket and self._blobs.bucket:
+            await check_writable(self._blobs.bucket)
+        end_s = asyncio.get_running_loop().time() + WORK_S  # A slow service must not make the call time out.
+        problems = {} if request.keeps_access else await self._revoke_grants(request.user)
+        response = await self._erase(request, end_s)
+        response.revocation_problems.update(problems)
+        return response
+
+    async def _revoke_grants(self, user: str) -> dict[str, str]:
+        """Revoke a user's connections at their services, and return the problems by their names."""
+        owner = await self._owners.at(key_hash(user))
+        home = self._owners.driver.apply(owner.home, user)
+        grants = self._owners.driver.apply(owner.connections.grants, home)
+        problems = await asyncio.gather(*map(revoke, grants))
+        return {grant.info.name: problem for grant, problem in zip(grants, problems, strict=True) if problem}
+
+    async def _erase(self, request: user_pb2.EraseUserRequest, end_s: float) -> user_pb2.EraseUserResponse:
+        user = request.user
+        loop = asyncio.get_running_loop()
+        step = partial(erase_step, self._core.send, user, request.above, keeps_access=request.keeps_access)
+        while not (generation := await step(self._blobs.clock.wall_ms())):
+            if loop.time() >= end_s:
+                return user_pb2.EraseUserResponse()
+        if self._has_issuer:  # Its tokens count whole seconds, and one that is issued after the erasure must work.
+            await asyncio.sleep(min(1, (generation + -generation % 1000 - self._blobs.clock.wall_ms()) / 1000))
+        response = user_pb2.EraseUserResponse(generation=generation)
+        if request.keeps_access:  # The user has no data until the import goes on. The collector empties the trash.
+            return response
+        async for page in self._blobs.pages(user, TRASH):
+            # A row with a later time belongs to an upload that may still arrive. The collector deletes it then.
+            for trash in (each for each in page if int(each.value) <= self._blobs.clock.wall_ms()):
+                if loop.time() >= end_s + WORK_S:
+                    return user_pb2.EraseUserResponse()
+                try:
+                    async with asyncio.timeout(WORK_S):
+                        if not await self._blobs.delete_object(user, trash):
+                            response.bucket_problem = "a backup is running, or blobs.url is not set"
+                except (CoordinatorError, TimeoutError) as error:
+                    response.bucket_problem = str(error) or f"it did not answer within {WORK_S:g} s"
+                if response.bucket_problem:
+                    return response
+        return response
+
+    async def EraseUserCache(
+        self, request: user_pb2.EraseUserCacheRequest, context: Context
+    ) -> user_pb2.EraseUserCacheResponse:
+        _check(request.user, request.generation)
+        try:
+            await self._disk.purge_copies(request.user, request.generation)
+            await erase_entries(self._sdk, request.user)
+        finally:
+            if self._forget:
+                await self._forget(request.user)
+        return user_pb2.EraseUserCacheResponse()
+
+    async def PurgeUserRemains(
+        self, request: user_pb2.PurgeUserRemainsRequest, context: Context
+    ) -> user_pb2.PurgeUserRemainsResponse:
+        _check(request.user, request.generation)
+        # This worker may have missed the erasure. Newer entries go too, which costs only misses.
+        await erase_entries(self._sdk, request.user, is_disk_only=True)
+        return user_pb2.PurgeUserRemainsResponse(places=await self._disk.find_remains(request.user, request.generation))
+
+    async def ExportUser(  # type: ignore[override]  # The generated types do not allow `context.write` handlers.
+        self, request: user_pb2.ExportUserRequest, context: Context
+    ) -> None:
+        async def send(batch: user_pb2.ExportUserResponse) -> None:
+            try:
+                async with asyncio.timeout(CALL_TIMEOUT_S):  # An open snapshot blocks checkpoints.
+                    await context.write(batch)
+            except TimeoutError:
+                raise TimedOut(f"export aborted: the client read nothing for {CALL_TIMEOUT_S:g} s") from None
+
+        check_user(request.user)
+        scope = Routing(request_deadline_s(context.time_remaining()), is_forwarded=True)
+        user = request.user
+        await self._core.send_snapshot(key_hash(user), scope, lambda snapshot, _: _export(user, snapshot), send)
+
+
+def _export(user: str, snapshot: Reader) -> Iterator[user_pb2.ExportUserResponse]:
+    generation = read_generation(snapshot, user)
+    if generation and generation.is_erasing:
+        raise being_erased(user)
+    yield from export_user(user, snapshot)
+
+
+def _check(user: str, generation: int) -> None:
+    check_user(user)
+    if generation >= GENERATION_MAX:
+        raise InvalidRequest(f"generation {generation} is too large; use `clusterctl users erase`")
