@@ -55,9 +55,7 @@ from coordinator.common.runtime.ticks import Activity, next_tick
 from coordinator.common.tls import audit, certificates
 from coordinator.common.tls.credentials import Credentials, daemon_credentials
 from coordinator.features.auth.access.guard import Guard
-from coordinator.features.auth.keys.cache import KeyCache
 from coordinator.features.auth.keys.grants import Grants
-from coordinator.features.auth.tokens.issuer import Issuer
 from coordinator.features.auth.tokens.verifier import TokenVerifier
 from worker_agent.cluster.blobs.backup import BlobBackups
 from worker_agent.cluster.blobs.bucket import S3Bucket
@@ -72,6 +70,7 @@ from worker_agent.cluster.session.assignments import AssignmentTracker, Stored, 
 from worker_agent.cluster.session.cluster_clock import ClusterClock
 from worker_agent.cluster.session.driver import SessionDriver
 from worker_agent.cluster.session.interface import End, SessionTimeouts
+from worker_agent.cluster.session.key_cache import KeyCache
 from worker_agent.cluster.session.machine import WorkerSession
 from worker_agent.cluster.shards.context import replica_settings
 from worker_agent.cluster.shards.host import Shards
@@ -113,6 +112,7 @@ from worker_agent.tasks.rpc.app import AppService
 from worker_agent.tasks.rpc.callers import Callers, check_user_access
 from worker_agent.tasks.rpc.deliveries import Deliveries
 from worker_agent.tasks.rpc.intake import Intake
+from worker_agent.tasks.rpc.issuer import Issuer
 from worker_agent.tasks.rpc.schedules import ScheduleService
 from worker_agent.tasks.rpc.service import TaskService
 from worker_agent.tasks.sources.host import Sources

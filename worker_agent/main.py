@@ -30,12 +30,12 @@ from coordinator.common.runtime.build import build_version, version_option
 from coordinator.common.runtime.entry_point import fail, new_event_loop, on_stop_signal
 from coordinator.common.runtime.files import named_working_directory
 from coordinator.common.runtime.open_files import raise_open_file_limit
-from coordinator.common.runtime.priority import lower_priority
 from coordinator.common.runtime.reload import Reloader
 from coordinator.common.runtime.stalls import StallMonitor
 from worker_agent.cluster.session.interface import End
 from worker_agent.common.process.environment import erase_from_command_line, is_secret
 from worker_agent.common.process.heap import trim_periodically
+from worker_agent.common.process.priority import lower_priority
 
 EXIT_TIMEOUT_S = 3.0
 """How long remaining threads may run after the agent has stopped."""

@@ -23,10 +23,10 @@ from typing import Any
 from cachetools import TTLCache
 
 from coordinator.common.model.errors import InvalidArguments
-from coordinator.common.runtime.fair_lock import FairLock
 from coordinator.common.runtime.open_files import OPEN_FILES_MAX
 from coordinator.features.blobs.reference import split_reference
 from coordinator.features.tasks.json_budget import count_items
+from worker_agent.common.fair_lock import FairLock
 from worker_agent.common.protocol.requests import Invocation
 from worker_agent.errors import NeedsOwnProcess, Throttled
 from worker_agent.runtime.invoke import invoke

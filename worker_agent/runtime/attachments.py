@@ -10,7 +10,11 @@ from typing import Any, TypeAlias
 
 from coordinator.api import records
 from coordinator.api.v1.thread_pb2 import Attachment, ThreadEvent
-from coordinator.apps.threads.history import (
+from coordinator.apps.threads.model import ATTACHMENT_BYTES_MAX
+from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
+from coordinator.features.blobs.reference import parse_reference
+from coordinator.features.blobs.transfer import download_value, load_value, upload
+from worker_agent.common.conversation.history import (
     CONVERTING_VERSION,
     EMPTY,
     TEXT_FILE_CHARS_MAX,
@@ -21,10 +25,6 @@ from coordinator.apps.threads.history import (
     quote_notice,
     repair_calls,
 )
-from coordinator.apps.threads.model import ATTACHMENT_BYTES_MAX
-from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
-from coordinator.features.blobs.reference import parse_reference
-from coordinator.features.blobs.transfer import download_value, load_value, upload
 from worker_agent.common.protocol.requests import Runtime
 from worker_agent.runtime.history import ThreadHistory
 from worker_agent.runtime.llm.conversion import IMAGE_TYPES, Conversions, Outcome, decode_unicode

@@ -12,9 +12,16 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from coordinator.api.v1.thread_pb2 import ThreadEvent, ThreadPage
-from coordinator.apps.threads.budget import HistoryLimits, first_kept, shorten, text_tokens
-from coordinator.apps.threads.history import LEFT_OUT, SUMMARY_OPENING, VIEW_VERSION, Turn, latest_turn, turns_of
 from coordinator.apps.threads.model import PAGE_EVENTS_MAX, View, checked_text
+from worker_agent.common.conversation.budget import HistoryLimits, first_kept, shorten, text_tokens
+from worker_agent.common.conversation.history import (
+    LEFT_OUT,
+    SUMMARY_OPENING,
+    VIEW_VERSION,
+    Turn,
+    latest_turn,
+    turns_of,
+)
 from worker_agent.common.protocol.requests import ReadThread
 from worker_agent.errors import StaleRead
 from worker_agent.runtime.llm.windows import history_limits

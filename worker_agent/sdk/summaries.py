@@ -11,10 +11,10 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any
 
 from coordinator.api.v1.thread_pb2 import Thread, ThreadPage
-from coordinator.apps.threads.budget import HistoryLimits, count_to_summarize, shorten, text_tokens
-from coordinator.apps.threads.history import Turn, latest_turn, turns_of
 from coordinator.apps.threads.spans import span_of_turns
 from coordinator.common.model.errors import ConfigError
+from worker_agent.common.conversation.budget import HistoryLimits, count_to_summarize, shorten, text_tokens
+from worker_agent.common.conversation.history import Turn, latest_turn, turns_of
 from worker_agent.errors import PermanentError
 from worker_agent.runtime.history import ThreadHistory, ThreadReading, recorded_limits
 from worker_agent.runtime.llm.errors import ModelRefusal

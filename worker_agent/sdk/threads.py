@@ -14,12 +14,12 @@ from coordinator.api.conversion import from_proto
 from coordinator.api.v1.thread_pb2 import Attachment, ThreadList, ThreadMatches, ThreadPage, ThreadSpan
 from coordinator.apps.threads import model
 from coordinator.apps.threads.calls import File
-from coordinator.apps.threads.history import ARGUMENTS_LEFT_OUT, TextMessage, unasked_messages
 from coordinator.apps.threads.search import MATCHES_DEFAULT, new_search
 from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge
 from coordinator.common.model.invisible import reveal, reveal_in_json
 from coordinator.common.model.logs import check_count
 from coordinator.features.blobs.transfer import upload
+from worker_agent.common.conversation.history import ARGUMENTS_LEFT_OUT, TextMessage, unasked_messages
 from worker_agent.common.protocol.requests import (
     Invocation,
     JournalEntry,

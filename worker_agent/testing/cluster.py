@@ -37,7 +37,6 @@ from coordinator.common.model.errors import CoordinatorError, InvalidArguments
 from coordinator.features.auth.keys.grants import Grants
 from coordinator.features.cron.codec import declared_job, loop_to_proto
 from coordinator.features.tasks import model
-from coordinator.features.tasks.schema import find_problem
 from coordinator.features.tasks.unset_fields import UNSET_FIELDS
 from worker_agent.cluster.state.writes import PendingWrite
 from worker_agent.cluster.storage.interface import Reader
@@ -58,6 +57,7 @@ from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.journal import read_arguments
 from worker_agent.tasks.owner.store.live import OwnerAttempt
 from worker_agent.tasks.owner.store.rows import LIVE, TASK
+from worker_agent.tasks.rpc.arguments.schema import find_problem
 from worker_agent.testing.shard import MemoryShard
 from worker_agent.testing.state import StateView
 

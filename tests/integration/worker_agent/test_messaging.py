@@ -17,7 +17,6 @@ from uuid import uuid4
 import pytest
 
 from coordinator.apps.threads.controls import STOPPED
-from coordinator.apps.threads.quoting import data_line
 from coordinator.apps.users.file import read_records
 from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
@@ -33,6 +32,7 @@ from tests.support.webhooks import PUBLIC_URL, twilio_request
 from worker_agent.channels.directory import DIRECTORY_USERS, directory_user
 from worker_agent.channels.inbound import FILE_NOT_RECEIVED, NEW_CONVERSATION, NOT_LINKED, WELCOME
 from worker_agent.channels.inbound.batch import EDIT_NOTE
+from worker_agent.common.conversation.quoting import data_line
 
 pytestmark = pytest.mark.behaviour
 

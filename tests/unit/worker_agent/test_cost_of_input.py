@@ -29,10 +29,8 @@ from coordinator.api import records
 from coordinator.api.v1.catalog_pb2 import TaskDefinition
 from coordinator.api.v1.task_pb2 import TaskOutput
 from coordinator.api.v1.thread_pb2 import Attachment, Thread, ThreadEvent, ToolCall
-from coordinator.apps.threads.codes import find_code
 from coordinator.apps.threads.controls import find_control
 from coordinator.apps.threads.model import MESSAGE_BYTES_MAX
-from coordinator.apps.threads.quoting import data_line, typed_text
 from coordinator.apps.threads.search import QUERY_CHARS_MAX, TextSearch, words_of
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.escaping import escape
@@ -51,6 +49,8 @@ from worker_agent.channels.mailbox import Mail
 from worker_agent.channels.outbound import _text_parts
 from worker_agent.channels.tariff import count_segments
 from worker_agent.channels.telegram.updates import parse_update
+from worker_agent.common.conversation.codes import find_code
+from worker_agent.common.conversation.quoting import data_line, typed_text
 from worker_agent.common.protocol import webhooks
 from worker_agent.errors import UserFacingError
 from worker_agent.integrations.common.browsing.outline import Outline

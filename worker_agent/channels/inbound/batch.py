@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 
 from coordinator.apps.threads.model import ATTACHMENT_BYTES_MAX, ATTACHMENTS_MAX
-from coordinator.apps.threads.quoting import data_line
 from worker_agent.channels.model import Incoming, Media
+from worker_agent.common.conversation.quoting import data_line
 
 QUIET_S = 1.5
 """How long a message waits for another: enough to type a word or two. The typing indicator is shown meanwhile."""

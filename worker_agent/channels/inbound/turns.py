@@ -17,7 +17,6 @@ import msgspec
 
 from coordinator.apps.threads.calls import File
 from coordinator.apps.threads.model import check_attachment_sizes, message_arguments
-from coordinator.apps.threads.quoting import data_line
 from coordinator.common.model.errors import InvalidRequest, QueueFull, QuotaExceeded
 from worker_agent.channels.common import submit_detached
 from worker_agent.channels.inbound import FILE_NOT_RECEIVED, NOT_ACCEPTED
@@ -25,6 +24,7 @@ from worker_agent.channels.inbound.batch import QUIET_S, Batch
 from worker_agent.channels.indicator import Indicator
 from worker_agent.channels.model import Incoming, Media
 from worker_agent.channels.provider import Provider, unknown_errors_as_outages
+from worker_agent.common.conversation.quoting import data_line
 from worker_agent.errors import PermanentError
 from worker_agent.sdk.context import Context, current_context
 from worker_agent.sdk.internals import Internals

@@ -16,7 +16,6 @@ from coordinator.api.v1.task_pb2 import TaskCredential
 from coordinator.common.model.errors import Forbidden, InvalidRequest, Overloaded
 from coordinator.common.model.scope import Scope
 from coordinator.common.rpc.fingerprints import request_fingerprint
-from coordinator.common.runtime.fair_lock import FairLock
 from coordinator.common.runtime.grpc.handlers import Context
 from coordinator.common.tls.certificates import Identity, Role
 from coordinator.common.tls.interceptor import caller_of, constraints_of_caller
@@ -31,6 +30,7 @@ from coordinator.features.blobs.reference import (
 )
 from worker_agent.cluster.blobs.store import BlobRows
 from worker_agent.cluster.state.writes import check_user
+from worker_agent.common.fair_lock import FairLock
 
 DATA_BYTES_MAX = PART_BYTES + (2 << 10)
 """A part that does not compress grows slightly."""

@@ -7,9 +7,9 @@ import json
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
 
-from coordinator.apps.threads.history import UNANSWERED
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.invisible import reveal_in_json
+from worker_agent.common.conversation.history import UNANSWERED
 from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, TurnLog
 from worker_agent.integrations.common.steps import draw_token, idle
 from worker_agent.integrations.common.transcript import ToolCallTracker

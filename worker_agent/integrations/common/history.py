@@ -30,9 +30,9 @@ from typing import Any, NamedTuple
 from uuid import uuid4
 from weakref import WeakKeyDictionary
 
-from coordinator.apps.threads.history import OUTCOME_UNKNOWN as OUTCOME_UNKNOWN
-from coordinator.apps.threads.history import VIEW_VERSION
 from coordinator.common.model.logs import POSITION_MAX
+from worker_agent.common.conversation.history import OUTCOME_UNKNOWN as OUTCOME_UNKNOWN
+from worker_agent.common.conversation.history import VIEW_VERSION
 from worker_agent.errors import PermanentError
 from worker_agent.integrations.common.window import ThreadWindow
 from worker_agent.runtime.llm.dialect import Dialect

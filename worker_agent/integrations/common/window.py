@@ -13,9 +13,9 @@ from operator import attrgetter
 from typing import Generic
 
 from coordinator.api import records
-from coordinator.apps.threads.budget import first_kept, text_tokens
-from coordinator.apps.threads.history import LEFT_OUT, OUTCOME_UNKNOWN, Turn, is_unasked, repair_calls
 from coordinator.common.model.logs import POSITION_MAX
+from worker_agent.common.conversation.budget import first_kept, text_tokens
+from worker_agent.common.conversation.history import LEFT_OUT, OUTCOME_UNKNOWN, Turn, is_unasked, repair_calls
 from worker_agent.runtime.attachments import file_label, positions_with_content, text_message
 from worker_agent.runtime.history import ThreadHistory
 from worker_agent.runtime.llm.dialect import CHAT, Dialect, Json, M

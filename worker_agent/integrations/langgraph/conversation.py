@@ -17,7 +17,7 @@ from langgraph.channels import BinaryOperatorAggregate, DeltaChannel
 from langgraph.channels.transcript import TranscriptChannel
 from langgraph.types import Overwrite
 
-from coordinator.apps.threads.history import LEFT_OUT
+from worker_agent.common.conversation.history import LEFT_OUT
 from worker_agent.integrations.common.window import ThreadWindow
 from worker_agent.integrations.langgraph.inputs import NO_TURN, TURN_KEY, from_chat
 from worker_agent.integrations.langgraph.thread import Row, ThreadIndex

@@ -12,8 +12,8 @@ from typing import Any, NoReturn
 
 from langchain_core.messages import AIMessage, AIMessageChunk, BaseMessage, HumanMessage, ToolMessage
 
-from coordinator.apps.threads.history import valid_arguments, valid_tool_name
 from coordinator.common.model.errors import InvalidRequest
+from worker_agent.common.conversation.history import valid_arguments, valid_tool_name
 from worker_agent.integrations.langgraph.conversation import DIALECT
 from worker_agent.integrations.langgraph.inputs import TURN_KEY
 from worker_agent.integrations.langgraph.run import GraphRun, current_run

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import re
 
-from coordinator.apps.threads.quoting import typed_text
 from coordinator.common.model.normalization import split_url
+from worker_agent.common.conversation.quoting import typed_text
 
 TEXT_CHARS_MAX = 200_000
 NAMES_MAX = 1_000

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any, Generic, Literal, TypeAlias, TypeVar
 
-from coordinator.apps.threads.budget import MESSAGE_TOKENS, fair_share, first_kept, shorten
-from coordinator.apps.threads.history import LEFT_OUT, SUMMARY_OPENING
+from worker_agent.common.conversation.budget import MESSAGE_TOKENS, fair_share, first_kept, shorten
+from worker_agent.common.conversation.history import LEFT_OUT, SUMMARY_OPENING
 from worker_agent.runtime.llm.messages import estimate_tokens, shortened
 from worker_agent.runtime.metering.message_text import is_file
 

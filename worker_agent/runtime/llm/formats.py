@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from coordinator.apps.threads.budget import TOKEN_BYTES, text_tokens
+from worker_agent.common.conversation.budget import TOKEN_BYTES, text_tokens
 from worker_agent.runtime.llm.hidden_costs import may_reason, uses_providers_tools
 from worker_agent.runtime.llm.messages import split_files
 from worker_agent.runtime.metering.call import CallRefused, ModelRequest

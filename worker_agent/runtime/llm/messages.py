@@ -6,9 +6,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from coordinator.apps.threads.budget import FILE_TOKENS, shorten, text_tokens
-from coordinator.apps.threads.history import ARGUMENTS_LEFT_OUT
 from coordinator.common.model.errors import InvalidRequest
+from worker_agent.common.conversation.budget import FILE_TOKENS, shorten, text_tokens
+from worker_agent.common.conversation.history import ARGUMENTS_LEFT_OUT
 from worker_agent.runtime.metering.message_text import is_file
 
 Message = Mapping[str, Any]

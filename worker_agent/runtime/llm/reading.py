@@ -11,9 +11,9 @@ import time
 from dataclasses import replace
 from typing import Any
 
-from coordinator.apps.threads.budget import TOKEN_BYTES
 from coordinator.common.model.usage import Usage
 from coordinator.features.quotas.usage import NAME_CHARS_MAX
+from worker_agent.common.conversation.budget import TOKEN_BYTES
 from worker_agent.runtime.llm.messages import Reply, estimate_tokens
 from worker_agent.runtime.metering.call import ModelRequest, ModelResponse
 from worker_agent.runtime.metering.counts import ProviderCounts

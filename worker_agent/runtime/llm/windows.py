@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coordinator.apps.threads.budget import HistoryLimits
+from worker_agent.common.conversation.budget import HistoryLimits
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.metering.prices import Prices, listed_window_tokens
 from worker_agent.runtime.resources import Resources

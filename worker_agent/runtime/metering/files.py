@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
-from coordinator.apps.threads.budget import FILE_TOKENS, TOKEN_BYTES
+from worker_agent.common.conversation.budget import FILE_TOKENS, TOKEN_BYTES
 
 
 class FileTokens(NamedTuple):

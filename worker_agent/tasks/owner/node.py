@@ -22,7 +22,6 @@ from typing import cast
 
 from coordinator.api.v1.catalog_pb2 import Catalog, TaskDefinition
 from coordinator.api.v1.dispatch_pb2 import Confirmation, InstanceFrame, InstanceHello, OwnerMessage
-from coordinator.apps.schedules.loops import find_loop
 from coordinator.common.model.clock import LEASE_MARGIN
 from coordinator.common.model.errors import TaskNotFound
 from coordinator.features.tasks.model import task_hash
@@ -30,6 +29,7 @@ from worker_agent.tasks.dispatcher.instances import AttachedInstance
 from worker_agent.tasks.owner.attempts.awaits import schedule_recheck
 from worker_agent.tasks.owner.clock_steps import ClockSteps
 from worker_agent.tasks.owner.context import OwnerContext
+from worker_agent.tasks.owner.loops import find_loop
 from worker_agent.tasks.owner.machine import Owner, first_timer_ms, owners_with_work
 from worker_agent.tasks.owner.requests import Probe, Recheck
 from worker_agent.tasks.owner.store.home import RowBatch, Shard

@@ -18,7 +18,6 @@ from coordinator.api.v1.catalog_pb2 import Catalog
 from coordinator.api.v1.schedule_pb2 import ScheduleDefinition, ScheduleTiming
 from coordinator.api.v1.task_pb2 import Task, TaskSubmission
 from coordinator.apps.schedules import status as decide
-from coordinator.apps.schedules.loops import find_loop
 from coordinator.apps.schedules.model import check_definition
 from coordinator.apps.schedules.status import Rows
 from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidRequest, QuotaExceeded, UnknownTask
@@ -28,6 +27,7 @@ from worker_agent.cluster.state.walks import WalkThrottle
 from worker_agent.cluster.storage.key_index import IndexedKey
 from worker_agent.tasks.owner import admission
 from worker_agent.tasks.owner.driver import Driver
+from worker_agent.tasks.owner.loops import find_loop
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.pacing import Pacer
 from worker_agent.tasks.owner.schedules import STATUS_ROWS_MAX

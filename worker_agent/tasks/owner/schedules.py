@@ -17,7 +17,6 @@ from coordinator.api.v1.schedule_pb2 import ScheduleDefinition, ScheduleStatus
 from coordinator.api.v1.state_pb2 import Mutation
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.apps.schedules import status as decide
-from coordinator.apps.schedules.loops import follow_job
 from coordinator.apps.schedules.status import Rows
 from coordinator.common.model.errors import Overloaded, RefusalReason, Refused
 from coordinator.common.model.keys import SCHEDULE_PREFIX, SCHEDULE_STATUS_PREFIX
@@ -25,6 +24,7 @@ from coordinator.features.tasks import model
 from worker_agent.cluster.state.writes import Accept
 from worker_agent.cluster.storage.key_index import IndexedKey
 from worker_agent.tasks.owner.context import OwnerContext
+from worker_agent.tasks.owner.loops import follow_job
 from worker_agent.tasks.owner.requests import VisitSchedule
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.homes import Homes

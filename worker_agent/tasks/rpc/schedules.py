@@ -14,7 +14,6 @@ from coordinator.api.v1.task_pb2 import Task, TaskCredential
 from coordinator.apps.schedules import model
 from coordinator.apps.schedules import status as decide
 from coordinator.apps.schedules.counts import PAGE_SCHEDULES, add_up
-from coordinator.apps.schedules.loops import follow_job
 from coordinator.apps.schedules.status import Rows
 from coordinator.common.model.errors import Forbidden, InvalidRequest, VersionConflict
 from coordinator.common.model.keys import JOURNAL_PREFIX, SCHEDULE_PREFIX, key_hash
@@ -30,6 +29,7 @@ from worker_agent.cluster.state.walks import WalkThrottle
 from worker_agent.cluster.state.writes import check_user
 from worker_agent.cluster.storage.key_index import IndexedKey
 from worker_agent.tasks.owner.host import Owners
+from worker_agent.tasks.owner.loops import follow_job
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.scheduler import calculate
 from worker_agent.tasks.owner.schedules import names_of, replace_rows

@@ -30,13 +30,13 @@ from coordinator.common.tls import audit
 from coordinator.common.tls.authorization import STATE_CONTENTS
 from coordinator.common.tls.interceptor import caller_of, constraints_of_caller
 from coordinator.features.monitoring.histograms.slices import REQUEST_S_MAX
-from coordinator.features.tasks import model, views
+from coordinator.features.tasks import model
 from coordinator.features.tasks.router import TaskRouter
 from coordinator.features.tasks.waits import check_signal, set_sender
 from worker_agent.cluster.state.writes import check_user
 from worker_agent.cluster.telemetry.unserved import Unserved
 from worker_agent.runtime.connections.http import revoke
-from worker_agent.tasks.owner import listing, resident_admin, scheduler
+from worker_agent.tasks.owner import listing, resident_admin, scheduler, views
 from worker_agent.tasks.owner.host import Owners, ranges_of
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.secrets import Reencryption

@@ -9,7 +9,6 @@ from uuid import uuid4
 import aiohttp
 import pytest
 
-from coordinator.apps.threads.history import INTERRUPTED, REFUSED, UNCHECKED
 from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.local.local_cluster import LocalCluster
@@ -25,6 +24,7 @@ from tools.dev.debian_package import Package
 from tools.dev.telephone import HUNG_UP, Caller, Exchange, Network
 from worker_agent.channels.phone.menu import UNAVAILABLE
 from worker_agent.channels.phone.tasks import HELLO, PIN_IS_SET, RECONNECTED
+from worker_agent.common.conversation.history import INTERRUPTED, REFUSED, UNCHECKED
 from worker_agent.tasks.gateway.calls.dialogue import HOW_TO_ANSWER, ONE_MOMENT, STARTING_AGAIN, STILL_WORKING
 from worker_agent.testing import Hold, ModelReply, StandInModel, ToolCall
 

@@ -10,7 +10,6 @@ from email.message import EmailMessage
 
 import pytest
 
-from coordinator.apps.threads.quoting import data_line
 from coordinator.client import ClusterClient
 from coordinator.features.tasks.notices import DEFAULTS, STOP_ADVICE
 from coordinator.local.local_cluster import LocalCluster
@@ -21,6 +20,7 @@ from tests.support.servers.mail import PASSWORD, MailServers, running_mail_serve
 from tests.support.waiting import wait_until
 from worker_agent.channels.inbound import ANSWER_NEEDS_CODE, NO_OPEN_QUESTION
 from worker_agent.channels.mailbox import Mail
+from worker_agent.common.conversation.quoting import data_line
 
 pytestmark = pytest.mark.full
 

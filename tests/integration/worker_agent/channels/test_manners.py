@@ -6,12 +6,12 @@ from typing import Any
 import pytest
 
 from coordinator.apps.threads.controls import NOTHING_TO_STOP, STOPPED
-from coordinator.apps.threads.quoting import data_line
 from tests.support.drivers.chat import CHAT, OTHER, PHONE, World, linked_world, said
 from tests.support.webhooks import twilio_request
 from worker_agent.channels import typed_text
 from worker_agent.channels.inbound import FILE_NOT_RECEIVED, NEW_CONVERSATION, NOT_LINKED, QUESTION_CLOSED, WELCOME
 from worker_agent.channels.inbound.batch import EDIT_NOTE, QUIET_S
+from worker_agent.common.conversation.quoting import data_line
 
 pytestmark = pytest.mark.full
 

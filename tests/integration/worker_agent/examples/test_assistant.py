@@ -21,8 +21,6 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from coordinator.apps.threads.history import NOTICE_LABEL, SUMMARY_OPENING
-from coordinator.apps.threads.quoting import data_line
 from coordinator.common.config.loader import load
 from coordinator.common.config.sdk import BrowserSettings, LlmSettings, WorkspaceSettings
 from coordinator.common.config.settings import ClusterConfig
@@ -32,6 +30,8 @@ from tests.support.images import PNG
 from tests.support.servers.mail import MailServers, running_mail_servers
 from tools.dev.environment import ROOT
 from worker_agent import App, Context, File, PermanentError
+from worker_agent.common.conversation.history import NOTICE_LABEL, SUMMARY_OPENING
+from worker_agent.common.conversation.quoting import data_line
 from worker_agent.examples.assistant import app, chat, jobs, reminders, services, spending, tools
 from worker_agent.examples.assistant.agenda import DAY_S, HOUR_S
 from worker_agent.examples.models import ANTHROPIC_MODEL, GOOGLE_MODEL, OPENAI_MODEL

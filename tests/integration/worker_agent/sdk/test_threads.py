@@ -11,9 +11,7 @@ from pydantic import BaseModel
 
 from coordinator.api.v1.thread_pb2 import ThreadEvent
 from coordinator.apps.threads.drafts import Addition, Drafts
-from coordinator.apps.threads.history import NOTICE_LABEL
 from coordinator.apps.threads.model import CALLER_MESSAGES
-from coordinator.apps.threads.quoting import data_line
 from coordinator.client import File
 from coordinator.common.model.errors import Forbidden, InvalidRequest, QueueFull, Refused, TooManySignals
 from coordinator.common.model.keys import THREAD_PREFIX
@@ -22,6 +20,8 @@ from tests.support.apps import threads
 from tests.support.images import PNG, PNG_URL
 from tests.support.servers.scripted_model import ScriptedModel, call, script, scripted_model
 from worker_agent import App, Context
+from worker_agent.common.conversation.history import NOTICE_LABEL
+from worker_agent.common.conversation.quoting import data_line
 from worker_agent.runtime.attachments import UNREADABLE
 from worker_agent.testing import AppTester, ModelReply, StandInModel
 

@@ -15,7 +15,6 @@ from coordinator.common.model.clock import Clock
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.features.tasks.model import FINAL_STATES
-from coordinator.features.tasks.views import publish
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.followers import Followers, Subscriber
 from worker_agent.tasks.owner.outbox import Outbox
@@ -24,6 +23,7 @@ from worker_agent.tasks.owner.reading.queries import Queries
 from worker_agent.tasks.owner.reading.reasons import Reasons
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.views import publish
 
 
 class _OutputSource(NamedTuple):

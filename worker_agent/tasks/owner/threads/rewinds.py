@@ -13,9 +13,9 @@ from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.api.v1.thread_pb2 import RewindsRow, ThreadEvent, ThreadRewind, ThreadRow, ThreadSpan, TurnRow
 from coordinator.apps.threads import model
-from coordinator.apps.threads.history import tools_that_ran, unapproved_tools
 from coordinator.apps.threads.spans import Coverage, index_entry
 from coordinator.common.model.errors import QueueFull, RefusalReason, Refused
+from worker_agent.common.conversation.history import tools_that_ran, unapproved_tools
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.table import TaskTable
 from worker_agent.tasks.owner.threads import rows, summaries

@@ -15,17 +15,17 @@ from contextlib import suppress
 from coordinator.api.v1.catalog_pb2 import Catalog
 from coordinator.api.v1.task_pb2 import SubmitOutcome, TaskSubmission
 from coordinator.common.model.errors import CoordinatorError, InvalidArguments, Overloaded, PayloadTooLarge
-from coordinator.common.runtime.fair_lock import FairLock
 from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.common.runtime.loop_budget import LoopBudget
 from coordinator.common.tls import audit
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, VALUE_BYTES_MAX, split_reference
 from coordinator.features.blobs.remote import RemoteBlobs
-from coordinator.features.tasks.schema import compile_schema, find_problem
+from worker_agent.common.fair_lock import FairLock
 from worker_agent.runtime.values.argument_cost import TOO_COSTLY, is_cheap
 from worker_agent.tasks.owner.admission import submitted_definition
 from worker_agent.tasks.rpc.arguments.large import LargeArguments
 from worker_agent.tasks.rpc.arguments.process import CheckerProcess
+from worker_agent.tasks.rpc.arguments.schema import compile_schema, find_problem
 
 USER_S_MAX = 0.02
 """The time that one user's checks may add to a shared batch."""

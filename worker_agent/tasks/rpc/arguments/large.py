@@ -12,12 +12,12 @@ from collections.abc import Callable
 from coordinator.api.v1.blob_pb2 import BlobHolder
 from coordinator.api.v1.task_pb2 import TaskSubmission
 from coordinator.common.model.errors import InvalidArguments, Refused
-from coordinator.common.runtime.fair_lock import FairLock
 from coordinator.features.blobs.reference import Reference
 from coordinator.features.blobs.remote import RemoteBlobs
 from coordinator.features.blobs.transfer import WINDOW
-from coordinator.features.tasks.schema import CompressedText
+from worker_agent.common.fair_lock import FairLock
 from worker_agent.tasks.rpc.arguments.process import CheckerProcess
+from worker_agent.tasks.rpc.arguments.schema import CompressedText
 
 
 class LargeArguments:

@@ -25,7 +25,6 @@ from pydantic import BaseModel
 from pydantic_ai.capabilities import ProcessHistory
 
 from coordinator.apps.threads.calls import File
-from coordinator.apps.threads.history import NOTICE_LABEL
 from coordinator.common.model.errors import Forbidden, TaskFailed
 from tests.support.apps import mcp_server
 from tests.support.apps.frameworks import app, threads
@@ -36,6 +35,7 @@ from tests.support.samples import PAGES, page_name, read_samples
 from tests.support.servers.scripted_model import ScriptedModel, call, say, script
 from tests.support.waiting import WAIT_S, eventually
 from worker_agent import App, Context, current_context
+from worker_agent.common.conversation.history import NOTICE_LABEL
 from worker_agent.integrations.common.approvals import DENIED, approved_by
 from worker_agent.integrations.langgraph import durable
 from worker_agent.integrations.openai_agents import StateSession, repeatable, run

@@ -9,9 +9,9 @@ import agents
 import pydantic_ai
 import pytest
 
-from coordinator.apps.threads.history import OUTCOME_UNKNOWN
 from coordinator.common.model.errors import InvalidRequest
 from worker_agent import App, Context, Outage, PermanentError, Throttled, UserFacingError
+from worker_agent.common.conversation.history import OUTCOME_UNKNOWN
 from worker_agent.integrations.openai_agents import run, step_options
 from worker_agent.integrations.pydantic_ai import Durability
 from worker_agent.testing import AppTester, ModelRequest, StandInModel, ToolCall

@@ -21,7 +21,6 @@ from langchain_core.tools import tool
 from langgraph.graph import START, MessagesState, StateGraph
 
 from coordinator.api.v1.thread_pb2 import ThreadHeard
-from coordinator.apps.threads.history import INTERRUPTED, LEFT_OUT, SUMMARY_OPENING
 from coordinator.apps.threads.model import CALLER_MESSAGES
 from coordinator.client import File
 from coordinator.common.config.sdk import LlmSettings
@@ -33,6 +32,7 @@ from tests.support.images import PNG
 from tests.support.pdf import pdf_with_text
 from tests.support.waiting import eventually
 from worker_agent import App, Context
+from worker_agent.common.conversation.history import INTERRUPTED, LEFT_OUT, SUMMARY_OPENING
 from worker_agent.integrations.common import history
 from worker_agent.integrations.langgraph import durable
 from worker_agent.integrations.openai_agents import StateSession, run

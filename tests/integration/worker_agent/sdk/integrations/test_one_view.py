@@ -14,8 +14,6 @@ import agents
 import pydantic_ai
 import pytest
 
-from coordinator.apps.threads.budget import text_tokens
-from coordinator.apps.threads.history import NOT_BEGUN, STOPPED, SUMMARY_OPENING, UNANSWERED
 from coordinator.client import File
 from coordinator.common.config.sdk import LlmSettings
 from tests.integration.worker_agent.sdk.integrations.test_long_threads import TURNS, Chat, answer, look, pay, turn_of
@@ -24,6 +22,8 @@ from tests.support.images import PNG
 from tests.support.pdf import pdf_with_text
 from tests.support.waiting import eventually
 from worker_agent import Context, PermanentError, current_context
+from worker_agent.common.conversation.budget import text_tokens
+from worker_agent.common.conversation.history import NOT_BEGUN, STOPPED, SUMMARY_OPENING, UNANSWERED
 from worker_agent.integrations.common.approvals import DENIED
 from worker_agent.integrations.openai_agents import StateSession, repeatable, run
 from worker_agent.integrations.pydantic_ai import Durability

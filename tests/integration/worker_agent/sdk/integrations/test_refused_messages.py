@@ -14,7 +14,6 @@ import agents
 import pydantic_ai
 import pytest
 
-from coordinator.apps.threads.history import REFUSED, SUMMARY_OPENING, UNCHECKED
 from tests.integration.worker_agent.sdk.integrations.test_long_threads import (
     Chat,
     answer,
@@ -34,6 +33,7 @@ from tests.integration.worker_agent.sdk.integrations.test_one_view import (
 from tests.support.apps.frameworks.threads import FRAMEWORKS
 from tests.support.waiting import eventually
 from worker_agent import Context, PermanentError, Refuse
+from worker_agent.common.conversation.history import REFUSED, SUMMARY_OPENING, UNCHECKED
 from worker_agent.integrations.openai_agents import StateSession, run
 from worker_agent.integrations.pydantic_ai import Durability
 from worker_agent.sdk.internals import Internals

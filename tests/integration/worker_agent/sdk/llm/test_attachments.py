@@ -12,9 +12,9 @@ import pillow_heif
 import pytest
 from PIL import ExifTags, Image
 
-from coordinator.apps.threads.history import CONVERTING_VERSION
 from tests.support.images import PNG, PNG_URL
 from worker_agent import App, Context, File
+from worker_agent.common.conversation.history import CONVERTING_VERSION
 from worker_agent.runtime import attachments, history
 from worker_agent.runtime.llm import conversion
 from worker_agent.runtime.parsing import process

@@ -12,7 +12,6 @@ from typing import Any
 import httpx2
 import pytest
 
-from coordinator.apps.threads.history import LEFT_OUT, SUMMARY_OPENING
 from coordinator.apps.threads.model import own_prefix
 from coordinator.client import File
 from coordinator.common.config.sdk import LlmSettings
@@ -21,6 +20,7 @@ from coordinator.common.model.errors import InvalidRequest
 from tests.support.images import PNG
 from tests.support.pdf import pdf_with_content, pdf_with_text
 from worker_agent import App, BlockingContext, Context
+from worker_agent.common.conversation.history import LEFT_OUT, SUMMARY_OPENING
 from worker_agent.examples.models import ANTHROPIC_MODEL, GOOGLE_MODEL, OPENAI_MODEL
 from worker_agent.runtime.llm import documents
 from worker_agent.runtime.parsing.process import Output

@@ -2,7 +2,7 @@
 
 import pytest
 
-from coordinator.apps.threads.quoting import data_line
+from worker_agent.common.conversation.quoting import data_line
 from worker_agent.runtime.browser.sites import named_sites, site_of, with_scheme
 
 

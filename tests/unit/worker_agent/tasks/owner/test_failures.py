@@ -16,8 +16,9 @@ from coordinator.api.v1.task_pb2 import (
 )
 from coordinator.common.model.errors import Refused
 from coordinator.common.model.scope import Scope
-from coordinator.features.tasks import differences, views
+from coordinator.features.tasks import differences
 from tests.support.drivers.owner import DAY_S, POOL, Fleet
+from worker_agent.tasks.owner import views
 from worker_agent.tasks.owner.followers import Subscriber
 from worker_agent.tasks.owner.lifecycle import RUNNING, WAITING
 from worker_agent.tasks.owner.listing import list_tasks

@@ -11,11 +11,12 @@ from coordinator.api.v1.dispatch_pb2 import THROTTLE_SCOPE_USER
 from coordinator.api.v1.task_pb2 import TASK_STATE_FAILED, Task, TaskOutput, TaskUpdate, ThreadCursor
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model.scope import Scope
-from coordinator.features.tasks import model, views
+from coordinator.features.tasks import model
 from coordinator.features.tasks.notices import DEFAULTS
 from tests.support.drivers.owner import POOL, Attempt, Fleet
 from tests.unit.worker_agent.tasks.owner.test_retention import listed
 from worker_agent import App
+from worker_agent.tasks.owner import views
 from worker_agent.tasks.owner.reading.reasons import SUSPENDED_REASON
 from worker_agent.tasks.owner.store.indexes import Index, may_have_tasks
 

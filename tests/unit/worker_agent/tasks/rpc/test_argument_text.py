@@ -2,7 +2,7 @@
 
 import pytest
 
-from coordinator.features.tasks.schema import find_problem
+from worker_agent.tasks.rpc.arguments.schema import find_problem
 
 
 @pytest.mark.parametrize(

@@ -8,9 +8,9 @@ from coordinator.api.v1.task_pb2 import TaskCredential, TaskInfo, TaskSubmission
 from coordinator.common.model.errors import Forbidden, TaskNotFound, UserSuspended
 from coordinator.common.model.scope import Scope
 from coordinator.features.tasks.model import new_task_id
-from coordinator.features.tasks.views import publish
 from tests.support.apps.users import app
 from tests.support.drivers.owner import POOL, Fleet
+from worker_agent.tasks.owner.views import publish
 from worker_agent.tasks.rpc.callers import Caller, Callers
 from worker_agent.testing import AppTester
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from google.protobuf.message import Message
 
 from coordinator.api.v1.task_pb2 import AttemptInfo, StageInfo, Task, TaskInfo, WaitInfo
-from coordinator.features.tasks import views
 from tests.unit.coordinator.api.test_records import filled
+from worker_agent.tasks.owner import views
 
 STORED = Task(**filled(Task.DESCRIPTOR))
 

@@ -3,7 +3,13 @@
 import pytest
 
 from coordinator.api.v1.thread_pb2 import ThreadEvent, ToolCall
-from coordinator.apps.threads.history import OUTCOME_UNKNOWN, UNANSWERED, VIEW_VERSION, turns_of, unapproved_tools
+from worker_agent.common.conversation.history import (
+    OUTCOME_UNKNOWN,
+    UNANSWERED,
+    VIEW_VERSION,
+    turns_of,
+    unapproved_tools,
+)
 
 CALL = ToolCall(id="c", name="pay")
 OTHER_CALL = ToolCall(id="d", name="book")

@@ -3,7 +3,7 @@
 import json
 from pathlib import Path
 
-from coordinator.features.tasks.schema import find_problem
+from worker_agent.tasks.rpc.arguments.schema import find_problem
 
 
 def test_a_schema_cannot_read_the_workers_files(tmp_path: Path) -> None:

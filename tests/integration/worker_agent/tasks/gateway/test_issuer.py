@@ -14,8 +14,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from coordinator.common.model.clock import ManualClock
 from coordinator.common.model.errors import Unauthenticated, Unreachable
 from coordinator.common.model.keys import SYSTEM_PREFIX
-from coordinator.features.auth.tokens.issuer import FETCH_PAUSE_S, Issuer
 from coordinator.features.auth.tokens.settings import SignInSettings
+from worker_agent.tasks.rpc.issuer import FETCH_PAUSE_S, Issuer
 
 KEY, OTHER_KEY = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
 SHARED = b"x" * 32

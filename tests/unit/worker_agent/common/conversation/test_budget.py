@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from coordinator.apps.threads.budget import count_to_summarize, fair_share, first_kept, shorten, text_tokens
+from worker_agent.common.conversation.budget import count_to_summarize, fair_share, first_kept, shorten, text_tokens
 
 
 def test_a_growing_history_fits_and_rarely_changes_its_start() -> None:

@@ -19,7 +19,8 @@ from operator import attrgetter
 from typing import Any, Literal, NamedTuple
 
 from coordinator.api.v1.thread_pb2 import Attachment, ThreadEvent
-from coordinator.apps.threads.budget import (
+from coordinator.features.blobs.reference import parse_reference
+from worker_agent.common.conversation.budget import (
     FILE_TOKENS,
     MESSAGE_TOKENS,
     TOKEN_BYTES,
@@ -27,8 +28,7 @@ from coordinator.apps.threads.budget import (
     shorten,
     text_tokens,
 )
-from coordinator.apps.threads.quoting import data_line
-from coordinator.features.blobs.reference import parse_reference
+from worker_agent.common.conversation.quoting import data_line
 
 VIEW_VERSION = 3
 """A recorded read keeps its version, because a replay with another prompt would pause its turn. To change what a model
