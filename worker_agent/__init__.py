@@ -100,6 +100,7 @@ if TYPE_CHECKING:
         WouldMissDeadline,
     )
     from worker_agent.cluster.cron.run_python import LaunchContext
+    from worker_agent.common.model_errors import ModelError
     from worker_agent.errors import (
         NotConnected,
         Outage,
@@ -118,7 +119,6 @@ if TYPE_CHECKING:
     )
     from worker_agent.residents.api import Resident
     from worker_agent.residents.program import ResidentSetup
-    from worker_agent.runtime.llm.errors import ModelError
     from worker_agent.runtime.llm.messages import Reply, estimate_tokens, trim_history
     from worker_agent.runtime.llm.outages import find_outage
     from worker_agent.runtime.replay.inbox import PendingMessage
@@ -133,7 +133,7 @@ else:
     _RARE = {
         "worker_agent.sdk.workspace": ("BlockingWorkspace", "RunResult", "SandboxEnded", "Workspace"),
         "worker_agent.runtime.llm.messages": ("Reply", "estimate_tokens", "trim_history"),
-        "worker_agent.runtime.llm.errors": ("ModelError",),
+        "worker_agent.common.model_errors": ("ModelError",),
         "worker_agent.runtime.llm.outages": ("find_outage",),
         "worker_agent.residents.api": ("Resident", "ResidentSetup"),
         "worker_agent.sdk.threads": ("File", "Thread"),

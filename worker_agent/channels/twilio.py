@@ -11,8 +11,8 @@ from worker_agent import webhooks
 from worker_agent.channels.base import WebhookChannel
 from worker_agent.channels.model import Incoming, Media, Outgoing
 from worker_agent.channels.tariff import SEGMENT, Tariff, count_segments
+from worker_agent.common.model_errors import is_sent
 from worker_agent.errors import Outage, PermanentError
-from worker_agent.runtime.llm.errors import is_sent
 
 TIMEOUT_S = 30
 _OPT_OUT_WORDS = {"stop", "stopall", "unsubscribe", "cancel", "end", "quit", "revoke", "optout"}

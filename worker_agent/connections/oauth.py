@@ -14,8 +14,8 @@ import msgspec
 
 from coordinator.api.v1.connection_pb2 import ConnectionLink, OAuthClient, OAuthGrant, OAuthRequest
 from coordinator.common.model.extras import requires_extra
+from worker_agent.common import oauth_http as http
 from worker_agent.errors import Outage
-from worker_agent.runtime.connections import http
 
 TOKEN_TIMEOUT_S = 30.0
 """Generous, because giving up on a refresh that the service has carried out loses a rotating grant."""

@@ -17,10 +17,10 @@ from typing import Protocol, assert_never
 from coordinator.api.v1.connection_pb2 import ConnectionLink, ConnectionRow, OAuthClient, OAuthGrant
 from coordinator.apps.connections import model
 from coordinator.common.model.errors import TaskFinished, TaskNotFound
+from worker_agent.common import oauth_http as http
 from worker_agent.common.protocol.requests import Now
 from worker_agent.connections import oauth
 from worker_agent.errors import Outage, PermanentError
-from worker_agent.runtime.connections import http
 from worker_agent.runtime.connections.store import ConnectionStore
 from worker_agent.sdk.connections import Action, Outcome
 from worker_agent.sdk.context import Context

@@ -33,6 +33,7 @@ from coordinator.apps.deployments.model_check import ModelCheckJob, run_model_ch
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import ConfigError, Forbidden, InvalidRequest
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
+from worker_agent.common import metrics
 from worker_agent.common.process.release import enter_release, release_advice
 from worker_agent.common.protocol.channel import ENDPOINT_VARIABLE, RuntimeChannel
 from worker_agent.common.protocol.commands import (
@@ -95,7 +96,6 @@ from worker_agent.handler.loop_holder import answer_with_loop_holder
 from worker_agent.handler.pinning import PinnedCode
 from worker_agent.handler.runner import Runner, describe_error
 from worker_agent.handler.webhooks import serve_webhook
-from worker_agent.runtime import metrics
 from worker_agent.runtime.llm import health
 from worker_agent.runtime.llm.metered_http.intercept import meter_clients
 from worker_agent.runtime.llm.outages import classify

@@ -17,6 +17,7 @@ from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
 from coordinator.features.blobs.transfer import load_value, store_value
 from coordinator.features.tasks.losses import refuses_losses
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
+from worker_agent.common.cache.private import key_prefix
 from worker_agent.common.process.release import release_advice
 from worker_agent.common.protocol.requests import Changes, Invocation, Runtime
 from worker_agent.common.protocol.settings import SdkSettings
@@ -26,7 +27,6 @@ from worker_agent.handler.leftovers import describe_leftovers
 from worker_agent.runtime.app_code import handler_package
 from worker_agent.runtime.batching import TaskBatcher
 from worker_agent.runtime.browser.pool import BrowserPool
-from worker_agent.runtime.cache.private import key_prefix
 from worker_agent.runtime.cache.tiered import TieredCache
 from worker_agent.runtime.invoke import invoke
 from worker_agent.runtime.llm.chat.loading import preload

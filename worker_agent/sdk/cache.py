@@ -13,9 +13,9 @@ from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.keys import check_key
 from coordinator.common.model.options import DAY_S
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX
+from worker_agent.common.cache.private import key_prefix
 from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.runtime.blocking import BlockingView, blocking
-from worker_agent.runtime.cache.private import key_prefix
 from worker_agent.runtime.cache.tiered import TieredCache, Versions
 from worker_agent.runtime.unawaited import must_be_awaited
 from worker_agent.runtime.values.payloads import ANY_TYPE

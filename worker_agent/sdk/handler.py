@@ -23,6 +23,7 @@ from coordinator.features.tasks.functions import Declaration, declare
 from coordinator.features.tasks.json_budget import OverBudget, current_json_budget
 from coordinator.features.tasks.payloads import to_json
 from coordinator.features.tasks.unset_fields import UNSET_FIELDS, mark_unset
+from worker_agent.common.argument_cost import is_cheap
 from worker_agent.runtime.values.ambiguity import (
     check_round_trip,
     derived_fields,
@@ -32,7 +33,6 @@ from worker_agent.runtime.values.ambiguity import (
     has_classes,
     nodes,
 )
-from worker_agent.runtime.values.argument_cost import is_cheap
 from worker_agent.runtime.values.payloads import decoder, encode, task_result_decoder
 from worker_agent.sdk.context import BlockingContext, Context
 

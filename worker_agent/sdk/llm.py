@@ -18,6 +18,8 @@ from coordinator.apps.threads.model import PHONE_THREAD
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.providers import OPENAI
 from coordinator.features.tasks.differences import Difference
+from worker_agent.common.metrics import record
+from worker_agent.common.model_errors import ModelError
 from worker_agent.common.protocol.requests import JournalEntry
 from worker_agent.errors import NonDeterministic, Throttled
 from worker_agent.runtime.blocking import BlockingView, blocking
@@ -37,7 +39,6 @@ from worker_agent.runtime.llm.completions import Completions
 from worker_agent.runtime.llm.defaults import PLAIN_TOKENS
 from worker_agent.runtime.llm.dialect import CHAT
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
-from worker_agent.runtime.llm.errors import ModelError
 from worker_agent.runtime.llm.fitting import ConversationSource, Fitting
 from worker_agent.runtime.llm.formats import describe
 from worker_agent.runtime.llm.identity import identify_model_call
@@ -46,7 +47,6 @@ from worker_agent.runtime.llm.proxy.server import BlockingProxy, Proxy
 from worker_agent.runtime.llm.silence import reply_for_silence
 from worker_agent.runtime.metering.call import ModelResponse
 from worker_agent.runtime.metering.meter import Meter
-from worker_agent.runtime.metrics import record
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.entries.identity import CallIdentity, digest
 from worker_agent.runtime.unawaited import must_be_awaited

@@ -14,11 +14,11 @@ from coordinator.common.model.errors import Forbidden, InvalidRequest
 from coordinator.common.model.keys import check_key
 from coordinator.common.runtime.backoff import backoff_s
 from coordinator.features.tasks.waits import check_duration
+from worker_agent.common.model_errors import ModelRefusal
 from worker_agent.common.protocol.requests import Now
 from worker_agent.errors import OutcomeUnknown, PermanentError, StepTimeout
 from worker_agent.runtime.blocking import run_for
 from worker_agent.runtime.invoke import current_caller
-from worker_agent.runtime.llm.errors import ModelRefusal
 from worker_agent.runtime.llm.outages import classify
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.entries.failures import is_replayed, restore_failure, store_failure

@@ -15,9 +15,9 @@ from coordinator.apps.threads.spans import span_of_turns
 from coordinator.common.model.errors import ConfigError
 from worker_agent.common.conversation.budget import HistoryLimits, count_to_summarize, shorten, text_tokens
 from worker_agent.common.conversation.history import Turn, latest_turn, turns_of
+from worker_agent.common.model_errors import ModelRefusal
 from worker_agent.errors import PermanentError
 from worker_agent.runtime.history import ThreadHistory, ThreadReading, recorded_limits
-from worker_agent.runtime.llm.errors import ModelRefusal
 from worker_agent.runtime.metering.message_text import message_text
 from worker_agent.sdk.context import Context
 from worker_agent.sdk.threads import summary_entry, write_entries

@@ -23,7 +23,7 @@ from coordinator.features.monitoring.samples import Sample
 from worker_agent.cluster.telemetry.histograms import HistogramReporter
 from worker_agent.cluster.telemetry.recorded import THIS_NODE, RecordedMetrics
 from worker_agent.cluster.telemetry.resources import ResourceSampler
-from worker_agent.runtime.metrics import CollectionCounter
+from worker_agent.common.metrics import CollectionCounter
 
 FIRST_SAMPLE_S = 2.0
 DISPATCHER_INTERVAL_S_MIN = 0.4

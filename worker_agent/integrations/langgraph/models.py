@@ -14,10 +14,10 @@ from langchain_core.messages import AIMessage, AIMessageChunk, BaseMessage, Huma
 
 from coordinator.common.model.errors import InvalidRequest
 from worker_agent.common.conversation.history import valid_arguments, valid_tool_name
+from worker_agent.common.model_errors import ModelError
 from worker_agent.integrations.langgraph.conversation import DIALECT
 from worker_agent.integrations.langgraph.inputs import TURN_KEY
 from worker_agent.integrations.langgraph.run import GraphRun, current_run
-from worker_agent.runtime.llm.errors import ModelError
 from worker_agent.runtime.llm.fitting import ConversationSource, Fitting
 from worker_agent.runtime.llm.outages import classify
 from worker_agent.sdk.adapter import block_on

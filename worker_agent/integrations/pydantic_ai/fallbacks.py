@@ -13,9 +13,9 @@ from typing import TypeVar
 from pydantic_ai import UserError
 
 from coordinator.common.model.errors import InvalidRequest
+from worker_agent.common.model_errors import ModelError
 from worker_agent.integrations.common.steps import setting
 from worker_agent.runtime.llm.chat.fallback import first_reply
-from worker_agent.runtime.llm.errors import ModelError
 from worker_agent.runtime.llm.library.failures import refine
 from worker_agent.runtime.llm.outages import classify
 from worker_agent.sdk.context import current_context

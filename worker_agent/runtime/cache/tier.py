@@ -13,8 +13,8 @@ from typing import TypeVar
 
 from coordinator.common.model.clock import Clock
 from coordinator.common.runtime.shielding import shield
+from worker_agent.common.cache.stores import CacheStore
 from worker_agent.runtime.cache.encryption import PREFIX_CHARS, Cipher
-from worker_agent.runtime.cache.stores import CacheStore
 
 TIMEOUT_S = 2.0
 PROBE_INTERVAL_S = 0.5

@@ -10,12 +10,13 @@ from weakref import WeakValueDictionary
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.providers import OPENAI
+from worker_agent.common.metrics import record
+from worker_agent.common.model_errors import ModelError, ModelOutage, is_sent, status_error, transport_error
 from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.runtime.batching import TaskBatcher
 from worker_agent.runtime.llm.accounts import Account
 from worker_agent.runtime.llm.defaults import PLAIN_TOKENS
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
-from worker_agent.runtime.llm.errors import ModelError, ModelOutage, is_sent, status_error, transport_error
 from worker_agent.runtime.llm.formats import describe
 from worker_agent.runtime.llm.health import watch_request
 from worker_agent.runtime.llm.messages import Reply
@@ -23,7 +24,6 @@ from worker_agent.runtime.llm.providers import record_rate_limit
 from worker_agent.runtime.llm.reading import MALFORMED, PartialReply
 from worker_agent.runtime.metering.attribution import already_metered
 from worker_agent.runtime.metering.meter import Meter
-from worker_agent.runtime.metrics import record
 
 BATCH_WAIT_S = 0.01
 

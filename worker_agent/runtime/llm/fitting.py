@@ -21,10 +21,10 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Generic, TypeVar
 
+from worker_agent.common.model_errors import BAD_REQUEST_STATUSES, ModelRefusal, says_too_long
 from worker_agent.runtime.llm.dialect import Dialect, M
 from worker_agent.runtime.llm.documents import DocumentTexts
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
-from worker_agent.runtime.llm.errors import BAD_REQUEST_STATUSES, ModelRefusal, says_too_long
 from worker_agent.runtime.llm.outages import find_outage
 from worker_agent.runtime.llm.refused import Refusals, file_digest
 from worker_agent.runtime.resources import Resources

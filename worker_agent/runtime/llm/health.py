@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from worker_agent.runtime.llm.errors import ModelError, ModelRefusal, describe_fault
-from worker_agent.runtime.metrics import current_pool, note, record
+from worker_agent.common.metrics import current_pool, note, record
+from worker_agent.common.model_errors import ModelError, ModelRefusal, describe_fault
 
 WAITING_S = 5.0
 UNANSWERED_S = 30.0

@@ -14,8 +14,7 @@ from contextlib import suppress
 from typing import Any, TypeAlias
 
 from coordinator.common.model.errors import Forbidden, InvalidRequest
-from worker_agent.errors import Outage, PermanentError, RetryAfter, Throttled
-from worker_agent.runtime.llm.errors import (
+from worker_agent.common.model_errors import (
     ModelError,
     ModelOutage,
     ModelRefusal,
@@ -24,6 +23,7 @@ from worker_agent.runtime.llm.errors import (
     status_error,
     transport_error,
 )
+from worker_agent.errors import Outage, PermanentError, RetryAfter, Throttled
 from worker_agent.runtime.llm.metered_http import requests_adapter
 from worker_agent.runtime.llm.recognition import billed_api, environment_secrets, keys_of, meterable
 from worker_agent.runtime.replay.entries.failures import is_replayed, original_of, restarts_step

@@ -12,11 +12,11 @@ from urllib.parse import urlsplit
 from cachetools import LRUCache
 
 from coordinator.common.model.usage import Usage
-from worker_agent.runtime.llm.errors import ModelError
+from worker_agent.common.metrics import record
+from worker_agent.common.model_errors import ModelError
 from worker_agent.runtime.llm.reading import PartialReply
 from worker_agent.runtime.metering.call import ModelRequest
 from worker_agent.runtime.metering.meter import Meter, OpenCall
-from worker_agent.runtime.metrics import record
 
 _log = logging.getLogger("task")
 

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from coordinator.api.v1.task_pb2 import Task, TaskAttempt
 from coordinator.features.tasks.differences import describe
-from worker_agent.runtime.llm.errors import describe_fault
+from worker_agent.common.model_errors import describe_fault
 from worker_agent.tasks.dispatcher.entries import QueueEntry
 
 CAUSE_CHARS_MAX = 400

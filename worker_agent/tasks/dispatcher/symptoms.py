@@ -15,7 +15,7 @@ from coordinator.api.v1.dispatch_pb2 import AttemptResult, InstanceStatus
 from coordinator.common.model import errors
 from coordinator.features.monitoring.samples import EventWindow, Sample
 from coordinator.features.tasks.model import CLASSES, SUMMARY_TASK_PREFIX
-from worker_agent.runtime.llm.errors import describe_fault
+from worker_agent.common.model_errors import describe_fault
 from worker_agent.tasks.dispatcher.entries import QueueEntry
 from worker_agent.tasks.dispatcher.instances import Claim
 from worker_agent.tasks.dispatcher.obstacles import Obstacles

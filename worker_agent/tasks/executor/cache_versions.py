@@ -23,8 +23,8 @@ from coordinator.client import AsyncClusterClient
 from coordinator.common.model.errors import CoordinatorError, UserErased
 from coordinator.common.model.keys import CACHE_PREFIX, GENERATION_KEY, key_hash
 from coordinator.common.rpc.masters import new_request_id
+from worker_agent.common.cache.private import PRIVATE
 from worker_agent.common.protocol.settings import CacheTuning
-from worker_agent.runtime.cache.private import PRIVATE
 
 SYSTEM_KEYS = 256
 ROWS_PER_SYSTEM_KEY = 4096

@@ -21,9 +21,9 @@ from worker_agent.cluster.state.operations import CALL_TIMEOUT_S, request_deadli
 from worker_agent.cluster.state.routing import Routing
 from worker_agent.cluster.state.writes import check_user
 from worker_agent.cluster.storage.interface import Reader
+from worker_agent.common.cache.private import erase_entries
+from worker_agent.common.oauth_http import revoke
 from worker_agent.common.protocol.settings import SdkSettings
-from worker_agent.runtime.cache.private import erase_entries
-from worker_agent.runtime.connections.http import revoke
 from worker_agent.tasks.owner.host import Owners
 from worker_agent.tasks.users.rows import erase_step
 

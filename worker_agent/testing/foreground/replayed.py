@@ -34,6 +34,7 @@ from coordinator.features.tasks.cli.conversation import ReplyPrinter
 from coordinator.features.tasks.cli.run import Job
 from coordinator.features.tasks.history import FAILED_OUTCOMES, shorten
 from worker_agent.common.protocol import requests
+from worker_agent.common.protocol.recorded_inputs import INPUT_BYTES_MAX, RECORDED, decode_inputs, question
 from worker_agent.common.protocol.requests import R, Request
 from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.handler.runner import Runner
@@ -42,7 +43,6 @@ from worker_agent.rehearsal.stored import GRAPH_RUN_PREFIX, Reader, StoredTask
 from worker_agent.runtime.locations import app_frames
 from worker_agent.runtime.replay.entries.records import CallRecord
 from worker_agent.runtime.replay.fatal import Fatal
-from worker_agent.runtime.replay.inputs import INPUT_BYTES_MAX, RECORDED, decode_inputs, question
 from worker_agent.runtime.replay.journal import Journal
 from worker_agent.runtime.replay.order import Order
 from worker_agent.runtime.values.blobs import TaskBlobs

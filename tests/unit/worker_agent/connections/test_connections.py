@@ -17,10 +17,10 @@ from coordinator.common.model.errors import InvalidRequest, Refused, TaskError
 from tests.support.servers.oauth import CLIENT_ID, CLIENT_SECRET, OAuthServer
 from worker_agent import App, Context, NotConnected, Outage, PermanentError, Step, current_context
 from worker_agent.channels import Channel, Incoming, Outgoing
+from worker_agent.common import oauth_http as http
 from worker_agent.common.conversation.codes import find_code
 from worker_agent.connections import Connection, Gmail, McpServer
 from worker_agent.connections.declarations import GMAIL_SCOPE
-from worker_agent.runtime.connections import http
 from worker_agent.testing import AppTester
 
 ANN = "ann@example.com"

@@ -6,8 +6,8 @@ import pytest
 
 from coordinator.api.v1.task_pb2 import JournalEntry, ReadJournalRequest, ReadJournalResponse, TaskCredential
 from coordinator.common.tls.certificates import Role
+from worker_agent.common.protocol.recorded_inputs import INPUT_BYTES_MAX, InputRecorder, decode_inputs
 from worker_agent.common.protocol.requests import Changes, Commit, ReadState
-from worker_agent.runtime.replay.inputs import INPUT_BYTES_MAX, InputRecorder, decode_inputs
 from worker_agent.tasks.rpc import service
 
 

@@ -34,6 +34,7 @@ from pydantic_ai.settings import ModelSettings
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest
 from coordinator.common.model.usage import Usage
+from worker_agent.common.model_errors import ModelError, ModelRefusal
 from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.runtime.llm.accounts import NO_KEY, Account, Api, ModelName
 from worker_agent.runtime.llm.chat import conversation, repair
@@ -42,7 +43,6 @@ from worker_agent.runtime.llm.chat.request import ChatRequest, Listener
 from worker_agent.runtime.llm.chat.settings import request_parameters, request_settings
 from worker_agent.runtime.llm.defaults import PLAIN_TOKENS
 from worker_agent.runtime.llm.endpoint import http_options
-from worker_agent.runtime.llm.errors import ModelError, ModelRefusal
 from worker_agent.runtime.llm.formats import describe
 from worker_agent.runtime.llm.library import failures
 from worker_agent.runtime.llm.library.catalog import Catalog, import_factory

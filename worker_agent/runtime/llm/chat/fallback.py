@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
 from coordinator.common.model.errors import ConfigError, InvalidRequest
-from worker_agent.runtime.llm.errors import ModelError, ModelOutage, ModelRefusal
+from worker_agent.common.model_errors import ModelError, ModelOutage, ModelRefusal
 
 T = TypeVar("T")
 

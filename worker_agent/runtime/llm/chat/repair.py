@@ -8,8 +8,8 @@ from typing import Any
 from pydantic import TypeAdapter, ValidationError
 from pydantic_ai.messages import ModelRequestPart, RetryFeedbackPart, RetryInfo, ToolReturnPart
 
+from worker_agent.common.model_errors import ModelError
 from worker_agent.runtime.llm.chat.request import ChatRequest, parse_reply
-from worker_agent.runtime.llm.errors import ModelError
 from worker_agent.runtime.llm.messages import Reply
 
 _ARGUMENTS = TypeAdapter(dict[str, Any])

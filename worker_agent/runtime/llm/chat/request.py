@@ -12,7 +12,7 @@ from typing import Any
 from pydantic import BaseModel, ValidationError
 
 from coordinator.common.model.errors import InvalidRequest
-from worker_agent.runtime.llm.errors import ModelError
+from worker_agent.common.model_errors import ModelError
 from worker_agent.runtime.llm.formats import LIMIT_NAMES
 from worker_agent.runtime.llm.messages import Message, Reply
 from worker_agent.runtime.values.payloads import encode

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pydantic_ai import exceptions as library
 
-from worker_agent.runtime.llm.errors import ModelError, ModelOutage, ModelRefusal, event_error, status_error
+from worker_agent.common.model_errors import ModelError, ModelOutage, ModelRefusal, event_error, status_error
 from worker_agent.runtime.llm.recognition import environment_secrets
 
 

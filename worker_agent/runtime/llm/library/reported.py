@@ -22,9 +22,10 @@ from pydantic_ai.settings import ModelSettings
 from coordinator.common.model.errors import TaskCancelled
 from coordinator.common.model.usage import Usage
 from coordinator.common.runtime.shielding import shield
+from worker_agent.common.metrics import record
+from worker_agent.common.model_errors import cut_off_error, early_end_error
 from worker_agent.runtime.llm.defaults import PLAIN_TOKENS
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
-from worker_agent.runtime.llm.errors import cut_off_error, early_end_error
 from worker_agent.runtime.llm.formats import describe
 from worker_agent.runtime.llm.health import watch_request
 from worker_agent.runtime.llm.library.failures import may_be_billed, translate
@@ -35,7 +36,6 @@ from worker_agent.runtime.llm.reading import PartialReply
 from worker_agent.runtime.metering.attribution import already_metered, current_owner
 from worker_agent.runtime.metering.call import ModelRequest
 from worker_agent.runtime.metering.stopped import TransferEnd
-from worker_agent.runtime.metrics import record
 
 Json = dict[str, Any]
 _Transfer = asyncio.Task[parts.ModelResponse]

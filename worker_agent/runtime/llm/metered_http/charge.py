@@ -27,6 +27,7 @@ from contextlib import nullcontext, suppress
 from typing import Any
 
 from coordinator.common.model.errors import TaskCancelled
+from worker_agent.common.metrics import record
 from worker_agent.errors import Suspended, Throttled
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.health import watch_request
@@ -34,7 +35,6 @@ from worker_agent.runtime.llm.metered_http.receiver import Receiver
 from worker_agent.runtime.llm.metered_http.recording import Recording
 from worker_agent.runtime.metering.meter import Meter, OpenCall
 from worker_agent.runtime.metering.stopped import TransferEnd
-from worker_agent.runtime.metrics import record
 
 Failure = BaseException | None
 

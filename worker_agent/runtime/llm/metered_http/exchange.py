@@ -28,8 +28,7 @@ from typing import Any
 
 from coordinator.common.model.errors import TaskCancelled
 from coordinator.common.model.usage import Usage
-from worker_agent.errors import Throttled
-from worker_agent.runtime.llm.errors import (
+from worker_agent.common.model_errors import (
     ModelOutage,
     ModelRefusal,
     is_sent,
@@ -37,6 +36,7 @@ from worker_agent.runtime.llm.errors import (
     status_error,
     transport_error,
 )
+from worker_agent.errors import Throttled
 from worker_agent.runtime.llm.metered_http.charge import Charge, Failure, call_soon
 from worker_agent.runtime.llm.metered_http.closing import current_charge
 from worker_agent.runtime.llm.metered_http.libraries import connection_error, make_response, without_body_headers

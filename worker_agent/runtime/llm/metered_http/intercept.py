@@ -12,6 +12,7 @@ from functools import cache, partial, wraps
 from typing import Any
 
 from coordinator.common.model.errors import ConfigError
+from worker_agent.common.metrics import note, record
 from worker_agent.runtime.imports import patch_on_import, unpatched
 from worker_agent.runtime.llm.defaults import reply_tokens
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
@@ -24,7 +25,6 @@ from worker_agent.runtime.llm.recognition import billed_api, meterable
 from worker_agent.runtime.metering.attribution import already_metered, current_owner, is_metered
 from worker_agent.runtime.metering.call import CallRefused
 from worker_agent.runtime.metering.reservations import holds_reservation
-from worker_agent.runtime.metrics import note, record
 
 proxy_ports: set[int] = set()
 """The loopback ports of this process's proxies, which meter what they receive."""

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from worker_agent.runtime.llm.errors import (
+from worker_agent.common.model_errors import (
     ModelError,
     cut_off_error,
     early_end_error,

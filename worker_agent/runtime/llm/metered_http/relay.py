@@ -21,7 +21,7 @@ from functools import cache, partial
 from typing import Any
 
 from coordinator.common.model.errors import TaskCancelled
-from worker_agent.runtime.llm.errors import ModelRefusal, is_sent, transport_error
+from worker_agent.common.model_errors import ModelRefusal, is_sent, transport_error
 from worker_agent.runtime.llm.metered_http import requests_adapter
 from worker_agent.runtime.llm.metered_http.charge import Charge, Failure, call_soon
 from worker_agent.runtime.llm.metered_http.libraries import connection_error, library_of

@@ -10,10 +10,10 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from coordinator.common.model.providers import ANTHROPIC, AZURE, OPENAI
+from worker_agent.common.model_errors import ModelOutage, ModelRefusal, refusal_json
 from worker_agent.runtime.llm.accounts import Account, Api
 from worker_agent.runtime.llm.defaults import is_openai_reasoning_model, reply_tokens
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
-from worker_agent.runtime.llm.errors import ModelOutage, ModelRefusal, refusal_json
 from worker_agent.runtime.llm.metered_http.exchange import Exchange
 from worker_agent.runtime.llm.metered_http.stream_usage import UsageFilter
 from worker_agent.runtime.llm.providers import KeyOwner

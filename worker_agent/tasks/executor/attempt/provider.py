@@ -6,8 +6,8 @@ not need that provider. An attempt keeps its place from a call's first failure u
 
 from __future__ import annotations
 
+from worker_agent.common.model_errors import describe_fault
 from worker_agent.common.protocol.requests import AwaitProvider
-from worker_agent.runtime.llm.errors import describe_fault
 from worker_agent.tasks.executor.attempt.reporter import Reporter
 from worker_agent.tasks.executor.attempt.state import AttemptState, Services
 from worker_agent.tasks.executor.waiting import TimeLimit, Waiter

@@ -15,8 +15,8 @@ from coordinator.features.tasks.settings import TaskSettings
 from worker_agent.cluster.telemetry.recorded import RecordedMetrics
 from worker_agent.common.protocol.requests import Wait
 from worker_agent.common.sandbox.service import Sandboxes
-from worker_agent.runtime.workspace.serving import AttemptSandbox
 from worker_agent.tasks.executor.attempt.blobs import BlobRouter
+from worker_agent.tasks.executor.attempt.sandbox import AttemptSandbox
 from worker_agent.tasks.executor.cache_versions import Versions
 from worker_agent.tasks.executor.capacity import Capacity
 from worker_agent.tasks.executor.failures import FailureLog

@@ -20,8 +20,8 @@ from coordinator.common.runtime.loop_budget import LoopBudget
 from coordinator.common.tls import audit
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, VALUE_BYTES_MAX, split_reference
 from coordinator.features.blobs.remote import RemoteBlobs
+from worker_agent.common.argument_cost import TOO_COSTLY, is_cheap
 from worker_agent.common.fair_lock import FairLock
-from worker_agent.runtime.values.argument_cost import TOO_COSTLY, is_cheap
 from worker_agent.tasks.owner.admission import submitted_definition
 from worker_agent.tasks.rpc.arguments.large import LargeArguments
 from worker_agent.tasks.rpc.arguments.process import CheckerProcess

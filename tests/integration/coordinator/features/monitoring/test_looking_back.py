@@ -36,7 +36,7 @@ pytestmark = [pytest.mark.behaviour, pytest.mark.full]
 
 APP = """
 from worker_agent import App, Context
-from worker_agent.runtime.metrics import record
+from worker_agent.common.metrics import record
 
 app = App()
 

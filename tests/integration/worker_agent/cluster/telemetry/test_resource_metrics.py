@@ -18,8 +18,8 @@ from worker_agent.cluster.telemetry.histograms import HistogramReporter
 from worker_agent.cluster.telemetry.recorded import THIS_NODE, RecordedMetrics
 from worker_agent.cluster.telemetry.reporter import MetricsReporter
 from worker_agent.cluster.telemetry.resources import ResourceSampler
+from worker_agent.common import metrics
 from worker_agent.common.process.cgroup_limits import read_limits
-from worker_agent.runtime import metrics
 
 LIMIT_BYTES = 1 << 30
 

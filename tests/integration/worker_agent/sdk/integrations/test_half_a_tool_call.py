@@ -13,11 +13,11 @@ from langchain.chat_models import init_chat_model
 from langchain_core.tools import tool
 
 from worker_agent import App, Context
+from worker_agent.common.model_errors import ModelError, ModelRefusal
 from worker_agent.integrations import openai_agents
 from worker_agent.integrations.langgraph import durable
 from worker_agent.integrations.langgraph.models import UNFINISHED_CALL
 from worker_agent.integrations.pydantic_ai import Durability, emit_text
-from worker_agent.runtime.llm.errors import ModelError, ModelRefusal
 from worker_agent.runtime.llm.outages import classify, find_outage
 from worker_agent.testing import AppTester, ModelReply, ModelRequest, StandInModel, ToolCall
 

@@ -37,10 +37,10 @@ from tests.integration.worker_agent.sdk.llm.test_providers import (
 from tests.integration.worker_agent.sdk.llm.test_proxy import post
 from tests.support.waiting import WAIT_S
 from worker_agent import App, Context, Outage
+from worker_agent.common.model_errors import says_too_long
 from worker_agent.integrations.pydantic_ai import Durability, emit_text
 from worker_agent.integrations.pydantic_ai.model import ConfiguredModel
 from worker_agent.runtime.llm.accounts import Accounts, Api
-from worker_agent.runtime.llm.errors import says_too_long
 from worker_agent.testing import AppTester, Hold, HttpError, ModelReply, StandInModel, ToolCall
 
 agent = Agent(name="shop", capabilities=[ConfiguredModel(), Durability(event_stream_handler=emit_text)])

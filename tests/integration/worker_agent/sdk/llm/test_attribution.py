@@ -23,7 +23,7 @@ from coordinator.common.model.errors import InvalidRequest
 from tests.integration.worker_agent.sdk.llm.conftest import Tasks
 from tests.support.servers.llm import HI, STREAM, TOKENS, Provider, failure
 from worker_agent import App, Context, Throttled, current_context
-from worker_agent.runtime import metrics
+from worker_agent.common import metrics
 from worker_agent.runtime.metering import meter
 from worker_agent.testing import AppTester
 

@@ -15,8 +15,8 @@ import pytest
 from coordinator.common.model.errors import TaskFailed
 from tests.support.drivers.deployment import DeployingTester
 from worker_agent import App, Context, Step
+from worker_agent.common.model_errors import ModelError
 from worker_agent.errors import NonDeterministic
-from worker_agent.runtime.llm.errors import ModelError
 from worker_agent.testing import AppTester, HttpError, ModelRequest, StandInModel, ToolCall
 
 pytestmark = pytest.mark.usefixtures("small_trust_store")

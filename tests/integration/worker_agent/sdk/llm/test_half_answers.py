@@ -16,7 +16,7 @@ from tests.integration.worker_agent.sdk.llm.conftest import Tasks
 from tests.integration.worker_agent.sdk.llm.test_proxy import post
 from tests.support.servers.llm import HI, MODEL, TOKENS, USAGE, Provider, events
 from worker_agent import current_context
-from worker_agent.runtime.llm.errors import ModelOutage, ModelRefusal
+from worker_agent.common.model_errors import ModelOutage, ModelRefusal
 from worker_agent.runtime.llm.outages import classify
 
 CHAT: dict[str, Any] = {"model": MODEL, "messages": [HI], "stream": True}

@@ -20,8 +20,8 @@ from tests.integration.worker_agent.sdk.llm.test_other_clients import openai_age
 from tests.integration.worker_agent.sdk.llm.test_proxy import post
 from tests.support.servers.llm import HI, MODEL, Provider, failure, sse, stream_of
 from worker_agent import PermanentError, current_context
+from worker_agent.common.model_errors import ModelError, ModelOutage, ModelRefusal, describe_fault
 from worker_agent.errors import Outage
-from worker_agent.runtime.llm.errors import ModelError, ModelOutage, ModelRefusal, describe_fault
 from worker_agent.runtime.llm.outages import classify, find_outage
 from worker_agent.runtime.replay.entries.failures import restore_failure, store_failure
 

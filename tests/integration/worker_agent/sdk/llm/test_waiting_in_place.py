@@ -14,7 +14,7 @@ import pytest
 import requests
 
 from worker_agent import App, Context, Outage, Step, current_context
-from worker_agent.runtime.llm.errors import ModelOutage, StepOutage
+from worker_agent.common.model_errors import ModelOutage, StepOutage
 from worker_agent.runtime.llm.outages import classify
 from worker_agent.testing import AppTester, HttpError, ModelReply, StandInModel
 

@@ -17,9 +17,9 @@ from tests.support.drivers.owner import POOL
 from tests.unit.coordinator.features.monitoring.test_monitor import WORK
 from tests.unit.coordinator.features.monitoring.test_symptoms import Pool
 from worker_agent.cluster.telemetry.recorded import RecordedMetrics
-from worker_agent.runtime import metrics
+from worker_agent.common import metrics
+from worker_agent.common.model_errors import ModelError
 from worker_agent.runtime.llm import health
-from worker_agent.runtime.llm.errors import ModelError
 from worker_agent.runtime.llm.formats import describe
 from worker_agent.runtime.llm.metered_http.receiver import Receiver
 from worker_agent.runtime.llm.providers import KeyOwner

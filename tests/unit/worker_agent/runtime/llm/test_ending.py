@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from worker_agent.runtime.llm.errors import ModelError, ModelOutage, ModelRefusal
+from worker_agent.common.model_errors import ModelError, ModelOutage, ModelRefusal
 from worker_agent.runtime.llm.formats import describe
 from worker_agent.runtime.llm.metered_http.receiver import Receiver
 from worker_agent.runtime.llm.providers import KeyOwner

@@ -9,8 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from coordinator.common.model.errors import BackendUnavailable, ConfigError
+from worker_agent.common.cache.stores import CacheStore, DiskStore, PostgresStore, RedisStore
 from worker_agent.common.protocol.settings import SdkSettings
-from worker_agent.runtime.cache.stores import CacheStore, DiskStore, PostgresStore, RedisStore
 
 PRIVATE = "user-"
 ERASE_TIMEOUT_S = 50.0
