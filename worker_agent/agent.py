@@ -87,7 +87,6 @@ from worker_agent.cluster.telemetry.health import (
 )
 from worker_agent.cluster.telemetry.histograms import HistogramReporter
 from worker_agent.cluster.telemetry.probes import WORKER_PATH, HealthProbes
-from worker_agent.cluster.telemetry.readiness import Readiness
 from worker_agent.cluster.telemetry.recorded import RecordedMetrics
 from worker_agent.cluster.telemetry.reporter import MetricsReporter
 from worker_agent.cluster.telemetry.speed import SpeedProbes
@@ -99,6 +98,7 @@ from worker_agent.common.process.cgroup_limits import read_limits
 from worker_agent.common.process.confinement.plan import app_directory, plan_confinement, releases_directory
 from worker_agent.common.process.stop_barrier import StopBarrier
 from worker_agent.common.protocol.settings import SdkSettings
+from worker_agent.readiness import Readiness
 from worker_agent.server import LINK_METHODS, WorkerServer
 from worker_agent.tasks.load.meter import UtilizationMeter
 from worker_agent.tasks.load.shard_rates import ShardRates
