@@ -107,8 +107,8 @@ def is_urgent(changes: Iterable[Change]) -> bool:
     """Return whether delaying these changes to workers could block requests.
 
     Routine move steps are not urgent: the old primary serves until it hands off directly to its successor
-    (worker_agent/cluster/replication/handoff.py). Everything else is, such as a lost worker or a primary change without a
-    direct handoff.
+    (worker_agent/cluster/replication/handoff.py). Everything else is, such as a lost worker or a primary change
+    without a direct handoff.
     """
     moves: dict[int, Move] = {}
     shards: set[int] = set()

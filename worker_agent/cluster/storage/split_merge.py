@@ -3,7 +3,7 @@
 The leader first seals the parent shards, so all replicas have the same final log. Each replica then builds identical
 children from its own files, and no rows cross the network. A child starts with an empty log at its parents' highest
 sequence, so versions never decrease. Tombstones are not copied. If one parent's log time lags the other's
-(worker_agent/cluster/shards/record_time.py), its request times are shifted forward so that they do not expire immediately.
+(worker_agent/cluster/shards/record_time.py), its request times are shifted forward so that they do not expire at once.
 
 A child is built under a temporary name, synced and atomically renamed. A child that already exists comes from an
 interrupted earlier call and is left unchanged. The caller deletes the parents.

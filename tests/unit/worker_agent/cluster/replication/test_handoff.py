@@ -1,4 +1,4 @@
-"""How a primary's role goes from hand to hand (worker_agent/cluster/replication/handoff.py), step by step, and what comes
+"""How a primary's role goes from hand to hand (replication/handoff.py), step by step, and what comes
 between."""
 
 from __future__ import annotations
