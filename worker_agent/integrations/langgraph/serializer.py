@@ -33,7 +33,7 @@ _LIBRARY_DIRECTORIES = (sysconfig.get_path("stdlib"), *site.getsitepackages(), s
 _OWN_MODULES = (
     "worker_agent.sdk.",
     "worker_agent.runtime.",
-    "worker_agent.common.protocol.",
+    "worker_agent.common.",
     "worker_agent.integrations.",
     "coordinator.",
 )

@@ -23,6 +23,7 @@ from coordinator.features.tasks.payloads import to_json, to_plain
 from worker_agent.runtime.values import http_errors
 from worker_agent.runtime.values.payloads import ANY_TYPE
 from worker_agent.runtime.values.shapes import Packed
+from worker_agent.runtime.values.stored_classes import class_name
 
 PART_CHARS_MAX = 8_000
 PARTS_MAX = 32
@@ -140,7 +141,7 @@ def _with_causes(error: BaseException) -> list[BaseException]:
 def _describe(error: BaseException, parts_max: int, classes: dict[str, type[Exception]]) -> dict[str, Any]:
     """Return an exception as JSON, and add the classes that this names to `classes`."""
     message = _message(error)
-    own_classes = {_class_name(each): each for each in type(error).__mro__ if issubclass(each, Exception)}
+    own_classes = {class_name(each): each for each in type(error).__mro__ if issubclass(each, Exception)}
     classes.update(own_classes)
     fields: dict[str, Any] = {
         "type": type(error).__name__,
@@ -183,7 +184,7 @@ def _attributes(error: BaseException) -> dict[str, Any]:
         for name, member in vars(kind).items():
             if isinstance(member, MemberDescriptorType) and getattr(error, name, None) is not None:
                 attributes[name] = getattr(error, name)
-    if _class_name(type(error)) == "urllib.error:HTTPError":
+    if class_name(type(error)) == "urllib.error:HTTPError":
         attributes["file"] = None  # Without it, looking up any missing attribute raises KeyError.
     return attributes
 
@@ -278,11 +279,7 @@ def _exception_classes() -> dict[str, type[Exception]]:
     classes = [Exception]
     for kind in classes:  # The list grows meanwhile.
         classes.extend(kind.__subclasses__())
-    return {_class_name(kind): kind for kind in classes}
-
-
-def _class_name(kind: type) -> str:
-    return f"{kind.__module__}:{kind.__qualname__}"
+    return {class_name(kind): kind for kind in classes}
 
 
 def _message(error: BaseException) -> str:
