@@ -113,7 +113,7 @@ nav:
           - deploy/containers.md
           - deploy/windows.md
           - deploy/by-hand.md
-          - deploy/versions.md
+          - deploy/deploying.md
           - deploy/rehearsal.md
           - deploy/configuration.md
           - deploy/joining.md

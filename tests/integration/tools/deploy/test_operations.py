@@ -102,7 +102,7 @@ def test_the_master_has_the_alert_channels(operator: Terminal) -> None:
 @twice
 def test_rolling_a_pool(operator: Terminal) -> None:
     """The output is the page's, except for ids and versions."""
-    command, shown = block("deploy/versions.md", "Roll a pool").removeprefix("$ ").split("\n", 1)
+    command, shown = block("deploy/deploying.md", "Roll a pool").removeprefix("$ ").split("\n", 1)
     printed = operator.run(f"echo 'edited = True' >> my_agent.py; {command} 2>&1")
     assert re.fullmatch(re.sub(r"[\da-f]{10}", ".{10}", shown), printed), printed
 
