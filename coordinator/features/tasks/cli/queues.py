@@ -60,7 +60,7 @@ def dead(session: Session, pool: str, queue: str | None, since_ms: int, until_ms
     check_complete(response.silent_shards, "dead letters")
 
 
-@queues.command("replay")
+@queues.command()
 @click.argument("ids", nargs=-1, metavar="[ID]...")
 @_all_option
 @click.option("--expired", is_flag=True, help="With --all, select the expired tasks instead of the dead letters.")
@@ -76,9 +76,9 @@ def redrive(session: Session, /, ids: tuple[str, ...], all: bool, pool: str, que
 
     \b
     Examples:
-      clusterctl queues replay --all --pool gpt
-      clusterctl queues replay --all --expired
-      clusterctl queues replay --all --paused
+      clusterctl queues redrive --all --pool gpt
+      clusterctl queues redrive --all --expired
+      clusterctl queues redrive --all --paused
     """
     _check_selection(ids, all)
     count = session.client(QueuesClient).redrive(ids, all=all, pool=pool, queue=queue or "", **kinds)

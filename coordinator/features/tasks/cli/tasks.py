@@ -48,7 +48,7 @@ _follow_option = click.option(
 def tasks() -> None:
     """Submit, inspect, signal and cancel tasks.
 
-    To run a failed task again, use `clusterctl queues replay ID`.
+    To run a failed task again, use `clusterctl queues redrive ID`.
     """
 
 

@@ -143,7 +143,7 @@ def test_a_crashing_resident_is_reported_and_its_error_is_hidden_from_readers(
     wait_until(lambda: client.tasks.handle(again.task_id).get().state == "failed", "it has failed again")
 
     client.secrets.delete("key", user=user)
-    clusterctl(cluster, f"queues replay {again.task_id}")
+    clusterctl(cluster, f"queues redrive {again.task_id}")
     assert again.task_id not in [each.id for each in client.queues.dead().tasks]
     tell(client, user)
     wait_metrics(client, residents_failing=0)

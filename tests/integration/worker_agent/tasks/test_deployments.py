@@ -98,8 +98,8 @@ def test_a_paused_task_shows_in_the_status_and_finishes_after_a_rollback(cluster
     difference = task.get().difference
     assert (difference.step, difference.location) == ("STEP", "turns.py:13")
     assert f"difference {difference.id} pauses 1 of these, such as {task.id}" in clusterctl(cluster, "tasks list")
-    assert clusterctl(cluster, "queues replay --all --paused") == "redrove 1 task\n"
-    assert clusterctl(cluster, f"queues replay {task.id}") == "redrove 1 task\n"
+    assert clusterctl(cluster, "queues redrive --all --paused") == "redrove 1 task\n"
+    assert clusterctl(cluster, f"queues redrive {task.id}") == "redrove 1 task\n"
     wait_until(lambda: not task.get().attempts[-1].finished_unix_ms, "it is tried again")
     assert "waiting, paused" in clusterctl(cluster, f"tasks show {task.id}")
     assert task.id in clusterctl(cluster, "tasks list --state waiting")

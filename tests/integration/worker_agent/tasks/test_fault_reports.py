@@ -49,6 +49,6 @@ def test_a_skewed_worker(
             assert abs(handle.get().submitted_unix_ms / 1000 - time.time()) < 60
             assert handle.wait().state == "expired"
             gate.touch()
-            assert cli("queues replay --all --expired") == "redrove 1 task"
+            assert cli("queues redrive --all --expired") == "redrove 1 task"
             assert handle.wait().state == "succeeded"
         wait_until(lambda: "worker w1 is 7200 s ahead" in cli("status"), "the status shows the skew")

@@ -111,9 +111,9 @@ def test_a_dead_run_is_not_redriven_beside_a_newer_one(client: ClusterClient) ->
     client.tasks.handle(newer.task_id).cancel()
     wait_for_run(client, "rita", "job", "cancelled")
     assert client.queues.redrive([dead.task_id]) == 1
-    replayed = wait_for_run(client, "rita", "job", "failed").last_run
-    assert replayed is not None
-    assert (replayed.task_id, len(client.tasks.handle(dead.task_id).get().attempts)) == (dead.task_id, 2)
+    redriven = wait_for_run(client, "rita", "job", "failed").last_run
+    assert redriven is not None
+    assert (redriven.task_id, len(client.tasks.handle(dead.task_id).get().attempts)) == (dead.task_id, 2)
 
 
 def test_bad_input_is_refused_at_the_call(client: ClusterClient) -> None:

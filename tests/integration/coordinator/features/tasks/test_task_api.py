@@ -130,9 +130,9 @@ def test_dead_letters_are_listed_redriven_and_dropped(cli: Cli, client: ClusterC
     assert all(text in cli("queues dead") for text in (kept.id, dropped.id, "FileNotFoundError"))
     (tmp_path / "file").write_text("fixed")
     assert cli(f"queues drop {dropped.id}") == "dropped 1 task"
-    assert cli("queues replay --all --queue high") == "redrove 1 task"
+    assert cli("queues redrive --all --queue high") == "redrove 1 task"
     assert kept.result(WAIT_S) == "fixed"
-    assert "matched no task" in cli(f"queues replay {kept.id}", 1)
+    assert "matched no task" in cli(f"queues redrive {kept.id}", 1)
     with pytest.raises(errors.TaskNotFound):
         dropped.get()
 

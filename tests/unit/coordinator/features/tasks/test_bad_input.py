@@ -38,7 +38,7 @@ async def test_options_are_checked(options: Any) -> None:
         ("tasks submit chat --wait-timeout 1", "requires --wait"),
         ("tasks submit chat --follow -o json", "prints text"),
         ("queues drop", "either task ids or --all"),
-        ("queues replay some-id --all", "either task ids or --all"),
+        ("queues redrive some-id --all", "either task ids or --all"),
     ],
 )
 def test_usage_errors(command: str, message: str, capsys: pytest.CaptureFixture[str]) -> None:
