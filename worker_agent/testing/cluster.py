@@ -21,7 +21,7 @@ from coordinator.api.v1.dispatch_pb2 import (
     AttemptReply,
     InstanceHello,
     InstanceStatus,
-    Letter,
+    OutboxMessage,
     PoolOffer,
     TaskStatus,
 )
@@ -209,7 +209,7 @@ class MemoryCluster:
     async def charge(self, submission: TaskSubmission) -> None:
         pass
 
-    async def deliver(self, key_hash: int, sent: Sequence[Letter]) -> Sequence[AttemptReply]:
+    async def deliver(self, key_hash: int, sent: Sequence[OutboxMessage]) -> Sequence[AttemptReply]:
         return self.driver.apply(self.owner.inbox.apply_all, sent).replies
 
     async def statuses(self, task_ids: Iterable[str]) -> dict[str, TaskStatus]:

@@ -1669,7 +1669,7 @@ class AttemptNotice(_message.Message):
 Global___AttemptNotice: _TypeAlias = AttemptNotice  # noqa: Y015
 
 @_typing.final
-class Letter(_message.Message):
+class OutboxMessage(_message.Message):
     """What one task does to a task that may have another owner."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1727,31 +1727,31 @@ class Letter(_message.Message):
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
-Global___Letter: _TypeAlias = Letter  # noqa: Y015
+Global___OutboxMessage: _TypeAlias = OutboxMessage  # noqa: Y015
 
 @_typing.final
 class DeliverRequest(_message.Message):
-    """Letters for the tasks of one key hash."""
+    """Outbox messages for the tasks of one key hash."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     KEY_HASH_FIELD_NUMBER: _builtins.int
-    LETTERS_FIELD_NUMBER: _builtins.int
+    MESSAGES_FIELD_NUMBER: _builtins.int
     key_hash: _builtins.int
     """The key hash."""
     @_builtins.property
-    def letters(self) -> _containers.RepeatedCompositeFieldContainer[Global___Letter]:
+    def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___OutboxMessage]:
         """In order."""
 
     def __init__(
         self,
         *,
         key_hash: _builtins.int = ...,
-        letters: _abc.Iterable[Global___Letter] | None = ...,
+        messages: _abc.Iterable[Global___OutboxMessage] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["key_hash", b"key_hash", "letters", b"letters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key_hash", b"key_hash", "messages", b"messages"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1759,14 +1759,14 @@ Global___DeliverRequest: _TypeAlias = DeliverRequest  # noqa: Y015
 
 @_typing.final
 class DeliverResponse(_message.Message):
-    """The letters have been applied or definitely refused."""
+    """The outbox messages have been applied or definitely refused."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     REPLIES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def replies(self) -> _containers.RepeatedCompositeFieldContainer[Global___AttemptReply]:
-        """One for each letter, without `number`."""
+        """One for each outbox message, without `number`."""
 
     def __init__(
         self,

@@ -64,7 +64,7 @@ class DispatchServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Deliver(self, request, context):
-        """Applies letters to one user's tasks, in order. Idempotent. Fails with NotPrimary if they have another owner.
+        """Applies outbox messages to one user's tasks, in order. Idempotent. Fails with NotPrimary if they have another owner.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

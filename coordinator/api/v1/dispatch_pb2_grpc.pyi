@@ -48,7 +48,7 @@ class DispatchServiceStub:
     Attach: _grpc.StreamStreamMultiCallable[_dispatch_pb2.InstanceFrame, _dispatch_pb2.DispatcherFrame]
     """Opens an instance's stream. It replaces any earlier one."""
     Deliver: _grpc.UnaryUnaryMultiCallable[_dispatch_pb2.DeliverRequest, _dispatch_pb2.DeliverResponse]
-    """Applies letters to one user's tasks, in order. Idempotent. Fails with NotPrimary if they have another owner."""
+    """Applies outbox messages to one user's tasks, in order. Idempotent. Fails with NotPrimary if they have another owner."""
     GetTaskStatuses: _grpc.UnaryUnaryMultiCallable[_dispatch_pb2.GetTaskStatusesRequest, _dispatch_pb2.GetTaskStatusesResponse]
     """Tells how far some tasks have come, and what they wait for."""
 
@@ -60,7 +60,7 @@ class DispatchServiceAsyncStub(DispatchServiceStub):
     Attach: _aio.StreamStreamMultiCallable[_dispatch_pb2.InstanceFrame, _dispatch_pb2.DispatcherFrame]  # type: ignore[assignment]
     """Opens an instance's stream. It replaces any earlier one."""
     Deliver: _aio.UnaryUnaryMultiCallable[_dispatch_pb2.DeliverRequest, _dispatch_pb2.DeliverResponse]  # type: ignore[assignment]
-    """Applies letters to one user's tasks, in order. Idempotent. Fails with NotPrimary if they have another owner."""
+    """Applies outbox messages to one user's tasks, in order. Idempotent. Fails with NotPrimary if they have another owner."""
     GetTaskStatuses: _aio.UnaryUnaryMultiCallable[_dispatch_pb2.GetTaskStatusesRequest, _dispatch_pb2.GetTaskStatusesResponse]  # type: ignore[assignment]
     """Tells how far some tasks have come, and what they wait for."""
 
@@ -81,7 +81,7 @@ class DispatchServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _dispatch_pb2.DeliverRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_dispatch_pb2.DeliverResponse, _abc.Awaitable[_dispatch_pb2.DeliverResponse]]:
-        """Applies letters to one user's tasks, in order. Idempotent. Fails with NotPrimary if they have another owner."""
+        """Applies outbox messages to one user's tasks, in order. Idempotent. Fails with NotPrimary if they have another owner."""
 
     @_abc_1.abstractmethod
     def GetTaskStatuses(

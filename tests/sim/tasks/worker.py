@@ -9,7 +9,7 @@ from functools import partial
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from coordinator.api.v1.dispatch_pb2 import AttemptReply, Letter, TaskStatus
+from coordinator.api.v1.dispatch_pb2 import AttemptReply, OutboxMessage, TaskStatus
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import TaskOutput, TaskSubmission, TaskUpdate
 from coordinator.common.model.errors import CoordinatorError, TaskNotFound
@@ -135,7 +135,7 @@ class Worker(Process):
             unsent.append(TaskUpdate(error=encode_error(error)))
             reader.wake()
 
-    async def _apply_letters(self, place: int, sent: Sequence[Letter]) -> list[AttemptReply]:
+    async def _apply_outbox_messages(self, place: int, sent: Sequence[OutboxMessage]) -> list[AttemptReply]:
         driver, owner = self.owners.driver, await self.owners.at(place)
         replies, homes = driver.apply(owner.inbox.apply_all, sent)
         await asyncio.gather(*(driver.settle(home) for home in sorted(homes, key=lambda home: home.name)))
@@ -152,9 +152,9 @@ class Worker(Process):
 
     charge = check_arguments
 
-    async def deliver(self, key_hash: int, sent: Sequence[Letter]) -> Sequence[AttemptReply]:
+    async def deliver(self, key_hash: int, sent: Sequence[OutboxMessage]) -> Sequence[AttemptReply]:
         target = self.world.worker_at(key_hash)
-        return await self.call(target, partial(target._apply_letters, key_hash, sent))
+        return await self.call(target, partial(target._apply_outbox_messages, key_hash, sent))
 
     async def statuses(self, task_ids: Iterable[str]) -> dict[str, TaskStatus]:
         found: dict[str, TaskStatus] = {}

@@ -11,7 +11,7 @@ from typing import Any, TypeVar, cast
 
 from coordinator.api.v1 import dispatch_pb2
 from coordinator.api.v1.catalog_pb2 import Catalog, PipelineDefinition, PipelineStage, TaskDefinition
-from coordinator.api.v1.dispatch_pb2 import AttemptNotice, AttemptReply, AttemptWrite, Letter, TaskStatus
+from coordinator.api.v1.dispatch_pb2 import AttemptNotice, AttemptReply, AttemptWrite, OutboxMessage, TaskStatus
 from coordinator.api.v1.task_pb2 import PoolStats, Task, TaskSubmission, WakeCondition
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model import HASH_SPACE, key_hash
@@ -392,7 +392,7 @@ class Fleet:
 
     async def charge(self, submission: TaskSubmission) -> None: ...
 
-    async def deliver(self, key_hash: int, sent: Sequence[Letter]) -> Sequence[AttemptReply]:
+    async def deliver(self, key_hash: int, sent: Sequence[OutboxMessage]) -> Sequence[AttemptReply]:
         worker = self.worker_at(key_hash)
         return worker.apply(worker.owner.inbox.apply_all, sent).replies
 

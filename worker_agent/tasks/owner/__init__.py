@@ -8,7 +8,7 @@ Everything about a task is stored beside its user's state, so any change to them
 3. An owner that loses its shard, or cannot tell whether a write happened, is discarded. The next one reads the rows.
 4. The task's row stores the running attempt's random id, which fences off all other attempts. An attempt numbers
    its writes, and the row keeps the last number, so a write that is sent again applies once.
-5. A task affects another user's tasks only through letters: messages that are stored in an outbox until delivered.
+5. A task affects another user's tasks only through outbox messages, which are stored until delivered.
 
 All modules are pure except `driver`, `host`, `jobs` and `scheduler`. README.md has a map.
 """

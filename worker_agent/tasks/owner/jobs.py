@@ -1,4 +1,4 @@
-"""The work of owners that needs I/O: validating children, sending letters, breaking cycles, and deleting old tasks.
+"""An owner's I/O: validating children, sending outbox messages, breaking cycles, and deleting old tasks.
 
 A job changes an owner only through the driver, and assumes nothing to be unchanged after an `await`.
 """
@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Protocol, assert_never
 from weakref import WeakValueDictionary
 
-from coordinator.api.v1.dispatch_pb2 import AttemptReply, Letter, TaskStatus
+from coordinator.api.v1.dispatch_pb2 import AttemptReply, OutboxMessage, TaskStatus
 from coordinator.api.v1.thread_pb2 import ThreadMatches, ThreadSearch
 from coordinator.common.config.addresses import join_address, split_address
 from coordinator.common.model.errors import CoordinatorError, CorruptData, NotPrimary, WaitCycle
@@ -34,7 +34,7 @@ from worker_agent.tasks.owner.requests import (
     Recheck,
     RewindSchedules,
     Search,
-    SendLetters,
+    SendOutbox,
     VisitSchedule,
     Watch,
 )
@@ -52,8 +52,8 @@ CONNECT_TIMEOUT_S = 3.0
 class Cluster(RunChecks, Protocol):
     """What owners need of the rest of the cluster. Methods raise CoordinatorError."""
 
-    async def deliver(self, key_hash: int, sent: Sequence[Letter]) -> Sequence[AttemptReply]:
-        """Send letters to the owner of a key hash, and return its replies."""
+    async def deliver(self, key_hash: int, sent: Sequence[OutboxMessage]) -> Sequence[AttemptReply]:
+        """Send outbox messages to the owner of a key hash, and return its replies."""
 
     async def statuses(self, task_ids: Iterable[str]) -> dict[str, TaskStatus]:
         """Return the statuses of tasks by id, without those whose owners do not answer. Never raises."""
@@ -84,8 +84,8 @@ class Jobs:
                 self._spawn(job.attempt.home.shard, partial(self._watch, job))
             case Search():
                 self._spawn(job.attempt.home.shard, partial(self._answer_search, job))
-            case SendLetters():
-                self._spawn(job.home.shard, partial(self._send_letters, job))
+            case SendOutbox():
+                self._spawn(job.home.shard, partial(self._send_outbox, job))
             case Recheck():
                 task_ids = [each for each in job.task_ids if each not in self._rechecking]
                 self._spawn(job.shard, partial(self._recheck, task_ids))
@@ -104,7 +104,7 @@ class Jobs:
         if owner:
             self._driver.spawn(owner, work(owner))
 
-    # Children and letters
+    # Children and outbox messages
 
     async def _check_child(self, job: CheckChild, owner: Owner) -> None:
         refusal = None
@@ -116,21 +116,21 @@ class Jobs:
 
     async def _watch(self, job: Watch, owner: Owner) -> None:
         attempt = job.attempt
-        task_id = job.letter.watch
+        task_id = job.message.watch
         backoff = Backoff(0.05, 2.0)
         while attempt.is_current and task_id in attempt.awaited:
             with suppress(CoordinatorError):
-                (reply,) = await self._cluster.deliver(model.task_hash(task_id), [job.letter])
+                (reply,) = await self._cluster.deliver(model.task_hash(task_id), [job.message])
                 self._driver.apply(owner.awaits.on_watched, attempt, task_id, reply)
                 return
             await asyncio.sleep(backoff.next_s())
 
-    async def _send_letters(self, job: SendLetters, owner: Owner) -> None:
+    async def _send_outbox(self, job: SendOutbox, owner: Owner) -> None:
         outbox = owner.outbox
         home = job.home
         backoff = Backoff(0.05, 5.0)
         destination = outbox.destination(home, job.key_hash)
-        # An erasure drops the destination. A later letter creates another, which has its own job.
+        # An erasure drops the destination. A later outbox message creates another, which has its own job.
         while destination is not None and outbox.destination(home, job.key_hash) is destination:
             page = await self._driver.ask(home, partial(outbox.next_page, home, job.key_hash))
             if not page:
@@ -173,7 +173,7 @@ class Jobs:
     async def _recheck(self, task_ids: list[str], owner: Owner) -> None:
         """Poll the tasks that these tasks await, and break deadlocks.
 
-        A task is woken if one that it awaits has ended or no longer exists. This covers a lost `wake` letter, for
+        A task is woken if one that it awaits has ended or no longer exists. This covers a lost `wake` message, for
         example after a restore from backup.
         """
         self._rechecking.update(task_ids)
@@ -221,13 +221,15 @@ class Jobs:
         attempt = owner.table.attempt_of(victim.id)
         if attempt is None or attempt.number != victim.attempt:
             with suppress(CoordinatorError):
-                await self._cluster.deliver(model.task_hash(victim.id), [Letter(wake=victim.id, sender_id=awaited.id)])
+                await self._cluster.deliver(
+                    model.task_hash(victim.id), [OutboxMessage(wake=victim.id, sender_id=awaited.id)]
+                )
             return
         error = encode_error(WaitCycle(cycles.describe_cycle(cycle)))
         self._driver.apply(owner.awaits.on_watched, attempt, awaited.id, AttemptReply(error=error))
         # Cancel the blocked child. If it ran later, it could create the same cycle again.
         if cycles.blocked_task(cycle) and awaited.parent_id == victim.id:
-            self._driver.apply(owner.outbox.post, attempt.home, Letter(cancel=awaited.id, sender_id=victim.id))
+            self._driver.apply(owner.outbox.post, attempt.home, OutboxMessage(cancel=awaited.id, sender_id=victim.id))
 
     # Instances
 

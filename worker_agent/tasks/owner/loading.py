@@ -1,7 +1,7 @@
 """Take over a shard: read its queued and running tasks into memory. Pure.
 
-The shard's key index says which homes have such tasks or undelivered letters. No other home is loaded. No task is
-queued before all are read, so that they start in the order in which the previous owner had them.
+The shard's key index says which homes have such tasks or undelivered outbox messages. No other home is loaded.
+No task is queued before all are read, so that they start in the order in which the previous owner had them.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""Send *letters*, the messages from one task to another. Pure. operations/inbox.py applies them.
+"""Send *outbox messages*, the requests from one task to another. Pure. operations/inbox.py applies them.
 
-A letter submits a child, sends a signal, cancels a task, asks for an outcome (`watch`) or announces one (`wake`).
+A message submits a child, sends a signal, cancels a task, asks for an outcome (`watch`) or announces one (`wake`).
 
-A letter for the sender's own home is applied in the same write. Any other is stored as an outbox row, and is resent
-until it is answered. Applying a letter twice changes nothing. Each destination (a key hash) has its own job that sends
-its letters in order, so a destination that is down delays no other.
+A message for the sender's own home is applied in the same write. Any other is stored as an outbox row, and is resent
+until it is answered. Applying a message twice changes nothing. Each destination (a key hash) has its own job that sends
+its messages in order, so a destination that is down delays no other.
 """
 
 from __future__ import annotations
@@ -13,34 +13,34 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from coordinator.api.v1.dispatch_pb2 import AttemptReply, Letter
+from coordinator.api.v1.dispatch_pb2 import AttemptReply, OutboxMessage
 from coordinator.api.v1.task_pb2 import TaskSubmission
 from coordinator.features.tasks import model
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.followers import Followers
-from worker_agent.tasks.owner.requests import SendLetters
+from worker_agent.tasks.owner.requests import SendOutbox
 from worker_agent.tasks.owner.store import sequences
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.rows import AFTER_HEX, OUTBOX
 from worker_agent.tasks.owner.store.sequences import Sequences
 
-PAGE_LETTERS = 16
+PAGE_MESSAGES = 16
 OnReply = Callable[[AttemptReply], None]
 
 
-def addressee(letter: Letter) -> str:
-    """Return the id of the task that a letter is for."""
-    return letter.submission.id or letter.signal.id or letter.cancel or letter.watch or letter.wake
+def addressee(message: OutboxMessage) -> str:
+    """Return the id of the task that a message is for."""
+    return message.submission.id or message.signal.id or message.cancel or message.watch or message.wake
 
 
-class LetterKey(NamedTuple):
+class OutboxKey(NamedTuple):
     """The key of an outbox row."""
 
     key_hash: int
     sequence: int
 
     @classmethod
-    def parse(cls, key: str) -> LetterKey:
+    def parse(cls, key: str) -> OutboxKey:
         """Read a stored key."""
         key_hash, sequence = key.removeprefix(OUTBOX).split("/")
         return cls(int(key_hash, 16), int(sequence, 16))
@@ -52,17 +52,17 @@ class LetterKey(NamedTuple):
 
 @dataclass(eq=False)
 class Destination:
-    """A key hash that a `SendLetters` job is sending one home's letters to."""
+    """A key hash that a `SendOutbox` job is sending one home's messages to."""
 
     on_reply: dict[str, OnReply] = field(default_factory=dict)
-    """By the key of a letter, who waits for its reply."""
+    """By the key of a message, who waits for its reply."""
 
 
 class Outbox:
-    """The undelivered letters of one shard."""
+    """The undelivered messages of one shard."""
 
-    apply_here: Callable[[Letter], AttemptReply]
-    """Applies a letter for the sender's own home. `Owner` sets it, because applying a letter can post others."""
+    apply_here: Callable[[OutboxMessage], AttemptReply]
+    """Applies a message for the sender's own home. `Owner` sets it, because applying a message can post others."""
 
     def __init__(self, context: OwnerContext, *, sequences: Sequences, followers: Followers) -> None:
         self._context = context
@@ -71,42 +71,42 @@ class Outbox:
         self.destinations: dict[Home, dict[int, Destination]] = {}
         """By home and key hash. A home is here only while it is sending."""
         self._unborn: dict[Home, dict[str, set[str]]] = {}
-        """By home and sender, the keys of the undelivered letters that create its committed children."""
+        """By home and sender, the keys of the undelivered messages that create its committed children."""
 
-    def post(self, home: Home, letter: Letter, on_reply: OnReply | None = None) -> None:
-        """Send a letter. `on_reply` is not called if the owner changes first. Raises TaskNotFound for a bad id."""
-        key_hash = model.task_hash(addressee(letter))
+    def post(self, home: Home, message: OutboxMessage, on_reply: OnReply | None = None) -> None:
+        """Send a message. `on_reply` is not called if the owner changes first. Raises TaskNotFound for a bad id."""
+        key_hash = model.task_hash(addressee(message))
         if key_hash == home.hash:
-            reply = self.apply_here(letter)
+            reply = self.apply_here(message)
             if on_reply:
                 on_reply(reply)
             return
-        key = LetterKey(key_hash, self._sequences.next(self._context.clock.wall_ms())).encode()
-        home.put(key, letter.SerializeToString())
+        key = OutboxKey(key_hash, self._sequences.next(self._context.clock.wall_ms())).encode()
+        home.put(key, message.SerializeToString())
         destination = self._start_sending(home, key_hash)
         if on_reply:
             destination.on_reply[key] = on_reply
-        elif letter.HasField("submission"):
+        elif message.HasField("submission"):
             by_sender = self._unborn.setdefault(home, {})
-            by_sender.setdefault(letter.sender_id, set()).add(key)
+            by_sender.setdefault(message.sender_id, set()).add(key)
 
     def has_unborn_children(self, home: Home, task_id: str) -> bool:
         """Return whether a task's readers must not see its end yet: its result may name a child that does not exist."""
         return task_id in self._unborn.get(home, ())
 
     def load(self, home: Home) -> None:
-        """Start sending the letters that an earlier owner has left."""
+        """Start sending the messages that an earlier owner has left."""
         after = ""
         while first := home.scan(OUTBOX, after, 1):
-            key_hash = LetterKey.parse(first[0].key).key_hash
+            key_hash = OutboxKey.parse(first[0].key).key_hash
             self._start_sending(home, key_hash)
             prefix = _prefix_of(key_hash)
             after = prefix + AFTER_HEX
             (last,) = home.scan_back(prefix, after, 1)
-            self._sequences.note(LetterKey.parse(last.key).sequence)  # Later letters must sort after these.
+            self._sequences.note(OutboxKey.parse(last.key).sequence)  # Later messages must sort after these.
 
     def forget(self, home: Home) -> None:
-        """Stop sending a home's letters."""
+        """Stop sending a home's messages."""
         self.destinations.pop(home, None)
         self._unborn.pop(home, None)
 
@@ -114,7 +114,7 @@ class Outbox:
         destinations = self.destinations.setdefault(home, {})
         if key_hash not in destinations:
             destinations[key_hash] = Destination()
-            self._context.jobs.append(SendLetters(home, key_hash))
+            self._context.jobs.append(SendOutbox(home, key_hash))
         return destinations[key_hash]
 
     # For the job that sends to one destination
@@ -123,22 +123,22 @@ class Outbox:
         """Return what stands for the current job, or None if there should be none."""
         return self.destinations.get(home, {}).get(key_hash)
 
-    def next_page(self, home: Home, key_hash: int) -> dict[str, Letter]:
-        """Return the oldest letters for a destination by key, which may be sent once they are durable.
+    def next_page(self, home: Home, key_hash: int) -> dict[str, OutboxMessage]:
+        """Return the oldest messages for a destination by key, which may be sent once they are durable.
 
-        If there are none, the job must stop. The next letter starts another.
+        If there are none, the job must stop. The next message starts another.
         """
-        rows = [] if home.generation.is_erasing else home.scan(_prefix_of(key_hash), limit=PAGE_LETTERS)
+        rows = [] if home.generation.is_erasing else home.scan(_prefix_of(key_hash), limit=PAGE_MESSAGES)
         if not rows:
             self._stop_sending(home, key_hash)
             return {}
         page = {}
         for stored in next(model.batches(rows, lambda each: len(each.value))):
-            letter = Letter.FromString(stored.value)
-            if letter.submission.delay_s:
-                posted_ms = LetterKey.parse(stored.key).sequence // sequences.PER_MS
-                _shorten_delay(letter.submission, max(0, self._context.clock.wall_ms() - posted_ms) / 1000)
-            page[stored.key] = letter
+            message = OutboxMessage.FromString(stored.value)
+            if message.submission.delay_s:
+                posted_ms = OutboxKey.parse(stored.key).sequence // sequences.PER_MS
+                _shorten_delay(message.submission, max(0, self._context.clock.wall_ms() - posted_ms) / 1000)
+            page[stored.key] = message
         return page
 
     def _stop_sending(self, home: Home, key_hash: int) -> None:
@@ -148,7 +148,7 @@ class Outbox:
             self.destinations.pop(home, None)
 
     def on_delivered(self, home: Home, key_hash: int, replies: dict[str, AttemptReply]) -> None:
-        """Delete letters that have been answered, and pass the replies on. `replies` is by the letters' keys."""
+        """Delete messages that have been answered, and pass the replies on. `replies` is by the messages' keys."""
         if not home.generation.is_erasing:  # Otherwise the rows are being deleted, and nobody waits.
             destination = self.destination(home, key_hash)
             for key, reply in replies.items():

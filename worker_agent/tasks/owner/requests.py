@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import NamedTuple, TypeAlias
 
-from coordinator.api.v1.dispatch_pb2 import ChildRequest, Letter
+from coordinator.api.v1.dispatch_pb2 import ChildRequest, OutboxMessage
 from coordinator.api.v1.thread_pb2 import ThreadSearch
 from worker_agent.tasks.dispatcher.instances import AttachedInstance
 from worker_agent.tasks.owner.store.home import Home, Shard
@@ -24,10 +24,10 @@ class CheckChild(NamedTuple):
 
 
 class Watch(NamedTuple):
-    """Deliver a `watch` letter to another owner, and call `Awaits.on_watched`."""
+    """Deliver a `watch` message to another owner, and call `Awaits.on_watched`."""
 
     attempt: OwnerAttempt
-    letter: Letter
+    message: OutboxMessage
 
 
 class Search(NamedTuple):
@@ -38,7 +38,7 @@ class Search(NamedTuple):
     search: ThreadSearch
 
 
-class SendLetters(NamedTuple):
+class SendOutbox(NamedTuple):
     """Deliver the pages of `Outbox.next_page` until there is none."""
 
     home: Home
@@ -71,4 +71,4 @@ class Probe(NamedTuple):
     instance: AttachedInstance
 
 
-Job: TypeAlias = CheckChild | Watch | Search | SendLetters | Recheck | VisitSchedule | RewindSchedules | Probe
+Job: TypeAlias = CheckChild | Watch | Search | SendOutbox | Recheck | VisitSchedule | RewindSchedules | Probe

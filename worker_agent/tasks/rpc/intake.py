@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from coordinator.api.v1.catalog_pb2 import Catalog
-from coordinator.api.v1.dispatch_pb2 import AttemptReply, Letter, TaskStatus
+from coordinator.api.v1.dispatch_pb2 import AttemptReply, OutboxMessage, TaskStatus
 from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.api.v1.task_pb2 import SubmitOutcome, SubmitTasksRequest, TaskSubmission
 from coordinator.common.model.errors import (
@@ -68,7 +68,7 @@ class _Item:
 
 
 class Intake:
-    """Passes all submissions and letters to this worker's owners, and implements their `jobs.Cluster`."""
+    """Passes all submissions and outbox messages to this worker's owners, and implements their `jobs.Cluster`."""
 
     def __init__(
         self,
@@ -276,8 +276,8 @@ class Intake:
             return QuotaExceeded(f"{decision.reason}; try again later", delay_s, is_user_limit=decision.scope == "user")
         return None
 
-    async def apply_letters(self, place: int, sent: Sequence[Letter]) -> list[AttemptReply]:
-        """Apply letters for one key hash, and return their replies once that is durable. Raises CoordinatorError."""
+    async def apply_outbox_messages(self, place: int, sent: Sequence[OutboxMessage]) -> list[AttemptReply]:
+        """Apply outbox messages for one key hash durably, and return their replies. Raises CoordinatorError."""
         submissions = [each.submission for each in sent if each.HasField("submission")]
         await self._router.catalog.get(lambda catalog: model.defines_all(catalog, submissions))
         owner = await self._owners.at(place)
@@ -313,9 +313,9 @@ class Intake:
             if refusal:
                 raise refusal
 
-    async def deliver(self, key_hash: int, sent: Sequence[Letter]) -> Sequence[AttemptReply]:
+    async def deliver(self, key_hash: int, sent: Sequence[OutboxMessage]) -> Sequence[AttemptReply]:
         if self._owners.node.owner_at(key_hash):
-            return await self.apply_letters(key_hash, sent)
+            return await self.apply_outbox_messages(key_hash, sent)
         return await self._router.deliver(key_hash, sent)
 
     async def statuses(self, task_ids: Iterable[str]) -> dict[str, TaskStatus]:

@@ -525,7 +525,9 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         return task_pb2.SyncLoopResponse(ranges=ranges_of(owners), users=[counts[each] for each in owners])
 
     async def Deliver(self, request: dispatch_pb2.DeliverRequest, context: Context) -> dispatch_pb2.DeliverResponse:
-        return dispatch_pb2.DeliverResponse(replies=await self._intake.apply_letters(request.key_hash, request.letters))
+        return dispatch_pb2.DeliverResponse(
+            replies=await self._intake.apply_outbox_messages(request.key_hash, request.messages)
+        )
 
     async def GetTaskStatuses(
         self, request: dispatch_pb2.GetTaskStatusesRequest, context: Context

@@ -1,7 +1,7 @@
 """Get the outcomes of other tasks for a running one. Pure.
 
-A `watch` letter returns the outcome, or registers the sender for a `wake` letter. That is only a hint to ask again, and
-can be lost, for example in a restore from backup. So a running task also polls the tasks that it awaits.
+A `watch` message returns the outcome, or registers the sender for a `wake` message. That is only a hint to ask again,
+and can be lost, for example in a restore from backup. So a running task also polls the tasks that it awaits.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from contextlib import suppress
 
-from coordinator.api.v1.dispatch_pb2 import AttemptReply, Letter
+from coordinator.api.v1.dispatch_pb2 import AttemptReply, OutboxMessage
 from coordinator.common.model.errors import CoordinatorError, QueueFull
 from coordinator.features.tasks import model
 from worker_agent.tasks.owner.attempts.permissions import Permissions
@@ -36,7 +36,7 @@ class Awaits:
 
     def start(self, attempt: OwnerAttempt, number: int, task_id: str) -> None:
         """Answer a request once a task has ended. Raises CoordinatorError."""
-        letter = self._watch_letter(attempt, task_id)
+        message = self._watch_message(attempt, task_id)
         if len(attempt.awaited) >= AWAITED_MAX:
             raise QueueFull(f"the task awaits {AWAITED_MAX} results at once; wait for some of them first")
         numbers = attempt.awaited.setdefault(task_id, [])
@@ -44,7 +44,7 @@ class Awaits:
             numbers.append(number)
         attempt.awaiting_since_s = attempt.heard_at_s
         attempt.recheck_at_s = min(attempt.recheck_at_s, attempt.heard_at_s + RECHECK_S_MIN)
-        self._send(attempt, letter)
+        self._send(attempt, message)
 
     def withdraw(self, attempt: OwnerAttempt, number: int) -> None:
         """Forget a request that the handler no longer waits for."""
@@ -59,10 +59,10 @@ class Awaits:
         _note_end(attempt, task_id)
         if task_id in attempt.awaited:
             with suppress(CoordinatorError):  # A new catalog may forbid it.
-                self._send(attempt, self._watch_letter(attempt, task_id))
+                self._send(attempt, self._watch_message(attempt, task_id))
 
     def on_watched(self, attempt: OwnerAttempt, task_id: str, reply: AttemptReply) -> None:
-        """Handle the reply to a `watch` letter: the awaited task's outcome, an error, or empty if it has not ended."""
+        """Handle the reply to a `watch` message: the awaited task's outcome, an error, or empty if it has not ended."""
         if attempt.is_current and (reply.tasks or reply.HasField("error")):
             _note_end(attempt, task_id)
             for number in attempt.awaited.pop(task_id, ()):
@@ -75,27 +75,27 @@ class Awaits:
             row = self._table.row(home, task_id)
             return row is None or self._table.current(home, row).task.state in model.FINAL_STATES
         try:
-            self._watch_letter(attempt, task_id)
+            self._watch_message(attempt, task_id)
         # It may not watch that task. Waking it only later would reveal when another user's task ended.
         except CoordinatorError:
             return True
         return task_id in attempt.ended_ids
 
-    def _watch_letter(self, attempt: OwnerAttempt, task_id: str) -> Letter:
-        letter = Letter(watch=task_id)
+    def _watch_message(self, attempt: OwnerAttempt, task_id: str) -> OutboxMessage:
+        message = OutboxMessage(watch=task_id)
         task = attempt.task
         # After a clock is set back, a child can seem to have failed before its parent's first run.
         is_redriven = task.run_unix_ms != task.submitted_unix_ms
         if is_redriven:
-            letter.run_unix_ms = task.run_unix_ms
-        return self._permissions.sign(attempt, letter)
+            message.run_unix_ms = task.run_unix_ms
+        return self._permissions.sign(attempt, message)
 
-    def _send(self, attempt: OwnerAttempt, letter: Letter) -> None:
-        """Deliver a `watch` letter. It needs no outbox row, because a new owner is asked again."""
-        if model.task_hash(letter.watch) == attempt.home.hash:
-            self.on_watched(attempt, letter.watch, self._inbox.apply(letter))
+    def _send(self, attempt: OwnerAttempt, message: OutboxMessage) -> None:
+        """Deliver a `watch` message. It needs no outbox row, because a new owner is asked again."""
+        if model.task_hash(message.watch) == attempt.home.hash:
+            self.on_watched(attempt, message.watch, self._inbox.apply(message))
         else:
-            self._context.jobs.append(Watch(attempt, letter))
+            self._context.jobs.append(Watch(attempt, message))
 
 
 def schedule_recheck(attempt: OwnerAttempt, now_s: float) -> None:

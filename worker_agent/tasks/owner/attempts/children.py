@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from coordinator.api.v1.dispatch_pb2 import AttemptReply, ChildRequest, Letter
+from coordinator.api.v1.dispatch_pb2 import AttemptReply, ChildRequest, OutboxMessage
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.grpc.errors import encode_error
@@ -70,4 +70,4 @@ class Children:
         relation = Relation.DETACHED if child.is_detached else Relation.CHILD
         key = relatives.add(attempt.home, attempt.row, Relative(child.submission.id, relation))
         attempt.row.log_bytes += len(key)
-        self._outbox.post(attempt.home, Letter(submission=child.submission, sender_id=attempt.task.id), on_reply)
+        self._outbox.post(attempt.home, OutboxMessage(submission=child.submission, sender_id=attempt.task.id), on_reply)

@@ -6,7 +6,7 @@ The user, the priority limit and the parent come from the attempt's stored row a
 from __future__ import annotations
 
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0
-from coordinator.api.v1.dispatch_pb2 import ChildRequest, Letter
+from coordinator.api.v1.dispatch_pb2 import ChildRequest, OutboxMessage
 from coordinator.api.v1.task_pb2 import TaskSubmission
 from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.common.model.scope import Scope
@@ -26,31 +26,31 @@ def is_own_key(key: str) -> bool:
 
 
 class Permissions:
-    """Checks and completes the letters and children of attempts."""
+    """Checks and completes the outbox messages and children of attempts."""
 
     def __init__(self, context: OwnerContext, table: TaskTable) -> None:
         self._context = context
         self._table = table
 
-    def sign(self, attempt: OwnerAttempt, letter: Letter) -> Letter:
-        """Add a letter's sender and the user that it is limited to, and return it.
+    def sign(self, attempt: OwnerAttempt, message: OutboxMessage) -> OutboxMessage:
+        """Add an outbox message's sender and the user that it is limited to, and return it.
 
         Raises:
             Forbidden: The instance may not run the task at all.
-            TaskNotFound: The id alone shows that the letter is for a task that the attempt may not know of.
+            TaskNotFound: The id alone shows that the message is for a task that the attempt may not know of.
         """
-        letter.sender_id = attempt.task.id
+        message.sender_id = attempt.task.id
         only_user = self._scope(attempt).user
         if only_user is not None:
-            letter.only_user = only_user
-        task_id = addressee(letter)
+            message.only_user = only_user
+        task_id = addressee(message)
         key_hash = model.task_hash(task_id)
         home = attempt.home
         # The tasks without a user are spread over several homes.
         may_be_same_user = key_hash == home.hash or (not home.user and key_hash in model.SYSTEM_HOME_AT)
         if only_user is not None and not may_be_same_user:
             raise self._table.not_found(task_id)
-        return letter
+        return message
 
     def complete_child(self, attempt: OwnerAttempt, request: ChildRequest) -> ChildRequest:
         """Build a child's submission from the fields that a handler may set, adding parent and id. Raises Forbidden."""

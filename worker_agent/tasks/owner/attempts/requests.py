@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from coordinator.api.v1.dispatch_pb2 import AttemptReply, AttemptRequest, Letter, OwnerMessage
+from coordinator.api.v1.dispatch_pb2 import AttemptReply, AttemptRequest, OutboxMessage, OwnerMessage
 from coordinator.api.v1.state_pb2 import ReadRequest, ScanRequest
 from coordinator.api.v1.task_pb2 import SignalTaskRequest
 from coordinator.common.model.errors import (
@@ -73,7 +73,7 @@ class Requests:
     def receive(self, attempt: OwnerAttempt, request: AttemptRequest) -> None:
         """Answer a request now or later. A refusal is an answer too, and does not end the attempt."""
         number = request.number
-        request.DiscardUnknownFields()  # They would be stored with a letter.
+        request.DiscardUnknownFields()  # They would be stored with an outbox message.
         try:
             _check_backlog(attempt)
             match request.WhichOneof("kind"):
@@ -132,8 +132,10 @@ class Requests:
         check_signal_form(sent.signal)
         # An answer comes from a channel. A wait that admits the user admits every task, so this adds no power.
         set_sender(sent.signal, USER if sent.signal.answers else f"task/{attempt.task.id}")
-        letter = self._permissions.sign(attempt, Letter(signal=SignalTaskRequest(id=sent.id, signal=sent.signal)))
-        self._outbox.post(attempt.home, letter, on_reply=partial(attempt.reply, number))
+        message = self._permissions.sign(
+            attempt, OutboxMessage(signal=SignalTaskRequest(id=sent.id, signal=sent.signal))
+        )
+        self._outbox.post(attempt.home, message, on_reply=partial(attempt.reply, number))
 
     def _check_room(self, attempt: OwnerAttempt) -> None:
         user = attempt.home.user

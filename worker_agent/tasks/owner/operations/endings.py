@@ -1,14 +1,14 @@
 """Do everything that follows from a task's end. Pure.
 
-Every task ends here, whatever the cause. So its final row shares one write with its thread's last event, the letters to
-the tasks that wait for it, and the next stage of its pipeline.
+Every task ends here, whatever the cause. So its final row shares one write with its thread's last event, the outbox
+messages to the tasks that wait for it, and the next stage of its pipeline.
 """
 
 from __future__ import annotations
 
 import math
 
-from coordinator.api.v1.dispatch_pb2 import Letter
+from coordinator.api.v1.dispatch_pb2 import OutboxMessage
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.common.model.errors import Forbidden
 from coordinator.common.model.keys import SYSTEM_USER
@@ -98,8 +98,8 @@ class Endings:
 
     def _wake_watcher(self, home: Home, row: TaskRow, watcher_id: str) -> None:
         if row.item_id:  # It may await the pipeline item by the id of its first stage.
-            self._outbox.post(home, Letter(wake=watcher_id, sender_id=row.item_id))
-        self._outbox.post(home, Letter(wake=watcher_id, sender_id=row.task.id))
+            self._outbox.post(home, OutboxMessage(wake=watcher_id, sender_id=row.item_id))
+        self._outbox.post(home, OutboxMessage(wake=watcher_id, sender_id=row.task.id))
 
     def _forward(self, home: Home, row: TaskRow) -> None:
         """Submit a pipeline item's next stage. This stage has committed, so a refusal fails the next stage instead."""

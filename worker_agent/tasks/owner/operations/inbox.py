@@ -1,11 +1,11 @@
-"""Apply the letters that outbox.py sends. Pure. Applying one twice changes nothing, because senders repeat them."""
+"""Apply incoming outbox messages. Pure. Applying one twice changes nothing, because senders repeat them."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from coordinator.api.v1.dispatch_pb2 import AttemptReply, Letter
+from coordinator.api.v1.dispatch_pb2 import AttemptReply, OutboxMessage
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest
@@ -25,7 +25,7 @@ from worker_agent.tasks.owner.store.table import TaskTable
 
 
 class Applied(NamedTuple):
-    """The outcome of some letters from another home."""
+    """The outcome of some outbox messages from another home."""
 
     replies: list[AttemptReply]
     homes: set[Home]
@@ -33,10 +33,10 @@ class Applied(NamedTuple):
 
 
 class Inbox:
-    """Applies the letters for one shard's tasks."""
+    """Applies the outbox messages for one shard's tasks."""
 
     ask_again: Callable[[OwnerAttempt, str], None]
-    """Makes a running task ask for the outcome of one that it awaits. `Owner` sets it, because that is a letter too."""
+    """Makes a running task ask for the outcome of one that it awaits. `Owner` sets it, as that sends a message too."""
 
     def __init__(
         self,
@@ -55,47 +55,47 @@ class Inbox:
         self._control = control
         self._queries = queries
 
-    def apply_all(self, letters: Sequence[Letter]) -> Applied:
-        """Apply letters from another home.
+    def apply_all(self, messages: Sequence[OutboxMessage]) -> Applied:
+        """Apply outbox messages from another home.
 
         Raises:
             Overloaded: A child's user is being erased. Nothing was applied, and the sender tries again.
         """
-        for letter in letters:
-            if letter.HasField("submission"):
-                home = self._homes.get(model.home_of(letter.submission))
+        for message in messages:
+            if message.HasField("submission"):
+                home = self._homes.get(model.home_of(message.submission))
                 if home.generation.is_erasing:
                     raise being_erased(home.user)
-        replies = [self.apply(each) for each in letters]
-        return Applied(replies, {self._table.gate_of(addressee(each)) for each in letters})
+        replies = [self.apply(each) for each in messages]
+        return Applied(replies, {self._table.gate_of(addressee(each)) for each in messages})
 
-    def apply(self, letter: Letter) -> AttemptReply:
-        """Apply one letter. The reply has the error if it is refused."""
+    def apply(self, message: OutboxMessage) -> AttemptReply:
+        """Apply one outbox message. The reply has the error if it is refused."""
         try:
-            return AttemptReply(tasks=self._apply(letter))
+            return AttemptReply(tasks=self._apply(message))
         except CoordinatorError as error:
             return AttemptReply(error=encode_error(error))
 
-    def _apply(self, letter: Letter) -> list[Task]:
-        kind = letter.WhichOneof("kind")
-        task_id = addressee(letter)
+    def _apply(self, message: OutboxMessage) -> list[Task]:
+        kind = message.WhichOneof("kind")
+        task_id = addressee(message)
         if kind == "submission":
-            self._acceptance.accept(letter.submission)
+            self._acceptance.accept(message.submission)
             return [Task(id=task_id)]
         if kind == "wake":
-            self.wake(task_id, letter.sender_id)
+            self.wake(task_id, message.sender_id)
             return []
         home, row = self._table.find(task_id)
-        if letter.HasField("only_user") and row.task.user != letter.only_user:
+        if message.HasField("only_user") and row.task.user != message.only_user:
             raise self._table.not_found(task_id)
         if kind == "watch":
-            return self._watch(home, self._table.current(home, row), letter)
+            return self._watch(home, self._table.current(home, row), message)
         if kind == "signal":
-            self._control.signal(home, row, letter.signal.signal)
+            self._control.signal(home, row, message.signal.signal)
         elif kind == "cancel":
             self._control.cancel(home, row, is_descendant=True)
         else:
-            raise InvalidRequest("the letter is empty; the sender may be newer than this worker")
+            raise InvalidRequest("the outbox message is empty; the sender may be newer than this worker")
         return []
 
     def wake(self, task_id: str, awaited_id: str) -> None:
@@ -109,19 +109,19 @@ class Inbox:
         if row and awaited_id in row.task.wait.children:
             self._placement.wake(home, row)
 
-    def _watch(self, home: Home, row: TaskRow, letter: Letter) -> list[Task]:
+    def _watch(self, home: Home, row: TaskRow, message: OutboxMessage) -> list[Task]:
         """Return the outcome of a finished task. If it has none yet, return nothing and wake the sender later."""
         task = row.task
         # A parent that has been redriven would fail again on the same failed child, so that runs again too.
-        is_failed_child = task.state in model.REDRIVABLE_STATES and task.caller_id == letter.sender_id
-        is_of_earlier_run = task.run_unix_ms < letter.run_unix_ms and task.finished_unix_ms <= letter.run_unix_ms
+        is_failed_child = task.state in model.REDRIVABLE_STATES and task.caller_id == message.sender_id
+        is_of_earlier_run = task.run_unix_ms < message.run_unix_ms and task.finished_unix_ms <= message.run_unix_ms
         if is_failed_child and is_of_earlier_run and not SYSTEM_USER.fullmatch(task.user):  # See `Control.redrive`.
             self._control.redrive(home, row)
         if task.state not in model.FINAL_STATES:
-            self._control.add_watcher(home, row, letter.sender_id)
+            self._control.add_watcher(home, row, message.sender_id)
             return []
         outcome = Task(
-            id=letter.watch,
+            id=message.watch,
             name=task.name,
             user=task.user,
             state=task.state,

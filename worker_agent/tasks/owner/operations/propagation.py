@@ -10,7 +10,7 @@ import math
 from collections import deque
 from typing import NamedTuple
 
-from coordinator.api.v1.dispatch_pb2 import Letter
+from coordinator.api.v1.dispatch_pb2 import OutboxMessage
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.common.model.clock import Clock
@@ -66,7 +66,7 @@ class Propagation:
         page = relatives.read_page(home, row, after_id=row.told_until)
         for relative in page:
             if relative.relation is Relation.CHILD and row.cancels_children:
-                self._outbox.post(home, Letter(cancel=relative.id, sender_id=task.id))
+                self._outbox.post(home, OutboxMessage(cancel=relative.id, sender_id=task.id))
             elif relative.relation is Relation.TAKEN and task.state in model.FINAL_STATES:
                 self._end_message(home, relative.id, taker=task)
         if len(page) == PAGE_ROWS:

@@ -13,7 +13,7 @@ by the module in the second column:
     log/.../c/ID               relatives  a `Relation`
     due/TIME/KINDNAME          timers     nothing; see `TimerKey`
     resident/NAME              residents  a ResidentRow
-    outbox/HASH/SEQUENCE       outbox     a Letter for the owner of a key hash
+    outbox/HASH/SEQUENCE       outbox     an OutboxMessage for the owner of a key hash
     secret/NAME                secrets    an encrypted secret, or under ~connection/ a ConnectionRow
     suspended                  suspension exists while the user is suspended
 

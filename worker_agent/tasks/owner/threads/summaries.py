@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import json
 
-from coordinator.api.v1.dispatch_pb2 import Letter
+from coordinator.api.v1.dispatch_pb2 import OutboxMessage
 from coordinator.api.v1.task_pb2 import Task, TaskSubmission
 from coordinator.api.v1.thread_pb2 import ThreadEvent, ThreadRow, TurnRow
 from coordinator.apps.threads import model
@@ -81,7 +81,7 @@ class Summaries:
         )
         submission.id = self._context.new_task_id(submission)
         head.summary_task = submission.id
-        self._outbox.post(edit.home, Letter(submission=submission))
+        self._outbox.post(edit.home, OutboxMessage(submission=submission))
 
 
 def check_arguments(text: str) -> None:

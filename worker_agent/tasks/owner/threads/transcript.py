@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from coordinator.api.v1.dispatch_pb2 import Letter
+from coordinator.api.v1.dispatch_pb2 import OutboxMessage
 from coordinator.api.v1.task_pb2 import Task, TaskSubmission
 from coordinator.api.v1.thread_pb2 import RewindsRow, Thread, ThreadEvent, ThreadHeard, ThreadRow, TurnRow, TurnUsage
 from coordinator.apps.threads import model
@@ -186,7 +186,7 @@ class Transcripts:
             is_committed=True,
         )
         submission.id = self._context.new_task_id(submission)
-        self._outbox.post(home, Letter(submission=submission))
+        self._outbox.post(home, OutboxMessage(submission=submission))
 
 
 def title_from(text: str) -> str:

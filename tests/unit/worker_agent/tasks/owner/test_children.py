@@ -40,7 +40,7 @@ def test_a_cancellation_continues_after_a_failover(fleet: Fleet, parent: Attempt
 
 
 def test_a_cancellation_follows_a_child_that_is_still_on_its_way(fleet: Fleet, parent: Attempt, user: str) -> None:
-    """Letters to one destination keep their order."""
+    """Outbox messages to one destination keep their order."""
     fleet.worker.holds_jobs = True
     parent.write(changes={"children": [{"submission": {"name": "second", "user": user, "delay_s": 60}}]})
     fleet.cancel(parent.task_id)
@@ -93,7 +93,7 @@ def test_a_refused_child_is_an_error_for_its_parent(fleet: Fleet, parent: Attemp
 
 
 def test_the_delay_of_a_child_counts_from_the_commit(fleet: Fleet, parent: Attempt, user: str) -> None:
-    """Its letter is held up for most of it."""
+    """Its outbox message is held up for most of it."""
     fleet.worker.holds_jobs = True
     parent.finish(write={"changes": {"children": [{"submission": {"name": "work", "user": user, "delay_s": 500}}]}})
     fleet.wait(400)
