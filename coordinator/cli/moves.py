@@ -130,7 +130,10 @@ def move_text(move: records.Move, progress: records.MoveProgress | None = None) 
 
 @click.group(cls=Group)
 def moves() -> None:
-    """Inspect or abort shard moves."""
+    """Inspect or abort shard moves.
+
+    A shard stays available while it is copied: dual writes keep the new replica current until the cutover.
+    """
 
 
 @moves.command("list")

@@ -136,7 +136,10 @@ def locations_table(locations: Iterable[records.Location]) -> str:
 
 @click.group(cls=Group)
 def shards() -> None:
-    """Inspect, locate, move, split and merge shards."""
+    """Inspect, locate, move, split and merge shards.
+
+    A shard holds the users in one range of hashes. Consistent hashing ranks the workers for its replicas.
+    """
 
 
 @shards.command("list")

@@ -34,7 +34,7 @@ VALUE_WIDTH_MIN = 24
 expected_version = click.option(
     "--expected-version",
     type=click.IntRange(min=0),
-    help="Fail unless the key has this version. 0 means that it must not exist.",
+    help="Optimistic concurrency: fail unless the key has this version. 0 means that it must not exist.",
 )
 stale = click.option("--stale", is_flag=True, help="Read from any replica and report the maximum staleness.")
 

@@ -1,4 +1,4 @@
-"""A consistent-hash ring that ranks the workers for each position.
+"""Consistent hashing: a ring that ranks the workers for each position.
 
 A worker has tokens in proportion to its weight. Token i of worker w is at XXH3-64("w#i"), and a position prefers the
 owners of the tokens that follow it clockwise. Adding or removing a worker only affects positions next to its tokens

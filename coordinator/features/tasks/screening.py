@@ -1,8 +1,8 @@
-"""Keep refusals cheap, so that an overloaded cluster has time left for the turns that it accepts.
+"""Keep load shedding cheap, so that an overloaded cluster has time left for the turns that it accepts.
 
 Once an owner has refused a turn, the router *screens* the next ones of that task: it asks each worker about many at a
 time, and submits only those that have a chance. That takes a third of the CPU time of a refused submission. Before the
-first refusal, the turns of a crowd are at least submitted together, so that they share the worker's wake-ups.
+first refusal, the turns of a burst are at least submitted together, so that they share the worker's wake-ups.
 
 Invariant: only a turn's owner refuses it. If the owner does not answer, the turn is submitted as usual.
 """
@@ -24,8 +24,8 @@ from coordinator.features.tasks.model import BATCH_TASKS_MAX, RETRY_AFTER_S_MIN
 
 SCREENING_S = 3.0
 """For how long after a refusal the turns of its task are screened."""
-CROWD_TURNS = 16
-"""More unanswered turns of one task are a crowd."""
+BURST_TURNS = 16
+"""With more unanswered turns of one task than this, the next ones are submitted in batches."""
 BATCH_S = 0.1
 EARLY_RETRY_HOLD_S = 5.0
 """A user who does not pause gets the next refusal this much later, and so cannot fill the worker's time with them."""
@@ -74,7 +74,7 @@ class Screening:
     def applies_to(self, turn: TaskSubmission) -> bool:
         """Return whether a turn should be screened."""
         kind = _kind_of(turn)
-        return self._unanswered[kind] > CROWD_TURNS or kind in self._refused_kinds
+        return self._unanswered[kind] > BURST_TURNS or kind in self._refused_kinds
 
     async def screen(self, turn: TaskSubmission, address: str) -> TooBusy | None:
         """Return a turn's refusal, or None if it should be submitted to the worker at `address`."""

@@ -1,4 +1,4 @@
-"""Admission control for a master's API: drop expired calls, and reject the least important ones under overload.
+"""Admission control and load shedding for a master's API: drop expired calls, and reject the least important ones.
 
 The load has two measures. One is the number of calls in progress. The other is the time that calls wait inside gRPC
 before Python sees them. gRPC does not expose that queue, so a busy master sends a probe through its own port. While the

@@ -1,4 +1,4 @@
-"""Admission control for state requests, so that overload cannot delay heartbeats, leases or replication.
+"""Admission control and load shedding for state requests, so overload cannot delay heartbeats, leases or replication.
 
 - All clients share one time slice per event loop iteration. Streams and calls queue for further slices.
 - A stream is not read while it waits, so flow control slows its client. A call is rejected on arrival if the queue is

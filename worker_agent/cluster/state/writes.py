@@ -1,4 +1,4 @@
-"""Evaluate a user's write and turn it into unconditional effects for replication. Pure.
+"""Check a write's expected versions (optimistic concurrency), and turn it into unconditional effects. Pure.
 
 The primary evaluates a write against the applied rows and the pending writes (the Overlay), which are submitted but not
 yet applied.

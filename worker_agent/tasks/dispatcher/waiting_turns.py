@@ -1,4 +1,4 @@
-"""The order of the turns that wait in memory for admission, and how long they wait. Pure.
+"""Load shedding: the order of the turns that wait in memory for admission, and when they are refused. Pure.
 
 Users take turns, and one user's turns keep their order. If not all can be admitted in time, the user who came last goes
 first: some are then served promptly, instead of all late. This is the adaptive LIFO queue with a controlled delay of

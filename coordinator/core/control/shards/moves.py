@@ -1,4 +1,4 @@
-"""Advance running moves through their phases.
+"""Advance running moves through their phases. Dual writes keep the new replica current until the cutover.
 
 Moves wait on replica reports (reports.py), which are valid only for the shard's current epoch. The state machine checks
 the epoch again when it applies the command.
