@@ -56,7 +56,7 @@ def restore_failure(text: str, step_name: str = "") -> Exception | None:
 def copy_failure(error: Exception) -> Exception:
     """Return what a replay would raise in place of an exception, or the exception itself if it needs no copy."""
     is_copy = is_replayed(error) or _ORIGINAL in vars(error)
-    if is_copy or _CONTROL_FLOW in map(_class_name, type(error).__mro__):
+    if is_copy or _CONTROL_FLOW in map(class_name, type(error).__mro__):
         return error
     classes: dict[str, type[Exception]] = {}
     text = json.dumps(_describe(error, PARTS_MAX, classes))
