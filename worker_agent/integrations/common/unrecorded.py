@@ -1,7 +1,9 @@
 """Find a tool's changes to the attributes that snapshot.py leaves out.
 
 They may be an agent's data or a client's inner state, and only the author can tell. So the check is limited to the
-app's own classes, and to `AppTester` and `clusterctl dev`.
+app's own classes. In `AppTester` and `clusterctl dev`, any such change fails the task at once. In production, only a
+change to a public attribute does, and only in a replay, which is when it is lost. Private attributes are not even
+copied there: a client may keep a large cache in one, or renew a token that never expired during development.
 """
 
 from __future__ import annotations
@@ -16,13 +18,14 @@ from worker_agent.runtime.app_code import AppCode, handler_package
 class UnrecordedData:
     """A copy of the data in the tools' shared object that a replay would not restore."""
 
-    def __init__(self, recorded: snapshot.Snapshot) -> None:
+    def __init__(self, recorded: snapshot.Snapshot, *, includes_private: bool = True) -> None:
         self._recorded = recorded
-        self._before = _copy_unrecorded(recorded)
+        self._includes_private = includes_private
+        self._before = self._copy_attributes()
 
     def find_change(self) -> str:
         """Return the dotted path of an attribute that has changed since, or ""."""
-        for path, after in _copy_unrecorded(self._recorded).items():
+        for path, after in self._copy_attributes().items():
             earlier = self._before.get(path, {})
             if earlier is None or after is None:
                 continue  # It holds a resource, which a client may open or close at any time.
@@ -30,16 +33,16 @@ class UnrecordedData:
                 return ".".join(map(str, path))
         return ""
 
-
-def _copy_unrecorded(recorded: snapshot.Snapshot) -> dict[tuple[Any, ...], snapshot.Snapshot | None]:
-    """Return a snapshot of each such attribute as it is now, by its path, or None for one that holds a resource."""
-    app_code = AppCode(handler_package.get())
-    copies: dict[tuple[Any, ...], snapshot.Snapshot | None] = {}
-    for path, owner, value in snapshot.left_out(recorded):
-        file = getattr(sys.modules.get(type(owner).__module__), "__file__", None)
-        if file and app_code.includes(file):
-            copies[path] = _copy(value) if snapshot.holds_only_data(value) else None
-    return copies
+    def _copy_attributes(self) -> dict[tuple[Any, ...], snapshot.Snapshot | None]:
+        """Return a snapshot of each unrecorded attribute by its path, or None for one that holds a resource."""
+        copies: dict[tuple[Any, ...], snapshot.Snapshot | None] = {}
+        for path, owner, value in snapshot.left_out(self._recorded):
+            if path[-1].startswith("_") and not self._includes_private:
+                continue
+            file = getattr(sys.modules.get(type(owner).__module__), "__file__", None)
+            if file and AppCode(handler_package.get()).includes(file):
+                copies[path] = _copy(value) if snapshot.holds_only_data(value) else None
+        return copies
 
 
 def _copy(value: object) -> snapshot.Snapshot:
