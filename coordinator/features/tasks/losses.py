@@ -46,11 +46,11 @@ def report_losses(value: object, *, of_hidden_values: bool = False) -> None:
         elif of_hidden_values and is_model(part):
             problem = _describe_hidden_value(part)
         if problem:
-            report_loss(problem)
+            _report_loss(problem)
         parts += inner_values(part).values()
 
 
-def report_loss(problem: str) -> None:
+def _report_loss(problem: str) -> None:
     """Warn about a loss, or raise ValueError if `refuses_losses` is set."""
     if refuses_losses.get():
         raise ValueError(problem)

@@ -17,7 +17,7 @@ from pydantic_core import CoreConfig, SchemaValidator
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.blobs.reference import VALUE_BYTES_MAX, check_value_size
-from coordinator.features.tasks.losses import report_loss, report_losses
+from coordinator.features.tasks.losses import report_losses
 from coordinator.features.tasks.payloads import arguments_to_json, is_pydantic_2_12, to_json, to_plain
 from coordinator.features.tasks.unset_fields import find_unset, is_model
 from worker_agent.runtime.values import shapes
@@ -51,8 +51,8 @@ def encode(
     return text
 
 
-def report_stringified(value: object, what: str) -> None:
-    """Report a part of plain containers, such as a Decimal, that would come back as a string. See losses.py.
+def refuse_stringified(value: object, what: str) -> None:
+    """Refuse a part of plain containers, such as a Decimal, that would come back as a string.
 
     A dataclass or a model is exempt. It comes back as a dict unless its reader names the type, which nobody can miss.
 
@@ -60,7 +60,7 @@ def report_stringified(value: object, what: str) -> None:
         value: What `encode` has accepted, so it has no cycle.
 
     Raises:
-        InvalidRequest: There is such a part, and losses are errors.
+        InvalidRequest: There is such a part.
     """
     parts = [value]
     for part in parts:  # The list grows on the way.
@@ -71,14 +71,10 @@ def report_stringified(value: object, what: str) -> None:
         elif isinstance(part, list | tuple | set | frozenset):
             parts += part
         elif not is_model(part) and not dataclasses.is_dataclass(part) and isinstance(to_plain(part), str):
-            try:
-                report_loss(
-                    f"the {type(part).__name__} in {what} would come back as a string; convert it to a string "
-                    "yourself, or keep it in a dataclass and read that with its type"
-                )
-            except ValueError as error:
-                raise InvalidRequest(str(error)) from None
-            return
+            raise InvalidRequest(
+                f"the {type(part).__name__} in {what} would come back as a string; convert it to a string "
+                "yourself, or keep it in a dataclass and read that with its type"
+            )
 
 
 def encode_arguments(name: str, arguments: Mapping[str, Any], bytes_max: int = VALUE_BYTES_MAX) -> str:

@@ -13,6 +13,7 @@ from pydantic import BaseModel, Field, PrivateAttr, model_validator
 
 from coordinator.client import InvalidArguments, InvalidRequest
 from coordinator.features.tasks import payloads
+from coordinator.features.tasks.losses import refuses_losses
 from tests.unit.worker_agent.sdk.test_replay import crash_once, retried, run, serve
 from tests.unit.worker_agent.sdk.test_step_values import returning
 from worker_agent import App, Context, Step
@@ -144,6 +145,36 @@ def test_a_result_with_unset_fields_survives_the_renaming_of_its_class() -> None
     assert json.loads(text) == {"$models": ["annotated", {"street": True}], "value": {"city": "Oslo", "street": None}}
     place = ResultType.annotated(Place).decode(text)
     assert (type(place), given([place])) == (Place, [{"city": "Oslo"}])
+
+
+# Values that would become strings
+
+
+@pytest.mark.parametrize("method", ["put", "append"])
+async def test_a_decimal_in_a_dict_of_the_state_is_refused_in_production(method: str) -> None:
+    async def handler(ctx: Context) -> None:
+        refuses_losses.set(False)
+        await getattr(ctx.state, method)("order", {"total": Decimal("1.50")})
+
+    with pytest.raises(InvalidRequest, match="would come back as a string"):
+        await run(serve(handler))
+
+
+@pytest.mark.parametrize("method", ["put", "append"])
+async def test_a_task_that_stored_a_decimal_before_the_upgrade_continues(
+    method: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def handler(ctx: Context) -> str:
+        await getattr(ctx.state, method)("order", {"total": Decimal("1.50")})
+        await ctx.wait_for("go")
+        return "done"
+
+    async with serve(handler) as tester:
+        with monkeypatch.context() as older:
+            older.setattr("worker_agent.sdk.state.refuse_stringified", lambda *_: None)
+            task_id = await tester.start("task", user="ann")
+        await tester.signal(task_id, "go")
+        assert await tester.result(task_id) == "done"
 
 
 # Time zones
