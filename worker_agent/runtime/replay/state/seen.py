@@ -20,7 +20,8 @@ Which reads count:
    the transaction as a write that the other branches have missed; see branch_writes.py.
 
 Rules 3 and 4 trust a handler that reads again to use the new value. Only its own read can replace its own, because it
-may never see what a tool has read.
+may never see what a tool has read. A handler that uses the old value makes the same calls, whoever has written in
+between, so a stricter rule would refuse both.
 
 The workspace is one key for many files, and a commit or a transaction covers only some of them. So rule 4 does not
 apply to it, and nor does rule 2 to its commits.
