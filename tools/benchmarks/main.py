@@ -12,8 +12,13 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from tools.benchmarks import chart
+from tools.benchmarks import records
 from tools.benchmarks.result import OURS, Params, Result
+from tools.dev.environment import ROOT
+
+PART_OPTIONS = ("topology", "systems", "scenarios", "shapes")
+"""These choose a part of a benchmark, which has a record of its own. So does --trace."""
+SIZE_OPTIONS = ("capacity", "runs", "rate", "seconds")
 
 
 def benchmarks() -> dict[str, str]:
@@ -24,7 +29,7 @@ def benchmarks() -> dict[str, str]:
     return {
         each.name: f"tools.benchmarks.{each.name}{'.benchmark' if each.ispkg else ''}"
         for each in pkgutil.iter_modules([str(Path(__file__).parent)])
-        if each.name not in ("chart", "main", "result")
+        if each.name not in ("main", "page", "records", "result")
     }
 
 
@@ -37,7 +42,7 @@ def main(arguments: list[str]) -> int:
     length = parser.add_mutually_exclusive_group()
     length.add_argument("--quick", action="store_true", help="a short version, where NAME has one: to see that it runs")
     length.add_argument("--full", action="store_true", help="the full size, which can take more than five minutes")
-    parser.add_argument("--record", action="store_true", help="put the results into the README's chart")
+    parser.add_argument("--record", action="store_true", help="save the results; tools/generate then writes the page")
     parser.add_argument("--trace", type=Path, metavar="PATH", help="a CSV trace of the load (tasks, quota, scaling)")
     parser.add_argument("--systems", metavar="A,B", help="only these systems (overload, scaling, stream, turn, waits)")
     parser.add_argument("--scenarios", metavar="A,B", help="only these scenarios (growth, overload, scaling, stream)")
@@ -57,6 +62,13 @@ def main(arguments: list[str]) -> int:
         return 0
     if options.name not in modules:
         print(f"tools/bench: there is no benchmark {options.name!r}; there are: {', '.join(modules)}", file=sys.stderr)
+        return 2
+    if options.record and options.src:
+        parser.error("a record names this checkout's commit; omit --src or --record")
+    try:
+        origin = records.find_origin(ROOT) if options.record else None
+    except records.RecordError as error:
+        print(f"tools/bench: {error}", file=sys.stderr)
         return 2
     results: list[Result] = []
 
@@ -87,26 +99,51 @@ def main(arguments: list[str]) -> int:
         if option not in getattr(module, "OPTIONS", ()):
             parser.error(f"the {options.name} benchmark does not take --{option}")
         selection[option] = getattr(options, option)
-    if options.trace:
-        if not hasattr(module, "run_trace"):
-            parser.error(f"the {options.name} benchmark does not take --trace")
-        module.run_trace(emit, options.trace)
-    else:
-        # `run` is the full size. A benchmark for which that takes over five minutes also has `run_default`.
-        entry = "run" if options.full else "run_quick" if options.quick else "run_default"
-        getattr(module, entry, module.run)(emit, **selection)
-    if options.record and hasattr(module, "record"):  # It has a chart of its own.
-        module.record(results)
-    elif options.record:
-        rows = chart.load()
-        for row in rows:
-            if row.benchmark == options.name and not chart.update(row, results):
-                print(f"tools/bench: this run has no results for {row.label!r}; keeping the old ones", file=sys.stderr)
-        chart.save(rows)
+    if options.trace and not hasattr(module, "run_trace"):
+        parser.error(f"the {options.name} benchmark does not take --trace")
+    is_complete = False
+    try:
+        if options.trace:
+            module.run_trace(emit, options.trace)
+        else:
+            # `run` is the full size. A benchmark for which that takes over five minutes also has `run_default`.
+            entry = "run" if options.full else "run_quick" if options.quick else "run_default"
+            getattr(module, entry, module.run)(emit, **selection)
+        is_complete = True
+    finally:
+        if origin and results:
+            record = records.Record(
+                name=options.name,
+                arguments=_recorded_arguments(options),
+                origin=origin,
+                duration_s=round(time.perf_counter() - begun_s),
+                is_complete=is_complete,
+                results=results,
+            )
+            records.save(record, _record_path(options))
     if not options.json:
         print("\n".join(table(results)))
         print(f"\n{options.name}: {len(results)} results in {time.perf_counter() - begun_s:.0f} s")
     return 0
+
+
+def _recorded_arguments(options: argparse.Namespace) -> list[str]:
+    """Return the arguments that affect the results, without this machine's directories."""
+    arguments = [f"--{flag}" for flag in ("quick", "full") if getattr(options, flag)]
+    for option in (*PART_OPTIONS, *SIZE_OPTIONS):
+        if (value := getattr(options, option)) is not None:
+            arguments += [f"--{option}", str(value)]
+    if options.trace:
+        arguments += ["--trace", options.trace.name]
+    return arguments
+
+
+def _record_path(options: argparse.Namespace) -> Path:
+    parts = [options.name, *(getattr(options, option) for option in PART_OPTIONS)]
+    if options.trace:
+        parts.append(options.trace.stem)
+    stem = "-".join(filter(None, parts)).replace(",", "-")
+    return ROOT / records.RECORDED / f"{stem}.json"
 
 
 def table(results: Sequence[Result]) -> list[str]:

@@ -1,15 +1,12 @@
 """The overload benchmark counts only whole and prompt replies, and hides no loss."""
 
-from xml.etree import ElementTree
 
 import pytest
 
-from tools.benchmarks.overload import curve
 from tools.benchmarks.overload.capacity import find_capacity
 from tools.benchmarks.overload.clients import Exchange, Response
-from tools.benchmarks.overload.report import Quantity, Report
+from tools.benchmarks.overload.report import Report
 from tools.benchmarks.overload.turn import Turn, User, arrival_times
-from tools.benchmarks.result import OURS, Params, Result
 from tools.benchmarks.turn.systems import TurnError
 
 ANN = User("ann", "secret")
@@ -80,18 +77,3 @@ def test_a_response_ends_with_its_last_byte(header: bytes, expected: Response) -
     assert not any(earlier)
     assert last == expected
     assert (turn.first_token_s is not None) == (expected.status == 200)
-
-
-def test_each_panel_shows_what_the_scenarios_of_the_curve_emit() -> None:
-    results: list[Result] = []
-
-    def emit(system: str, metric: str, value: float, unit: str, params: Params, samples: object = ()) -> None:
-        results.append(Result("overload", system, metric, value, unit, params))
-
-    report = report_of(PROMPT, PROMPT, LATE)
-    report.p0_turns.append(PROMPT)
-    report.own_values["goodput"] = Quantity(0, "C")
-    for scenario in ("0.7", "5", "retry"):
-        report.emit(emit, OURS, {"scenario": scenario})
-    assert curve.points(results, OURS, "first_token_ms") == {0.7: 3_000, 5: 3_000}
-    assert len(ElementTree.fromstring(curve.draw(results)).findall("{*}circle")) == 2 * len(curve.PANELS)

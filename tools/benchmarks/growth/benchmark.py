@@ -87,17 +87,23 @@ def run(emit: Emit, **options: Any) -> None:
     gc.disable()  # A collection would pause every client at once. There is one before each probe.
     results: dict[str, list[Metrics]] = {name: [] for name in plan.chosen_shapes}
     with api_server(MODEL) as model_url:
-        for number in range(1, plan.runs + 1):
-            for name, runs in results.items():
-                begun_s = time.monotonic()
-                if name in COST_SHAPES:
-                    metrics = uvloop.run(_measure_cost(name, plan, model_url))
-                else:
-                    metrics = uvloop.run(_measure_capacity(name, plan, model_url, earlier_runs=runs))
-                runs.append(metrics)
-                values = " ".join(f"{metric}={each.value:.4g}" for metric, each in metrics.items())
-                print(f"{name} run {number} ({time.monotonic() - begun_s:.0f} s): {values}", file=sys.stderr)
-    _emit_medians(emit, results)
+        try:
+            for number in range(1, plan.runs + 1):
+                _measure_each_shape(results, plan, model_url, number=number)
+        finally:  # A late failure must not lose the shapes before it.
+            _emit_medians(emit, {name: runs for name, runs in results.items() if runs})
+
+
+def _measure_each_shape(results: Mapping[str, list[Metrics]], plan: Plan, model_url: str, *, number: int) -> None:
+    for name, runs in results.items():
+        begun_s = time.monotonic()
+        if name in COST_SHAPES:
+            metrics = uvloop.run(_measure_cost(name, plan, model_url))
+        else:
+            metrics = uvloop.run(_measure_capacity(name, plan, model_url, earlier_runs=runs))
+        runs.append(metrics)
+        values = " ".join(f"{metric}={each.value:.4g}" for metric, each in metrics.items())
+        print(f"{name} run {number} ({time.monotonic() - begun_s:.0f} s): {values}", file=sys.stderr)
 
 
 def _emit_medians(emit: Emit, results: Mapping[str, Sequence[Metrics]]) -> None:
@@ -107,7 +113,7 @@ def _emit_medians(emit: Emit, results: Mapping[str, Sequence[Metrics]]) -> None:
             emit(OURS, metric, statistics.median(samples), first.unit, {"shape": name}, samples)
     for name, baseline in BASELINES.items():
         if name in results and baseline in results:
-            pairs = zip(results[name], results[baseline], strict=True)
+            pairs = zip(results[name], results[baseline], strict=False)
             ratios = [large[CAPACITY].value / small[CAPACITY].value for large, small in pairs]
             emit(OURS, "emulated_growth", statistics.median(ratios), "times", {"shape": name}, ratios)
 

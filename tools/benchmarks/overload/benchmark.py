@@ -6,6 +6,7 @@ thread of one of 1,500 users. Three P0 turns a second, of 5 tokens, run beside a
 - `capacity_per_s`, or C: the highest rate with nothing refused or lost, and a first token within 1 s at p99.
 - `goodput`: whole replies whose first token came within 2 s, per second, over our C.
 - `offered`, `accepted`, `refusals`: the ordinary users' turns, those that were not refused, and the refused requests.
+- `accepted_in_a_second`: the fewest and the most, which differ widely if turns are admitted in waves.
 - `lost`: any work that failed, turns that were unfinished 30 s after the last arrival, and refused P0 turns.
 - `first_token_ms`, `p0_ms`: of accepted turns, from when they were due or last retried, less the model's thinking.
   With up to 100 samples, p99 is the maximum.
@@ -35,13 +36,13 @@ from typing import Any
 import uvloop
 
 from coordinator.common.runtime.open_files import raise_open_file_limit
-from tools.benchmarks.overload import background, channel, curve
+from tools.benchmarks.overload import background, channel
 from tools.benchmarks.overload.capacity import find_capacity
 from tools.benchmarks.overload.cores import pinned, usable_cores
 from tools.benchmarks.overload.load import Load, Trial, burst, offer, short_turns
 from tools.benchmarks.overload.report import Report
 from tools.benchmarks.overload.servers import TOPOLOGIES, Server, Setup, our_server, peer_server
-from tools.benchmarks.result import OURS, Emit, Result
+from tools.benchmarks.result import OURS, Emit
 from tools.benchmarks.stream.systems import PEER
 from tools.dev.environment import ROOT
 from tools.dev.models import api_server
@@ -49,8 +50,10 @@ from tools.dev.models import api_server
 MODEL = (sys.executable, "-m", "tools.benchmarks.overload.model")
 SYSTEMS = (OURS, PEER)
 OPTIONS = ("topology", "capacity", "seconds", "src")
+MULTIPLES = {"0.7": 0.7, "1": 1.0, "2": 2.0, "5": 5.0, "10": 10.0}
+"""The scenarios on the curve, and their offered load over the capacity."""
 SCENARIOS: dict[str, Callable[[Trial], Awaitable[Report]]] = {
-    **{name: partial(offer, Load(multiple)) for name, multiple in curve.MULTIPLES.items()},
+    **{name: partial(offer, Load(multiple)) for name, multiple in MULTIPLES.items()},
     "retry": partial(offer, Load(5, retries_at_once=True)),
     "fresh": partial(offer, Load(5, keeps_connections=False)),
     "flood": partial(offer, Load(0.5, flood_multiple=4.5)),
@@ -94,21 +97,13 @@ def run(emit: Emit, **options: Any) -> None:
 
 def run_default(emit: Emit, **options: Any) -> None:
     """Measure the curve, in about eight minutes."""
-    _run(emit, replace(Plan(tuple(curve.MULTIPLES)), **options))
+    _run(emit, replace(Plan(tuple(MULTIPLES)), **options))
 
 
 def run_quick(emit: Emit, **options: Any) -> None:
     """Measure two points of the curve with a rough C, in about two minutes."""
     plan = Plan(("0.7", "5"), seconds=6, search_trial_s=6, search_tolerance=0.25, searches_peer=False)
     _run(emit, replace(plan, **options))
-
-
-def record(results: Sequence[Result]) -> None:
-    """Draw the chart, if the run has all of its points."""
-    if all(len(curve.points(results, system, "goodput")) == len(curve.MULTIPLES) for system in SYSTEMS):
-        curve.CHART.write_text(curve.draw(results))
-    else:
-        print("tools/bench: this run lacks some points of the curve; keeping the old chart", file=sys.stderr)
 
 
 def _run(emit: Emit, plan: Plan) -> None:
@@ -168,7 +163,7 @@ class _Run:
     async def _measure_peer(self) -> None:
         # The peer cannot say when it has worked off an overload, so each trial gets a new one.
         idle_server = partial(peer_server, self._setup)
-        names = [name for name in self._plan.scenarios if name in curve.MULTIPLES]
+        names = [name for name in self._plan.scenarios if name in MULTIPLES]
         if names and self._plan.searches_peer and not self._plan.capacity:
             await self._search(PEER, idle_server)
         await self._run_scenarios(PEER, idle_server, names)

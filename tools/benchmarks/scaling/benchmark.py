@@ -1,4 +1,4 @@
-"""Autoscaling: `tools/bench scaling` measures real processes, and `--trace FILE` adds a simulation and forecasts."""
+"""Autoscaling: `tools/bench scaling` measures real processes, and `--trace FILE` simulates and forecasts a trace."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def _measure_step(emit: Emit) -> None:
 
 
 def run_trace(emit: Emit, path: Path) -> None:
-    """Compare policies and forecasts on a trace, then measure a load step."""
+    """Compare policies and forecasts on a trace."""
     try:
         trace = read_trace(path)
     except InvalidRequest as error:
@@ -47,4 +47,3 @@ def run_trace(emit: Emit, path: Path) -> None:
     policies.compare(emit, trace, path.stem)
     for result in forecast.measure(trace.values, trace.step_s, path.stem):
         emit(result.system, result.metric, result.value, result.unit, result.params)
-    _measure_step(emit)
