@@ -1,4 +1,4 @@
-"""Generate the API code and the client's records from proto/, and the option reference from the settings classes."""
+"""Generate the API code and the client's records from proto/, the option reference, and the page of benchmarks."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ import sys
 import tempfile
 from pathlib import Path
 
+from tools.benchmarks.page.render import render_benchmarks
+from tools.benchmarks.records import RecordError, load
 from tools.dev.environment import ROOT
 from tools.dev.option_reference import OPTION_REFERENCE, render_reference
 from tools.dev.records import RECORDS, render_records
@@ -53,6 +55,10 @@ def differences(committed: dict[str, bytes], fresh: dict[str, bytes]) -> list[st
     return lines
 
 
+def _has_text(path: Path, text: str) -> bool:
+    return path.exists() and path.read_text(encoding="utf-8") == text
+
+
 def main(arguments: list[str]) -> int:
     """Run `tools/generate` and return the exit status."""
     parser = argparse.ArgumentParser(prog="tools/generate", description=__doc__)
@@ -60,8 +66,9 @@ def main(arguments: list[str]) -> int:
     options = parser.parse_args(arguments)
     with tempfile.TemporaryDirectory(prefix="coordinator-generate-") as scratch:
         try:
+            pages = render_benchmarks(load(ROOT))
             generate(ROOT, Path(scratch))
-        except (subprocess.CalledProcessError, FileNotFoundError) as error:
+        except (subprocess.CalledProcessError, FileNotFoundError, RecordError) as error:
             print(f"tools/generate: {error}", file=sys.stderr)
             return 1
         fresh, committed = read_generated(Path(scratch)), read_generated(ROOT)
@@ -71,17 +78,17 @@ def main(arguments: list[str]) -> int:
         (ROOT / RECORDS).write_text(records, encoding="utf-8", newline="\n")
     elif (ROOT / RECORDS).read_text(encoding="utf-8") != records:
         found.append(f"../{RECORDS.name}: differs")
-    reference = ROOT / OPTION_REFERENCE
-    current = reference.read_text(encoding="utf-8") if reference.exists() else ""
-    updated = render_reference()
+    pages[Path(OPTION_REFERENCE)] = render_reference()
+    stale = [path for path, text in pages.items() if not _has_text(ROOT / path, text)]
     if options.check:
-        if current != updated:
-            print(f"{OPTION_REFERENCE} differs from the settings classes; run tools/generate", file=sys.stderr)
+        for path in stale:
+            print(f"{path} is out of date; run tools/generate", file=sys.stderr)
         for line in found:
             print(f"{GENERATED.as_posix()}/{line}; run tools/generate", file=sys.stderr)
         print(f"{GENERATED.as_posix()}: {len(fresh)} generated files, {len(found)} differ from proto/")
-        return 1 if found or current != updated else 0
-    reference.write_text(updated, encoding="utf-8", newline="\n")
+        return 1 if found or stale else 0
+    for path in stale:
+        (ROOT / path).write_text(pages[path], encoding="utf-8", newline="\n")
     for name in committed.keys() - fresh.keys():
         (ROOT / GENERATED / name).unlink()
     for name, content in fresh.items():

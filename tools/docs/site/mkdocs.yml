@@ -172,6 +172,7 @@ nav:
       - about/requirements.md
       - about/stability.md
       - repository/tools/benchmarks/README.md
+      - repository/tools/benchmarks/methods.md
       - repository/CHANGELOG.md
       - repository/github/CONTRIBUTING.md
       - repository/github/SECURITY.md

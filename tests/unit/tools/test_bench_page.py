@@ -1,0 +1,59 @@
+"""The page of benchmarks, which is generated from the records."""
+
+from dataclasses import replace
+from pathlib import Path
+from xml.etree import ElementTree
+
+import pytest
+
+from tools.benchmarks import records
+from tools.benchmarks.page.render import render_benchmarks
+from tools.benchmarks.records import PAGE, RECORDED, SCALING_CHART, Origin, Record, RecordError
+from tools.benchmarks.result import OURS, Result
+from tools.dev.environment import ROOT
+
+ORIGIN = Origin(commit="a" * 40, date="2027-01-01", python="3.11.2", cpu="Some CPU", cores=2)
+
+
+def record_of(*results: Result) -> Record:
+    return Record(name=results[0].name, arguments=[], origin=ORIGIN, duration_s=1, is_complete=True, results=results)
+
+
+def page_of(*results: Result) -> str:
+    return render_benchmarks([record_of(*results)])[PAGE]
+
+
+def test_the_committed_page_and_charts_show_the_committed_records() -> None:
+    for path, content in render_benchmarks(records.load(ROOT)).items():
+        assert (ROOT / path).read_text(encoding="utf-8") == content, "run tools/generate"
+
+
+def test_records_that_overlap_or_are_of_different_commits_are_refused(tmp_path: Path) -> None:
+    record = record_of(Result("revocation", OURS, "revocation_s", 1, "s"))
+    with pytest.raises(RecordError, match="overlap"):
+        render_benchmarks([record, record])
+    records.save(record, tmp_path / RECORDED / "old.json")
+    records.save(replace(record, origin=replace(ORIGIN, commit="b" * 40)), tmp_path / RECORDED / "new.json")
+    with pytest.raises(RecordError, match="different commits"):
+        records.load(tmp_path)
+
+
+@pytest.mark.parametrize(("metric", "cells"), [("lateness_ms", "| **8** | 2 |"), ("launches_per_s", "| 8 | 4 |")])
+def test_a_loss_against_the_best_variant_of_a_peer_is_bold(metric: str, cells: str) -> None:
+    params = {"leader": "steady", "start": "burst", "of": "p50", "workers": "real"}
+    values = {OURS: 8, "apscheduler-cron": 4, "apscheduler-interval": 2}
+    assert cells in page_of(*(Result("cron", system, metric, value, "", params) for system, value in values.items()))
+
+
+@pytest.mark.parametrize(("failed", "cells"), [(0, "| 100 | **Not shown** |"), (1, "| **99.95** | **Missed** |")])
+def test_a_short_run_never_meets_the_objective_of_availability(failed: int, cells: str) -> None:
+    params: dict[str, str | int] = {"fleet": "instances", "workers": 12, "phase": "kills"}
+    counts = {"requests": 2_000, "failed_requests": failed}
+    assert cells in page_of(*(Result("scale", OURS, metric, count, "", params) for metric, count in counts.items()))
+
+
+def test_the_chart_has_a_point_for_each_result() -> None:
+    overload = Result("overload", "aiohttp", "goodput", 0, "C", {"topology": "one-worker", "scenario": "5"})
+    growth = Result("growth", OURS, "emulated_capacity_per_s", 15, "1/s", {"shape": "one-copy-4"})
+    chart = render_benchmarks([record_of(overload), record_of(growth)])[SCALING_CHART]
+    assert len(ElementTree.fromstring(chart).findall("{*}circle")) == 2

@@ -1,0 +1,1 @@
+"""Turn the records of one run into README.md and its charts."""

@@ -1,0 +1,252 @@
+"""The tables of the five objectives, overload, growth, large fleets and autoscaling."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from tools.benchmarks.page.selection import Selection, difference, percent, ratio
+from tools.benchmarks.page.tables import ANY, ZERO, Column, Figure, Target, case_table, cell, figure_table, table
+from tools.benchmarks.result import OURS
+
+INSTANCES = Target(low=100)
+CRITICAL_MS = Target(high=500)
+FIRST_TOKEN_MS = Target(high=1_500)
+AVAILABILITY_PERCENT_MIN = 99.99
+NEW_CAPACITY_S = Target(high=60)
+UTILIZATION_PERCENT = Target(low=60, high=80)
+GOODPUT_MIN = {"5": 0.85, "10": 0.7, "retry": 0.7, "fresh": 0.85}
+GROWTH_MIN = {"one-copy-2": 1.7, "one-copy-4": 3, "three-copies-6": 1.6}
+LOAD_MULTIPLES = ("0.7", "1", "2", "5", "10")
+SHAPE_LABELS = {
+    "one-copy-1": "1 worker, one copy",
+    "one-copy-2": "2 workers, one copy",
+    "one-copy-4": "4 workers, one copy",
+    "three-copies-3": "3 smaller workers, three copies",
+    "three-copies-6": "6 smaller workers, three copies",
+    "control-half": "1 worker with the quota of 2",
+    "control-full": "1 worker with the quota of 4",
+}
+
+
+def objectives(run: Selection) -> str:
+    """Judge the run by the specification's objectives."""
+    fleets = run.benchmark("scale").where(fleet="instances")
+    scaling = run.benchmark("scaling")
+    instances = max(_sizes_without_failures(fleets), default=None)
+    p0_ms = run.benchmark("overload").highest("p0_ms", of="p99")
+    new_capacity_s = scaling.value("new_capacity_s")
+    utilization = scaling.value("utilization_percent", phase="steady")
+    is_large = instances is not None and not INSTANCES.is_missed_by(instances)
+    rows = [
+        [
+            "Horizontal scaling",
+            "1 to 100+ instances",
+            "[Most instances run without a failed request](#large-fleets)",
+            cell(instances),
+            "Met" if is_large else "**Not shown**",
+        ],
+        [
+            "Response time",
+            "Under 500 ms for critical work",
+            "[P0's first token in the worst overload](#overload), p99, ms",
+            *_judge(p0_ms, CRITICAL_MS),
+        ],
+        [
+            "Availability",
+            "99.99 %",
+            "[Requests answered through restarts and kills](#large-fleets), %",
+            *_judge_availability(fleets),
+        ],
+        [
+            "Autoscaling latency",
+            "Under 60 s",
+            "[From a rise in chat until a new instance serves](#autoscaling), s",
+            *_judge(new_capacity_s, NEW_CAPACITY_S),
+        ],
+        [
+            "Utilization",
+            "60 to 80 %",
+            "[An autoscaled pool under steady chat](#autoscaling), %",
+            *_judge(utilization, UTILIZATION_PERCENT),
+        ],
+    ]
+    return table(["Objective", "Target", "Measure", "Result", "Verdict"], rows)
+
+
+def _sizes_without_failures(fleets: Selection) -> Iterator[float]:
+    for fleet in fleets.by("workers").values():
+        has_ended = fleet.values("requests", phase="kills") and not fleet.values("not_completed")
+        if has_ended and fleet.total("failed_requests") == 0:
+            yield float(fleet.results[0].params["workers"])
+
+
+def _judge(value: float | None, target: Target) -> tuple[str, str]:
+    if value is None:
+        return "", "**Not shown**"
+    return cell(value, target), "**Missed**" if target.is_missed_by(value) else "Met"
+
+
+def _judge_availability(fleets: Selection) -> tuple[str, str]:
+    """A run of minutes can miss the objective, but cannot show that a year would meet it."""
+    failed_share = ratio(fleets.total("failed_requests"), fleets.total("requests"))
+    if failed_share is None:
+        return "", "**Not shown**"
+    answered_percent = 100 * (1 - failed_share)
+    if answered_percent < AVAILABILITY_PERCENT_MIN:
+        return f"**{answered_percent:.5g}**", "**Missed**"
+    return f"{answered_percent:.5g}", "**Not shown**"
+
+
+def overload(run: Selection) -> str:
+    """Show each scenario of each topology."""
+    rows = []
+    for topology, cases in run.benchmark("overload").by("topology").items():
+        for scenario, case in cases.by("scenario").items():
+            label = f"{scenario} C" if scenario in LOAD_MULTIPLES else f"`{scenario}`"
+            goodput = Target(low=GOODPUT_MIN.get(scenario))
+            row = [
+                label if topology == "one-worker" else f"{label}, `{topology}`",
+                cell(case.value("goodput"), goodput),
+                str(goodput),
+                cell(case.value("first_token_ms", of="p99"), FIRST_TOKEN_MS),
+                cell(case.value("p0_ms", of="p99"), CRITICAL_MS),
+                cell(case.value("refusals")),
+                cell(case.value("lost"), ZERO),
+                cell(case.value("accepted_in_a_second", of="min")),
+                cell(case.value("accepted_in_a_second", of="max")),
+            ]
+            rows.append(row)
+    headings = [
+        "Load",
+        "Goodput, C",
+        "Target",
+        f"First token p99, ms (target {FIRST_TOKEN_MS})",
+        f"P0 p99, ms (target {CRITICAL_MS})",
+        "Refused",
+        "Lost",
+        "Fewest admitted in a second",
+        "Most",
+    ]
+    return table(headings, rows)
+
+
+def growth(run: Selection) -> str:
+    """Show the capacity of each emulated cluster."""
+    rows = []
+    for shape, case in run.benchmark("growth").by("shape").items():
+        capacity = case.value("emulated_capacity_per_s")
+        if capacity is None:
+            continue
+        target = Target(low=GROWTH_MIN.get(shape))
+        factor = cell(case.value("emulated_growth"), target)
+        rows.append([SHAPE_LABELS.get(shape, shape), cell(capacity), factor, str(target), cell(case.value("cpu_ms"))])
+    return table(["Cluster", "Turns/s", "Growth, times", "Target", "CPU per turn, ms"], rows)
+
+
+def turn_cost(run: Selection) -> str:
+    """Show what a turn costs at a fixed rate."""
+    shapes = run.benchmark("growth").by("shape")
+    cases = {f"`{shape}`": case for shape, case in shapes.items() if not case.values("emulated_capacity_per_s")}
+    columns = [
+        Column("CPU, ms", "cpu_ms"),
+        Column("Of that in shard workers, ms", "shard_workers_cpu_ms"),
+        Column("Commits", "commits"),
+        Column("Syncs", "syncs"),
+        Column("Frames from dispatchers", "dispatcher_frames"),
+        Column("Frames from instances", "instance_frames"),
+    ]
+    return case_table("Shard workers x instances", cases, columns)
+
+
+def large_fleets(run: Selection) -> str:
+    """Add up the phases of each fleet."""
+    rows = []
+    for kind, fleets in run.benchmark("scale").by("fleet").items():
+        for size, fleet in fleets.by("workers").items():
+            row = [
+                f"{size} protocol workers" if kind == "protocol" else f"{size} instances",
+                cell(fleet.total("requests")),
+                cell(fleet.total("failed_requests"), ZERO),
+                cell(fleet.total("unplanned_elections"), ZERO),
+                cell(fleet.value("leader_cpu")),
+            ]
+            rows.append(row)
+    return table(["Fleet", "Requests", "Failed", "Unplanned elections", "Leader's CPU, % of a core"], rows)
+
+
+def chat_phases(run: Selection) -> str:
+    """Compare the autoscaled pool with the fixed ones."""
+    rows = []
+    for phase, case in run.benchmark("scaling").by("phase").items():
+        prompt = case.where(of="within 2 s")
+        smallest = prompt.value("turns", "smallest")
+        offered = sum(case.values("turns", of="accepted") + case.values("turns", of="refused"))
+        autoscaled = cell(prompt.value("turns"), Target(low=smallest))
+        rows.append(
+            [phase.capitalize(), cell(offered), autoscaled, cell(smallest), cell(prompt.value("turns", "largest"))]
+        )
+    return table(["Phase", "Turns offered", "In time: autoscaled", "Smallest pool", "Largest pool"], rows)
+
+
+def autoscaling(run: Selection) -> str:
+    """Show the autoscaler's targets."""
+    scaling = run.benchmark("scaling")
+    planned = scaling.value("instances_for_peak", by="capacity plan")
+    needed = scaling.value("instances_for_peak", by="utilization")
+    figures = [
+        Figure("From a rise in chat until a new instance serves, s", scaling.value("new_capacity_s"), NEW_CAPACITY_S),
+        Figure("The same after a step to twice the slots, s", scaling.value("reaction_s"), Target(high=20)),
+        Figure("Steady utilization, %", scaling.value("utilization_percent", phase="steady"), UTILIZATION_PERCENT),
+        Figure("Accepted turns that failed", scaling.total("turns", of="failed"), ZERO),
+        Figure("Alerts firing", scaling.highest("alerts_firing"), ZERO),
+        Figure("Planned instances over those needed", ratio(planned, needed), Target(low=0.7, high=1.3)),
+    ]
+    for count, case in scaling.by("instances").items():
+        figures += [
+            Figure(
+                f"Leader's CPU for {count} instances, % of a core", case.value("leader_cpu_percent"), Target(high=5)
+            ),
+            Figure("Leader's memory for them, MiB", case.value("leader_memory_mib"), Target(high=100)),
+        ]
+    return figure_table(figures)
+
+
+def traces(run: Selection) -> str:
+    """Compare the autoscaler with HPA, in a column for each trace."""
+    columns = {f"`{name}`": _trace_cells(name, case) for name, case in run.benchmark("scaling").by("trace").items()}
+    labels = dict.fromkeys(label for cells in columns.values() for label in cells)
+    rows = [[label, *(cells[label] for cells in columns.values())] for label in labels]
+    return table(["Measure", *columns], rows)
+
+
+def _trace_cells(name: str, case: Selection) -> dict[str, str]:
+    hpa = "hpa_equal_cost"
+
+    def percentage(metric: str, system: str = OURS) -> float | None:
+        return percent(case.value(metric, system))
+
+    overloaded = percentage("overloaded_share")
+    hpa_overloaded = percentage("overloaded_share", hpa)
+    overload_target = Target(high=0.5 if name.startswith("azure") else 1)
+    hpa_in_band = percentage("in_band_share", hpa)
+    band_target = Target(low=90) if name.startswith("ms_") else ANY
+    in_band_min = max(hpa_in_band or 0, band_target.low or 0)
+    hpa_resizes = case.value("size_changes", hpa)
+    hpa_late = difference(100, percentage("sla_share", hpa))
+    cost = ratio(case.value("instance_hours"), case.value("instance_hours", "hpa"))
+    peer_error = percentage("forecast_error", "statsforecast")
+    return {
+        "Time overloaded, %": cell(overloaded, Target(high=hpa_overloaded)),
+        "Time overloaded, ours / HPA": cell(ratio(overloaded, hpa_overloaded), overload_target),
+        "Target for that ratio": str(overload_target),
+        "Outside the SLA, %": cell(difference(100, percentage("sla_share")), Target(high=hpa_late)),
+        "HPA outside the SLA, %": cell(hpa_late),
+        "Resizes": cell(case.value("size_changes"), Target(high=hpa_resizes)),
+        "HPA's resizes": cell(hpa_resizes),
+        "Time in the utilization band, %": cell(percentage("in_band_share"), Target(low=in_band_min)),
+        "HPA's time in the band, %": cell(hpa_in_band),
+        "Target for the band, %": str(band_target),
+        "Instance-hours, ours / HPA at its default": cell(cost, Target(high=1)),
+        "Forecast error, %": cell(percentage("forecast_error"), Target(high=peer_error)),
+        "statsforecast's error, %": cell(peer_error),
+    }
