@@ -75,6 +75,147 @@ class AlertRule(Record, proto="alert_types.AlertRule"):
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class VariableChange(Record, proto="release.VariableChange"):
+    """A variable was set to another value, or removed."""
+
+    name: str = ""
+    """Its name."""
+    pool: str = ""
+    """Its pool; empty for all."""
+    release: int = 0
+    """The release that changed it."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class Release(Record, proto="release.Release"):
+    """One deployment of an app. Its files and settings never change."""
+
+    number: int = 0
+    """It counts the app's deployments, from 1. 0 means that there has been none."""
+    archive_hash: str = ""
+    """The SHA-256 of its archive in hexadecimal; empty if it has no files. Whoever knows all of it may fetch the
+    archive, so a list shows only its start to callers other than operators."""
+    llm: str = ""
+    """The [llm] table as JSON, without the key; empty if each worker uses its own. A list shows it only to
+    operators."""
+    is_removal: bool = False
+    """It is the record of `releases remove`: each worker runs the app from its own disk."""
+    pools: Sequence[str] = field(default_factory=list)
+    """The app's pools. Only an instance that may serve one of them gets the release."""
+    grace_s: float = 0.0
+    """How long running attempts may go on with the previous code."""
+    is_forced: bool = False
+    """It was not proved, and instances change to it even if that fails a health check."""
+    copy_of: int = 0
+    """The earlier release whose files and settings it deploys again; 0 for none."""
+    deployed_by: str = ""
+    """Set by the masters: the caller's role and id."""
+    deployed_from: str = ""
+    """The account and the machine that ran the command, as it reported them."""
+    deployed_unix_ms: int = 0
+    """Set by the masters."""
+    is_rolled_back: bool = False
+    """Set by the masters: a rollback has replaced it, so later rollbacks pass over it."""
+    content_since: int = 0
+    """The release since which the files and settings have been the same; 0 if an older build has deployed this
+    one."""
+    variable_changes: Sequence[VariableChange] = field(default_factory=list)
+    """The last change of each variable. Each release repeats them, because the history has gaps."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class AppVariable(Record, proto="release.AppVariable"):
+    """An environment variable of an app."""
+
+    name: str = ""
+    """Its name."""
+    pool: str = ""
+    """The pool that gets it; empty for all."""
+    value: str = ""
+    """A secret. Empty in a list."""
+
+
+RolloutState: TypeAlias = Literal["", "serving", "loading", "failed", "down", "ahead"]
+"""How far an instance has come with its app's current release.
+
+- `""`: Not set.
+- `"serving"`: It takes attempts with that release.
+- `"loading"`: It is on its way there.
+- `"failed"`: It cannot load the release, and keeps trying.
+- `"down"`: It does not answer, and loads the release when it returns.
+- `"ahead"`: It has a later release than the backup from which the cluster was restored.
+"""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class AppReport(Record, proto="release.AppReport"):
+    """What an instance says about its app in each heartbeat."""
+
+    app: str = ""
+    """As "module:attribute"."""
+    release: int = 0
+    """The number of the release that it has loaded, or else of the last one that it had; 0 for none."""
+    deployed_unix_ms: int = 0
+    """When that was deployed. After a restore, numbers can repeat."""
+    is_ready: bool = False
+    """Whether it takes attempts with that code."""
+    failed_release: int = 0
+    """The release that `NodeMetrics.app_error` is about."""
+    version: str = ""
+    """The hash of its Python files."""
+    loaded_unix_ms: int = 0
+    """When it loaded them."""
+    shadowed_variables: Sequence[str] = field(default_factory=list)
+    """Its machine's variables that deployed variables or settings replace with another value."""
+    machine_variables: Sequence[str] = field(default_factory=list)
+    """The variables that it has only from its machine's environment file, and its own keys of model providers."""
+    last_failed_tasks: Sequence[str] = field(default_factory=list)
+    """The handlers whose latest attempt there has failed, since it loaded the app."""
+    needs_restart: Sequence[str] = field(default_factory=list)
+    """The CLUSTER__ variables that have changed in that file, and that only a restart applies."""
+    hides_disk: bool = False
+    """It has started with other code for the app on its disk."""
+    libraries: Mapping[str, str] = field(default_factory=dict)
+    """The versions of the libraries that the app has imported, by name."""
+    outdated_attempts: int = 0
+    """The attempts that still run on earlier code."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class InstanceRollout(Record, proto="release.InstanceRollout"):
+    """One instance of an app."""
+
+    id: str = ""
+    """The worker's id."""
+    state: RolloutState = ""
+    """Its state."""
+    is_stateless: bool = False
+    """Whether it holds no shards."""
+    pools: Sequence[str] = field(default_factory=list)
+    """The pools that it has registered."""
+    report: AppReport = field(default_factory=AppReport._absent)
+    """Its latest report; absent if there is none."""
+    error: str = ""
+    """Why it has failed. It may quote a secret, so only operators get it."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class AppReleases(Record, proto="release.AppReleases"):
+    """The releases and instances of one app."""
+
+    app: str = ""
+    """As "module:attribute"."""
+    releases: Sequence[Release] = field(default_factory=list)
+    """Newest first, so the first is current. Empty if the app has never been deployed."""
+    variables: Sequence[AppVariable] = field(default_factory=list)
+    """Without their values."""
+    instances: Sequence[InstanceRollout] = field(default_factory=list)
+    """By id."""
+    warnings: Sequence[str] = field(default_factory=list)
+    """How the instances differ from each other or from what is deployed, apart from their states."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
 class JobFieldChange(Record, proto="cron.JobFieldChange"):
     """One field of a definition that changed."""
 
@@ -102,6 +243,20 @@ class ApplyJobsResponse(Record, proto="cron.ApplyJobsResponse"):
     """Pruned jobs."""
     changes: Sequence[JobFieldChange] = field(default_factory=list)
     """Field-level changes of the created and changed jobs."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class Attachment(Record, proto="thread.Attachment"):
+    """A file of a message. Either `reference` or `url` is set."""
+
+    media_type: str = ""
+    """Such as "image/png"."""
+    filename: str = ""
+    """May be empty."""
+    reference: str = ""
+    """One of the user's blobs, which is kept as long as the thread."""
+    url: str = ""
+    """An HTTP address. The cluster never fetches it."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -462,6 +617,24 @@ class ChangeSettingsResponse(Record, proto="cluster.ChangeSettingsResponse"):
 
     settings: Settings = field(default_factory=Settings._absent)
     """The updated settings."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class ConnectionInfo(Record, proto="connection.ConnectionInfo"):
+    """What may be shown of a user's connection. It has no token."""
+
+    name: str = ""
+    """As the app has declared it."""
+    account: str = ""
+    """The user's address or name at the service, if the service has told it."""
+    scopes: Sequence[str] = field(default_factory=list)
+    """The scopes that the user has granted."""
+    connected_unix_ms: int = 0
+    """When the user connected it."""
+    refreshed_unix_ms: int = 0
+    """When its access token was last issued."""
+    is_expired: bool = False
+    """The service no longer accepts the grant, so the user must connect again."""
 
 
 OverlapPolicy: TypeAlias = Literal["", "skip", "allow", "queue", "cancel_previous"]
@@ -1724,40 +1897,6 @@ class Utilization(Record, proto="session.Utilization"):
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
-class AppReport(Record, proto="release.AppReport"):
-    """What an instance says about its app in each heartbeat."""
-
-    app: str = ""
-    """As "module:attribute"."""
-    release: int = 0
-    """The number of the release that it has loaded, or else of the last one that it had; 0 for none."""
-    deployed_unix_ms: int = 0
-    """When that was deployed. After a restore, numbers can repeat."""
-    is_ready: bool = False
-    """Whether it takes attempts with that code."""
-    failed_release: int = 0
-    """The release that `NodeMetrics.app_error` is about."""
-    version: str = ""
-    """The hash of its Python files."""
-    loaded_unix_ms: int = 0
-    """When it loaded them."""
-    shadowed_variables: Sequence[str] = field(default_factory=list)
-    """Its machine's variables that deployed variables or settings replace with another value."""
-    machine_variables: Sequence[str] = field(default_factory=list)
-    """The variables that it has only from its machine's environment file, and its own keys of model providers."""
-    last_failed_tasks: Sequence[str] = field(default_factory=list)
-    """The handlers whose latest attempt there has failed, since it loaded the app."""
-    needs_restart: Sequence[str] = field(default_factory=list)
-    """The CLUSTER__ variables that have changed in that file, and that only a restart applies."""
-    hides_disk: bool = False
-    """It has started with other code for the app on its disk."""
-    libraries: Mapping[str, str] = field(default_factory=dict)
-    """The versions of the libraries that the app has imported, by name."""
-    outdated_attempts: int = 0
-    """The attempts that still run on earlier code."""
-
-
-@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
 class NodeMetrics(Record, proto="session.NodeMetrics"):
     """Resource usage of one worker."""
 
@@ -1869,6 +2008,62 @@ class ListNodesResponse(Record, proto="cluster.ListNodesResponse"):
 
     nodes: Sequence[NodeView] = field(default_factory=list)
     """Sorted by id."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class ResidentInfo(Record, proto="resident.ResidentInfo"):
+    """One resident program of one user."""
+
+    user: str = ""
+    """The user."""
+    name: str = ""
+    """The resident's name."""
+    state: str = ""
+    """"asleep", "waiting for memory", "starting", "idle", "busy", "stopping", "backing off" after a failure, or
+    "held" because its user is suspended or over a quota."""
+    reason: str = ""
+    """Why it waits or is held."""
+    error: str = ""
+    """Why it last failed, unless it has worked since. It can quote the program's output, so the reader role gets
+    none."""
+    wake_unix_ms: int = 0
+    """When it starts by itself; 0 if it is awake, or if only a turn wakes it."""
+    instance_id: str = ""
+    """The instance that runs it."""
+    memory_bytes: int = 0
+    """What its processes use."""
+    reserved_bytes: int = 0
+    """What its instance has reserved for it."""
+    tokens: float = 0.0
+    """The tokens of all its runs."""
+    cost_usd: float = 0.0
+    """Their cost in US dollars, without the calls whose price is unknown."""
+    task_id: str = ""
+    """The task of its current or last run, which has its log."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class HashRange(Record, proto="task.HashRange"):
+    """A range of key hashes."""
+
+    first: int = 0
+    """The first hash."""
+    last: int = 0
+    """The last hash."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class ListResidentsResponse(Record, proto="task.ListResidentsResponse"):
+    """A page of residents."""
+
+    residents: Sequence[ResidentInfo] = field(default_factory=list)
+    """Ordered by user, and then by name."""
+    next: str = ""
+    """Where the next page starts; empty on the last one."""
+    silent_shards: Sequence[int] = field(default_factory=list)
+    """The shards that did not answer. Their residents are missing from the list."""
+    ranges: Sequence[HashRange] = field(default_factory=list)
+    """With `is_routed`: the shards that this answer covers."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -2296,16 +2491,6 @@ class TaskInfo(Record, proto="task.TaskInfo"):
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
-class HashRange(Record, proto="task.HashRange"):
-    """A range of key hashes."""
-
-    first: int = 0
-    """The first hash."""
-    last: int = 0
-    """The last hash."""
-
-
-@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
 class ListTasksResponse(Record, proto="task.ListTasksResponse"):
     """Matching tasks."""
 
@@ -2575,6 +2760,53 @@ class RecoverShardResponse(Record, proto="cluster.RecoverShardResponse"):
     """True if no acknowledged write is lost."""
 
 
+ReloadStage: TypeAlias = Literal["", "waiting", "importing", "starting", "checking", "serving"]
+"""What a worker does during a reload.
+
+- `""`: Not set.
+- `"waiting"`: It waits for an earlier reload.
+- `"importing"`: It imports the app.
+- `"starting"`: It runs the startup hooks.
+- `"checking"`: It runs the health checks.
+- `"serving"`: The new version gets all new attempts. This is the last message.
+"""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class WorkerApp(Record, proto="app.WorkerApp"):
+    """The app of one worker."""
+
+    worker_id: str = ""
+    """The worker's id."""
+    app: str = ""
+    """As "module:attribute". If the worker runs no app, this and all later fields are empty."""
+    version: str = ""
+    """The version that gets new attempts; empty if none has loaded."""
+    source_roots: Sequence[str] = field(default_factory=list)
+    """The directories and files that the version was read from."""
+    main_file: str = ""
+    """The file of the app's module."""
+    names: Sequence[str] = field(default_factory=list)
+    """The version's tasks and pipelines."""
+    outdated_attempts: int = 0
+    """The attempts that still run in the processes of earlier versions, including residents."""
+    hash_seed: int = 0
+    """The PYTHONHASHSEED of its handler processes, for a rehearsal. Only GetApp sets it, because progress is
+    logged."""
+    llm: str = ""
+    """The version's [llm], as in `Release`. Only GetApp sets it."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class ReloadProgress(Record, proto="app.ReloadProgress"):
+    """A worker has reached a stage of a reload."""
+
+    stage: ReloadStage = ""
+    """The stage."""
+    app: WorkerApp = field(default_factory=WorkerApp._absent)
+    """The worker's app at this moment. It has the new version only in the last stage."""
+
+
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
 class RenewCertificateResponse(Record, proto="access.RenewCertificateResponse"):
     """A new certificate for the same key."""
@@ -2594,6 +2826,52 @@ class ReplaceMasterResponse(Record, proto="cluster.ReplaceMasterResponse"):
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class ScheduleTiming(Record, proto="schedule.ScheduleTiming"):
+    """When a schedule runs."""
+
+    cron: str | None = None
+    """A cron expression."""
+    every_ms: int | None = None
+    """An interval. The phase is a hash of the user and name."""
+    at_unix_ms: int | None = None
+    """Once."""
+    timezone: str = ""
+    """The IANA zone of `cron`; empty for UTC."""
+    is_loop: bool = False
+    """Follow the cron job that fans out the task. The cluster sets `cron`, which is empty while no such job runs."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class ScheduleDefinition(Record, proto="schedule.ScheduleDefinition"):
+    """What a schedule runs, and when. Turns and clients replace it as a whole."""
+
+    task: str = ""
+    """The task or pipeline."""
+    arguments: str = ""
+    """A JSON object."""
+    timing: ScheduleTiming = field(default_factory=ScheduleTiming._absent)
+    """When."""
+    priority: TaskPriority = ""
+    """Overrides the task's class."""
+    priority_max: TaskPriority = ""
+    """The creator's class limit. Set by the cluster."""
+    changed_unix_ms: int = 0
+    """When it was written. Set by the cluster."""
+    instance_pool: str = ""
+    """If a stateless instance wrote it: the pool of the task that it held. Set by the owner."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class Secret(Record, proto="task.Secret"):
+    """A secret of a user, without its value."""
+
+    name: str = ""
+    """Unique for the user."""
+    updated_unix_ms: int = 0
+    """When it was last set."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
 class SetPoolSizeResponse(Record, proto="scaling.SetPoolSizeResponse"):
     """The size is committed. Instances start or drain afterwards."""
 
@@ -2609,6 +2887,270 @@ class SplitShardResponse(Record, proto="cluster.SplitShardResponse"):
     """Id of the lower half."""
     upper_shard_id: int = 0
     """Id of the upper half."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class OpenTurn(Record, proto="thread.OpenTurn"):
+    """A turn that has not ended."""
+
+    id: str = ""
+    """The task's id."""
+    position: int = 0
+    """The position of its user's message."""
+    has_started: bool = False
+    """It has run, or another turn has taken its message."""
+    taker: str = ""
+    """The turn that has taken its message."""
+    needs_answer: bool = False
+    """It waits for an answer to an approval."""
+    superseded_by: int = 0
+    """The position of the rewind or reset that has cancelled it, or 0. It is about to end."""
+    is_working: bool = False
+    """It runs, is about to, or waits for a child task. False while it waits for anything else, or is being
+    cancelled."""
+    is_unchecked: bool = False
+    """Its task has a guard, which has not answered yet, so other tasks do not read this turn."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class Thread(Record, proto="thread.Thread"):
+    """A conversation of one user."""
+
+    id: str = ""
+    """Chosen by whoever writes to it first."""
+    title: str = ""
+    """The beginning of its first message, unless it has been changed."""
+    task: str = ""
+    """The task of its first turn. A token that lists tasks reaches only their threads."""
+    created_unix_ms: int = 0
+    """When its first event was stored."""
+    updated_unix_ms: int = 0
+    """When a message was last posted to it, by the user or by a task that was not asked."""
+    length: int = 0
+    """The position of its last event."""
+    turns: Sequence[OpenTurn] = field(default_factory=list)
+    """The turns that have not ended, oldest first. Not stored."""
+    last_summary: int = 0
+    """The position of its latest summary that is not superseded, or 0."""
+    last_rewind: int = 0
+    """The position of its latest rewind or reset, or 0."""
+    last_reset: int = 0
+    """The position of its latest reset, or 0."""
+    last_posted: int = 0
+    """The position of the latest message that was posted, by the user or by a task that was not asked."""
+    last_turn: int = 0
+    """The position of the user's latest message, which may be superseded; 0 if there is none. A `control` does not
+    count."""
+    has_resident: bool = False
+    """A resident program has answered in it. That keeps its own history, so the thread cannot be rewound or reset."""
+    last_refusal: int = 0
+    """The position of its latest refusal, or 0."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class ToolCall(Record, proto="thread.ToolCall"):
+    """A model's request to run a tool."""
+
+    id: str = ""
+    """The provider's id."""
+    name: str = ""
+    """The tool."""
+    arguments: str = ""
+    """JSON, as the model wrote it."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class GuardVerdict(Record, proto="thread.GuardVerdict"):
+    """What a task's guard has decided about a message."""
+
+    task: str = ""
+    """The name of that task."""
+    text: str | None = None
+    """If the guard has changed the text: what tasks and models read in its place."""
+    refusal: str = ""
+    """If it has refused the message: the reply to the user."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class ThreadSpan(Record, proto="thread.ThreadSpan"):
+    """The events from `start` until before `end`, except for those in `kept`. Turns can overlap, so a span of
+    whole turns may have to leave some events out."""
+
+    start: int = 0
+    """The first position."""
+    end: int = 0
+    """The position after the last."""
+    kept: Sequence[int] = field(default_factory=list)
+    """In ascending order."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class TurnUsage(Record, proto="thread.TurnUsage"):
+    """The model calls of all attempts of a turn, and those that a resident made for it. Child tasks are not
+    included."""
+
+    tokens: float = 0.0
+    """Tokens charged."""
+    output_tokens: float = 0.0
+    """The part of them that models generated."""
+    cost_usd: float = 0.0
+    """Their cost in US dollars, without the unpriced calls. A user's token does not get it."""
+    unpriced_calls: int = 0
+    """Model calls whose price is unknown. A user's token does not get it either."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class ThreadEvent(Record, proto="thread.ThreadEvent"):
+    """One entry of a transcript, or a draft. Which fields are set depends on the type."""
+
+    type: str = ""
+    """"user": a message, which starts a turn. "assistant": a finished message, with any reasoning and tool calls.
+    "notice": a text for the user that is not the assistant's words, such as a channel's answer to a command.
+    "tool": the result of a tool call. "approval": the turn waits for the user's answer. "answer": that wait has
+    ended. "end": the turn has ended. "rewind": the events that it `covers` are superseded, as by an edit of a
+    message. "reset": the same for the whole conversation before it. "refusal": a guard has refused its turn's
+    message. The user still sees that turn, but no model reads it. "summary": its text stands for the events
+    that it `covers` in a model's history. "heard": a caller has interrupted its turn. In a model's history, its
+    text replaces all that the turn has said. "draft": more of an assistant's message that is still being
+    written. It is not stored. "waiting": the turn waits for a provider or is paused, and the text says so. It
+    is not stored either."""
+    position: int = 0
+    """Starts at 1. It is the cursor for reading on. A draft has none."""
+    id: str = ""
+    """Unique among the events that are not superseded. A draft has the id that its finished message gets."""
+    turn: str = ""
+    """The id of the task that it belongs to."""
+    unix_ms: int = 0
+    """When it was stored."""
+    text: str = ""
+    """The text of a message, a tool's result, an approval's question, or an error that the user may see."""
+    reasoning: str = ""
+    """The model's reasoning before the text."""
+    tool_calls: Sequence[ToolCall] = field(default_factory=list)
+    """The calls of an assistant's message, or the one that an approval is for."""
+    tool_call_id: str = ""
+    """The call that a tool's result answers."""
+    is_error: bool = False
+    """The tool has failed, or was not allowed to run."""
+    attachments: Sequence[Attachment] = field(default_factory=list)
+    """The files of a message."""
+    signal: str = ""
+    """The signal that answers an approval."""
+    approval_id: str = ""
+    """The approval that an answer closes."""
+    value: str = ""
+    """An answer as JSON; empty if the wait has timed out."""
+    sender: str = ""
+    """Who answered. See TaskSignal."""
+    state: str = ""
+    """How a turn ended: "succeeded", "failed", "cancelled" or "expired"."""
+    error_code: str = ""
+    """Unless it succeeded, the code of its error."""
+    taker: str = ""
+    """The turn that has taken this one's message, and holds its reply."""
+    is_reset: bool = False
+    """The draft replaces the earlier ones with its id. Otherwise it continues them."""
+    waiting_reason: str = ""
+    """On "waiting": the cause, for an operator. A user's token does not get it."""
+    finish_reason: str = ""
+    """On "end": "length" or "content_filter" if the reply ends where a model was cut off."""
+    turn_position: int = 0
+    """The position of its turn's message. An event that is part of no turn has its own position here."""
+    superseded_by: int = 0
+    """The position of the rewind or reset that has superseded it; 0 if it is visible. A follower gets each event
+    as it was stored, and must apply the `covers` of later rewinds and resets itself."""
+    is_refused: bool = False
+    """Its turn has a "refusal". A read sets this, so a follower does not get it."""
+    is_automatic: bool = False
+    """On "refusal": no guard has asked for it. The turn has failed or was stopped while it was unchecked."""
+    verdict: GuardVerdict = field(default_factory=GuardVerdict._absent)
+    """On "user", once its guard has answered. A user's token does not get it."""
+    covers: ThreadSpan = field(default_factory=ThreadSpan._absent)
+    """The events that a rewind, a reset or a summary applies to."""
+    previous_summary: int = 0
+    """On "summary": the position of the summary that it continues, or 0."""
+    tool_names: Sequence[str] = field(default_factory=list)
+    """On "rewind": the tools that the superseded turns have called, except for calls that were not approved."""
+    unapproved_tool_names: Sequence[str] = field(default_factory=list)
+    """On "rewind": those of `tool_names` whose every call has waited for a question, and got no yes."""
+    is_withdrawn: bool = False
+    """On "answer" and "tool": a later message has withdrawn the approval, so what it asked for did not run."""
+    outlasts_messages: bool = False
+    """On "approval": a later message does not withdraw it."""
+    is_front_end_call: bool = False
+    """On "approval": the user's page is to run the tool call, and the answer is its result."""
+    takes_code: bool = False
+    """On "approval": the answer is a code. A message that is only a code answers it, and starts no turn."""
+    is_notice: bool = False
+    """Set on every notice, including those that an earlier version has stored with the type "assistant"."""
+    is_markdown: bool = False
+    """On "notice": its text is to be shown as Markdown."""
+    control: str = ""
+    """On "user", if the thread has answered the message itself: "stop" or "bare_answer". No model reads that turn."""
+    held_call_ids: Sequence[str] = field(default_factory=list)
+    """On "approval", if a tool asks: the id of its call, and then those of the calls that cannot begin before it
+    ends."""
+    step_names: Sequence[str] = field(default_factory=list)
+    """On "end", if a tool call has no result: the steps that have finished since the turn's last call or result."""
+    elapsed_ms: int = 0
+    """On "end": the time since the turn was accepted, including its waits."""
+    usage: TurnUsage = field(default_factory=TurnUsage._absent)
+    """On "end", if the turn has called a model: what it has used. It outlasts the task's record."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class ThreadList(Record, proto="thread.ThreadList"):
+    """Some of a user's threads."""
+
+    threads: Sequence[Thread] = field(default_factory=list)
+    """The most recently updated one first."""
+    next: str = ""
+    """Where the next page starts; empty at the end."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class ThreadMatch(Record, proto="thread.ThreadMatch"):
+    """A message that a search has found."""
+
+    thread: str = ""
+    """The id of its thread."""
+    title: str = ""
+    """That thread's title."""
+    position: int = 0
+    """Its position there."""
+    type: str = ""
+    """"user", "assistant" or "notice"."""
+    unix_ms: int = 0
+    """When it was stored."""
+    excerpt: str = ""
+    """Up to 300 characters of its text, around the query's first word."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class ThreadMatches(Record, proto="thread.ThreadMatches"):
+    """A page of a search."""
+
+    matches: Sequence[ThreadMatch] = field(default_factory=list)
+    """The most recently updated thread first, and within each thread the newest message first."""
+    next: str = ""
+    """Where the search goes on; empty at the end. A page examines a bounded number of events, so even an empty one
+    may have a `next`."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class ThreadPage(Record, proto="thread.ThreadPage"):
+    """Part of a transcript."""
+
+    thread: Thread = field(default_factory=Thread._absent)
+    """The thread as of this page."""
+    events: Sequence[ThreadEvent] = field(default_factory=list)
+    """Oldest first."""
+    approvals: Sequence[ThreadEvent] = field(default_factory=list)
+    """The approvals that wait for an answer, wherever they are in the transcript."""
+    summary: ThreadEvent = field(default_factory=ThreadEvent._absent)
+    """For the view "history": the latest summary, if there is one."""
+    has_more: bool = False
+    """The range has further events: later ones if it has `after`, and otherwise earlier ones."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
