@@ -29,6 +29,8 @@ ALTERNATIVES = {
     "queue_depth": ("tasks_throttled", "Throttled tasks"),
 }
 """The metric and title that replace an indicator while their value is higher."""
+FEW_FAILURES = "handler_error_rate == 0 and consecutive_failures < 3"
+"""No handler has failed five attempts in a minute, or three tasks in a row."""
 
 USERS_PER_INSTANCE = 5
 PEAK_FACTOR = 1.5
@@ -57,6 +59,8 @@ def assess(values: Mapping[str, float]) -> GetCapacityResponse:
         level = LEVELS[0 if None in results else 1 + results.count(True)]
         if metric == "tasks_throttled" and parse(PROVIDER_UNAVAILABLE).evaluate(values):
             level = max(level, "critical", key=LEVELS.index)  # However few they are, none of them gets through.
+        if metric == "error_rate" and parse(FEW_FAILURES).evaluate(values):
+            level = min(level, "warning", key=LEVELS.index)  # On a quiet cluster, one bad input is a rate of 100%.
         unit, value = METRICS[metric].unit, values.get(metric)
         indicators.append(
             CapacityIndicator(metric=metric, title=title, unit=unit, value=value, level=level, thresholds=thresholds)

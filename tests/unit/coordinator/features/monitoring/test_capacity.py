@@ -73,3 +73,11 @@ def test_commands_without_a_cluster(
 ) -> None:
     assert main.run(["--config", str(tmp_path / "missing.toml"), *command.split()]) == status
     assert expected in " ".join("".join(capsys.readouterr()).split())
+
+
+@pytest.mark.parametrize(
+    ("handler_rate", "in_a_row", "level"), [(0, 1, "warning"), (100, 0, "emergency"), (0, 3, "emergency")]
+)
+def test_an_error_rate_is_only_a_warning_until_failures_repeat(handler_rate: int, in_a_row: int, level: str) -> None:
+    values = {"error_rate": 100, "handler_error_rate": handler_rate, "consecutive_failures": in_a_row}
+    assert capacity.assess(values).level == level
