@@ -3,7 +3,7 @@
 Each round, the first step that applies decides:
 
 1. A size outside the limits is corrected, even while paused or without data.
-2. If every instance is unhealthy, all are replaced.
+2. If every instance is unhealthy, all the managed ones are replaced.
 3. Without metrics, or while all running tasks hang, the size is held.
 4. Of the rules that ask for more instances, the largest wins. A rule whose last instances did not help is held.
 5. Of those that ask for fewer, the largest step wins. Demand, residents, CPU and the forecast can veto it.
@@ -181,7 +181,9 @@ class Autoscaler:
                 return _settle_on(size, Cause.LIMITS, f"{size_min} instances were started by hand")
             return _settle_on(size, Cause.LIMITS, f"{size_min} to {size_max} instances")
 
-        if fleet.ready and metrics.get("unhealthy_instances") and metrics.get("healthy_instances") == 0:
+        # Workers that were started by hand cannot be replaced, and they all look unhealthy after a full restart.
+        can_replace = fleet.ready > fleet.unmanaged
+        if can_replace and metrics.get("unhealthy_instances") and metrics.get("healthy_instances") == 0:
             limit = limit_replacement(scale, seen.wall_ms)
             return _settle_on(size, Cause.EMERGENCY, "all instances are unhealthy", limit=limit)
 

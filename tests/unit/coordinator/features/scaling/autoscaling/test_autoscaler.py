@@ -197,6 +197,13 @@ def test_a_forecast_only_scales_out(policy: str, forecast: float, size: int) -> 
     assert pool.scale.desired == size
 
 
+@pytest.mark.parametrize(("unmanaged", "is_emergency"), [(3, False), (2, True)])
+def test_an_emergency_needs_an_instance_that_can_be_replaced(unmanaged: int, is_emergency: bool) -> None:
+    pool = ScaledPool(3)
+    pool.fleet = Fleet(ready=3, unmanaged=unmanaged)
+    assert pool.run(2, 0, healthy_instances=0, unhealthy_instances=3).replaces_all == is_emergency
+
+
 def test_a_paused_pool_reports_what_it_would_do() -> None:
     """Neither load nor an emergency acts."""
     pool = ScaledPool(2)
