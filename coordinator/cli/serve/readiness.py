@@ -73,13 +73,20 @@ def describe_serving(machine: Machine, cluster: MachineCluster, client: ClusterC
         f"Serving {worker.app} from {machine.directory}.",
         f"  release  {release}",
         *([f"  workers  {len(worker_ids)}, behind one gateway port"] if len(worker_ids) > 1 else []),
-        f"  survives {survival_text(status)}",
+        f"  survives {describe_survival(status)}",
         f"  gateway  {scheme}://{address}/v1/tasks (CA: {cluster.certificates / 'authority.crt'})",
         f"  token    in {token}, valid for {TOKEN_DAYS} days from the first start",
         f"  budget   {budget}",
         f"  manage   export CLUSTER_CONFIG={shlex.quote(str(machine.config_path))}; clusterctl status",
         *(f"error: {error}" for error in table_errors),
     )
+
+
+def describe_survival(status: records.GetStatusResponse) -> str:
+    """Say what the cluster survives. This is printed once, so it gives no count while other machines still start."""
+    if len(status.masters) > 1 and status.shards_short_of_replicas:
+        return "fewer failures until all replicas are in sync; see `clusterctl status`"
+    return survival_text(status)
 
 
 def _require_master(machine: Machine, cluster: MachineCluster, status: records.GetStatusResponse) -> None:

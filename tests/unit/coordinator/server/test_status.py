@@ -10,6 +10,7 @@ from immutables import Map
 
 from coordinator.api import records
 from coordinator.api.v1 import cluster_pb2, session_pb2
+from coordinator.cli.serve.readiness import describe_survival
 from coordinator.cli.status import survival_text
 from coordinator.common.config.settings import PlacementSettings
 from coordinator.common.model import ClusterSettings, Node, NodeState, Shard, WallMs
@@ -94,6 +95,13 @@ def test_the_failures_that_five_machines_survive(
     inputs = StatusInputs([master(f"m{number}") for number in range(5)], NOW, shard_health=[health])
     fill_status(response := cluster_pb2.GetStatusResponse(), state, inputs)
     assert survival_text(cast("records.GetStatusResponse", response)) == expected
+
+
+@pytest.mark.parametrize(("machines", "shards_short", "has_one_copy"), [(3, 8, False), (2, 0, True), (1, 0, True)])
+def test_serve_counts_no_copies_while_replicas_catch_up(machines: int, shards_short: int, has_one_copy: bool) -> None:
+    masters = [master(f"m{number}") for number in range(machines)]
+    response = cluster_pb2.GetStatusResponse(masters=masters, copies_min=1, shards_short_of_replicas=shards_short)
+    assert ("ONE copy" in describe_survival(cast("records.GetStatusResponse", response))) == has_one_copy
 
 
 def test_unreachable_master_reports_the_remaining_fault_tolerance() -> None:
