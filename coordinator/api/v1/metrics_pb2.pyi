@@ -1166,6 +1166,7 @@ class PoolSamples(_message.Message):
     SAMPLES_FIELD_NUMBER: _builtins.int
     USER_HASHES_FIELD_NUMBER: _builtins.int
     HANDLERS_FIELD_NUMBER: _builtins.int
+    RESULTS_FIELD_NUMBER: _builtins.int
     pool: _builtins.str
     """The pool."""
     @_builtins.property
@@ -1180,6 +1181,10 @@ class PoolSamples(_message.Message):
     def handlers(self) -> _containers.RepeatedCompositeFieldContainer[Global___HandlerProgress]:
         """The progress of its handlers."""
 
+    @_builtins.property
+    def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___HandlerResults]:
+        """The handlers that have ended a task. An older worker sends none."""
+
     def __init__(
         self,
         *,
@@ -1187,14 +1192,51 @@ class PoolSamples(_message.Message):
         samples: _abc.Iterable[Global___MetricSample] | None = ...,
         user_hashes: _abc.Iterable[_builtins.int] | None = ...,
         handlers: _abc.Iterable[Global___HandlerProgress] | None = ...,
+        results: _abc.Iterable[Global___HandlerResults] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["handlers", b"handlers", "pool", b"pool", "samples", b"samples", "user_hashes", b"user_hashes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["handlers", b"handlers", "pool", b"pool", "results", b"results", "samples", b"samples", "user_hashes", b"user_hashes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PoolSamples: _TypeAlias = PoolSamples  # noqa: Y015
+
+@_typing.final
+class HandlerResults(_message.Message):
+    """How one handler's latest tasks have ended in one dispatcher."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    SUCCEEDED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    FAILED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The task's name."""
+    succeeded_unix_ms: _builtins.int
+    """When a task last succeeded, or 0."""
+    cause: _builtins.str
+    """How the last of them failed. Readers may see it."""
+    @_builtins.property
+    def failed_unix_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """When the latest tasks since then failed for good, oldest first."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        succeeded_unix_ms: _builtins.int = ...,
+        failed_unix_ms: _abc.Iterable[_builtins.int] | None = ...,
+        cause: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "failed_unix_ms", b"failed_unix_ms", "name", b"name", "succeeded_unix_ms", b"succeeded_unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HandlerResults: _TypeAlias = HandlerResults  # noqa: Y015
 
 @_typing.final
 class HandlerProgress(_message.Message):

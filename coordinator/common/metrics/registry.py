@@ -166,7 +166,7 @@ METRICS: dict[str, Metric] = {
         ("overdue_time", "ms", "max", "How far a task that only needs a slot is past the SLA of its class."),
         ("stalled_time", "ms", "max", "How long a handler has had overdue tasks without starting one."),
         ("handler_error_rate", "%", "max", "The highest error_rate of a handler with five failures in a minute, or 0."),
-        ("consecutive_failures", "", "max", "Tasks in a row that one handler has failed for good, on one worker."),
+        ("consecutive_failures", "", "max", "Tasks in a row that one handler has failed for good, on any workers."),
         ("sla_time", "ms", "min", "The shortest SLA among the classes that had tasks in the last minute."),
         ("dead_letters", "", "sum", "Failed tasks that are kept to be redriven."),
         ("residents_awake", "", "sum", "Resident programs that have an instance. They hold no slot."),

@@ -14,7 +14,7 @@ from copy import copy
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from coordinator.api.v1.metrics_pb2 import HandlerProgress, MetricSample
+from coordinator.api.v1.metrics_pb2 import HandlerProgress, HandlerResults, MetricSample
 from coordinator.api.v1.session_pb2 import Heartbeat, Utilization
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.metrics.registry import (
@@ -34,6 +34,7 @@ from coordinator.core.machine.state import State
 from coordinator.features.monitoring.hangs import HangDetector
 from coordinator.features.monitoring.planning.measuring import WorkerLoad, measure_groups
 from coordinator.features.monitoring.samples import Sample, combine, count_users
+from coordinator.features.monitoring.streaks import Streak, StreakCounter
 from coordinator.features.tasks import catalog
 
 Snapshot = dict[MetricScope, dict[str, dict[str, float]]]
@@ -73,6 +74,7 @@ class _PoolReport(NamedTuple):
     samples: dict[Subject, Sample]
     user_hashes: Sequence[int]
     handlers: Sequence[HandlerProgress]
+    results: Sequence[HandlerResults]
 
 
 class _Dispatcher(NamedTuple):
@@ -100,6 +102,8 @@ class Aggregator:
         self._dispatchers: dict[str, _Dispatcher] = {}
         self._hangs = defaultdict[str, HangDetector](HangDetector)
         self._hang_notes: dict[str, str] = {}
+        self._streak_counters = defaultdict[str, StreakCounter](StreakCounter)
+        self._streaks: dict[str, Streak] = {}
         self._published: dict[Subject, dict[str, float]] = {}
         self._explanations: dict[tuple[Subject, str], str] = {}
         self._instances: list[_Instance] = []
@@ -124,7 +128,12 @@ class Aggregator:
         if heartbeat.HasField("dispatcher"):
             # The original handlers would keep the heartbeat in memory.
             pools = {
-                each.pool: _PoolReport(_decode(each.samples), each.user_hashes[:], list(map(copy, each.handlers)))
+                each.pool: _PoolReport(
+                    samples=_decode(each.samples),
+                    user_hashes=each.user_hashes[:],
+                    handlers=list(map(copy, each.handlers)),
+                    results=list(map(copy, each.results)),
+                )
                 for each in heartbeat.dispatcher.pools
             }
             self._dispatchers[node_id] = _Dispatcher(now_s, heartbeat.dispatcher.shards, pools)
@@ -159,6 +168,8 @@ class Aggregator:
         reports = [each for one in self._dispatchers.values() for pool, each in one.pools.items() if covers(pool)]
         if metric == "tasks_stuck":
             return max((text for pool, text in self._hang_notes.items() if covers(pool)), default="")
+        if metric == "consecutive_failures":
+            return max((each for pool, each in self._streaks.items() if covers(pool)), default=Streak()).cause
         if metric == "healthy_instances":
             names = sorted(each.id for each in self._instances if covers(*each.pools) and each.status == "unhealthy")
             return f"no heartbeat from {format_names(names)}" if names else ""
@@ -321,7 +332,22 @@ class Aggregator:
             hangs = self._hangs[pool].assess(handlers, values, now_s)
             values |= hangs.values
             self._hang_notes[pool] = hangs.notes.get("tasks_stuck", "")
+
+        self._streaks = {pool: self._longest_streak(pool, found) for pool, found in complete.items()}
+        for pool, streak in self._streaks.items():
+            combined[Subject("pool", pool)]["consecutive_failures"] = streak.tasks
+        if CLUSTER in combined:
+            combined[CLUSTER]["consecutive_failures"] = max(self._streaks.values()).tasks
         return combined
+
+    def _longest_streak(self, pool: str, reports: Sequence[_PoolReport]) -> Streak:
+        streaks = [self._streak_counters[pool].longest([each for report in reports for each in report.results])]
+        for report in reports:
+            if not report.results:  # An older worker sends only its own count.
+                sample = report.samples.get(Subject("pool", pool), Sample())
+                tasks = round(sample.values.get("consecutive_failures", 0))
+                streaks.append(Streak(tasks, sample.notes.get("consecutive_failures", "")))
+        return max(streaks)
 
     def _complete_cluster(self, cluster: dict[str, float], pools: list[dict[str, float]], state: State) -> None:
         _derive_load(cluster)

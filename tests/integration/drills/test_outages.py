@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -21,6 +22,7 @@ from coordinator.features.monitoring import capacity
 from coordinator.features.monitoring.alerts.evaluation import NO_DATA_MS
 from coordinator.features.monitoring.alerts.rules import BUILT_IN
 from coordinator.features.scaling.bottlenecks.settings import SIGNATURES, BottleneckSettings
+from coordinator.features.tasks.client import TaskHandle
 from tests.integration.drills.operator import Operator, operate
 from tests.support.faults.small_disk import fill, small_disk_or_none
 from tests.support.waiting import WAIT_S, wait_until
@@ -61,12 +63,13 @@ class Traffic:
 
     def __init__(self, operator: Operator, name: str) -> None:
         self._tasks, self._name, self._due_s = operator.client.tasks, name, 0.0
+        self.submitted: list[TaskHandle[Any]] = []
 
     def __call__(self) -> None:
         if time.monotonic() >= self._due_s:
             self._due_s = time.monotonic() + 0.2
             for _ in range(3):
-                self._tasks.submit(self._name, {})
+                self.submitted.append(self._tasks.submit(self._name, {}))
 
 
 def wait_for_bottleneck(operator: Operator, cause: str, meanwhile: Traffic | None = None) -> None:
@@ -167,6 +170,12 @@ def test_a_handler_that_always_fails(operator: Operator) -> None:
     operator.wait_for_page("tasks_failing", cause := "task broken raises KeyError", traffic)
     operator.wait_for_first_problem(cause, traffic)
     assert "secret" not in str(operator.client.status()) + str(operator.pager.received)
+
+    # Only a success of this handler after its last failure ends `tasks_failing_repeatedly`.
+    for each in traffic.submitted:
+        each.wait(WAIT_S)
+    operator.client.tasks.submit("broken", {"is_fixed": True}).result(WAIT_S)
+    operator.wait_until_well()
 
 
 @pytest.mark.campaign

@@ -15,8 +15,9 @@ async def ask(ctx: Context) -> str:
 
 
 @app.task(pool="gpt")
-async def broken(ctx: Context) -> None:
-    raise KeyError("a secret of the user")
+async def broken(ctx: Context, is_fixed: bool = False) -> None:
+    if not is_fixed:
+        raise KeyError("a secret of the user")
 
 
 @app.task(pool="gpt")

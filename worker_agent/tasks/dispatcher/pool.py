@@ -223,10 +223,12 @@ class Pool:
         """Count a final result and apply a throttle, once the attempt's task has been queued again or has ended."""
         entry = claim.entry
         if result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED:
-            self.streaks.on_success(entry.name)
+            self.streaks.on_success(entry.name, self._clock.wall_ms())
         elif claim.task.state == task_pb2.TASK_STATE_FAILED and claim.instance.id in self.routing.offers:
             status = self.routing.offers[claim.instance.id].status
-            self.streaks.on_final_failure(claim, result, instance=status, now_s=self._clock.monotonic())
+            self.streaks.on_final_failure(
+                claim, result, instance=status, now_s=self._clock.monotonic(), now_ms=self._clock.wall_ms()
+            )
         if not result.throttle:
             successor = self._gates.release_successor(entry)
             if successor:

@@ -181,6 +181,7 @@ def pool_samples(pool: Pool, now_s: float, now_ms: int) -> PoolSamples:
         pool=pool.name,
         samples=[sample.to_proto(subject) for subject, sample in samples.by_subject.items()],
         user_hashes=pool.meter.user_hashes(now_s),
+        results=pool.streaks.results(now_s),
         handlers=pool.meter.progress.report(attempts, now_ms),
     )
 

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptResult, InstanceStatus
+from coordinator.api.v1.metrics_pb2 import HandlerResults
 from coordinator.common.model import errors
 from coordinator.features.monitoring.samples import EventWindow, Sample
 from coordinator.features.tasks.model import CLASSES, SUMMARY_TASK_PREFIX
@@ -25,6 +26,8 @@ FAILURES_MIN = 5
 """More than the attempts of one task, so that a single bad input is not a failing handler."""
 STREAK_TTL_S = 12 * 3600
 """Twice the longest delay before a thread's summary is tried again."""
+STREAK_TASKS_MAX = 100
+"""Every heartbeat carries the time of each of these failures."""
 _EXCEPTION = re.compile(r"(?P<type>\w{1,60})(?::|$)")
 _REFUSALS = frozenset(
     kind.__name__
@@ -62,15 +65,17 @@ class _Streak(NamedTuple):
 class _FailedTasks(NamedTuple):
     """The tasks of one handler that have failed for good since its last success, in one release."""
 
-    tasks: int
+    times_ms: tuple[int, ...]
     app: str
     release: int
     last_s: float
-    how: str
+    cause: str
 
 
 class FailureStreaks:
     """Counts the tasks in a row that each handler has failed. On a quiet cluster, they are too few for a rate.
+
+    A dispatcher sees only the tasks of its own shards, so the leader combines the `results` of all.
 
     Args:
         releases: A live view of the number of each app's current release.
@@ -79,12 +84,16 @@ class FailureStreaks:
     def __init__(self, releases: Mapping[str, int]) -> None:
         self._releases = releases
         self._by_handler: dict[str, _FailedTasks] = {}
+        self._succeeded_ms: dict[str, int] = {}
 
-    def on_success(self, name: str) -> None:
+    def on_success(self, name: str, now_ms: int) -> None:
         """End a handler's streak."""
         self._by_handler.pop(name, None)
+        self._succeeded_ms[name] = now_ms
 
-    def on_final_failure(self, claim: Claim, result: AttemptResult, *, instance: InstanceStatus, now_s: float) -> None:
+    def on_final_failure(
+        self, claim: Claim, result: AttemptResult, *, instance: InstanceStatus, now_s: float, now_ms: int
+    ) -> None:
         """Count a task that has failed on this instance, and is not retried."""
         name = claim.entry.name
         has_own_alert = claim.entry.is_resident or name.startswith(SUMMARY_TASK_PREFIX)
@@ -95,22 +104,35 @@ class FailureStreaks:
             return
         self._forget_outdated(now_s)
         earlier = self._by_handler.get(name)
+        times_ms = (*earlier.times_ms, now_ms) if earlier else (now_ms,)
+        where = f"in release {release}, " if release else ""
         self._by_handler[name] = _FailedTasks(
-            tasks=earlier.tasks + 1 if earlier else 1,
+            times_ms=times_ms[-STREAK_TASKS_MAX:],
             app=instance.app,
             release=release,
             last_s=now_s,
-            how=f"task {name} {_describe_failure(result)}",
+            cause=f"{where}task {name} {_describe_failure(result)}",
         )
 
     def report(self, sample: Sample, now_s: float) -> None:
-        """Add the longest streak to a pool's sample."""
+        """Add the longest streak to a pool's sample, for an older leader that does not read `results`."""
         self._forget_outdated(now_s)
-        worst = max(self._by_handler.values(), key=lambda each: each.tasks, default=None)
-        sample.values["consecutive_failures"] = worst.tasks if worst else 0
+        worst = max(self._by_handler.values(), key=lambda each: len(each.times_ms), default=None)
+        sample.values["consecutive_failures"] = len(worst.times_ms) if worst else 0
         if worst:
-            where = f"in release {worst.release}, " if worst.release else ""
-            sample.notes["consecutive_failures"] = where + worst.how
+            sample.notes["consecutive_failures"] = worst.cause
+
+    def results(self, now_s: float) -> list[HandlerResults]:
+        """Return each handler's last success, and its failures since then."""
+        self._forget_outdated(now_s)
+        results = {
+            name: HandlerResults(name=name, succeeded_unix_ms=at_ms) for name, at_ms in self._succeeded_ms.items()
+        }
+        for name, streak in self._by_handler.items():
+            handler = results.setdefault(name, HandlerResults(name=name))
+            handler.failed_unix_ms.extend(streak.times_ms)
+            handler.cause = streak.cause
+        return list(results.values())
 
     def _forget_outdated(self, now_s: float) -> None:
         for name, streak in list(self._by_handler.items()):
