@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import operator
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from datetime import UTC, datetime
 from enum import Enum
 from pathlib import Path
@@ -21,9 +21,11 @@ from openai.types import CompletionUsage
 from pydantic import BaseModel
 from starlette.datastructures import Address
 
+from coordinator.client import Schedule
 from coordinator.common.model.errors import InvalidRequest
-from worker_agent import App, PermanentError
+from worker_agent import App, File, PermanentError
 from worker_agent.integrations.langgraph import durable
+from worker_agent.integrations.langgraph.serializer import StrictSerializer
 from worker_agent.testing import AppTester
 
 
@@ -52,6 +54,10 @@ class State(TypedDict, total=False):
 
 class Declared(State):
     runnable: RunnablePassthrough  # type: ignore[type-arg]
+
+
+class WithSchedule(State):
+    schedule: Schedule
 
 
 class Reversing:
@@ -106,6 +112,29 @@ async def test_crafted_bytes_run_nothing(tmp_path: Path, serde: Any, name: str) 
 
 def run(command: str) -> None:
     raise AssertionError(f"a function of the app was called with {command!r}")
+
+
+FILE = File(b"\x89", "image/png", filename=File.__module__)
+STORED_FILE = ormsgpack.Ext(2, ormsgpack.packb(["coordinator.features.threads.calls", "File", FILE._asdict()]))
+
+
+def holding(file: Any) -> Any:
+    return {(1, 2): Cart([file], Color.RED), "at": datetime(2026, 1, 1, tzinfo=UTC)}
+
+
+async def test_a_listed_class_loads_after_its_module_has_moved() -> None:
+    serde = EncryptedSerializer(Reversing(), JsonPlusSerializer(allowed_msgpack_modules=[File]))
+    assert await stored(holding(STORED_FILE), serde) == holding(FILE)
+
+
+async def test_a_class_of_the_schema_loads_after_its_module_has_moved() -> None:
+    values = {field.name: None for field in fields(Schedule)}
+    schedule = ormsgpack.Ext(2, ormsgpack.packb(["coordinator.features.schedules.model", "Schedule", values]))
+    assert type(await stored(schedule, state=WithSchedule)) is Schedule
+
+
+def test_a_moved_class_is_stored_as_an_older_worker_expects() -> None:
+    assert StrictSerializer().dumps_typed(holding(FILE)) == JsonPlusSerializer().dumps_typed(holding(STORED_FILE))
 
 
 async def test_pickle_is_refused() -> None:
