@@ -18,6 +18,18 @@ class TypedAnswer(NamedTuple):
     """None if the message does not have the declared type."""
 
 
+class DenialReason(str):
+    """The text that a client has sent in place of a yes. It is false, so `if interrupt("Pay?"):` does not pay.
+
+    A checkpoint stores it as a plain string.
+    """
+
+    __slots__ = ()
+
+    def __bool__(self) -> bool:
+        return False
+
+
 def takes_message(schema: object) -> bool:
     """Return whether a JSON schema allows only texts and numbers. One that allows `true` is an approval's."""
     options = _options(schema)

@@ -30,7 +30,8 @@ from pydantic import TypeAdapter, ValidationError
 from coordinator.features.tasks.differences import Difference
 from worker_agent.errors import NonDeterministic
 from worker_agent.integrations.common.steps import setting
-from worker_agent.integrations.langgraph.answer_types import takes_message
+from worker_agent.integrations.langgraph.answer_types import DenialReason, takes_message
+from worker_agent.integrations.langgraph.front_end import FRONT_END_CALL
 from worker_agent.integrations.langgraph.identity import plain_input
 from worker_agent.integrations.langgraph.run import GraphRun
 from worker_agent.integrations.langgraph.thread import VALUE, Row
@@ -126,12 +127,22 @@ class Asker:
                 self.has_rejected_answer = True
                 raise GraphInterrupt([asked])
         try:
-            return interrupt()
+            answer = interrupt()
         except GraphInterrupt:
             # The row shares the list, because a @task that was called before the question may start after it.
             row = Row("question", namespace="", id=self._id_of(self._answer_count), info=self._started, refs={})
             self._on_loop(lambda: self._run.hold([row]))
             raise
+        if isinstance(answer, str) and response_schema is None and self._was_shown_as_approval(question):
+            return DenialReason(answer)
+        return answer
+
+    def _was_shown_as_approval(self, question: Any) -> bool:
+        """Return whether a chat's user was asked to approve or deny. Elsewhere, the app decides what a text means."""
+        run = self._run
+        is_from_client = run.has_signalled_answers or run.typed_answer is not None
+        is_for_page = isinstance(question, dict) and question == FRONT_END_CALL
+        return run.adapter.is_in_conversation and is_from_client and not is_for_page
 
     def _compare(self, answered: Interrupt, question: Any) -> None:
         serde = self._run.serde

@@ -8,6 +8,7 @@ from typing import Annotated, Any, Literal
 
 import pytest
 from langchain.agents import create_agent
+from langchain_core.messages import AIMessage
 from langchain_core.tools import tool
 from langchain_openai import ChatOpenAI
 from langgraph.graph import MessagesState
@@ -58,9 +59,9 @@ async def say(tester: AppTester, *messages: str) -> list[str]:
     return replies
 
 
-async def approve(tester: AppTester) -> Any:
+async def decide(tester: AppTester, *, answer: object) -> Any:
     question = tester.transcript("a", user="ann")[-1]
-    await tester.signal(question.turn, question.signal, True)
+    await tester.signal(question.turn, question.signal, answer)
     return await tester.result(question.turn)
 
 
@@ -99,7 +100,7 @@ async def test_the_user_can_change_the_subject() -> None:
 async def test_parallel_questions_are_asked_in_turn_and_approvals_last() -> None:
     async with serve(asks(None, "Pay?"), asks(str, "A?"), asks(str, "B?"), parallel=True) as tester:
         assert await say(tester, "Hi", "a", "b") == ["A?", "B?", "approval: Pay?"]
-        assert await approve(tester) == "'b'"
+        assert await decide(tester, answer=True) == "'b'"
 
 
 @pytest.mark.parametrize("schema", [None, bool, bool | str, Any])
@@ -110,8 +111,22 @@ async def test_no_message_answers_an_approval(schema: Any, caplog: pytest.LogCap
         assert "response_schema" not in caplog.text
         assert await say(tester, "no, wrong address", "1") == [f"approval: Pay?\n\n{HOW_TO_ANSWER}"] * 2
         assert "response_schema=str" in caplog.text
-        assert await approve(tester) == "True"
+        assert await decide(tester, answer=True) == "True"
         assert await say(tester, "Again") == ["approval: Pay?"]
+
+
+@pytest.mark.parametrize(("answer", "verdict"), [(True, "paid"), (False, "kept"), ("no, wrong address", "kept")])
+async def test_a_node_can_read_the_reason_for_a_no_but_it_is_false(answer: object, verdict: str) -> None:
+    def node(_: Any) -> Any:
+        given = interrupt("Pay?")
+        outcome = f"{'paid' if given else 'kept'}: {given}"
+        interrupt(outcome, response_schema=str)  # The node runs again for this, and must decide the same.
+        return {"messages": [AIMessage(outcome, additional_kwargs={"given": given})]}
+
+    async with serve(node) as tester:
+        await say(tester, "Hi")
+        assert await decide(tester, answer=answer) == f"{verdict}: {answer}"
+        assert await say(tester, "Thanks") == [f"{verdict}: {answer}"]
 
 
 async def test_a_question_that_has_become_an_approval_takes_no_message() -> None:
@@ -175,7 +190,7 @@ async def test_a_tool_asks_for_a_number_and_then_for_a_yes(is_approved: bool) ->
     async with AppTester(app, model=model) as tester:
         assert (await say(tester, "It broke", "x", "7"))[::2] == ["Order number?", "approval: Refund 7?"]
         if is_approved:
-            await approve(tester)
+            await decide(tester, answer=True)
         await say(tester, "no, wrong address")
         events = tester.transcript("a", user="ann")
     assert paid == ([7] if is_approved else [])
