@@ -58,6 +58,13 @@ def read_samples(page: Path) -> list[Sample]:
     return samples
 
 
+def file_sample(page: str, name: str) -> str:
+    """Return the code of a file that a page shows in one block."""
+    (path,) = (each for each in PAGES if page_name(each) == page)
+    (code,) = (each.code for each in read_samples(path) if each.file == name)
+    return code
+
+
 def blocks(page: str, heading: str) -> list[str]:
     """Return the code of a section's `run by` blocks."""
     (path,) = (each for each in PAGES if page_name(each) == page)

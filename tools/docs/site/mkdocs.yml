@@ -58,6 +58,12 @@ plugins:
 nav:
   - Start:
       - Overview: index.md
+      - The cluster:
+          - deploy/by-hand.md
+          - concepts/shards.md
+          - concepts/ring.md
+          - deploy/joining.md
+          - operate/cron.md
       - Tutorial: tutorial.md
       - moving.md
   - Build:
@@ -112,11 +118,9 @@ nav:
           - deploy/machines.md
           - deploy/containers.md
           - deploy/windows.md
-          - deploy/by-hand.md
           - deploy/deploying.md
           - deploy/rehearsal.md
           - deploy/configuration.md
-          - deploy/joining.md
           - deploy/proxy.md
           - deploy/brokers.md
       - Secure:
@@ -130,7 +134,6 @@ nav:
           - operate/alerts.md
           - operate/quotas.md
           - operate/users.md
-          - operate/cron.md
           - operate/recovery.md
       - Scale:
           - scale/autoscaling.md
@@ -141,7 +144,6 @@ nav:
           - scale/shards.md
           - scale/bottlenecks.md
   - Concepts:
-      - concepts/shards.md
       - concepts/journal.md
       - concepts/dispatch.md
       - concepts/scaling.md

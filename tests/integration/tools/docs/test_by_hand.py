@@ -40,16 +40,18 @@ def test_a_cluster_is_built_by_hand(tmp_path: Path, consul_binary: Path, monkeyp
     writer, join = blocks("deploy/by-hand.md", "5. Join a worker, and watch shards move")
     Path("cluster.toml").write_text(block("deploy/by-hand.md", "1. Describe the cluster"))
     Path("writer.py").write_text(writer)
+    _, *readme_scripts = blocks("README.md", "Use the cluster")
     steps = [
         "ip link set lo up",
         block("deploy/by-hand.md", "2. Issue the certificates"),
         block("deploy/by-hand.md", "3. Start Consul and the masters"),
         block("deploy/by-hand.md", "4. Start two workers"),
         join,
+        block("deploy/by-hand.md", "See who owns each cron job"),
         "curl --silent --noproxy '*' http://127.0.0.1:8500/v1/catalog/service/worker-agent > joined.json",
         block("deploy/by-hand.md", "6. Call the gRPC API"),
         block("deploy/by-hand.md", "7. Let the worker leave"),
-        blocks("README.md", "Run a cluster")[2].replace("tools/", f"{ROOT}/tools/"),
+        *(script.replace("tools/", f"{ROOT}/tools/") for script in readme_scripts),
         block("deploy/by-hand.md", "8. Stop"),
     ]
     output = Terminal(UNSHARE).run("\n".join(steps).replace("/path/to/checkout", str(ROOT)))
@@ -60,11 +62,13 @@ def test_a_cluster_is_built_by_hand(tmp_path: Path, consul_binary: Path, monkeyp
     assert re.search(r"(?m)^[1-9]\d* writes, 0 missing$", output)
     assert '"value": "aGVsbG8="' in output
     assert "w3 is deregistered from the masters and Consul" in output
-    assert '"id": "w4"' in output
+    assert re.search(r"(?m)^report .* w[123] ", output)
+    assert '"id": "w1"' in output
+    assert "w4 is deregistered from the masters and Consul" in output
 
 
 def test_the_readme_describes_the_same_cluster() -> None:
-    in_readme = parse(blocks("README.md", "Run a cluster")[1], "README.md")
+    in_readme = parse(blocks("README.md", "Use the cluster")[0], "README.md")
     in_guide = parse(block("deploy/by-hand.md", "1. Describe the cluster"), "by-hand.md")
     assert in_readme.masters == in_guide.masters
     assert in_readme.discovery == in_guide.discovery

@@ -14,7 +14,7 @@ from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.rpc.locator import quickstart_config
 from coordinator.local.local_cluster import make_config
 from coordinator.local.quickstart import save_directory
-from tests.support.samples import block, blocks, read_samples
+from tests.support.samples import block, blocks, file_sample
 from tests.support.servers.programs import require_program
 from tests.support.servers.scripted_model import scripted_model
 from tests.support.terminal import Terminal, search_path
@@ -51,18 +51,16 @@ def small_cluster(home: Path) -> None:
 def test_the_quickstart(home: Path) -> None:
     """The second start has the first one's state. Needs the ports of `clusterctl dev`."""
     (app := home / "app").mkdir()
-    (app / "my_agent.py").write_text(
-        next(each.code for each in read_samples(ROOT / "README.md") if each.file == "my_agent.py")
-    )
+    (app / "my_agent.py").write_text(file_sample("README.md", "my_agent.py"))
     first = Terminal.local(app, XDG_CACHE_HOME=home / ".cache", PYTHONPYCACHEPREFIX="")
     second = Terminal.local(app, PATH=search_path())
     for number in (1, 2):
-        with first.running(f"{ROOT}/" + blocks("README.md", "Run a cluster")[0], READY, INSTALL_S):
-            assert f"Message {number}" in second.run(CHAT)
+        with first.running(f"{ROOT}/" + block("README.md", "On three masters and three workers"), READY, INSTALL_S):
+            assert f"message number {number}" in second.run("echo hi | clusterctl chat ask --user ann --thread web")
 
 
 def test_the_readme_installs_as_the_tutorial_does() -> None:
-    assert block("tutorial.md", "1. Install").endswith(block("README.md", "Try it"))
+    assert block("tutorial.md", "1. Install").endswith(block("README.md", "Run an agent"))
 
 
 @pytest.mark.campaign

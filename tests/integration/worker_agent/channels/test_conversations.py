@@ -13,7 +13,7 @@ from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.features.tasks.notices import FAILED_TEXT
 from tests.support.drivers.chat import CHAT, OTHER, PHONE, World, linked_world, said
-from tests.support.samples import block
+from tests.support.samples import block, file_sample
 from tests.support.servers.llm import Provider
 from tests.support.servers.messaging import BOT_TOKEN, Sent
 from tests.support.webhooks import SECRET, standard_request, twilio_request
@@ -222,11 +222,10 @@ async def test_the_guide(monkeypatch: pytest.MonkeyPatch) -> None:
     assert sent == ["This address is now linked to ann.", "You said: hi", "Tea!"]
 
 
-@pytest.mark.smoke("Telegram and schedules")
-async def test_the_readme(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The README's assistant streams a model's reply into a thread, and schedules its greeting."""
-    monkeypatch.setenv("BOT_TOKEN", BOT_TOKEN)
-    exec(block("README.md", "Write an agent"), module := dict[str, Any]())
+@pytest.mark.smoke("Schedules")
+async def test_the_readme() -> None:
+    """The README's agent streams a model's reply into a thread, and schedules its greeting."""
+    exec(file_sample("README.md", "my_agent.py"), module := dict[str, Any]())
     async with Provider().serving() as provider:
         async with AppTester(module["app"], ClusterConfig(llm=LlmSettings(base_url=provider.url))) as tester:
             assert await tester.result(await tester.post("ask", "hi", user="ann", thread="web")) == "HI"
