@@ -24,25 +24,19 @@ from tools.dev.environment import ROOT
 
 pytestmark = pytest.mark.full
 
-BASELINE = "e1d07850"
-"""The earlier commit. Replace it with the tag of the last release once there is one."""
-PREVIOUS_CLUSTER_VERSION = 2
-
-
-@pytest.fixture
-def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The sources of the earlier commit."""
-    return extract_sources(BASELINE, tmp_path_factory.mktemp("previous"))
+BASELINES = {"e1d07850": 2, "49467be9": 7}
+"""Earlier commits, with their cluster versions. Add the tag of the last release once there is one."""
+OLDEST = "e1d07850"
 
 
 def production(config: ClusterConfig) -> ClusterConfig:
     return replace(
         config,
-        # The baseline refuses longer timeouts without an option that no longer exists.
+        # The oldest baseline refuses longer timeouts without an option that no longer exists.
         raft=replace(config.raft, election_timeout_s_min=1.5, election_timeout_s_max=3.0),
         placement=replace(config.placement, shards=12, replicas=3),
         state=replace(config.state, min_in_sync=2),
-        # The baseline does not know the options that tests set in these three sections.
+        # The oldest baseline does not know the options that tests set in these three sections.
         tasks=replace(config.tasks, hash_seed=0),
         backup=BackupSettings(),
         worker=replace(config.worker, slots=0),
@@ -50,8 +44,12 @@ def production(config: ClusterConfig) -> ClusterConfig:
     )
 
 
-def test_no_request_fails_during_an_upgrade(previous: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("baseline", BASELINES)
+def test_no_request_fails_during_an_upgrade(
+    baseline: str, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Old and new clients see no error and lose no write while each daemon is upgraded, and one is rolled back."""
+    previous = extract_sources(baseline, tmp_path_factory.mktemp("previous"))
     upgraded: set[str] = set()
 
     def command(daemon: Daemon) -> list[str]:
@@ -86,9 +84,10 @@ def test_no_request_fails_during_an_upgrade(previous: Path, tmp_path: Path, monk
         ):
             upgrade("m1")
             wait_until(lambda: client.masters.transfer("m1"), "the new release leads")
-            # The baseline lacks this command. In the log, it would stop every master that runs the baseline.
-            with pytest.raises(Refused, match="needs cluster version"):
-                cluster.client(["m1"]).secrets.rotate_key()
+            if baseline == OLDEST:
+                # The baseline lacks this command. In the log, it would stop every master that runs the baseline.
+                with pytest.raises(Refused, match="needs cluster version"):
+                    cluster.client(["m1"]).secrets.rotate_key()
             upgraded.remove("m1")
             restart("m1")
             wait_until(lambda: client.masters.transfer("m1"), "the master that was rolled back leads")
@@ -99,7 +98,7 @@ def test_no_request_fails_during_an_upgrade(previous: Path, tmp_path: Path, monk
             for master_id in ("m2", "m3"):
                 old_load()
                 client.masters.transfer(master_id)
-                assert client.status().cluster_version == PREVIOUS_CLUSTER_VERSION
+                assert client.status().cluster_version == BASELINES[baseline]
                 upgrade(master_id)
             wait_until(lambda: client.status().cluster_version == supported_version(), "the version is current")
             for worker_id in cluster.worker_ids:
