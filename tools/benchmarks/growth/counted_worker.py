@@ -40,14 +40,17 @@ def _count_calls(method_path: str, counts: memoryview, index: int) -> None:
 
 
 def _run_worker() -> None:
+    import worker_agent
     from worker_agent.main import main
 
+    # Earlier commits have these modules in worker_agent/data.
+    package = "cluster" if Path(worker_agent.__file__).with_name("cluster").is_dir() else "data"
     path = Path(sys.argv[1])
     path.write_bytes(array("q", [0] * len(METHODS)).tobytes())
     with path.open("r+b") as file:
         counts = memoryview(mmap.mmap(file.fileno(), 0)).cast("q")
     for index, method_path in enumerate(METHODS.values()):
-        _count_calls(method_path, counts, index)
+        _count_calls(method_path.replace(".cluster.", f".{package}."), counts, index)
     main(sys.argv[2:])
 
 
