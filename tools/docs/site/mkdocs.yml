@@ -107,6 +107,7 @@ nav:
           - calling/tasks.md
           - calling/client.md
           - calling/http.md
+          - calling/grpc.md
           - calling/chat-page.md
           - calling/front-ends.md
           - calling/chat-clients.md
