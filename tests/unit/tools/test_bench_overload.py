@@ -1,6 +1,5 @@
 """The overload benchmark counts only whole and prompt replies, and hides no loss."""
 
-
 import pytest
 
 from tools.benchmarks.overload.capacity import find_capacity
