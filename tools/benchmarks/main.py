@@ -111,7 +111,7 @@ def main(arguments: list[str]) -> int:
             getattr(module, entry, module.run)(emit, **selection)
         is_complete = True
     finally:
-        if origin and results:
+        if origin:
             record = records.Record(
                 name=options.name,
                 arguments=_recorded_arguments(options),

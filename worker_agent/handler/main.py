@@ -135,7 +135,7 @@ class _RemoteRuntime(NamedTuple):
 
 
 class _Service:
-    """Serves the executor's commands. See protocol/commands.py for their meaning."""
+    """Serves the executor's commands. See common/protocol/commands.py for their meaning."""
 
     def __init__(
         self,

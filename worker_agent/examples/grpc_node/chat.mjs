@@ -26,6 +26,7 @@ function submit(cluster, user, name, args) {
   });
 }
 
+// A slow task looks like a frozen worker, so the call is repeated at each deadline. Raise GIVE_UP_MS for long tasks.
 async function waitForResult(cluster, user, id) {
   const task = await cluster.atPrimary(user, async (worker) => {
     for await (const { tasks, errors } of worker.stream("TaskService", "WaitTasks", { ids: [id] })) {

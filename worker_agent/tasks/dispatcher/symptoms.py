@@ -27,7 +27,7 @@ FAILURES_MIN = 5
 STREAK_TTL_S = 12 * 3600
 """Twice the longest delay before a thread's summary is tried again."""
 STREAK_TASKS_MAX = 100
-"""Every heartbeat carries the time of each of these failures."""
+"""The most failures that a worker remembers for one handler, because every heartbeat carries their times."""
 _EXCEPTION = re.compile(r"(?P<type>\w{1,60})(?::|$)")
 _REFUSALS = frozenset(
     kind.__name__

@@ -108,7 +108,7 @@ def test_commands_print_only_through_the_console() -> None:
     problems = []
     for path in ROOT.rglob("*.py"):
         name = path.relative_to(ROOT).as_posix()
-        if re.search(r"\b(cli|console)/|^ui/command|^dev/errors", name) and name != "common/console/output.py":
+        if re.search(r"\b(cli|console)/|^ui/command|^local/errors", name) and name != "common/console/output.py":
             for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
                 problems += [f"{name}:{getattr(node, 'lineno', 0)}: {problem}" for problem in _problems(node, name)]
     assert not problems

@@ -71,7 +71,7 @@ class AttemptBlobs:
         self._user = user
 
     async def serve(self, request: BlobRequest) -> Response:
-        """Perform a request. See protocol/requests.py."""
+        """Perform a request. See common/protocol/requests.py."""
         store = self._blobs_of(self._user if request.user is None else request.user)
         match request:
             case OpenBlob():

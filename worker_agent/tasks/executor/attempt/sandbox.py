@@ -37,7 +37,7 @@ class AttemptSandbox:
         return self._sandbox.idle_s if self._sandbox else 0
 
     async def serve(self, request: SandboxRequest) -> Response:
-        """Perform a request. See protocol/requests.py."""
+        """Perform a request. See common/protocol/requests.py."""
         match request:
             case StartSandbox():
                 return request.respond(await self._start(request))

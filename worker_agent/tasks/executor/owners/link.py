@@ -1,4 +1,4 @@
-"""Serve the requests of a handler that concern its task's owner. See protocol/requests.py for their meaning.
+"""Serve the requests of a handler that concern its task's owner. See common/protocol/requests.py for their meaning.
 
 Invariant: every call ends with the owner's answer, or with TaskCancelled once the attempt is revoked. A change of owner
 only delays it, because holder.py sends again whatever is unanswered.
