@@ -116,7 +116,7 @@ def test_an_attachment_reaches_the_model_once(open_tab: Open, chats: Chats) -> N
     check(tab, "user look", "file image/png", "assistant 1: look")
     assert "/v1/threads/a/attachments/1/0" in str(tab.state["messages"])
     assert tab.do("regenerate") == "success"
-    assert "base64,cG5n" in str(chats.model.requests[-1])
+    assert PNG_URL in str(chats.model.requests[-1])
 
 
 def test_a_reload_in_mid_stream_joins_the_turn(open_tab: Open, chats: Chats) -> None:
