@@ -133,6 +133,11 @@ def user_error(task: task_pb2.Task | task_pb2.TaskInfo) -> tuple[str, str]:
         return task.error_code, QUOTA_TOO_SMALL_TEXT
     if task.error_code:
         return task.error_code, task.error
+    return _default_error(task)
+
+
+def _default_error(task: task_pb2.Task | task_pb2.TaskInfo) -> tuple[str, str]:
+    """Return the error code and message for a task whose app has given none."""
     if task.state == task_pb2.TASK_STATE_CANCELLED:
         return "cancelled", "the task was cancelled"
     if task.state == task_pb2.TASK_STATE_EXPIRED:
@@ -145,7 +150,9 @@ def user_error(task: task_pb2.Task | task_pb2.TaskInfo) -> tuple[str, str]:
 def chat_error(task: task_pb2.Task | task_pb2.TaskInfo) -> tuple[str, str]:
     """Like `user_error`, but in words for a person in a conversation, who knows nothing of tasks."""
     code, text = user_error(task)
-    if task.error_code:  # The app has chosen the words.
+    # A task that was read with a user's token already carries the default error, as if it were its own.
+    has_own_words = (code, text) != _default_error(task)
+    if has_own_words:
         return code, text
     return code, {"internal_error": FAILED_TEXT, "expired": EXPIRED_TEXT}.get(code, text)
 
