@@ -104,4 +104,5 @@ def test_the_tutorial(reader: Reader) -> None:
     reader.wait_for("reminded ann")
     reader.stop()
     reader.start()
-    reader.follow(steps, is_first=False)
+    # The agent refuses to pay for one seat twice.
+    reader.follow([each._replace(code=each.code.replace("12A", "14C")) for each in steps], is_first=False)
