@@ -2627,7 +2627,7 @@ class PlanCapacityResponse(Record, proto="metrics.PlanCapacityResponse"):
     basis: str = ""
     """What the answer rests on. Each line is a paragraph."""
     model: CapacityPlan = field(default_factory=CapacityPlan._absent)
-    """The specification's formula, which assumes heavy agents with 5 users per instance."""
+    """The rule of thumb, which assumes heavy agents with 5 users per instance."""
     measured: CapacityPlan = field(default_factory=CapacityPlan._absent)
     """The users and instances from the cost of a turn at the last day's peak; unset without enough load."""
     growth: Sequence[CapacityPlan] = field(default_factory=list)

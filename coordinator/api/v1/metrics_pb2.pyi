@@ -711,7 +711,7 @@ class PlanCapacityRequest(_message.Message):
     users: _builtins.int
     """Concurrent users."""
     peak_factor: _builtins.float
-    """Multiplies the users. If unset, it is 1, and 1.5 in the specification's formula."""
+    """Multiplies the users. If unset, it is 1, and 1.5 in the rule of thumb."""
     def __init__(
         self,
         *,
@@ -751,7 +751,7 @@ class PlanCapacityResponse(_message.Message):
     """What the answer rests on. Each line is a paragraph."""
     @_builtins.property
     def model(self) -> Global___CapacityPlan:
-        """The specification's formula, which assumes heavy agents with 5 users per instance."""
+        """The rule of thumb, which assumes heavy agents with 5 users per instance."""
 
     @_builtins.property
     def measured(self) -> Global___CapacityPlan:

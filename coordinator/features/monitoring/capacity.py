@@ -44,8 +44,7 @@ GROWTH_INSTANCES_MIN = 3
 USERS_MAX = 10**9
 PEAK_FACTOR_MAX = 1_000
 FORMULA_NOTE = (
-    f"The specification's formula assumes heavy agents with {USERS_PER_INSTANCE} users on an instance, and measures "
-    "nothing."
+    f"The rule of thumb assumes heavy agents with {USERS_PER_INSTANCE} users on an instance, and measures nothing."
 )
 
 

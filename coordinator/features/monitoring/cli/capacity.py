@@ -55,7 +55,7 @@ def show(session: Session, pool: str) -> None:
 @capacity.command()
 @click.option("--users", type=int, required=True, help="Users who are active in the busiest five minutes.")
 @click.option("--peak", type=float, help="Multiply the users by this. [default: 1, and 1.5 with --formula]")
-@click.option("--formula", is_flag=True, help="Also show the specification's formula for heavy agents.")
+@click.option("--formula", is_flag=True, help="Also show the rule of thumb for heavy agents.")
 @pass_session
 def plan(session: Session, users: int, peak: float | None, formula: bool) -> None:
     """Say how many workers a number of users needs, and how many of them must hold shards.
@@ -63,7 +63,7 @@ def plan(session: Session, users: int, peak: float | None, formula: bool) -> Non
     It measures what a turn cost at the last day's peak, and plans for each pool's target_percent, or for 70%.
     Without a cluster, or before it has had some load, it uses the benchmark's figure for streaming chat.
 
-    --formula also projects the specification's first two years, with at least 3 instances and a default peak of 1.
+    --formula also projects two years of growth, with at least 3 instances and a default peak of 1.
 
     \b
     Examples:

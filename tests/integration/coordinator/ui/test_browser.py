@@ -233,7 +233,7 @@ async def test_scaling_page_shows_decisions_and_plans(page: Page, client: Cluste
     client.scaling.set_size("default", 3)
     await page.get_by_label("Concurrent users").fill("1000")
     await page.keyboard.press("Enter")
-    await expect(row(page, "The specification's formula", "Heavy agents")).to_contain_text("2,400")
+    await expect(row(page, "The rule of thumb", "Heavy agents")).to_contain_text("2,400")
     assert "users=1000" in page.url
     await expect(page.locator(".legend")).to_contain_text("Instances")
 

@@ -60,7 +60,7 @@ def test_invalid_loads_are_refused(users: int, peak: float) -> None:
             "Instances 30 CPU cores 90 Memory (GB) 240 Disk (GB) 300 Network (Mbit/s) 3000",
         ),
         ("capacity plan --users 100", 0, "For 100 users at the peak, run 3 workers with 2 cores"),
-        ("capacity plan --users 100 --formula", 0, "The specification's formula"),
+        ("capacity plan --users 100 --formula", 0, "The rule of thumb"),
         ("capacity plan --users 100 --formula", 0, "Year 2 500 100 300 800 1000"),
         ("metrics list", 0, "cpu_percent % pool,node"),
         ("metrics list -o yaml", 0, "name: cpu_percent"),
