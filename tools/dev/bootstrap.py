@@ -44,6 +44,20 @@ MODULES = {
 }
 """The tools that run in the development environment."""
 TOOLS = ("quickstart", "node-join", "node-leave", "install", "install-consul", "lock", *MODULES)
+NODE_HELP = {
+    "node-join": """\
+usage: tools/node-join --id ID [--dir DIRECTORY] [--config FILE] [--timeout SECONDS] [--dry-run]
+                       [--app MODULE:APP] [--join HOST:PORT --token TOKEN]
+
+Start the worker ID on this machine, and wait until it has its share of the shards.
+The first run installs the package. For all options, see `clusterctl nodes join --help`.""",
+    "node-leave": """\
+usage: tools/node-leave --id ID [--dir DIRECTORY] [--config FILE] [--timeout SECONDS] [--dry-run] [--force]
+
+Move the shards and cron jobs off the worker ID on this machine, stop it and deregister it.
+For all options, see `clusterctl nodes leave --help`.""",
+}
+"""Printed without installing anything. clusterctl's own help lacks --id and --timeout."""
 
 
 def clusterctl_arguments(tool: str, arguments: list[str]) -> list[str]:
@@ -135,6 +149,8 @@ def main(arguments: list[str]) -> int:
             description = "Find or download Consul and print its path."
             argparse.ArgumentParser(prog="tools/install-consul", description=description).parse_args(arguments)
             print(debian_package.install(debian_package.CONSUL))
+        elif tool in NODE_HELP and ("--help" in arguments or "-h" in arguments):
+            print(NODE_HELP[tool])
         else:
             return launch(tool, arguments)
     except InstallError as error:
