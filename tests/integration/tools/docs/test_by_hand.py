@@ -35,7 +35,8 @@ def test_a_cluster_is_built_by_hand(tmp_path: Path, consul_binary: Path, monkeyp
     monkeypatch.setenv("PYTHON", sys.executable)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.chdir(tmp_path)
-    Terminal.local(tmp_path).run(f"{ROOT}/tools/node-join --help")  # The namespace reaches no package index.
+    # This installs the environment that node-join uses too. The namespace reaches no package index.
+    Terminal.local(tmp_path).run(f"{ROOT}/tools/quickstart --help")
 
     writer, join = blocks("deploy/by-hand.md", "5. Join a worker, and watch shards move")
     Path("cluster.toml").write_text(block("deploy/by-hand.md", "1. Describe the cluster"))
@@ -48,6 +49,7 @@ def test_a_cluster_is_built_by_hand(tmp_path: Path, consul_binary: Path, monkeyp
         block("deploy/by-hand.md", "4. Start two workers"),
         join,
         block("deploy/by-hand.md", "See who owns each cron job"),
+        block("deploy/by-hand.md", "Hand a job over"),
         "curl --silent --noproxy '*' http://127.0.0.1:8500/v1/catalog/service/worker-agent > joined.json",
         block("deploy/by-hand.md", "6. Call the gRPC API"),
         block("deploy/by-hand.md", "7. Let the worker leave"),
@@ -62,7 +64,11 @@ def test_a_cluster_is_built_by_hand(tmp_path: Path, consul_binary: Path, monkeyp
     assert re.search(r"(?m)^[1-9]\d* writes, 0 missing$", output)
     assert '"value": "aGVsbG8="' in output
     assert "w3 is deregistered from the masters and Consul" in output
-    assert re.search(r"(?m)^report .* w[123] ", output)
+    assert "w3 is in sync" in output
+    assert "w3 is primary, was" in output
+    before, after, *_ = re.findall(r"(?m)^report .*? (w[123]) +(w[123])", output)
+    (_, first_backup), (new_owner, _) = before, after
+    assert new_owner == first_backup
     assert '"id": "w1"' in output
     assert "w4 is deregistered from the masters and Consul" in output
 
