@@ -38,7 +38,7 @@ class AssignmentIndex:
         self._state = state
         self.sections = [part.assignment(state) for part in control_parts() if part.assignment]
         self._entries: dict[str, dict[int, tuple[Shard, Move | None, bytes]]] = {}
-        """Serialized entries and their inputs, by worker and shard id."""
+        """The cache of `entry`, by worker id and shard id: (shard, its move, the bytes serialized from them)."""
 
     def shards_of(self, node_id: str) -> frozenset[int]:
         """Return the ids of the worker's in-sync and joining shards."""

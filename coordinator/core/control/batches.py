@@ -10,8 +10,10 @@ from collections.abc import Iterator, Sequence
 from coordinator.api.v1 import command_pb2
 
 ENTRY_COMMANDS_MAX = 200
-"""Below the state machine's limit, because applying an entry blocks the event loop for about 70 us per command. Larger
-batches gain little: 200 commands already share one 0.1 ms append.
+"""The maximum number of commands that the leader packs into one Raft log entry.
+
+It is below the state machine's limit, because applying an entry blocks the event loop for about 70 us per command.
+Larger batches gain little: 200 commands already share one 0.1 ms append.
 """
 FRAMING_BYTES = 16
 """Maximum overhead per command in a batch: a tag and two lengths."""

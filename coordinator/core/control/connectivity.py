@@ -16,7 +16,10 @@ from coordinator.common.model.formatting import format_names
 from coordinator.core.machine.state import State
 
 LASTING_S = 3.0
-"""A cut is reported, and affects placement, only after this long. A restarting worker is briefly unreachable."""
+"""Seconds for which two workers must be unable to reach each other before that is reported or affects placement.
+
+The delay ignores a restarting worker, which is briefly unreachable.
+"""
 
 Cut = frozenset[str]
 
@@ -43,7 +46,7 @@ class Connectivity:
         return bool(old) and not _is_stateless(state, node_id)
 
     def cuts(self, now: Monotonic, lasting_s: float = 0) -> set[Cut]:
-        """Return the pairs that have been cut for at least this long."""
+        """Return the pairs of responsive workers that have been unable to reach each other for at least `lasting_s`."""
         responsive = self._responsive(now) if self._unreachable else frozenset()
         return {
             frozenset((node_id, peer))

@@ -22,7 +22,10 @@ SLOWDOWN = 4
 """The factor by which the suspicion and expiry timeouts grow."""
 ROUND_S = 0.1
 FAILOVERS_PER_ROUND = 8
-"""Applies with or without damping. Hundreds of failovers in one log entry would stall every master."""
+"""The maximum number of workers that are failed over per `ROUND_S`, with or without damping.
+
+Hundreds of failovers in one log entry would stall every master.
+"""
 
 
 class Damping:
@@ -39,7 +42,7 @@ class Damping:
         self._failovers = 0
 
     def is_active(self, now: Monotonic) -> bool:
-        """Return whether reactions are damped."""
+        """Return whether failure detection is slowed down, because many workers recently missed heartbeats."""
         return now < self.ends_at
 
     def check(self, now: Monotonic, state: State) -> None:

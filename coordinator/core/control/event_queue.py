@@ -19,7 +19,7 @@ from coordinator.core.control.interface import Applied, Event, HeartbeatReceived
 
 
 class EventQueue:
-    """The events that wait for the controllers."""
+    """The queue of events not yet delivered to the leader's controllers. Heartbeats are delivered first."""
 
     def __init__(self) -> None:
         self._heartbeats: deque[HeartbeatReceived] = deque()

@@ -18,10 +18,13 @@ from coordinator.core.machine.state import Change, State
 
 @dataclass(frozen=True, slots=True)
 class LeaderContext:
-    """What controllers are built from at the start of a term."""
+    """The inputs from which a feature builds its controllers when a master becomes the leader."""
 
     state: State
-    """Includes everything acknowledged before the term. `cluster_id` is empty until the cluster is bootstrapped."""
+    """The replicated state, including every write that was acknowledged before this leader's term.
+
+    Its `cluster_id` is empty until the cluster is bootstrapped.
+    """
     config: ClusterConfig
     tokens: Tokens
     now: Monotonic
@@ -53,7 +56,10 @@ class AssignmentSection(Protocol):
 
 @dataclass(frozen=True)
 class ControlPart:
-    """Controllers. They are created for each term, keep only soft state, and do no I/O."""
+    """A feature's factories for its controllers on the leader, and for its fields in the workers' assignments.
+
+    Controllers are created for each term, keep their state only in memory, and do no I/O.
+    """
 
     controllers: Callable[[LeaderContext], Iterable[Subscription]]
     assignment: Callable[[State], AssignmentSection] | None = None

@@ -136,7 +136,7 @@ class Propose:
     """Propose a command. The outcome arrives as a ProposalEnded with the same token."""
 
     token: int
-    """From `Tokens.next()`. Unique within the term, so each controller can recognize its own proposals."""
+    """The proposal's id, from `Tokens.next()`. It is unique in the term, so a controller can recognize its own."""
     command: command_pb2.Command
 
 

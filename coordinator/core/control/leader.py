@@ -64,16 +64,25 @@ from coordinator.core.placement.plan import Plan
 from coordinator.core.placement.planner import Planner
 
 SUCCESSORS_MAX = 4_096
-"""A successor hint takes at most 75 bytes, so all hints fit in a third of the maximum command size."""
+"""The maximum number of shards for which one failover command names the preferred new primary.
+
+Each entry takes at most 75 bytes, so all of them fit in a third of the maximum command size.
+"""
 PAUSE_S_MIN = 0.005
 MOVES_PAUSE_S_MIN = 0.05
 """Minimum interval between non-urgent assignments. Moves run concurrently, and a worker reprocesses all its shards for
 each assignment.
 """
 PAUSE_S_PER_SHARD = 0.000_05
-"""Building and sending costs about 10 us per shard, so this limits it to a fifth of the leader's time."""
+"""The minimum interval between two assignments to one worker, in seconds per shard of that worker.
+
+Building and sending an assignment costs about 10 us per shard, so this limits it to a fifth of the leader's time.
+"""
 _SHARD_EVENTS = (Applied, ProposalEnded, SessionOpened, SessionClosed, ReplicasReported, StatsReported)
-"""The shard controllers share replica reports, stats and stalls, so each must run after any event that updates them."""
+"""The event types that most shard controllers subscribe to.
+
+These controllers share replica reports, stats and `FailedCopies`, so each must run after any event that updates them.
+"""
 
 
 class LeaderControl:
@@ -185,7 +194,7 @@ class LeaderControl:
         self._unsent: set[str] = set()
         """Workers whose assignment changed since it was sent."""
         self._urgent: set[str] = set()
-        """The subset to send promptly, because the change is urgent or their peers already have it."""
+        """The workers in `_unsent` whose assignment must go out promptly: it is urgent, or their peers have theirs."""
         self._sent_at: dict[str, Monotonic] = {}
         self._next_send_at = now
         """Earliest time for the next non-urgent assignments."""
@@ -209,7 +218,7 @@ class LeaderControl:
         return self._membership.starved()
 
     def is_damped(self) -> bool:
-        """Return whether failure detection is damped."""
+        """Return whether failure detection is slowed down, because many workers recently missed heartbeats."""
         return self._membership.damping.is_active(self._now)
 
     def plan(self) -> Plan | None:
@@ -223,7 +232,10 @@ class LeaderControl:
         return (*network, *found)
 
     def problems_naming_users(self) -> tuple[str, ...]:
-        """Return the further warnings that come from the shards' statistics. Not every role may see them."""
+        """Return the status warnings that come from the shards' statistics.
+
+        They are separate from `problems` because they may contain user ids, which not every role may see.
+        """
         return (*self._busy_shards.problems(), *self._split_merge.problems(), *self._stats.problems(self._state))
 
     def shard_rate(self, shard: Shard) -> float:
@@ -285,7 +297,10 @@ class LeaderControl:
         return self._finish(now, wall, actions)
 
     def _is_published(self, event: Event) -> bool:
-        """Return False for events of a session that is not yet welcomed or has been replaced."""
+        """Return whether to pass an event on to the controllers other than `Membership`.
+
+        `SessionOpened` is held back until the Welcome. Events of a session that has been replaced are not passed on.
+        """
         match event:
             case SessionOpened():
                 return False

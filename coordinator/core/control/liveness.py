@@ -15,8 +15,10 @@ from coordinator.core.control.interface import SessionOpened
 ADMITTED = (NodeState.ACTIVE, NodeState.DRAINING)
 REGISTERED = (NodeState.JOINING, NodeState.ACTIVE, NodeState.DRAINING)
 PATIENCE_MAX = 2.0
-"""The most that wrong suspicions multiply a worker's timeout by. A machine that keeps dropping out is likely to die,
-and every write to its shards then waits for the whole timeout.
+"""The maximum factor by which a worker's heartbeat timeout grows after it was suspected but proved to be alive.
+
+The limit is low because a machine that keeps dropping out is likely to die, and every write to its shards then waits
+for the whole timeout.
 """
 
 
@@ -25,7 +27,7 @@ class NodeLive:
     """A worker's session status, as exposed through the API."""
 
     connected: bool
-    """True while its session is open and welcomed."""
+    """True while the worker's session is open and the leader has accepted it with a Welcome message."""
     heartbeat_age_s: float | None
     """Seconds since its last heartbeat; None when there was none under this leader."""
     metrics: session_pb2.NodeMetrics
@@ -36,7 +38,7 @@ class LivenessRecord:
     """The leader's session state for one worker. Invariant: `welcomed` implies that `session` is open."""
 
     opened: SessionOpened
-    """The Hello of the latest session."""
+    """The event that opened the worker's latest session, with the worker's Hello message."""
     last_seen_at: Monotonic
     """When its last message of any kind arrived."""
     granted_at: Monotonic | None = None
@@ -47,7 +49,10 @@ class LivenessRecord:
     is_registering: bool = False
     """True while this session's RegisterNode is in flight."""
     registered: bool = False
-    """True once this session's RegisterNode was applied. Remaining differences from the Hello are intentional."""
+    """True once this session's RegisterNode command was applied.
+
+    If the replicated `Node` still differs from the worker's Hello, that is intentional, and it is not registered again.
+    """
     heartbeat_at: Monotonic | None = None
     """When the last heartbeat of this session came."""
     metrics: session_pb2.NodeMetrics = field(default_factory=session_pb2.NodeMetrics)
@@ -60,7 +65,7 @@ class LivenessRecord:
 
     @property
     def incarnation(self) -> str:
-        """The incarnation in the latest Hello."""
+        """The id of the worker's process, which changes with each restart, from its latest Hello message."""
         return self.opened.hello.node.incarnation
 
     @property
@@ -69,7 +74,7 @@ class LivenessRecord:
         return self.opened.hello.node
 
     def is_record_of(self, record: Node | None) -> bool:
-        """Return whether the replicated record has this session's incarnation."""
+        """Return whether the replicated `Node` describes the same worker process (incarnation) as this session."""
         return record is not None and record.incarnation == self.incarnation
 
     def has_crashed(self, record: Node | None) -> bool:

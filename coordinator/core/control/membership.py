@@ -76,7 +76,10 @@ STARVED_SLOWDOWN = 2.0
 
 
 class Membership:
-    """Reconciles each worker when an event affects it or its timer fires."""
+    """Manages the workers' sessions and leases, and proposes to register, activate, suspect or expire workers.
+
+    It re-evaluates a worker when an event affects it or its timer fires.
+    """
 
     def __init__(
         self,
@@ -143,7 +146,10 @@ class Membership:
         return liveness.metrics if liveness is not None and liveness.heartbeat_at is not None else None
 
     def extra_s(self, now: Monotonic, node_id: str, timeout_s: float) -> float:
-        """Return how much to add to a timeout that waits for a worker (invariant 7)."""
+        """Return the seconds to add to a timeout of `timeout_s` that waits for a worker (invariant 7).
+
+        The result is 0 unless the worker's or the leader's timers run late, or the worker was wrongly suspected.
+        """
         slowdown, pause_s = self._lateness.slowdown(), 0.0
         if (liveness := self._liveness.get(node_id)) is not None:
             slowdown = max(slowdown, bounded(liveness.metrics.slowdown))
@@ -160,7 +166,7 @@ class Membership:
         return sorted(name for name, slowdown in slowdowns.items() if slowdown >= STARVED_SLOWDOWN)
 
     def session_of(self, node_id: str) -> int | None:
-        """Return the number of the worker's welcomed session, if any."""
+        """Return the id of the worker's open session, or None unless the leader has accepted one with a Welcome."""
         liveness = self._liveness.get(node_id)
         return liveness.session if liveness is not None and liveness.welcomed else None
 

@@ -34,7 +34,7 @@ class InlinePlanning:
     def submit(
         self, function: Callable[..., T], state: State, *arguments: object, tables: Sequence[str] = ()
     ) -> Future[T]:
-        """Return a completed future."""
+        """Call `function(planner, state, *arguments)` now, and return its result as a completed future."""
         future = Future[T]()
         future.set_result(function(self._planner, state, *arguments))
         return future

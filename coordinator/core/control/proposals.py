@@ -1,5 +1,7 @@
 """Track a controller's pending proposals, at most one per subject.
 
+A *subject* is a key that the controller chooses for what a command is about, such as a shard id or a worker id.
+
 A controller decides from the state, which does not show a command until it is applied. Without tracking, it would
 propose the same command again on every event. The rules:
 
@@ -43,7 +45,7 @@ class ProposalOutcome(enum.Enum):
     """Refused because the state changed since the decision."""
     NOT_APPLIED = "not applied"
     UNKNOWN = "unknown"
-    """It may have been applied."""
+    """The proposal failed without a definite result, so the command may or may not have been applied."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +72,7 @@ class Ended(Generic[Subject]):
 class _Wait:
     until: Monotonic
     index: int
-    """Seeing the state at this index ends the wait early; 0 if only time ends it."""
+    """The Raft index of the applied command, or 0 after a failure. Seeing the state at it ends the wait early."""
     failures: int
 
 
@@ -146,7 +148,7 @@ class InFlight(Generic[Subject]):
         self._subject_of: dict[int, Subject] = {}
         self._busy: set[Subject] = set()
         self._unseen: dict[Subject, int] = {}
-        """Raft index of each result that arrived before the state that shows it."""
+        """By subject, the Raft index of an applied command whose resulting state the controller has not seen yet."""
 
     def __len__(self) -> int:
         return len(self._busy)

@@ -29,7 +29,7 @@ def earliest(*times: Monotonic | None) -> Monotonic | None:
 
 
 class Timers(Generic[Subject]):
-    """One timer per subject. Subjects must be orderable.
+    """One deadline per subject, which is an orderable key such as a worker id.
 
     Invariant: the first heap entry that still matches `_due` is the earliest deadline.
     """

@@ -45,13 +45,19 @@ from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.core.machine.state import State
 
 INDEX_LEAP = 10**12
-"""Over six years of log entries at 5,000 per second. The index still fits a JSON number after 9,000 restores."""
+"""The amount that a restore adds to the log index, to exceed any index that the original cluster has reached.
+
+It equals over six years of log entries at 5,000 per second. The index still fits a JSON number after 9,000 restores.
+"""
 TERM_LEAP = 10**6
-"""Three days of continuous elections at the shortest election timeout."""
+"""The amount that a restore adds to the Raft term, so that no log of the original cluster wins an election.
+
+It equals three days of continuous elections at the shortest election timeout.
+"""
 EPOCH_LEAP = 10**6
-"""Upper bound on one shard's replica changes after the backup."""
+"""The margin that a restore adds to shard epochs: an upper bound on one shard's replica changes after the backup."""
 ID_LEAP = 10**6
-"""Upper bound on the shards or moves created after the backup."""
+"""The margin that a restore adds to the next shard and move IDs: an upper bound on those used after the backup."""
 NONCE_DIGITS = 16
 """Number of hex digits in a restored cluster's ID that differ between restores."""
 _TIME_DIGITS = 8
@@ -63,7 +69,7 @@ _DIGEST_DIGITS = 16
 
 @dataclass(frozen=True, slots=True)
 class Backup:
-    """The masters' part of a backup."""
+    """The decoded replicated state of the masters in a backup, with its header. It excludes the shards' data."""
 
     header: snapshot_pb2.BackupHeader
     state: State

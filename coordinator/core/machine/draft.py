@@ -18,7 +18,7 @@ from coordinator.core.machine.shard_index import update_index
 from coordinator.core.machine.state import Change, MoveChanged, NodeChanged, SettingsChanged, ShardChanged, State
 
 EVENTS_KEPT = 10_000
-"""Event log retention; about 2 MiB."""
+"""Maximum number of events in the replicated event log. They take about 2 MiB."""
 ENDED_MOVES_KEPT = 500
 _state_fields = attrgetter(*(field.name for field in fields(State)))
 

@@ -52,7 +52,7 @@ class Loss:
     is_process_gone: bool = False
     """True if this process will never serve again, even where no replica takes over."""
     is_counted: bool = False
-    """True if the process was already suspect, so the loss has been counted."""
+    """Whether the failure was already counted toward shard quarantine, when the worker became suspect."""
     is_data_lost: bool = False
 
 
@@ -72,7 +72,10 @@ def lose_replicas(draft: Draft, loss: Loss) -> None:
 
 
 def skip_reserved_epochs(draft: Draft, node_id: str) -> None:
-    """Skip the epochs reserved for a restarted worker. Its previous process may have used them without reporting."""
+    """Advance each shard that is being handed off to a restarted worker past the epoch reserved for that worker.
+
+    The worker's previous process may have served in that epoch without reporting it.
+    """
     for _, move in sorted(draft.moves.items()):
         shard = draft.shard(move.shard_id)
         if move.target == node_id and draft.next_epoch(shard) > shard.epoch + 1:
@@ -153,7 +156,10 @@ def _choose_successor(shard: Shard, others: list[str], move: Move | None, loss: 
 
 
 def _keep_replica(draft: Draft, shard: Shard, move: Move | None, loss: Loss) -> None:
-    """Handle a loss without failover, and roll back a move that cannot continue."""
+    """Leave a failed replica in the in-sync set, because no other can take over or the shard is quarantined.
+
+    A move that cannot continue is rolled back. If the process is gone, an epoch that it may have served in is ended.
+    """
     node_id = loss.node_id
     if shard.quarantine and move is not None:
         why = f"shard {shard.id} is in quarantine"

@@ -19,20 +19,23 @@ Handler = Callable[[Draft, Any], None]
 
 @dataclass(frozen=True)
 class MachinePart:
-    """Tables and command handlers. Every function here must be deterministic: no clock, I/O or randomness."""
+    """The tables, command handlers and hooks that one feature adds to the replicated state machine.
+
+    Every function here must be deterministic: no clock, I/O or randomness.
+    """
 
     handlers: Mapping[int, Mapping[str, Handler]]
     """Handlers by the cluster version that introduced them, then by field name in `Command.operation`."""
     tables: Sequence[Table[Any, Any]] = ()
     indexes: Sequence[Index[Any, Any]] = ()
     on_settings_changed: Callable[[Draft, ClusterSettings], None] = lambda draft, before: None
-    """Runs in the command that sets `draft.settings`. May raise Refused."""
+    """Hook called with the draft and the old settings when a command sets the cluster settings. May raise Refused."""
     on_node_removed: Callable[[Draft, str], None] = lambda draft, node_id: None
-    """Runs in the command that deletes a worker."""
+    """Hook called with the draft and the worker's id, in the command that deletes a worker."""
     manages_node: Callable[[Draft, str], bool] = lambda draft, node_id: False
     """Returns whether the feature starts and stops this worker, as opposed to an operator."""
     on_restore: Callable[[Draft], None] = lambda draft: None
-    """Ends work that a backup shows as pending, because the original cluster may have done it since."""
+    """Hook called when a backup is restored. It ends pending work, which the original cluster may have done since."""
     forget_workers: Callable[[Draft], None] = lambda draft: None
     """Drops all live references to workers, when a backup is restored onto new ones."""
     validate: Callable[[State], None] = lambda state: None

@@ -4,7 +4,7 @@ Every master applies the same entries in the same order, so results must depend 
 randomness, no iteration in map order. Time is the highest timestamp of any entry so far and never decreases. A refused
 command changes only the index, the time and the result cache. A repeated request id returns the cached result, which
 gives retrying clients exactly-once semantics. The cache is bounded by RESULTS_KEPT and RESULT_AGE_MS_MAX.
-A command is refused if the API request that it comes from has the id of a different one.
+A command is refused if its API request (`Command.origin`) reuses the request id of a different request.
 
 A batch applies its commands in order, at one index and time. Refusals, deduplication and errors work per command; a
 batch adds no guarantees. Retrying it is therefore as safe as its commands' request ids make it. A batch has no request
@@ -38,7 +38,10 @@ from coordinator.core.machine.state import CachedResult, Change, State, Transiti
 logger = logging.getLogger(__name__)
 
 RESULTS_KEPT = 65_536
-"""Covers 13 s at 5,000 commands per second, which exceeds both peak throughput and the default client timeout."""
+"""Maximum number of command results that are cached by request id to deduplicate retries.
+
+That is 13 s at 5,000 commands per second, which exceeds both the default client timeout and peak throughput.
+"""
 RESULT_AGE_MS_MAX = 600_000
 EVICTIONS_PER_COMMAND_MAX = 1_000
 """Results evicted per command. After an idle period the whole cache may have expired, and evicting it at once would
@@ -46,15 +49,17 @@ stall the masters for 0.25 s.
 """
 REQUEST_ID_LENGTH_MAX = 200
 ORIGINS_VERSION = 8
-"""The cluster version from which `Command.origin` counts."""
+"""The first cluster version that checks `Command.origin`, to refuse a request that reuses another request's id."""
 BATCH_COMMANDS_MAX = 1_000
-"""Applying an entry blocks the event loop. At 30 to 70 us per command this is at most 70 ms, a quarter of the shortest
-election timeout.
+"""Maximum number of commands in one batch, which is one log entry.
+
+Applying an entry blocks the event loop. At 30 to 70 us per command, a full batch takes at most 70 ms, a quarter of the
+shortest election timeout.
 """
 
 
 def _barrier(draft: Draft, command: command_pb2.Barrier) -> None:
-    """Do nothing."""
+    """Apply a barrier, which changes nothing. A master commits one to learn that its state is up to date."""
 
 
 def _set_cluster_version(draft: Draft, command: command_pb2.SetClusterVersion) -> None:
@@ -103,8 +108,10 @@ _VERSION_1: dict[str, Handler] = {
 _CORE = MachinePart(handlers={1: _VERSION_1, 3: {}, 6: {"start_moves": moves.start_moves}, 7: {}, 8: {}})
 
 _PROPOSED_FROM_VERSION_3 = frozenset({"add_secrets_key", "reset_watermark", "set_node_slow"})
-"""These were registered under versions that were already in use, so some masters of version 2 do not know them.
-Existing logs have them at those versions, where they must still apply. Do not add to this set.
+"""Operations that may be proposed only from cluster version 3, although their handlers have an earlier version.
+
+They were registered under versions that were already in use, so some masters of version 2 do not know them. Existing
+logs have them at those versions, where they must still apply. Do not add to this set.
 """
 
 
@@ -148,7 +155,7 @@ def refusal_if_disabled(command: command_pb2.Command, cluster_version: int) -> R
     """
     operation = command.WhichOneof("operation") or ""
     if operation == "set_node_slow" and not command.set_node_slow.is_slow:
-        # Always allow clearing: every master that has applied the mark knows this command.
+        # Always allow clearing: every master that has marked the worker as slow knows this command.
         return None
     required = version_to_propose(operation)
     if operation == "register_node" and command.register_node.node.first_worker:

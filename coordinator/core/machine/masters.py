@@ -13,7 +13,7 @@ from coordinator.core.machine.state import MembersChanged
 
 
 def admit_master(draft: Draft, command: command_pb2.AdmitMaster) -> None:
-    """Record the disk that votes for a master.
+    """Record the id of the data directory (disk) with which a master may vote, replacing any earlier one.
 
     Raft acts on the entry before it is applied, so this may refuse only commands for which `admission` returns None.
     """

@@ -230,7 +230,10 @@ def _release_source(draft: Draft, move: Move, shard: Shard) -> None:
 
 
 def _is_spare(draft: Draft, shard: Shard, node_id: str) -> bool:
-    """Return whether a shard has more copies than it needs, or another on the machine of this worker."""
+    """Return whether a shard can do without its replica on `node_id`.
+
+    It can if it has more in-sync copies than configured, or another in-sync replica on the same machine.
+    """
     if count_copies(draft.nodes, shard.in_sync) > draft.settings.replicas:
         return True
     return machines_of(draft.nodes, [node_id]) <= machines_of(draft.nodes, without_name(shard.in_sync, node_id))

@@ -24,9 +24,9 @@ NAME_LENGTH_MAX = 63
 SHARED_MACHINES_VERSION = 6
 """The cluster version from which a machine may have several workers."""
 NEW_WORKERS_VERSION = 8
-"""The cluster version from which `Node.is_new` is set."""
+"""The first cluster version at which a worker is flagged `Node.is_new` from its registration until its admission."""
 SLOW_REMEMBERED_MS = 3_600_000
-"""A worker that is marked as slow again within this time continues its `slow_count`."""
+"""Milliseconds after a worker is marked as slow in which a new mark increments `slow_count` without a reset."""
 
 
 def check_name(what: str, name: str) -> None:
@@ -90,7 +90,8 @@ def register_node(draft: Draft, command: command_pb2.RegisterNode) -> None:
     elif restarted:
         skip_reserved_epochs(draft, before.id)
     keeps_state = not restarted and before.state is not NodeState.DOWN
-    # A narrow link can cost a worker its session, so the mark outlasts that. A new process may have a new disk.
+    # A worker stays marked as slow when it reconnects, because a slow network may be why it lost its session.
+    # A restart clears the mark, because the new process may have a new disk.
     is_another_slow = any(other.is_slow for other in draft.nodes.values() if other.machine != before.machine)
     stays_slow = not restarted and not is_another_slow
     draft.put_node(
@@ -192,7 +193,7 @@ def set_node_weight(draft: Draft, command: command_pb2.SetNodeWeight) -> None:
 def set_node_slow(draft: Draft, command: command_pb2.SetNodeSlow) -> None:
     """Mark a worker as slow, or clear the mark. The leader then drops its replicas, or the planner restores them.
 
-    The same goes for the other workers of its machine, which have the same disk and network.
+    The change also applies to the other workers of its machine, which have the same disk and network.
     """
     node = _require_incarnation(draft, command.node_id, command.incarnation)
     if node.is_slow == command.is_slow:

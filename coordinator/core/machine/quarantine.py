@@ -24,17 +24,19 @@ from coordinator.core.machine.draft import Draft
 from coordinator.core.machine.shard_index import shards_naming
 
 LOSSES_KEPT = 16
-"""Losses retained per shard, and evaluated in total. Isolating one shard of 256 takes twelve losses with three workers,
-and five with ten.
+"""Number of latest primary failures that each shard stores, and that `culprit` evaluates over all shards.
+
+Isolating one shard of 256 takes twelve failures with three workers, and five with ten.
 """
 ELSEWHERE_MIN = 2
-"""Number of losses that every other shard must have been absent from. With five workers and a dozen random losses, the
-false positive rate is 1 in 30; a value of 1 would make it 1 in 2.
+"""Minimum number of recent primary failures that each other shard must have escaped, for one shard to be blamed.
+
+With five workers and a dozen random failures, the false positive rate is 1 in 30; a value of 1 would make it 1 in 2.
 """
 
 
 def culprit(losses: Mapping[int, Collection[LostPrimary]], workers_min: int) -> int | None:
-    """Return the id of the shard that alone explains the losses, if any.
+    """Return the id of the shard that appears to crash its primaries (see the module docstring), or None.
 
     `losses` maps shard ids to their lost primaries. One loss has an equal value in every shard that it affected.
     """
@@ -48,7 +50,7 @@ def culprit(losses: Mapping[int, Collection[LostPrimary]], workers_min: int) -> 
 
 
 def merge_losses(lower: Shard, upper: Shard) -> tuple[LostPrimary, ...]:
-    """Return the loss history for the shard that results from a merge."""
+    """Return the `lost_primaries` of a merged shard: the latest primary failures of both its parents."""
     return tuple(_latest({*lower.lost_primaries, *upper.lost_primaries}))
 
 
@@ -57,7 +59,7 @@ def _latest(losses: Collection[LostPrimary]) -> list[LostPrimary]:
 
 
 def count_loss(draft: Draft, node_id: str, rules: command_pb2.LossRules) -> None:
-    """Record a worker's loss on each of its primary shards, and quarantine one if it is the culprit."""
+    """Record a worker's crash on the shards that it is primary of, and quarantine one if it appears to be the cause."""
     held = [shard for shard in shards_naming(draft, node_id) if shard.primary == node_id]
     if not rules.quarantine_workers or any(shard.quarantine for shard in held):
         return
@@ -82,7 +84,7 @@ def count_loss(draft: Draft, node_id: str, rules: command_pb2.LossRules) -> None
 
 
 def _quarantine(draft: Draft, blamed: int, why: str) -> None:
-    """Quarantine a shard, and clear the losses that it explains from the others."""
+    """Quarantine the shard `blamed`, and clear the `lost_primaries` of all shards that are not quarantined."""
     for shard in sorted(draft.shards.values(), key=lambda shard: shard.id):
         if shard.id == blamed:
             draft.put_shard(replace(shard, quarantine=why))

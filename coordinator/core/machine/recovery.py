@@ -18,7 +18,7 @@ from coordinator.core.machine.moves import end_move, precondition, require_epoch
 from coordinator.core.machine.restoring import base_sequence_at
 
 COUNTED_FROM_VERSION = 7
-"""The cluster version that has added `State.lossy_recoveries`."""
+"""The first cluster version at which recoveries that may lose data are counted in `State.lossy_recoveries`."""
 
 
 def recover_shard(draft: Draft, command: command_pb2.RecoverShard) -> None:
@@ -74,7 +74,11 @@ def recover_shard(draft: Draft, command: command_pb2.RecoverShard) -> None:
 
 
 def record_forks(draft: Draft, command: command_pb2.RecordForks) -> None:
-    """Record the forks that primaries report, and where they stopped acknowledging writes. Ignore outdated reports."""
+    """Store two kinds of log position that primaries report in their shards, ignoring outdated reports.
+
+    A fork is where a shard resumed from a store that may have been out of date. An `unacknowledged` position is where a
+    primary stopped acknowledging writes, because too few replicas were in sync.
+    """
     for fork in map(fork_from_proto, command.forks):
         shard = draft.shards.get(fork.shard_id)
         if shard is not None and not fork.is_recorded_in(shard.forks):

@@ -41,7 +41,7 @@ def _is_counted(node: Node) -> bool:
 
 
 def follow_workers(draft: Draft) -> None:
-    """Update the settings after a command."""
+    """Recompute the `replicas` and `min_in_sync` settings if the command changed a worker, a shard or a setting."""
     if not any(isinstance(change, NodeChanged | ShardChanged | SettingsChanged) for change in draft.changes):
         return
     settings = settings_for(draft.settings, draft.nodes, draft.shards.values())

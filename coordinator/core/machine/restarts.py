@@ -8,7 +8,7 @@ from coordinator.core.machine.shard_summary import summarize_shards
 from coordinator.core.machine.state import State
 
 RESTART_MS = 60_000
-"""How long after a clean stop a daemon may be away, and its replicas may be catching up."""
+"""The grace period after a daemon's clean stop, in which its absence or lagging replicas cause no warning."""
 
 
 def is_restarting(stopped_ms: int, now_ms: WallMs) -> bool:
@@ -17,7 +17,7 @@ def is_restarting(stopped_ms: int, now_ms: WallMs) -> bool:
 
 
 def restarting_workers(state: State, now_ms: WallMs) -> set[str]:
-    """Return the workers that stopped cleanly a moment ago. They may be back already."""
+    """Return the ids of workers that stopped cleanly within `RESTART_MS` and are not suspect. They may be back."""
     return {node.id for node in state.nodes.values() if is_restarting(node.stopped_ms, now_ms) and not node.is_suspect}
 
 

@@ -14,7 +14,7 @@ from coordinator.core.machine.state import State
 
 
 class ShardSummary:
-    """Totals of one version of the shards. Each is computed on first use and must not be modified."""
+    """Aggregates over one immutable map of shards. Each is computed on first use and must not be modified."""
 
     def __init__(self, shards: Map[int, Shard], replicas: int, nodes: Map[str, Node]) -> None:
         self._nodes = nodes  # Only for their machines, which never change.
@@ -48,7 +48,10 @@ _latest = [ShardSummary(Map(), 0, Map())]
 
 
 def summarize_shards(state: State) -> ShardSummary:
-    """Return the summary of a state. Its maps are immutable, so the same object means the same shards."""
+    """Return the `ShardSummary` of a state, reusing the last one if the shards and the replica count are unchanged.
+
+    The shard map is immutable, so comparing it by identity is enough.
+    """
     [summary] = _latest
     if summary.shards is not state.shards or summary.replicas != state.settings.replicas:
         summary = _latest[0] = ShardSummary(state.shards, state.settings.replicas, state.nodes)

@@ -72,7 +72,7 @@ def merge_shards(draft: Draft, command: command_pb2.MergeShards) -> None:
 
 
 def finish_split_merge(draft: Draft, command: command_pb2.FinishSplitMerge) -> None:
-    """Replace the sealed shards of a move with the new ones."""
+    """Complete a split or merge: replace the old shards, which have stopped taking writes, with the new ones."""
     move = draft.move(command.move_id)
     if not move.kind.is_split_or_merge:
         raise precondition(f"move {move.id} is a {move.kind.name.lower()}, not a split or merge")

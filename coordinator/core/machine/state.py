@@ -41,7 +41,7 @@ class CachedResult:
     at_ms: WallMs
     result: command_pb2.CommandResult
     fingerprint: bytes = b""
-    """That of the API request with this id; empty if unknown."""
+    """The fingerprint of the API request that used `request_id`, to detect reuse of the id; empty if unknown."""
 
     def conflicts_with(self, request: command_pb2.RequestIdentity) -> bool:
         """Return whether this is known to be the result of a different request."""
@@ -65,25 +65,28 @@ class State:
     masters: Map[str, AdmittedMaster] = field(default_factory=Map)
     """Masters whose disk was admitted after bootstrap, by id."""
     members: Members = ()
-    """The masters. Empty until they first change; they are then the configured ones, and all vote."""
+    """The cluster's masters. Empty before the first membership change, which means that all configured ones vote."""
     events: Map[int, LogRecord] = field(default_factory=Map)
     """The event log by sequence number; bounded, without gaps."""
     results: Map[str, CachedResult] = field(default_factory=Map)
     """Cached results by request id; bounded by count and age (machine.py)."""
     result_order: Map[int, str] = field(default_factory=Map)
-    """Request ids by insertion position, without gaps. The last position is next_result_position - 1."""
+    """The keys of `results` by insertion position, so that the oldest result can be evicted first.
+
+    Positions have no gaps, and the last is `next_result_position - 1`.
+    """
     next_result_position: int = 1
     next_shard_id: int = 1
     next_move_id: int = 1
     next_event_sequence: int = 1
     move_of_shard: Map[int, int] = field(default_factory=Map)
-    """Id of the move in progress, by shard id. Derived."""
+    """Id of the move in progress, by shard id. Derived from `moves`, so not saved in snapshots."""
     shard_index: ShardIndex = field(default_factory=Map)
-    """Shard ids by worker. Derived."""
+    """Ids of the shards that refer to each worker, by worker id. Derived from `shards`, so not saved in snapshots."""
     lossy_recoveries: int = 0
     """How often a shard has been recovered in a way that may have undone acknowledged writes."""
     cluster_version: int = 1
-    """Commands introduced up to this version are enabled. Invariant: it never decreases."""
+    """The cluster's feature level: commands introduced up to it are enabled. Invariant: it never decreases."""
     tables: Map[str, Map[Any, Any]] = field(default_factory=Map)
     """Feature tables and indexes by name. Invariant: empty ones are absent, so equal contents compare equal."""
 
@@ -145,4 +148,4 @@ class Transition:
     result: command_pb2.CommandResult
     changes: tuple[Change, ...] = ()
     records: tuple[LogRecord, ...] = ()
-    """The events that it appended to the event log."""
+    """The events that the log entry appended to the event log."""

@@ -52,7 +52,7 @@ class Table(_NamedMap[Key, Row]):
     to_proto: Callable[[Row], Message]
     from_proto: Callable[[Any], Row]
     changed: Callable[[Any, Any], Change]
-    """The `RowChanged` subclass that controllers receive."""
+    """The `RowChanged` subclass that notifies controllers of a changed row. Called with (old row, new row)."""
     sorted_keys: Callable[[State], Iterable[Key]] | None = None
     """For large tables: yields keys in order from an index, because one long sort holds the GIL and stalls Raft."""
 

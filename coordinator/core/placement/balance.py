@@ -1,4 +1,4 @@
-"""Move replicas until every worker's load is within its band.
+"""Move replicas until every worker's replica count is within its *band*, the acceptable range (shares.py).
 
 Each movable shard is matched with the target that the ring prefers, and matches are applied in order of ring distance.
 A new worker therefore gets the shards it would have had from the start, and plans are deterministic. Replicas move:
@@ -27,13 +27,13 @@ from coordinator.core.placement.projection import FAIR, FULL, LOW, Projection
 from coordinator.core.placement.ring import Ring, shard_position
 
 SUBSET_SHARE_MAX = 0.25
-"""If fewer than this fraction of the workers are targets, a ring of only the targets is faster to search."""
+"""The fraction of eligible workers below which move targets get a ring of their own, which is faster to search."""
 
 Predicate = Callable[[str], bool]
 
 
 def balance(projection: Projection) -> None:
-    """Plan the moves that bring every worker into its band."""
+    """Plan the moves that bring every worker's replica count into its acceptable range (`Band`)."""
     if not projection.replicas or len(projection.eligible) < 2:
         return
     _Balancer(projection).run()

@@ -4,7 +4,8 @@ The planner only counts replicas and primaries. An exchange changes neither coun
 and no shard needs to be pinned.
 
 Whether to act depends on what all exchanges with a peer would gain together, and so not on the size of a shard. Only
-the first few start at once. Eight of 512 equal primaries are 1.5 points, so a threshold for the batch would never pass.
+the first few start at once. Eight of 512 equal primaries are only 1.5 percentage points of event loop utilization, so
+one batch alone would never reach `GAIN_PERCENT_MIN`.
 """
 
 from __future__ import annotations
@@ -22,33 +23,42 @@ from coordinator.core.placement.plan import PlannedMove
 from coordinator.core.placement.projection import ring_member
 
 GAIN_PERCENT_MIN = 3.0
-"""By how many points the exchanges with a peer must together lower the busier of the two workers."""
+"""The minimum gain for which two workers exchange primaries, in percentage points of event loop utilization.
+
+The gain is how much all their exchanges together would lower the utilization of the busier worker.
+"""
 BATCH_EXCHANGES_MAX = 8
 NEGLIGIBLE_SHARE = 0.1
-"""An exchange that moves less than this share of its batch's first is not worth two handoffs."""
+"""The minimum traffic that an exchange must move, as a fraction of what the first exchange of its batch moves.
+
+A smaller exchange is not worth two handoffs.
+"""
 OPERATION_PERCENT_MAX = 0.5
-"""The most of a loop's time that one operation a second explains: 5 ms. A loop also has work that no shard causes."""
+"""The maximum event loop utilization, in percent, that is attributed to one shard operation per second.
+
+This equals 5 ms per operation. The cap is needed because an event loop also has work that no shard causes.
+"""
 REST_MS = 300_000
-"""For how long a shard that has moved stays where it is, so that a wrong estimate cannot make it bounce."""
+"""Milliseconds after a move in which a shard is not exchanged, so that a wrong estimate cannot make it bounce."""
 
 RateOf = Callable[[Shard], float]
 """Returns a shard's operations per second."""
 
 
 class Exchange(NamedTuple):
-    """Two shards that take each other's primary."""
+    """A swap of primaries: the worker that serves the `busy` shard takes over the `quiet` one, and vice versa."""
 
     busy: Shard
     quiet: Shard
 
 
 class _Pair(NamedTuple):
-    """The load of a busy worker and of one peer."""
+    """The event loop utilization of a busy worker (the source) and of one peer, and what an operation costs each."""
 
     source_percent: float
     peer_percent: float
     source_cost_percent: float
-    """The share of the source's loop for one operation a second, if its shards cause all of its load."""
+    """The percent of the source's event loop that one operation per second uses, if shards cause all of its load."""
     peer_cost_percent: float
 
     @property
@@ -57,14 +67,14 @@ class _Pair(NamedTuple):
         return (self.source_percent - self.peer_percent) / (self.source_cost_percent + self.peer_cost_percent)
 
     def peak_percent(self, moved_rate: float) -> float:
-        """Estimate the use of the busier loop once this many operations per second have moved."""
+        """Estimate the higher of the two utilizations once `moved_rate` operations per second move to the peer."""
         source_after = self.source_percent - moved_rate * self.source_cost_percent
         peer_after = self.peer_percent + moved_rate * self.peer_cost_percent
         return max(source_after, peer_after)
 
 
 class _Relief(NamedTuple):
-    """What one peer can do for a busy worker."""
+    """The exchanges with one peer, and the percentage points of event loop utilization that they would gain."""
 
     exchanges: list[Exchange]
     gain_percent: float
@@ -78,7 +88,11 @@ def primaries_of(state: State, node_id: str) -> list[Shard]:
 def choose_exchanges(
     state: State, source: str, *, loop_percents: Mapping[str, float], rate_of: RateOf, now_ms: WallMs
 ) -> list[Exchange]:
-    """Return the next batch with the worker of `loop_percents` that helps `source` most. It copies no data."""
+    """Return the next exchanges of primaries between the busy worker `source` and the peer that relieves it most.
+
+    `loop_percents` has the event loop utilization of `source` and of the candidate peers, by worker id. Only shards
+    that both workers hold are exchanged, so no data is copied. The result is empty if the gain is too small.
+    """
     source_rate = sum(map(rate_of, primaries_of(state, source)))
     if not source_rate:
         return []
@@ -113,7 +127,11 @@ def choose_exchanges(
 
 
 def _even_out(pair: _Pair, *, outward: Sequence[Shard], inward: Sequence[Shard], rate_of: RateOf) -> _Relief:
-    """Add the most helpful exchange until none helps. Both sequences have their quietest shard first."""
+    """Greedily choose the exchanges that even out the utilization of two workers, until no further one helps.
+
+    `outward` has the shards that the source could hand to the peer, and `inward` those that it could take in return.
+    Both are sorted by ascending operation rate.
+    """
     remaining = list(outward)
     exchanges = []
     moved_rate = 0.0
@@ -139,7 +157,7 @@ def _net_rate(exchange: Exchange, rate_of: RateOf) -> float:
 
 
 def choose_return(state: State, shard: Shard, target: str, *, rate_of: RateOf, now_ms: WallMs) -> Shard | None:
-    """Return the quietest primary that `target` can give in return for a shard, if there is one."""
+    """Return the least busy shard whose primary role `target` can hand over in exchange for `shard`, or None."""
     source = shard.primary
     is_copied = target not in shard.in_sync
 

@@ -20,7 +20,7 @@ from coordinator.core.placement.projection import Projection, RingFactory
 REFINE_ROUNDS_MAX = 5
 
 Choice = tuple[str, tuple[str, ...]]
-"""The primary and all holders of a shard."""
+"""The placement of one shard: (the primary's worker id, the ids of all workers with a replica)."""
 
 
 def assign_new_shards(
@@ -61,7 +61,7 @@ def _choose(projection: Projection, shard: Shard) -> Choice:
 def _refine(
     state: State, settings: PlacementSettings, get_ring: RingFactory, chosen: dict[int, Choice]
 ) -> tuple[Projection, dict[int, Choice]] | None:
-    """Simulate one round of moves. Return None if there is nothing to improve."""
+    """Simulate one round of zone and balance moves. Return the projection and `chosen`, updated; None if none moves."""
     shards = {
         shard_id: replace(
             state.shards[shard_id], epoch=1, primary=primary, in_sync=tuple(sorted(holders)), is_initialized=True

@@ -17,7 +17,10 @@ WORKERS_NAMED_MAX = 4
 
 
 def drop_duplicates(projection: Projection) -> None:
-    """Remove the second replica on a machine. A quarantine can leave one, by ending a move within that machine."""
+    """Plan to remove one of a shard's replicas wherever two are on the same machine.
+
+    A quarantine can leave such a pair, by ending a move between two workers of one machine.
+    """
     for shard in projection.movable_shards():
         duplicates = projection.duplicates(shard.in_sync)
         if duplicates and all(map(projection.is_serving, shard.in_sync)):
@@ -173,7 +176,7 @@ def _explain_no_target(projection: Projection, holders: tuple[str, ...], leaving
 
 
 def _returned_workers(projection: Projection, shard: Shard, leaving: str = "") -> list[str]:
-    """Return the shard's absent replicas whose workers are eligible again."""
+    """Return the workers that were dropped from the shard (`Shard.absent`) and can receive it again."""
     unfit = projection.stalled.union(projection.blocked_by(shard.in_sync, leaving))
     return [name for name in shard.absent if name in projection.eligible and name not in unfit]
 

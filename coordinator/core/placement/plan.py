@@ -83,7 +83,7 @@ class Plan:
     deferred: tuple[str, ...] = ()
     """The refusals that only wait for a later round of balancing, and need no action."""
     loads: tuple[LoadChange, ...] = ()
-    """Sorted by worker."""
+    """Each worker's replica and primary counts before and after the plan, sorted by worker id."""
     peak_to_average_before: float = 0.0
     peak_to_average_after: float = 0.0
     key_share_moved: float = 0.0
@@ -93,11 +93,14 @@ class Plan:
 
     @property
     def startable(self) -> tuple[PlannedMove, ...]:
-        """The moves that fit the budgets now."""
+        """The moves that can start now without exceeding the limits on concurrent moves."""
         return tuple(move for move in self.moves if move.within_budget)
 
     def peak_to_average_of(self, rates: Mapping[str, float]) -> float:
-        """Return the highest of the workers' rates over the average, by their fair shares; 0 without traffic."""
+        """Return the peak-to-average ratio of `rates`, the traffic by worker id; 0 without traffic.
+
+        Each worker's rate is taken relative to its fair share of replicas, so 1 means that traffic matches the shares.
+        """
         shares = {load.node_id: load.fair_share for load in self.loads if load.fair_share}
         total_rate = sum(rates.get(name, 0.0) for name in shares)
         if not total_rate:
@@ -236,7 +239,7 @@ class _Budget:
 def within_budgets(
     moves: Sequence[PlannedMove], state: State, settings: PlacementSettings, may_start: MayStart | None = None
 ) -> tuple[PlannedMove, ...]:
-    """Return the moves in the same order with `within_budget` set.
+    """Return the moves in the same order, with `within_budget` true for those that fit the concurrency limits.
 
     `may_start` is only called for moves that fit the budgets. A move that it rejects uses no budget.
     """

@@ -108,7 +108,7 @@ class Planner:
         return assign_new_shards(state, self._settings, self.get_ring)
 
     def plan_compensation(self, state: State, move: PlannedMove, now_ms: WallMs) -> list[PlannedMove] | None:
-        """Return the moves of other shards that even out the counts after `move`, or None if none can.
+        """Return the moves of other shards that rebalance replica and primary counts after `move`, or None if none can.
 
         They must start together with `move`. A later plan would take the shortest way, which is to move it back.
         """
@@ -177,7 +177,11 @@ def placement_inputs(node: Node | None) -> tuple[object, ...] | None:
 
 
 def _is_even_after(projection: Projection, move: PlannedMove) -> bool:
-    """Return whether the counts that a move changes are no reason to move its shard again."""
+    """Return whether the planner has no reason to undo `move`.
+
+    That holds if its target does not have too many primaries or replicas, and its source does not have too few.
+    Replicas are ignored for a primary transfer, which does not change their number.
+    """
     changed = [(projection.primaries, projection.primary_bands)]
     if move.kind is not MoveKind.TRANSFER:
         changed.append((projection.load, projection.bands))

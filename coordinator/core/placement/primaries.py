@@ -17,7 +17,7 @@ from coordinator.core.placement.projection import Projection
 from coordinator.core.placement.shares import Band
 
 Edge = tuple[int, str, str]
-"""(shard id, old primary, new primary)."""
+"""A transfer of a shard's primary role between two workers: (shard id, old primary, new primary)."""
 
 
 class TransferGraph:

@@ -3,6 +3,7 @@
 Each planning step reads and updates the projection, so it sees earlier decisions and the plan never overshoots. A shard
 with a running or planned move is busy and gets no further move.
 
+A worker's *band* is its range of acceptable replica counts (shares.py). An *eligible* worker may receive shards.
 The bottom of a band counts both eligible workers and lost workers within the repair delay, so a short outage does not
 make the others look underloaded. The top counts only eligible workers, so there is always room for repairs.
 
@@ -23,9 +24,9 @@ from coordinator.core.placement.ring import Ring, RingMember, shard_position
 from coordinator.core.placement.shares import Band, band_around, fair_shares
 
 LOW, FAIR, OPEN, FULL = range(4)
-"""Load levels: below the band, below the fair share, below the top of the band, and at or above the top."""
+"""A worker's load level: its replica count is below `Band.low`, below `middle`, below `high`, or at least `high`."""
 POOL_SMALL = 8
-"""Up to this many candidates, comparing their distances is faster than walking the ring."""
+"""The maximum number of candidate workers for which comparing ring distances is faster than walking the ring."""
 
 RingFactory = Callable[[tuple[RingMember, ...]], Ring]
 """Returns the cached ring for a set of members."""
@@ -49,7 +50,7 @@ def ring_member(node: Node) -> RingMember:
 
 
 def _find_neighbours(nodes: Collection[Node]) -> dict[str, set[str]]:
-    """Return the other workers of its machine, for each worker that is not alone there."""
+    """Return, by worker id, the other workers on the same machine. A worker that is alone on its machine is omitted."""
     by_machine: dict[str, set[str]] = {}
     for node in nodes:
         by_machine.setdefault(node.machine, set()).add(node.id)
@@ -57,7 +58,10 @@ def _find_neighbours(nodes: Collection[Node]) -> dict[str, set[str]]:
 
 
 class Projection:
-    """The planner's working state. Fair shares are for `shard_count` shards, by default the assigned ones."""
+    """The placement of shards as it will be once all running and planned moves have finished.
+
+    Fair shares are computed for `shard_count` shards, by default the assigned ones.
+    """
 
     def __init__(
         self,
@@ -224,7 +228,7 @@ class Projection:
         )
 
     def busy_workers(self) -> set[str]:
-        """Return the workers that hold or will hold a busy shard."""
+        """Return the workers that hold or will hold a shard with a running or planned move."""
         shards = self.state.shards
         busy = ((shards[shard_id].in_sync, self._holders.get(shard_id, ())) for shard_id in self.busy)
         return {name for before, after in busy for name in (*before, *after)}

@@ -43,7 +43,7 @@ class RingMember:
 
     @property
     def machine(self) -> str:
-        """As `Node.machine`."""
+        """The id of the worker's machine, which is the id of the first worker on it, as in `Node.machine`."""
         return self.first_worker or self.id
 
     @property

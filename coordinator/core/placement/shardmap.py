@@ -2,11 +2,9 @@
 
 The hash space is divided into equal slots, at least four per shard. A slot that lies within one shard points to it, so
 most lookups take one hash and one index. Slots that contain a shard boundary fall back to binary search. A new cluster
-with 2
-n shards has no such slots, and splits add few.
+with 2^n shards has no such slots, and splits add few.
 
-Invariant: the ranges cover [0, 2
-64) exactly once, or the map is empty.
+Invariant: the ranges cover [0, 2^64) exactly once, or the map is empty.
 """
 
 from __future__ import annotations
@@ -21,7 +19,10 @@ from coordinator.common.model.errors import RefusalReason, Refused
 
 SLOTS_PER_SHARD = 4
 SLOT_BITS_MAX = 20
-"""A million slots take 8 MB. A larger table would not fit in the CPU cache."""
+"""The base-2 logarithm of the maximum number of slots in the lookup table.
+
+A million slots take 8 MB. A larger table would not fit in the CPU cache.
+"""
 CHUNK_KEYS = 1_024
 """Keys encoded per chunk. Staying in the CPU cache is about 20% faster than encoding all keys at once."""
 

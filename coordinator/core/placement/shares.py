@@ -31,7 +31,10 @@ LOAD_BOUND = 1.1
 
 @dataclass(frozen=True, slots=True)
 class Band:
-    """A worker's fair share and acceptable load. Invariant: low <= fair <= middle <= high."""
+    """A worker's fair number of replicas or primaries, and the range from `low` to `high` that needs no balancing.
+
+    Invariant: low <= fair <= middle <= high.
+    """
 
     fair: float
     low: int
@@ -46,7 +49,7 @@ class Band:
 
 
 def band_around(fair: float) -> Band:
-    """Return the band around a fair share."""
+    """Return the range of acceptable replica or primary counts for a worker whose fair share is `fair`."""
     fair = round(fair, 9)
     middle = ceil(fair)
     high = max(middle, floor(LOAD_BOUND * fair + _EPSILON))

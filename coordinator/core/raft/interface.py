@@ -56,7 +56,7 @@ class RaftStatus:
     log_entries: int
     log_bytes: int
     connected_peers: tuple[str, ...]
-    """Sorted master ids."""
+    """The ids of the other masters to which this one is connected, sorted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,9 +66,9 @@ class PeerProgress:
     disk_id: str
     """Random id of the peer's data directory."""
     is_learner: bool
-    """True if that disk is not a voter."""
+    """Whether the peer's data directory has no vote, because it was not promoted yet or has been replaced."""
     is_initial_member: bool
-    """True if this process saw the same disk, still empty, when it bootstrapped."""
+    """Whether the peer had this same data directory, still empty, when this process bootstrapped the cluster."""
     matched_index: int
     """Highest index at which the peer's log is known to match the leader's."""
 

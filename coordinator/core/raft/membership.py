@@ -32,7 +32,11 @@ _log = logging.getLogger(__name__)
 
 
 def next_voters(members: Members, leader_id: str, caught_up: Collection[str]) -> Members:
-    """Return the members after the next promotion or demotion that is due (rules 1 and 2)."""
+    """Return `members` with the next promotion or demotion applied, or unchanged if none is due (rules 1 and 2).
+
+    One learner in `caught_up` is promoted if the voters and the caught-up learners number at least three. Otherwise, if
+    there are exactly two voters, the one that is not the leader is demoted.
+    """
     voters = [each.id for each in members if each.is_voter]
     ready = [each.id for each in members if not each.is_voter and each.id in caught_up]
     if ready and len(voters) + len(ready) > 2:
@@ -45,14 +49,20 @@ def _with_voters(members: Members, voters: Collection[str]) -> Members:
 
 
 class MembershipChanges:
-    """Changes the masters, one at a time. `add` and `remove` are idempotent, and raise like `RaftNode.propose`."""
+    """Adds, removes, promotes and demotes masters, one change at a time.
+
+    `add` and `remove` are idempotent, and raise the same errors as `RaftNode.propose`.
+    """
 
     def __init__(self, raft: RaftNode) -> None:
         self._raft = raft
         self._lock = asyncio.Lock()
 
     async def run(self) -> None:
-        """Admit new disks and adjust the voters (rules 1 and 2), until the caller cancels this at the term's end."""
+        """Periodically admit new masters' data directories, and promote or demote masters (rules 1 and 2).
+
+        Runs until the caller cancels it at the end of the leader's term.
+        """
         while True:
             await asyncio.sleep(POLL_S)
             try:
@@ -111,7 +121,10 @@ class MembershipChanges:
         return {self._raft.self_id, *(id for id, at in peers if at and not at.is_learner and at.matched_index >= index)}
 
     async def _caught_up(self) -> set[str]:
-        """Return the masters that acknowledge a new entry within `CATCH_UP_S`. A dead one may still look connected."""
+        """Commit a barrier entry, and return the ids of the masters that acknowledge it within `CATCH_UP_S`.
+
+        Checking the connections is not enough, because a dead master may still look connected.
+        """
         index = self._raft.status().commit_index + 1
         with suppress(TimeoutError):
             async with asyncio.timeout(CATCH_UP_S):

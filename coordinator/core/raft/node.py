@@ -65,7 +65,7 @@ class Factories:
     """Constructors of a node's components. The simulator substitutes its own disks, threads and faulty variants."""
 
     executor: Callable[[str], Executor] = _executor
-    """Takes the thread name."""
+    """Creates the executor for snapshot I/O, given the name prefix of its thread."""
     identity: Callable[[Path], DiskIdentity] = DiskIdentity
     snapshots: Callable[..., SnapshotStore] = SnapshotStore
     journal: Callable[[Path, str], RaftLog] = RaftLog
@@ -76,8 +76,7 @@ class RaftNode:
     """One master's replica of the state machine.
 
     After `start`, watch `fatal`. If it fails (CorruptData, ApplyFailed, DiskFailed), the node has already stopped and
-    the
-    daemon must exit with the exception's message.
+    the daemon must exit with the exception's message.
     """
 
     def __init__(
@@ -203,7 +202,7 @@ class RaftNode:
         """Shut down without notifying peers. Pending proposals fail with OutcomeUnknown. Idempotent."""
         components = self._components
         if self._consensus and components:
-            # Best effort: the mark lets the next start detect data lost while the master was down.
+            # Best effort: store the log's last index, so that a restart detects data lost while the master was down.
             with contextlib.suppress(OSError):
                 components.journal.mark()
         self._halt()
@@ -301,7 +300,7 @@ class RaftNode:
 
     @property
     def lateness(self) -> Lateness:
-        """How late this master's timers fire."""
+        """The tracker of how late this master's timers fire, which indicates an overloaded process or machine."""
         return self._consensus.adaptive_timeout.lateness if self._consensus else Lateness()
 
     def sync_s(self) -> float:
@@ -406,7 +405,10 @@ class RaftNode:
             self._loop.call_soon_threadsafe(self._schedule_step)
 
     def _proposed(self) -> None:
-        """Schedule a step for a new proposal. If it is being batched, set a timer in case no commit comes first."""
+        """Schedule a `Consensus.step` to append or forward a newly queued proposal.
+
+        If the proposal is held back to fill a batch, set a timer instead, in case no commit triggers a step first.
+        """
         if self._consensus is None or self._consensus.may_drain_queue():
             self._schedule_step()
         elif not self._is_batching:
@@ -423,7 +425,10 @@ class RaftNode:
             self._loop.call_soon(self._step)
 
     def _tick(self) -> None:
-        """Run the timers, so that elections and heartbeats are at most half an append period late."""
+        """Handle the periodic timer: check clock skew and peer connections, prune proposals and schedule a step.
+
+        The timer fires often enough that elections and heartbeats are at most half a heartbeat interval late.
+        """
         if self._consensus is None:
             return
         self.lateness.note(self._loop.time(), self._tick_at_s)

@@ -16,7 +16,10 @@ RECENT_SYNCS, RECENT_S = 5, 60.0
 
 
 class RecentSyncs:
-    """The durations of the latest syncs. All masters sync the same entries, so theirs are comparable."""
+    """The durations of the last `RECENT_SYNCS` fsyncs of the Raft log.
+
+    All masters sync the same entries, so the durations can be compared between masters.
+    """
 
     def __init__(self) -> None:
         self._durations_s: deque[float] = deque(maxlen=RECENT_SYNCS)
@@ -75,10 +78,10 @@ class SnapshotStats:
     """The newest snapshot on disk."""
 
     index: int = 0
-    """Last log index that it includes, or 0 if there is no snapshot."""
+    """Index of the last log entry that the snapshot includes, or 0 if there is no snapshot."""
     size_bytes: int = 0
     state_unix_s: float = 0.0
-    """Time of the newest log entry that it includes."""
+    """Timestamp of the newest log entry that the snapshot includes, in Unix seconds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,10 +101,10 @@ class RaftStats:
     """Journal fsync latency."""
     traffic: Traffic
     proposals: int
-    """Local proposals awaiting a result."""
+    """Number of commands proposed on this master that still await a result."""
     queued_bytes: dict[str, int]
     """Size of each connected peer's send queue, by id."""
     peer_lag: dict[str, int]
-    """Entries that each follower has not acknowledged, by id. Empty except on the leader."""
+    """Number of log entries that each follower has not acknowledged, by master id. Empty except on the leader."""
     snapshot: SnapshotStats
     clocks: ClockStats

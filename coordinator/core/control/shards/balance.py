@@ -42,14 +42,24 @@ from coordinator.core.placement.planner import Planner, placement_inputs
 SETTLE_QUIET_S = 1.0
 SETTLE_S_MAX = 5.0
 SETTLE_S_PER_WORKER = 0.1
-"""Extends both waits for a large fleet, which takes longer to connect."""
+"""Seconds per worker to wait for more workers before the initial shard assignment.
+
+The total replaces `SETTLE_QUIET_S` and `SETTLE_S_MAX` if it is longer, because a large fleet takes longer to connect.
+The quiet period never exceeds `SETTLE_S_MAX`.
+"""
 ASSIGNMENTS_PER_COMMAND = 500
-"""Applying a command blocks the event loop for about 50 us per shard, so they are proposed one at a time."""
+"""The maximum number of shards in one AssignShards command.
+
+Applying a command blocks the event loop for about 50 us per shard, so the commands are proposed one at a time.
+"""
 DEBOUNCE_S = 0.02
 """Delay that coalesces a burst of changes into one plan."""
 PLAN_INTERVAL_S_MIN = 0.1
 PLAN_INTERVAL_S_PER_SHARD = 0.000_1
-"""A plan takes up to 75 microseconds per shard (5 s for 65,536 of them)."""
+"""The minimum interval between placement plans, in seconds per shard of the cluster.
+
+A plan takes up to 75 microseconds per shard (5 s for 65,536 of them).
+"""
 WAITING_MAX = 1_000
 """Maximum number of queued moves; more than can start before the next plan."""
 WAITING_S = 1.0
@@ -96,7 +106,7 @@ class BalanceControl:
         self._initial_due = now
         self._plan: Plan | None = None
         self._planned_exclusions = self._exclusions(now)
-        """The exclusions used for the latest plan."""
+        """The workers and shards that the latest plan was told to avoid. If they change, a new plan is made."""
         self._planned_at = Monotonic(float("-inf"))
         self._plan_due: Monotonic | None = now
         self._waiting: tuple[PlannedMove, ...] = ()
@@ -251,7 +261,7 @@ class BalanceControl:
         yield from self._initial.propose(now, self._state.index, str(assignments[0].shard_id), command)
 
     def _make_plan(self, now: Monotonic, wall: WallMs) -> Iterator[Action]:
-        """Submit a plan, and start its first moves if it is ready at once."""
+        """Start computing a placement plan, and propose its first moves if the result is ready at once."""
         self._planned_at = now
         now_ms = max(wall, self._state.time_ms)
         self._planned_exclusions = self._exclusions(now)

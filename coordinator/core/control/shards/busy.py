@@ -5,7 +5,7 @@ Exchanges must have promised a gain at every check of that time. Otherwise noise
 between two workers that are both near the threshold.
 
 The cluster must also be settled: no shard has moved and no worker has come or gone for `SETTLED_MS`. So there is one
-batch a minute at most. The times are those of the replicated state, and bind a new leader too.
+batch a minute at most. The timestamps come from the replicated state, so a new leader waits too.
 
 The workers' statistics reports drive this controller. It has no timer.
 """
@@ -36,11 +36,11 @@ from coordinator.core.placement.projection import is_draining
 BUSY_PERCENT = 70.0
 SUSTAINED_S = 30.0
 SMOOTHING_S = 10.0
-"""The time constant of a loop's moving average. The shards' rates have the same."""
+"""The time constant of the moving average of a worker's event loop utilization. Shard operation rates use the same."""
 SETTLED_MS = 60_000
 CHECK_S = 5.0
 WORKERS_CHECKED_MAX = 8
-"""A check reads every shard of a worker, so it is limited to the busiest."""
+"""The maximum number of busy workers that one check examines, busiest first. It reads every shard of each."""
 
 
 @dataclass(slots=True)
@@ -50,13 +50,16 @@ class _Loop:
     percent: float
     measured_at: Monotonic
     quiet_at: Monotonic
-    """When it was last below the threshold, or first measured."""
+    """When the utilization was last at or below `BUSY_PERCENT`, or was first measured."""
     no_gain_at: Monotonic
-    """When it was last quiet, or no exchange would have helped."""
+    """When the utilization was last at or below `BUSY_PERCENT`, or no exchange of primaries could lower it."""
 
 
 class BusyShardControl:
-    """Proposes exchanges of primaries. `usable` returns the workers that respond and may be given more work."""
+    """Moves traffic off a busy worker by swapping its busy primaries for a peer's quiet ones.
+
+    `usable` returns the workers that respond and may be given more work.
+    """
 
     def __init__(
         self,
@@ -79,7 +82,7 @@ class BusyShardControl:
         self._loops: dict[str, _Loop] = {}
         self._check_at = -math.inf
         self._problems: dict[str, str] = {}
-        """By worker."""
+        """The warning about each busy worker that needs an operator, by worker id."""
 
     def problems(self) -> tuple[str, ...]:
         """Return a warning for each busy worker that needs an operator. They may name users."""
@@ -103,7 +106,7 @@ class BusyShardControl:
         return Reaction()
 
     def on_advance(self, now: Monotonic, wall: WallMs) -> Reaction:
-        """Do nothing."""
+        """Do nothing: the workers' statistics reports drive this controller."""
         return Reaction()
 
     def _measure(self, now: Monotonic, node_id: str) -> None:

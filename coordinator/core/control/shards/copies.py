@@ -41,11 +41,11 @@ from coordinator.core.machine.moves import precondition
 from coordinator.core.machine.state import State
 
 FORKS_PER_COMMAND = 500
-"""About 15 kB."""
+"""The maximum length of each list of forks in one RecordForks command. A full list takes about 15 kB."""
 
 
 class CopyControl:
-    """The leader's controller of retained copies."""
+    """Decides when to delete, set aside or recover from the shard stores that workers retain outside replication."""
 
     def __init__(
         self,
@@ -61,10 +61,13 @@ class CopyControl:
         self._replica_wait_s = replica_wait_s
         self._proposals = Proposals("copies", tokens)
         self._copies: dict[str, tuple[ShardCopy, ...]] = {}
-        """The latest list of each worker. It is kept while the worker is down."""
+        """By worker id, the retained shard copies that it last reported. They are kept while the worker is down."""
         self._pending_forks: dict[int, Fork] = {}
         self._pending_tails: dict[int, Fork] = {}
-        """Reported values of `Shard.unacknowledged` to commit. Losing one only causes a needless warning."""
+        """By shard id, reported values of `Shard.unacknowledged` that have not been proposed yet.
+
+        Each says where a log's unacknowledged records begin. Losing one only causes a needless warning.
+        """
         self._waiting_since: dict[int, tuple[int, Monotonic]] = {}
         """By shard: its epoch, and when an eligible replica could first have taken over in that epoch."""
         self._discarded: set[tuple[str, str, int]] = set()
@@ -126,7 +129,9 @@ class CopyControl:
         return self.health([shard for shard_id in sorted(shard_ids) if (shard := self._state.shards.get(shard_id))])
 
     def plan_recovery(self, now: Monotonic, shard: Shard, node_id: str) -> command_pb2.RecoverShard:
-        """Return the command that recovers a shard from a worker's newest copy, or empty if `node_id` is empty.
+        """Return the command that recovers a shard from a worker's newest copy.
+
+        If `node_id` is empty, the command recreates the shard without any data.
 
         Raises:
             Refused: The shard needs no recovery, a replica may still serve it, or the worker has no usable copy.

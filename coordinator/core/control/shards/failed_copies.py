@@ -23,7 +23,7 @@ BACKOFF_S_MIN, BACKOFF_S_MAX = 1.0, 8.0
 
 
 class FailedCopies:
-    """Exclusions and their expiry times."""
+    """The workers and shards that placement avoids after a failed shard copy, and until when it avoids each."""
 
     def __init__(self, cut_off: Callable[[Monotonic], frozenset[str]] = lambda _: frozenset()) -> None:
         self._cut_off = cut_off

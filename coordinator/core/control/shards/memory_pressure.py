@@ -60,7 +60,7 @@ class MemoryPressureControl:
         self._proposals = Proposals("memory_pressure", tokens)
         self._full_since: dict[str, Monotonic] = {}
         self._low_on_memory: frozenset[str] = frozenset()
-        """Workers that exceeded the limit and have not regained headroom."""
+        """Workers whose memory use exceeded `memory_percent_max`, and is not yet `HEADROOM_PERCENT` below it."""
         self._crowded: frozenset[str] = frozenset()
         self._cooldown_until: dict[str, Monotonic] = {}
         self._check_at = Monotonic(now + CHECK_S)

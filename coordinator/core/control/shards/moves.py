@@ -55,7 +55,10 @@ from coordinator.core.control.timers import Timers, earliest
 from coordinator.core.machine.state import MoveChanged, NodeChanged, ShardChanged, State
 
 QUICK_RETURN_S = 30.0
-"""A replica that returns within this time can usually catch up from the log."""
+"""The longest absence, in seconds, after which a returning replica preempts a running copy of its shard.
+
+Such a replica can usually catch up from the log, which is faster than finishing the copy.
+"""
 PREEMPTION_INTERVAL_S = 3_600.0
 COPY_DEADLINE_S = 3600.0
 HANDOFF_DEADLINE_S = 5.0
@@ -67,7 +70,7 @@ class _Progress:
 
     phase: MovePhase
     at: Monotonic
-    """When this leader first saw it get this far."""
+    """When this leader first saw the move at this `phase` and `copied_bytes`. The deadline counts from then."""
     copied_bytes: int = 0
 
 
@@ -94,7 +97,7 @@ class MoveControl:
         self._back_at: dict[str, Monotonic] = {}
         """When each worker last became able to receive shards again."""
         self._preempted_at: dict[tuple[int, str], Monotonic] = {}
-        """When a copy of a shard was last rolled back for a returning worker."""
+        """By (shard id, worker id): when a copy of the shard was last aborted so that this worker could rejoin."""
         self._timers = Timers[str]()
         for move in state.moves.values():
             self._timers.set(str(move.id), now)
@@ -162,7 +165,7 @@ class MoveControl:
         return {move_id for move_id in moves if move_id is not None}
 
     def _on_stats(self, now: Monotonic, event: StatsReported) -> None:
-        """Postpone the deadlines of the copies that have got further. Their timers find that out when they fire."""
+        """Postpone the deadline of each move that has copied more bytes. Its timer is reset only when it fires."""
         for stats in event.stats:
             move_id = self._state.move_of_shard.get(stats.shard_id)
             if move_id is None or move_id not in self._seen:
@@ -256,7 +259,10 @@ class MoveControl:
         return status is not None and status.progress == HANDED_OFF and (is_late or move.target not in status.caught_up)
 
     def _finish_split_merge(self, move: Move, is_late: bool) -> command_pb2.Command | None:
-        """Finish a split or merge once all its primaries have sealed, or abort it at the deadline."""
+        """Return the command that finishes a split or merge, or aborts it at the deadline; None to keep waiting.
+
+        It can finish once the primaries of all its shards have sealed them, which means that they stopped serving.
+        """
         shards = [self._state.shards[shard_id] for shard_id in move.shard_ids]
         unsealed = [shard for shard in shards if not self._reports.has_reported(shard.primary, shard, HANDED_OFF)]
         if not unsealed:

@@ -1,4 +1,4 @@
-"""Release a quarantined shard once the crashes that it was blamed for have left the window.
+"""Release a quarantined shard `QUARANTINE_WINDOW_MS` after the last worker crash that it was blamed for.
 
 The blame is statistical (machine/quarantine.py), so a healthy shard must not wait for an operator. A harmful shard
 crashes a few more workers, and is quarantined again.
@@ -16,7 +16,7 @@ from coordinator.core.machine.state import ShardChanged, State
 
 
 class QuarantineExpiry:
-    """Proposes ReleaseShard."""
+    """Proposes a ReleaseShard command for each shard whose quarantine has expired."""
 
     def __init__(self, state: State, tokens: Tokens, now: Monotonic, wall: WallMs) -> None:
         self._state = state

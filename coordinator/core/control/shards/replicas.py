@@ -43,15 +43,15 @@ BATCH_DELAY_S = 0.02
 BATCH_INTERVAL_S = 0.2
 """Minimum interval between InitializeShards commands. Reports for 256 new stores arrive over several seconds."""
 INITIALIZED_PER_COMMAND = 500
-"""Applying a command blocks the event loop for about 50 us per shard."""
+"""The maximum number of shards in one InitializeShards command. Each blocks the event loop for about 50 us."""
 SUCCESSOR_POLL_S = 0.2
 """Polling interval while waiting for a responsive replica to take over."""
 INITIALIZE = "initialize"
-"""Proposal subject of InitializeShards. DropReplica uses the shard id."""
+"""The key under which `Proposals` tracks a pending InitializeShards command. DropReplica's key is the shard id."""
 
 
 class ReplicaControl:
-    """Proposes InitializeShards and DropReplica."""
+    """Marks shards as initialized once their replicas have created stores, and drops failed replicas."""
 
     def __init__(
         self,
@@ -73,7 +73,7 @@ class ReplicaControl:
         self._responsive = responsive
         self._hold_s = replica_wait_s
         self._hold_ends: dict[tuple[str, str], Monotonic] = {}
-        """By (worker, incarnation): when its unconfirmed copies are accepted without a second replica."""
+        """By (worker, incarnation): when to stop waiting for a second replica to confirm that its data is current."""
         self._held: dict[int, str] = {}
         """By id of a shard that waits for a second replica: the worker that has returned."""
         self._proposals = Proposals("replicas", tokens)
@@ -290,7 +290,10 @@ class ReplicaControl:
         return False
 
     def _surpasses_primary(self, node_id: str, shard: Shard) -> bool:
-        """Return whether a replica is ahead of an unconfirmed primary. They may be unable to compare logs."""
+        """Return whether a replica reports a longer log than a restarted primary whose data is still unconfirmed.
+
+        The leader compares the reports, because the two workers may be unable to compare their logs directly.
+        """
         own, primary = self._reports.of(node_id, shard), self._reports.of(shard.primary, shard)
         if own is None or primary is None or not self._state.nodes[node_id].is_serving:
             return False

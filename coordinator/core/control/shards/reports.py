@@ -43,13 +43,16 @@ class ReplicaStatus:
 
 
 class Reports:
-    """Replica status by worker and shard. The owner must pass in each event before the controllers see it."""
+    """The latest status of each replica. Call `take` with each event before the controllers see that event."""
 
     def __init__(self) -> None:
         self._statuses: dict[str, dict[int, ReplicaStatus]] = {}
 
     def take(self, event: Event) -> None:
-        """Process an event. Reports must come from the worker's current session."""
+        """Store new replica reports, and forget those of earlier sessions and removed replicas.
+
+        Reports must come from the worker's current session.
+        """
         match event:
             case ReplicasReported():
                 by_shard = self._statuses.setdefault(event.node_id, {})
@@ -97,7 +100,10 @@ class Reports:
         }
 
     def of_successor(self, node_id: str, shard: Shard) -> ReplicaStatus | None:
-        """Return a successor's report for its reserved epoch, or None before the handoff."""
+        """Return the report of the worker that takes over as primary in a handoff, or None before the handoff.
+
+        That worker reports for `shard.epoch + 1`, the epoch that is reserved for the handoff.
+        """
         status = self._statuses.get(node_id, {}).get(shard.id)
         return status if status is not None and status.epoch == shard.epoch + 1 else None
 
@@ -129,7 +135,7 @@ class Reports:
 
 
 class FailoverHints:
-    """Computes the `LossRules` for commands that fail over a worker."""
+    """Adds `LossRules` to a failover command: preferred new primaries, excluded workers and quarantine limits."""
 
     def __init__(self, reports: Reports, settings: MoveSettings, successors_max: int) -> None:
         self._reports = reports

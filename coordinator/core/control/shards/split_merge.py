@@ -41,7 +41,10 @@ CHECK_S = 5.0
 """Polling interval for pending splits and merges."""
 CANDIDATES_PER_EVENT_MAX = 256
 CHECK_S_PER_CANDIDATE = 0.000_1
-"""A check sorts all candidates. With many of them, it runs at intervals instead of after every report."""
+"""The minimum interval between searches for a split or merge to start, in seconds per candidate shard or pair.
+
+It applies above `CANDIDATES_PER_EVENT_MAX` candidates, when sorting them all after every report would be too slow.
+"""
 ALIGN_REASON = "preparing to merge with shard"
 SPLITS_MERGES_MAX = 1
 
@@ -230,7 +233,7 @@ class SplitMergeControl:
         )
 
     def _split(self, now: Monotonic) -> Iterator[Action]:
-        """Propose splits, first of the shards that would soonest be too large for one."""
+        """Propose splits, largest shard first, because a shard above `SPLIT_BYTES_MAX` is not split automatically."""
         shards = self._state.shards
         for shard_id in sorted(self._large, key=lambda shard_id: (-self._bytes(shards[shard_id]), shard_id)):
             if self._free_slots() <= 0:
@@ -298,5 +301,5 @@ class SplitMergeControl:
 
 
 def _stored_users(stats: ShardStats) -> int:
-    """Count the cluster's own users too, because their rows take as long to copy as any others."""
+    """Return a shard's user count, including reserved internal users, whose rows take just as long to copy."""
     return stats.users + stats.reserved_users

@@ -15,7 +15,10 @@ from coordinator.core.control.interface import Applied, Event, StatsReported
 from coordinator.core.machine.state import MoveChanged, ShardChanged, State
 
 SMOOTHING = 0.5
-"""Weight of the newest sample. With a report every few seconds, rates follow a change within ten seconds."""
+"""The weight of the newest sample in the exponential moving average of a shard copy's speed.
+
+With a report every few seconds, the average follows a change within ten seconds.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,9 +30,9 @@ class CopyProgress:
     copied_bytes: int
     copy_rows: int
     bytes_per_s: float
-    """0 if unknown."""
+    """The smoothed speed of the copy; 0 if unknown."""
     remaining_s: float
-    """Negative if unknown."""
+    """The estimated seconds until the copy finishes; negative if unknown."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,14 +54,17 @@ class _Copy:
 
 
 class StatsTracker:
-    """Statistics by shard. The owner must pass in each event before the controllers see it."""
+    """The latest statistics of each shard. Call `take` with each event before the controllers see that event."""
 
     def __init__(self) -> None:
         self._stats: dict[int, tuple[str, session_pb2.ShardStats]] = {}
         self._copies: dict[int, _Copy] = {}
 
     def take(self, now: Monotonic, event: Event) -> None:
-        """Process an event. Statistics must come from the worker's current session."""
+        """Store reported statistics, and forget deleted shards and finished copies.
+
+        Statistics must come from the worker's current session.
+        """
         match event:
             case StatsReported():
                 for stats in event.stats:
@@ -109,7 +115,7 @@ class StatsTracker:
         return tuple(sorted(found, key=lambda copy: copy.shard_id))
 
     def problems(self, state: State) -> tuple[str, ...]:
-        """Return warnings about users who are near a limit on their state, and about loops that no job runs."""
+        """Return warnings about users near a state limit, and about enabled loop tasks that no cron job runs."""
         return (*self._users_near_limit(state), *self._loops_without_job(state))
 
     def _loops_without_job(self, state: State) -> tuple[str, ...]:

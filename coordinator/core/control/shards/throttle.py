@@ -27,13 +27,13 @@ COOLDOWN_S = 2.0
 RECHECK_S = 0.5
 """Retry interval for throttled moves."""
 IDLE_RESET_S = 10.0
-"""A worker's window resets after this long without a move."""
+"""Seconds without a move after which a worker with write traffic is limited to `WINDOW_INITIAL` moves again."""
 WARNING_S = 5.0
 """How long the status shows a warning after a move was throttled."""
 
 
 class MoveThrottle:
-    """Tracks each worker's window of concurrent moves."""
+    """Tracks each worker's limit of concurrent shard moves (its *window*), which adapts to its write latency."""
 
     def __init__(self, settings: PlacementSettings) -> None:
         self._window_max = 2 * settings.worker_moves_max
@@ -42,12 +42,12 @@ class MoveThrottle:
         self._throttled_at: dict[str, Monotonic] = {}
         """When a slow worker last kept a move from starting."""
         self._windows: dict[str, int] = {}
-        """Window by worker; `WINDOW_INITIAL` before its first heartbeat."""
+        """The limit of concurrent moves, by worker id. `WINDOW_INITIAL` applies before a worker's first heartbeat."""
         self._moving_at: dict[str, Monotonic] = {}
         """When each worker was last seen in a move."""
 
     def take(self, now: Monotonic, node_id: str, write_ms: float) -> None:
-        """Adjust a worker's window from a heartbeat. `write_ms` is 0 if it had no writes."""
+        """Adjust a worker's limit of concurrent moves to its mean write latency, which is 0 if it had no writes."""
         self._slow.pop(node_id, None)
         idle_s = now - self._moving_at.get(node_id, now - IDLE_RESET_S)
         if not write_ms:
@@ -91,13 +91,16 @@ class MoveThrottle:
         )
 
     def is_cooling_down(self, now: Monotonic, node_id: str) -> bool:
-        """Return whether a slow worker with a window of one was recently in a move."""
+        """Return whether a worker has slow writes, is limited to one move, and was in a move within `COOLDOWN_S`."""
         is_slow = node_id in self._slow and self.window(node_id) == 1
         return is_slow and now < self._moving_at.get(node_id, now - COOLDOWN_S) + COOLDOWN_S
 
 
 class AdmissionRound:
-    """One round of admission decisions. Moves that copy nothing, such as primary transfers, are always admitted."""
+    """Decides, in one pass over the planned moves, which of them fit the workers' limits of concurrent moves.
+
+    Moves that copy nothing, such as primary transfers, are always admitted.
+    """
 
     def __init__(self, throttle: MoveThrottle, now: Monotonic, state: State) -> None:
         self._throttle = throttle

@@ -31,20 +31,29 @@ from coordinator.core.placement.projection import is_draining
 
 CHECK_S = 0.5
 SUSTAINED_S = 3.0
-"""A report is the median of five probes, so a worker is out about 6 s after it became slow."""
+"""Seconds for which a worker must stay slow before it is marked as slow, or stay fast before the mark is cleared.
+
+A worker reports the median of five probes, so it is marked about 6 s after it became slow.
+"""
 OUT_S_MIN, OUT_S_MAX = 15.0, 900.0
 COPIES_MIN = 2
 MARK = "mark"
-"""Proposal subject of SetNodeSlow. DropReplica uses the shard id."""
+"""The key under which `Proposals` tracks a pending SetNodeSlow command. DropReplica's key is the shard id."""
 
 
 def _is_measured(metrics: session_pb2.NodeMetrics | None) -> bool:
-    """Return whether a worker has reported its disk and a link. One that is too slow to answer has no time."""
+    """Return whether a worker has reported a disk sync time and a round-trip time to at least one peer.
+
+    A worker that is too slow to finish a probe reports no time for it, and must not be taken for fast.
+    """
     return metrics is not None and metrics.sync_ms > 0 and bool(metrics.round_trips_ms)
 
 
 class SlowWorkerControl:
-    """Proposes SetNodeSlow, and DropReplica for the marked worker. It has no timer while every worker is fast."""
+    """Marks a slow worker (SetNodeSlow), drops its replicas (DropReplica), and clears the mark when it recovers.
+
+    The controller has no timer while every worker is fast.
+    """
 
     def __init__(
         self,
@@ -69,12 +78,18 @@ class SlowWorkerControl:
         self._fast_since: Monotonic | None = None
         """Since when the marked worker's probes have been fast."""
         self._out_since: Monotonic | None = None
-        """When this leader first saw the mark. The backoff does not use the wall clock, which may step."""
+        """When this leader first saw the worker marked as slow, which starts the backoff before the mark is cleared.
+
+        The backoff does not use the wall clock, which may step.
+        """
         # An inherited mark needs a check, even if no probe is slow any more.
         self._check_at: Monotonic | None = Monotonic(0) if self._marked_ids else None
 
     def problems(self) -> tuple[str, ...]:
-        """Return a warning for each slow worker that has to stay. The status describes the marked one."""
+        """Return a warning for each slow worker that cannot be marked as slow, and so keeps its replicas.
+
+        `clusterctl status` reports a marked worker separately.
+        """
         why = f"{min(self._marked_ids)} is out already" if self._marked_ids else "its copies are needed"
         return tuple(
             f"worker {finding.node_id} slows down writes: {finding.reason}; it stays a replica because {why}; "
@@ -84,7 +99,7 @@ class SlowWorkerControl:
         )
 
     def needs_check(self, metrics: session_pb2.NodeMetrics) -> bool:
-        """Return whether a heartbeat calls for `on_advance`, because it has the first slow probe."""
+        """Return whether to call `on_advance` now: `metrics` has a slow probe, and no check is scheduled yet."""
         if self._check_at is not None:
             return False
         return metrics.sync_ms > self._floor_ms or max(metrics.round_trips_ms.values(), default=0) > self._floor_ms
@@ -155,12 +170,18 @@ class SlowWorkerControl:
     # Decisions
 
     def _copies_kept(self) -> int:
-        """Return how many in-sync replicas a shard must keep. Any of them may have its own `min_in_sync`."""
+        """Return how many in-sync replicas a shard must keep when its slow replica is dropped.
+
+        This is the largest of `COPIES_MIN`, the cluster's `min_in_sync`, and that of any worker that holds shards.
+        """
         own = (self._state.nodes[name].min_in_sync for name in summarize_shards(self._state).holders)
         return max(COPIES_MIN, self._state.settings.min_in_sync, *own)
 
     def _is_needed(self, node_id: str) -> bool:
-        """Return whether the shards cannot spare a worker (rule 4)."""
+        """Return whether a worker must keep its replicas even if it is slow (rule 4 of the module docstring).
+
+        It must if too few other machines can receive shards, or if any shard already has too few in-sync replicas.
+        """
         state = self._state
         wanted = min(self._copies_kept(), state.settings.replicas)
         machines = {node.machine for node in state.nodes.values() if node.may_receive and not is_draining(node)}

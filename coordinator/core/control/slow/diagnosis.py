@@ -3,10 +3,10 @@
 A worker's share of a commit is one round trip and one sync, so those two are compared. A busy process measures long
 times on a good disk and network, and taking it out would only add load. Two rules exclude that:
 
-- A worker's times are reduced by what the lateness of its own timers can explain. That ends once it is out, because
-  overload would then pass for a repair.
-- A link is only as slow as the better of the reports from its two ends. Once one end is out, only its report counts,
-  because only its pings are padded, and a narrow link that is idle answers the others at once.
+- A worker's times are reduced by what the lateness of its own timers can explain. That ends once it is marked as
+  slow, because overload would then look like a recovery.
+- A link is only as slow as the better of the reports from its two ends. Once one end is marked as slow, only its report
+  counts. Only its pings are padded, and an idle low-bandwidth link answers the other workers' small pings at once.
 """
 
 from __future__ import annotations
@@ -21,7 +21,10 @@ from coordinator.common.model.formatting import format_names
 from coordinator.common.model.outliers import is_outlier
 
 LATE_STEPS_PER_PROBE = 3
-"""A probe passes through the event loop up to this many times, and may be as late as a timer each time."""
+"""The multiple of a worker's timer lateness that is subtracted from its disk and network probe times.
+
+A probe passes through the event loop up to this many times, and may be as late as a timer each time.
+"""
 
 Pair = frozenset[str]
 
@@ -32,7 +35,7 @@ class Finding:
 
     node_id: str
     reason: str
-    """Names the disk or the links, with their times."""
+    """A message for operators that names the slow disk or network links, with the measured and the usual latency."""
     slow_links: int = 0
 
 
@@ -98,7 +101,10 @@ def _slow_links(reports: Mapping[Node, NodeMetrics], floor_ms: float) -> list[Fi
 
 
 def _without_victims(found: list[Finding], slow_pairs: set[Pair], out: set[str]) -> list[Finding]:
-    """Blame each slow link on one of its ends: the one that is out already, or else the one with more slow links."""
+    """Return the findings that remain when each slow network link is blamed on only one of its two workers.
+
+    The blame goes to the worker that is already marked as slow (in `out`), or else to the one with more slow links.
+    """
     causes = []
     for finding in sorted(found, key=lambda each: (each.node_id not in out, -each.slow_links)):
         own = {pair for pair in slow_pairs if finding.node_id in pair}

@@ -18,14 +18,14 @@ class AdaptiveTimeout:
         self._timeout_s = (settings.election_timeout_s_min + settings.election_timeout_s_max) / 2
         self._wrong_suspicions = WrongSuspicions(SLOWDOWN_MAX)
         self._last_appends: dict[str, tuple[int, float]] = {}
-        """The term and the arrival time of each master's latest append."""
+        """(term, monotonic arrival time in seconds) of the latest AppendEntries received, by sender id."""
 
     def slowdown(self, now_s: float) -> float:
-        """Return the factor for the election timeout."""
+        """Return the factor by which to multiply the configured election timeout."""
         return max(self.lateness.slowdown(), self._wrong_suspicions.slowdown(now_s))
 
     def on_append(self, now_s: float, sender: str, term: int) -> None:
-        """Record an append, even from a deposed leader.
+        """Record the arrival of an AppendEntries message, even from a deposed leader.
 
         Two appends in the same term prove that the sender was alive in between, so a long gap means that it was slow.
         """

@@ -36,17 +36,20 @@ class ProposalBatcher:
         self._batch_size = 0
         self._last_index = 0
         self._until_s = 0.0
-        """End of the current wait. A burst can extend it to `_burst_until_s`."""
+        """Monotonic time until which queued commands are held back. A burst can extend it to `_burst_until_s`."""
         self._burst_until_s = 0.0
         self._proposed_s = 0.0
         self._concurrency = 1
-        """Recent number of concurrent callers."""
+        """Estimated number of callers that propose concurrently. It becomes the next batch's target size."""
         self.is_urgent = False
         """Whether the queue holds an urgent command."""
         self._target_size = 0
         """Number of commands that the next batch waits for; 0 until the previous batch commits."""
         self.paused_until_s = 0.0
-        """Nothing is appended before this time, so that a transfer target can catch up (Raft thesis 3.10)."""
+        """Monotonic time until which the leader appends nothing.
+
+        The pause lets the target of a leadership transfer catch up (Raft thesis 3.10).
+        """
 
     def proposed(self, now_s: float) -> None:
         """Record a newly queued command."""

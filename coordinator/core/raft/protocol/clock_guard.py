@@ -29,14 +29,20 @@ REFUSAL_TIMEOUTS = 8
 TRANSFER_ATTEMPT_TIMEOUTS = 1
 PAUSE_S = 1.0
 TRANSFER_WAIT_TIMEOUTS = 3
-"""Election timeouts to wait for a requested transfer. The leader steps down after two in any case."""
+"""Number of election timeouts that a leader with a skewed clock waits after it requests a leadership transfer.
+
+If the transfer fails, the leader steps down after two election timeouts in any case.
+"""
 CHECK_INTERVAL_S = 0.02
 """How often the leader checks its clock. A jump of STEP_S or more triggers an immediate check."""
 STEP_S = 0.1
 
 
 class ClockGuard:
-    """Applies the rules above on one master. `is_current_disk(id)` reports whether a peer's disk may vote."""
+    """Stops this master from campaigning or remaining leader while its wall clock is badly skewed.
+
+    The module docstring has the rules. `is_current_disk(id)` reports whether a peer's data directory may vote.
+    """
 
     def __init__(
         self,
@@ -60,7 +66,7 @@ class ClockGuard:
     # Campaigning
 
     def on_leader_contact(self) -> None:
-        """Reset the refusal timer, since the cluster has a leader."""
+        """Record that there is a leader, which resets the wait after which a skewed master campaigns (rule 3)."""
         self._refused_since_s = None
 
     def may_campaign(self, *, has_waited: bool) -> bool:

@@ -27,18 +27,21 @@ from coordinator.common.model import WallMs
 from coordinator.common.model.clock import CLOCK_OFFSET_MAX_S, CLOCK_OFFSET_WARN_S, format_offset
 
 SAMPLE_TTL_S = 10.0
-"""A sample expires after this time or three election timeouts, whichever is longer."""
+"""Seconds for which a measurement of a peer's clock is valid. Three election timeouts apply if that is longer."""
 PREFER_DIRECT_S = 1.0
-"""A relayed sample replaces a direct one only if it is this much newer."""
+"""Seconds by which a clock measurement relayed by another master must be newer than a direct one to replace it."""
 RELAY_S = 0.25
-"""Interval between relaying samples to a peer."""
+"""Seconds between the messages to a peer that also carry this master's measurements of the other peers' clocks."""
 DRIFT = 0.001
 """Maximum drift between two clocks, in seconds per second. NTP slews at half this rate."""
 RESOLUTION_S = 0.001
-"""Wall clocks are reported in whole milliseconds."""
+"""The resolution of a wall clock reading, in seconds: clocks are reported in whole milliseconds."""
 US_MAX = 1 << 62
 RECOVERY_RATIO = 0.8
-"""Hysteresis: recovery is logged only below this fraction of the limit, so that the log does not flap."""
+"""Fraction of the skew limit to which a clock's offset must fall before its recovery is logged.
+
+This hysteresis keeps a clock near the limit from flooding the log.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +53,7 @@ class Interval:
 
     @property
     def middle_s(self) -> float:
-        """The best estimate."""
+        """The midpoint of the bounds, which is the best estimate of the value."""
         return (self.low_s + self.high_s) / 2
 
     @property
@@ -60,7 +63,7 @@ class Interval:
 
 
 EXACT = Interval(0.0, 0.0)
-"""The local clock's offset from itself."""
+"""An offset of zero without uncertainty, which represents the local clock when clocks are compared."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,9 +75,9 @@ class ClockStatus:
     known: int = 1
     """Number of clocks compared, including this one."""
     is_skewed: bool = False
-    """The offset certainly exceeds `CLOCK_OFFSET_WARN_S`."""
+    """Whether the offset from the median clock exceeds `CLOCK_OFFSET_WARN_S`, even allowing for measurement error."""
     refuses_to_lead: bool = False
-    """The offset certainly exceeds `CLOCK_OFFSET_MAX_S`."""
+    """Whether the clock is too skewed for a leader: its offset certainly exceeds `CLOCK_OFFSET_MAX_S`."""
 
 
 def _farthest(below_s: float, above_s: float) -> float:
@@ -125,7 +128,7 @@ class _Sample:
 
 @dataclass(frozen=True, slots=True)
 class _Stamp:
-    """A peer's latest timestamp, to be echoed back."""
+    """When a peer sent its latest clock reading and when it arrived. Echoed so the peer can time the round trip."""
 
     sent_us: int
     received_s: float
@@ -217,11 +220,11 @@ class Clocks:
         return result
 
     def status(self, now_s: float) -> ClockStatus:
-        """Evaluate the local clock."""
+        """Compare the local wall clock with the median of all known masters' clocks."""
         return evaluate_clock(EXACT, (EXACT, *self.offsets(now_s).values()))
 
     def peer_statuses(self, now_s: float) -> dict[str, ClockStatus]:
-        """Evaluate each peer's clock. The result is keyed by id, smallest skew first."""
+        """Compare each peer's wall clock with the median. The result is keyed by master id, smallest skew first."""
         offsets = self.offsets(now_s)
         clocks = (EXACT, *offsets.values())
         result = {id: evaluate_clock(offset, clocks) for id, offset in offsets.items()}

@@ -51,14 +51,20 @@ from coordinator.core.raft.storage.snapshot import Snapshot, SnapshotStore
 from coordinator.core.raft.transport.frames import Message, ProtocolViolation
 
 TERM_MAX = 1 << 62
-"""Terms are persistent, 64 bits wide and only grow. Accepting a larger one could make elections impossible."""
+"""The highest Raft term accepted from a peer.
+
+Terms are persistent, 64 bits wide and only grow, so accepting a larger one could make elections impossible.
+"""
 TRANSFER_HOLD_S = 0.05
 """How long appends pause after a leadership transfer attempt, successful or not."""
 
 Apply = Callable[[State, bytes, int, WallMs], Transition]
 
 SOLE_TICK_S = 1.0
-"""A sole master has no heartbeats or elections. Its timers only start snapshots."""
+"""Seconds between timer-driven steps if the cluster has only one master.
+
+Such a master has no heartbeats or elections, so the timer is only needed to start snapshots.
+"""
 
 
 class ApplyFailed(Exception):
@@ -102,11 +108,14 @@ class Consensus:
         self._others = others = [transport.nodes[id] for id in sorted(transport.nodes)]
         """The other voters. Shared with `elections`, so it is updated in place."""
         self._followed: tuple[Members, bool, int] | None = None
-        """The inputs of the last `_follow_members`."""
+        """(masters, whether a change is pending, number of known peers) at the last `_follow_members` call.
+
+        That method does nothing while these are unchanged.
+        """
         self._pending_responses: list[tuple[Node, Message]] = []
         """Responses held back until the next fsync."""
         self._request_sent_us = 0
-        """`sent_at_us` of the append being processed."""
+        """The leader's send time of the AppendEntries being processed. The response echoes it to renew the lease."""
         self._leader_sent_us = 0
         """`sent_at_us` of the latest append or snapshot chunk accepted from a leader."""
         links = TransferLinks(self._transport, lambda: self.elections.is_transfer)
@@ -120,7 +129,7 @@ class Consensus:
         self._follow_members()
 
     def _follow_members(self) -> None:
-        """Update the voters and the peers that receive the log from its latest list of masters (voters.py, rule 4)."""
+        """Update which peers vote and which are sent the log, from the latest list of masters (voters.py, rule 4)."""
         members, is_pending, known = self.voters.members, self.voters.has_pending_change, self._transport.nodes
         if self._followed == (inputs := (members, is_pending, len(known))):
             return
@@ -212,7 +221,7 @@ class Consensus:
 
     @property
     def has_history(self) -> bool:
-        """True once this disk has seen a term or an entry."""
+        """Whether this master has ever stored a term above 0, or a log entry beyond the initial no-op."""
         return self.term > 0 or self._last_index > 1
 
     @property
@@ -233,7 +242,7 @@ class Consensus:
 
     @property
     def tick_delay_s(self) -> float:
-        """How long the next step can wait if nothing arrives."""
+        """Seconds until `step` must be called again, if no message or proposal arrives earlier."""
         if not self._others and len(self.state.members) < 2 and self.is_ready_leader:
             return SOLE_TICK_S
         if self.leader_id is None or self.is_raft_leader:
@@ -437,7 +446,10 @@ class Consensus:
         return entry
 
     def may_append(self, entry: bytes) -> bool:
-        """Allow one change of the voters at a time, and only after the leader has committed in its own term."""
+        """Return whether the leader may append a queued entry now.
+
+        Only membership changes are restricted: one at a time, and only after the leader has committed in its own term.
+        """
         return not self.voters.is_change(entry) or (self.is_ready_leader and self.voters.may_append(entry))
 
     def connection_changed(self, node: Node) -> None:
@@ -475,7 +487,10 @@ class Consensus:
         return transition.result
 
     def may_drain_queue(self) -> bool:
-        """Return False during a leadership transfer and while a batch is filling (batching.py)."""
+        """Return whether queued proposals may be appended or forwarded now.
+
+        They wait during a leadership transfer and while a batch is filling (batching.py).
+        """
         is_batching = self.is_raft_leader and self._batcher.should_wait(self.commit_index, now_s())
         return not is_batching and not self.elections.is_transferring()
 
@@ -489,7 +504,7 @@ class Consensus:
         return timeout_s * self.adaptive_timeout.slowdown(now_s())
 
     def replicate(self, *, is_heartbeat: bool) -> None:
-        """Send the appends that are due."""
+        """Send followers the entries and commit index that they lack. A heartbeat goes to every connected one."""
         self.replication.send_due(is_heartbeat=is_heartbeat)
 
     def respond_to_append(self, node: Node, reset: bool, next_index: int | None, success: bool) -> None:

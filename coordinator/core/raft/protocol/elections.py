@@ -107,12 +107,15 @@ class Elections:
         self._transfer_term = 0
         self._transfer_s = -math.inf
         self.is_transfer = False
-        """Whether the next election was requested by the leader."""
+        """Whether this master's next election is a leadership transfer, which the current leader requested."""
         self.is_listed_voter = True
         """Whether the log's latest list of masters gives this one a vote."""
 
     def set_members(self, is_listed_voter: bool, peer_ids: Iterable[str]) -> None:
-        """Handle a change of the masters. The caller has updated `others`."""
+        """Update this master's voting right, the tracked clocks and the lease duration after a membership change.
+
+        The caller has already updated, in place, the `others` list that it passed to the constructor.
+        """
         self.is_listed_voter = is_listed_voter
         self.clock_guard.clocks.peer_ids = tuple(sorted(peer_ids))
         self.connection_changed()
@@ -136,7 +139,10 @@ class Elections:
         return latest[needed - 1] / 1e6 + self._lease_s
 
     def connection_changed(self) -> None:
-        """Recompute the lease from the smallest election timeout. Masters can differ during a rolling change."""
+        """Recompute the lease duration from the shortest election timeout of this master and the other voters.
+
+        Their timeouts can differ during a rolling configuration change.
+        """
         peer_timeouts_s = [self._links.election_timeout_s_min(str(node.id)) for node in self._others]
         self._lease_s = LEASE_SHARE * min([self._settings.election_timeout_s_min, *peer_timeouts_s])
 

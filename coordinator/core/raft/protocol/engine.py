@@ -42,13 +42,13 @@ APPLY_S = 0.02
 """Time budget for applying entries in one step. One entry can hold 200 commands and take about 10 ms."""
 
 Callback = Callable[[command_pb2.CommandResult | None, int], None]
-"""Called once with (result, FAIL_REASON): the result is None unless the reason is SUCCESS."""
+"""A proposal's completion callback, called once with (result, FAIL_REASON). The result is None unless SUCCESS."""
 
 
 CANDIDATE, LEADER = 1, 2
 """PySyncObj's role numbers."""
 HEARTBEAT_INTERVAL_S = 0.05
-"""At most a third of the shortest election timeout that the configuration accepts."""
+"""Seconds between the leader's heartbeats. At most a third of the shortest election timeout that is configurable."""
 QUORUM_TIMEOUT_S_MIN = 3.0
 """A leader steps down after this long without a majority, or after 1.5 election timeouts if that is longer."""
 PROPOSALS_MAX = 10_000
@@ -102,10 +102,10 @@ class Hooks(Protocol):
         """Return a new randomized election timeout."""
 
     def replicate(self, *, is_heartbeat: bool) -> None:
-        """Send the appends that are due."""
+        """Send followers the entries and commit index that they lack. A heartbeat goes to every connected one."""
 
     def respond_to_append(self, node: Node, reset: bool, next_index: int | None, success: bool) -> None:
-        """Respond to an append."""
+        """Answer the leader's AppendEntries. `reset` asks the leader to resend its log from `next_index`."""
 
     def connection_changed(self, node: Node) -> None:
         """Handle a peer connecting or disconnecting."""
@@ -361,7 +361,7 @@ class SyncEngine(SyncObj):  # type: ignore[misc]
         return float(self._SyncObj__lastResponseTime[node])
 
     def abstain(self) -> None:
-        """Use up this master's vote in the current term."""
+        """Record a vote for this master itself, so that it cannot vote for a candidate in the current term."""
         self._SyncObj__setCurrentTerm(self.raftCurrentTerm, self.selfNode.id)
 
     def entries_from(self, index: int, count_max: int, bytes_max: int) -> list[RaftEntry]:
@@ -391,7 +391,7 @@ class SyncEngine(SyncObj):  # type: ignore[misc]
                 callback(None, reason)
 
     def forget(self, is_done: Callable[[Callback], bool]) -> None:
-        """Drop the callbacks for which `is_done` returns True."""
+        """Drop the callbacks of pending proposals for which `is_done` returns True, without calling them."""
         replies = self._SyncObj__commandsWaitingReply
         for number in [number for number, callback in replies.items() if is_done(callback)]:
             del replies[number]

@@ -84,7 +84,7 @@ class Proposals:
         self.in_flight = 0
         """Number of proposals awaiting a result. Invariant: at most `PROPOSALS_MAX`."""
         self._waiting: dict[asyncio.Future[command_pb2.CommandResult], None] = {}
-        """An ordered set, to keep simulations deterministic."""
+        """The result futures of pending proposals. A dict serves as an ordered set, for deterministic simulations."""
         self._has_expired = False
         self._next_barrier: asyncio.Future[None] | None = None
         self._barrier_runner: asyncio.Task[None] | None = None
@@ -92,7 +92,10 @@ class Proposals:
     async def propose(
         self, command: command_pb2.Command, timeout_s: float | None = None, *, is_urgent: bool = False
     ) -> command_pb2.CommandResult:
-        """See RaftNode.propose."""
+        """Replicate a command and return its result, retrying if a leader change definitely rejected it.
+
+        `RaftNode.propose` documents the arguments and errors.
+        """
         payload = command.SerializeToString()
         check_size(len(payload))
         if self.in_flight >= PROPOSALS_MAX:
@@ -145,7 +148,7 @@ class Proposals:
             future.set_exception(TimedOut("timed out waiting for the commit; the command may be applied"))
 
     def prune(self) -> None:
-        """Remove abandoned proposals from the engine. Cheap if there are none."""
+        """Remove the callbacks of timed-out or cancelled proposals from the engine. Cheap if there are none."""
         if self._has_expired and self.consensus is not None:
             self._has_expired = False
             self.consensus.forget(_is_done)
@@ -167,7 +170,11 @@ class Proposals:
     # Barriers
 
     async def barrier(self, timeout_s: float | None = None) -> None:
-        """See RaftNode.barrier. Callers share the next barrier, because one in flight may miss recent writes."""
+        """Wait until the local state includes every write acknowledged before this call (`RaftNode.barrier`).
+
+        This commits a barrier, a command that does nothing. Concurrent callers share the next barrier, because one that
+        is already in flight may miss recent writes.
+        """
         loop = asyncio.get_running_loop()
         if self._next_barrier is None:
             self._next_barrier = loop.create_future()

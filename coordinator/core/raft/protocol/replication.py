@@ -19,11 +19,17 @@ from coordinator.core.raft.storage.snapshot import SnapshotStore
 from coordinator.core.raft.transport.frames import Message
 
 APPEND_BYTES = 1 << 20
-"""Command bytes per AppendEntries, excluding the last entry. Even with the largest command, it fits in a frame."""
+"""Maximum total size of the commands in one AppendEntries, not counting its last entry.
+
+The message fits in a frame even if that entry is the largest possible command.
+"""
 APPEND_ENTRIES_MAX = 4096
 APPENDS_IN_FLIGHT_MAX = 2
 COMMIT_NOTIFY_DELAY_S = 0.005
-"""Long enough for a sequential writer to send its next command."""
+"""Seconds that a new commit index waits for an append to carry it to followers, before it is sent separately.
+
+This is long enough for a sequential writer to send its next command.
+"""
 
 
 class Replication:
@@ -42,7 +48,10 @@ class Replication:
         self._committed_s = 0.0
         """When the commit index last changed."""
         self.awaited_index = 0
-        """Highest index of a forwarded command, whose caller is waiting on a follower."""
+        """Log index of the latest command that a follower forwarded to this leader.
+
+        Commits up to this index are announced without delay, because a caller is waiting on that follower.
+        """
         self._learners: dict[Node, int] = {}
         """Match index of each follower whose latest response came from a non-voting disk."""
         self._has_responded: set[Node] = set()

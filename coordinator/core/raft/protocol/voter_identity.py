@@ -47,11 +47,11 @@ class VoterIdentity:
 
     @property
     def membership(self) -> VoterStatus:
-        """The initial membership to pass to `Consensus`."""
+        """The initial masters, and this data directory's id and voter status, for constructing `Consensus`."""
         return VoterStatus(tuple(self.identity.masters), self.identity.disk_id, self.identity.is_voter)
 
     def attach(self, consensus: Consensus) -> None:
-        """Start tracking `consensus`."""
+        """Store the `Consensus` whose state `update` reads, and run the first update."""
         self._consensus = consensus
         self.update()
         if not self.identity.is_voter:
@@ -105,7 +105,7 @@ class VoterIdentity:
     def update(self) -> None:
         """Track the applied state and promote this disk as soon as it is eligible. Call after every step.
 
-        Raises CorruptData if this disk was replaced, and MasterRemoved.
+        Raises CorruptData if this disk was replaced, and MasterRemoved if this master was removed from the cluster.
         """
         consensus = self._consensus
         if consensus is None:

@@ -59,14 +59,14 @@ class VoterStatus:
     """What the local disk's identity file says about voting."""
 
     initial: tuple[str, ...]
-    """The masters at bootstrap."""
+    """The ids of the masters with which the cluster was bootstrapped."""
     disk_id: str
     is_voter: bool
 
 
 @dataclass(frozen=True, slots=True)
 class _Change:
-    """An admission or a list of masters that is in the log but not yet applied."""
+    """An unapplied log entry that changes membership: AdmitMaster (the two ids) or SetMembers (`members`)."""
 
     index: int
     master_id: str = ""
@@ -75,7 +75,10 @@ class _Change:
 
 
 class Voters:
-    """One master's view of the voting disks. `disk_of(id)` returns the disk id from a peer's hello."""
+    """Tracks which masters vote, and with which disk (data directory), according to the local log.
+
+    `disk_of(id)` returns the disk id from a peer's handshake.
+    """
 
     def __init__(self, self_id: str, membership: VoterStatus, journal: RaftLog, disk_of: Callable[[str], str]) -> None:
         self.is_voter = membership.is_voter
@@ -108,7 +111,7 @@ class Voters:
         return {each.id for each in members if each.is_voter} if members else set(self._membership.initial)
 
     def is_change(self, entry: bytes) -> bool:
-        """Return whether a log entry changes a disk or the masters."""
+        """Return whether a log entry is a membership change: an AdmitMaster or SetMembers command."""
         return self._change(entry, 0) is not None
 
     def may_append(self, entry: bytes) -> bool:
@@ -134,7 +137,10 @@ class Voters:
         return admitted.disk_id if admitted is not None else ""
 
     def is_current_disk(self, peer_id: str) -> bool:
-        """Return whether a connected peer has the disk that represents it. Learners exclude themselves (rule 1)."""
+        """Return False if the log has admitted a different disk for a peer than the one that it connected with.
+
+        This does not detect learners. They abstain from voting and flag their responses themselves (rule 1).
+        """
         expected = self.disk_for(peer_id)
         return not expected or expected == self._disk_of(peer_id)
 
@@ -145,7 +151,7 @@ class Voters:
 
     @property
     def is_admitted(self) -> bool:
-        """Whether the applied state names the local disk."""
+        """Whether an applied AdmitMaster command has made the local data directory this master's voting disk."""
         return self.disk_in_state(self._self_id) == self._membership.disk_id
 
     @property
@@ -156,7 +162,7 @@ class Voters:
 
     @property
     def has_pending_change(self) -> bool:
-        """Whether the log contains a change that is not yet applied."""
+        """Whether the log contains a membership change that is not yet applied."""
         self._scan()
         return bool(self._pending)
 

@@ -7,9 +7,9 @@ from pathlib import Path
 from coordinator.common.model.errors import CoordinatorError
 
 SNAPSHOT_NAME = "snapshot"
-"""The latest snapshot, stored next to the log segments."""
+"""File name of the latest snapshot, which is stored next to the log segments."""
 PREVIOUS_NAME = "snapshot.previous"
-"""The snapshot before it, kept as a fallback."""
+"""File name of the second-latest snapshot, which is kept in case the latest is corrupt."""
 ADVICE = (
     "move this master's data directory away, start it empty and run `clusterctl masters replace` for it; if a "
     "majority of the masters is lost, restore a backup with `clusterctl restore masters`"

@@ -39,13 +39,13 @@ class DiskIdentity:
         """Load or create the file. Raises CorruptData if it is corrupt, and OSError if the disk fails."""
         self._path = directory / FILE_NAME
         self.cluster_id = ""
-        """Empty until known."""
+        """The id of the cluster to which this data directory belongs; empty until it is known."""
         self.masters: list[str] = []
-        """Sorted ids of all masters. Empty if an older version wrote the file."""
+        """Sorted ids of the initial masters. Empty if an older version wrote the file."""
         self.disk_id = new_disk_id()
         self.is_voter = (directory / VOTE_NAME).exists()
         self.voter_from = 0
-        """Applied index at the time of promotion. Any state at or after this index knows about this disk."""
+        """The applied log index at which this disk became a voter. Any state from that index on knows this disk."""
         try:
             content = self._path.read_bytes()
         except FileNotFoundError:

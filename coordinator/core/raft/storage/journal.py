@@ -16,8 +16,7 @@ Rules:
    reveals them.
 5. A torn write at the end of the last segment is dropped. That is a record that is truncated or has an unwritten
    (all-zero) sector. Any other corruption raises CorruptData with the file and offset. This includes a complete last
-   record
-   with a bad checksum, which was once synced and has since decayed.
+   record with a bad checksum, which was once synced and has since decayed.
 6. Lost sectors can look like a torn write, or go unnoticed if the loss starts at a record boundary. The vote file
    therefore holds a high-water mark of the durable log (`mark`). It is written with every term, before every new
    segment, after every snapshot and at clean shutdown. A log that ends before the mark may have lost acknowledged
@@ -92,7 +91,7 @@ class RaftLog(JournalInterface):  # type: ignore[misc]
         """Fsync latency."""
         self.recent_syncs = RecentSyncs()
         self._unfinished: Path | None = None
-        """The last segment, if its header is incomplete."""
+        """Path of the last segment file if a crash left its header incomplete. `_load` deletes that file."""
         self.size_bytes = 0
         """Bytes of the commands in the log."""
         self.needed_from: Callable[[], int] = lambda: sys.maxsize
@@ -122,7 +121,7 @@ class RaftLog(JournalInterface):  # type: ignore[misc]
 
     @property
     def marked_index(self) -> int:
-        """The high-water mark in the vote file, or 0 (rule 6)."""
+        """The index up to which the vote file says that the log is durable (the high-water mark, rule 6), or 0."""
         return self._vote.log_end
 
     # Writing
@@ -142,7 +141,7 @@ class RaftLog(JournalInterface):  # type: ignore[misc]
         self.size_bytes += len(command)
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:
-        """Do nothing (rule 2)."""
+        """Ignore PySyncObj's request to truncate the log. `add` truncates, and only on a real conflict (rule 2)."""
 
     def deleteEntriesTo(self, entryTo: int) -> None:
         """Drop the first `entryTo` entries, which a durable snapshot must cover."""
@@ -208,7 +207,7 @@ class RaftLog(JournalInterface):  # type: ignore[misc]
         self._durable_index = self._entries[-1][1] if self._entries else 0
 
     def mark(self) -> None:
-        """Sync, then persist the high-water mark (rule 6)."""
+        """Sync the log and store its last index in the vote file, so that a restart detects lost entries (rule 6)."""
         if self._has_failed:
             return
         if self.is_dirty:
@@ -217,7 +216,7 @@ class RaftLog(JournalInterface):  # type: ignore[misc]
             self._vote.store(self._vote.term, self._vote.voted_for, self._durable_index)
 
     def _lower_mark(self, index: int) -> None:
-        """Lower the mark to `index` before deliberately truncating the entries after it."""
+        """Lower the vote file's high-water mark to `index` before deliberately truncating the entries after it."""
         self._durable_index = min(self._durable_index, index)
         if self._vote.log_end > index:
             self._vote.store(self._vote.term, self._vote.voted_for, index)
@@ -335,7 +334,10 @@ class RaftLog(JournalInterface):  # type: ignore[misc]
         self.size_bytes = sum(len(entry[0]) for entry in self._entries)
 
     def _rewrite_unmarked(self, segment: Segment) -> None:
-        """Rewrite the records past the mark (rule 7). They are always in the last segment."""
+        """Write the records after the high-water mark again, in case a failed fsync left them off the disk.
+
+        They are always in the last segment. See rule 7.
+        """
         marked = self._vote.log_end + 1 - segment.first_index
         offsets = [*segment.offsets, segment.size_bytes]
         start = offsets[min(marked, len(offsets) - 1)] if marked > 0 else 0

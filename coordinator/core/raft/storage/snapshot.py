@@ -43,7 +43,7 @@ from coordinator.core.raft.storage.files import ADVICE, PREVIOUS_NAME, SNAPSHOT_
 from coordinator.core.raft.storage.journal import RaftEntry
 
 CHUNK_BYTES = 256 << 10
-"""Bytes of a snapshot per frame."""
+"""Size of the chunks in which a snapshot is sent to a follower, one chunk per frame."""
 RETRY_S = 5.0
 """Delay before retrying a failed snapshot write."""
 _HEADER = struct.Struct(">6sHQI")
@@ -157,7 +157,7 @@ class SnapshotStore:
         self.stats = SnapshotStats()
         """Describes the latest snapshot on disk."""
         self._previous_index = 0
-        """Index of the previous snapshot, or 0."""
+        """Index of the last log entry in the fallback snapshot (`snapshot.previous`), or 0 if there is none."""
         self._is_corrupt = False
         """Whether the latest snapshot was found corrupt while sending. If so, it must not replace the previous one."""
         self._opening: Future[BinaryIO] | None = None
@@ -366,7 +366,7 @@ class SnapshotStore:
 
     @property
     def is_checking(self) -> bool:
-        """True from a snapshot's last chunk until `take_received` collects the result."""
+        """Whether a received snapshot is being verified: from its last chunk until `take_received` collects it."""
         return self._checking is not None
 
     def _check_received(self) -> tuple[Snapshot, SnapshotStats]:

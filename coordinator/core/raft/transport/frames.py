@@ -36,7 +36,7 @@ def pack(frame: peer_pb2.PeerFrame) -> bytes:
 
 
 KEEP_ALIVE = (0).to_bytes(4, "big")
-"""A frame of length 0."""
+"""The keepalive sent on an idle connection: a frame of length 0."""
 
 
 class FrameSplitter:

@@ -56,7 +56,7 @@ class LinkOwner(Protocol):
         ...
 
     def admit(self, link: PeerLink) -> str:
-        """Register an unidentified connection. Returns the reason for rejecting it, or ""."""
+        """Register a connection whose peer has not sent its hello yet. Return why it is rejected, or ""."""
         ...
 
     def log_refusal(self, remote: str, reason: str) -> None:

@@ -64,18 +64,30 @@ from coordinator.core.raft.transport.link import HELLO_S_MAX, NO_HELLO, SEND_BYT
 CONGESTED_BYTES = 2 << 20
 UNIDENTIFIED_MAX = 64
 ACCEPTS_PER_S = 400
-"""During a flood, this leaves a master 64 / 400 = 0.16 s for its handshake."""
+"""Maximum number of connections that a listening socket of the peer port accepts per second.
+
+Each new connection can displace the oldest of the 64 unidentified ones. During a flood, this rate leaves a real master
+64 / 400 = 0.16 s for its handshake.
+"""
 BACKLOG = 512
-"""A full backlog takes 1.3 s to accept, which is within HELLO_S_MAX."""
+"""The listen backlog of the peer port. A full backlog takes 1.3 s to accept, which is within HELLO_S_MAX."""
 REDIAL_S_MIN = 0.05
 REDIAL_S_MAX = 0.2
-"""Well below an election timeout: if the leader fails just after a master restarts, the remaining two must connect
+"""Maximum delay between attempts to connect to an unreachable peer, in seconds.
+
+It is well below an election timeout: if the leader fails just after a master restarts, the remaining two must connect
 before either can be elected.
 """
 LATE_DIAL_S = 0.5
-"""Longer than REDIAL_S_MAX, so that two masters rarely replace each other's connections."""
+"""Seconds that the master with the lower id waits before it dials a peer, which normally dials first.
+
+It is longer than REDIAL_S_MAX, so that two masters rarely replace each other's connections.
+"""
 REFUSED_S_MAX = 5.0
-"""Maximum backoff after a rejection, which needs an operator to fix. Each attempt adds a line to the peer's log."""
+"""Maximum delay between attempts to connect to a peer that rejects this master, in seconds.
+
+It is long because only an operator can fix the cause, and each attempt adds a line to the peer's log.
+"""
 REFUSALS_LOGGED_MAX = 100
 REFUSALS_WINDOW_S = 60.0
 
@@ -132,7 +144,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
         self._dialers: dict[str, asyncio.Task[None]] = {}
         self._links: dict[str, PeerLink] = {}
         self._unidentified: dict[PeerLink, None] = {}
-        """An ordered set, oldest first."""
+        """The connections whose peer has not sent a valid hello yet, oldest first. Used as an ordered set."""
         self._refusals = 0
         self._refusals_reset_at = 0.0
         self._open: dict[PeerLink, None] = {}
@@ -296,7 +308,10 @@ class PeerTransport(Transport):  # type: ignore[misc]
             await shield(link.closed)
 
     def check(self, now: float, slowdown: float = 1) -> None:
-        """Close idle or revoked links and send keepalives. Call several times per `idle_s`."""
+        """Send keepalives, and close links that are silent or whose peer's certificate is no longer accepted.
+
+        Call this several times per `idle_s`. A link may be silent for `slowdown` times `idle_s`.
+        """
         if now - self._checked_at > self._idle_s / 2:
             # This process was stalled, so the silence says nothing about the peers.
             for link in self._links.values():
@@ -366,7 +381,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
         self._open.pop(link, None)
 
     def admit(self, link: PeerLink) -> str:
-        """Register an unidentified connection. Returns the reason for rejecting it, or ""."""
+        """Register a connection whose peer has not sent its hello yet. Return why it is rejected, or ""."""
         if self._is_stopped:
             return "this master is shutting down"
         if problem := self._check_certificate(link):
