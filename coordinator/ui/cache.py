@@ -20,9 +20,9 @@ from coordinator.common.runtime.background import BackgroundTasks
 
 REFRESH_S = 2.0
 SLOW_REFRESH_S = 10.0
-"""For history and other large results."""
+"""The refresh interval, in seconds, for metric history and other large results."""
 WAIT_S = 4.0
-"""A query that takes longer counts as failing until it returns."""
+"""Seconds for which a page waits for a query. A query that takes longer counts as failing until it returns."""
 QUERIES_MAX = 256
 
 
@@ -39,7 +39,7 @@ class _Query:
     reading: CachedRead = CachedRead()  # noqa: RUF009  # Immutable.
     started_s: float = -math.inf
     read_s: float = -math.inf
-    """When the call that produced the reading started."""
+    """The monotonic time at which the API call whose result is in `reading` started."""
     task: asyncio.Task[None] | None = None
 
 
@@ -59,7 +59,10 @@ class ReadCache:
     async def read(
         self, key: Hashable, fetch: Callable[[], Awaitable[Any]], interval_s: float = REFRESH_S
     ) -> CachedRead:
-        """Return a recent result at once and refresh it in the background. Otherwise wait up to WAIT_S for one."""
+        """Return the result of `fetch` that is cached under `key`, and refresh it in the background once per interval.
+
+        If there is no recent result, wait up to `WAIT_S` for one.
+        """
         query, now_s = self._queries.setdefault(key, _Query()), self._clock.monotonic()
         if query.reading.error:
             interval_s = REFRESH_S

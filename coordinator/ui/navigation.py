@@ -20,7 +20,7 @@ GROUPS = {
     "Load": {"/tasks": "Tasks", "/latency": "Latency", "/scaling": "Scaling", "/cron": "Cron"},
     "Users": {"/users": "Users", "/residents": "Residents"},
 }
-"""The title of each section, by its path."""
+"""The navigation links: by group heading, the title of each page by its URL path."""
 
 
 async def unused_sections(view: View) -> set[str]:

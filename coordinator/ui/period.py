@@ -16,9 +16,9 @@ class Period(NamedTuple):
 
     since_ms: int = 0
     until_ms: int = 0
-    """0 for now."""
+    """The end of the period in Unix milliseconds, or 0 for now."""
     length_ms: int = 0
-    """Applies without `since_ms`."""
+    """The length of the period, counted back from its end. It is used only if `since_ms` is 0."""
 
     def bounds(self, now_ms: int) -> tuple[int, int]:
         """Return the start and the end in Unix milliseconds."""

@@ -29,7 +29,7 @@ _WORDS_BY_TONE = {
 }
 TONES = {word: tone for tone, words in _WORDS_BY_TONE.items() for word in words.split(", ")}
 SYMBOLS = {"good": "✓", "busy": "▸", "warn": "▲", "bad": "✕", "idle": "○"}
-"""Shown with each tone, so that colour is never the only signal."""
+"""The symbol for each colour category of a status (its *tone*), so that colour is never the only signal."""
 
 _ADVICE = re.compile(r"[;:] (?=(?:add|check|fix|give|if|promote|restart|restore|resume|run|see|start|upgrade|use) )")
 _DEFAULT_STEPS = {
@@ -53,7 +53,10 @@ def split_problem(problem: str) -> tuple[str, str]:
 
 
 def output_event(output: TaskOutput) -> str:
-    """Encode output for the browser. Strings join into running text, and any other value is a line of JSON."""
+    """Encode one item of a task's output, or a retraction, as a server-sent event for the browser.
+
+    Strings join into running text, and any other value is a line of JSON.
+    """
     event: dict[str, object] = {"stage": output.stage, "index": output.index}
     if output.retracted:
         event["retracted"] = list(output.retracted)

@@ -12,11 +12,17 @@ from coordinator.api.records import Shard
 
 RADIUS = 100
 SEGMENTS = 512
-"""About two pixels each. Narrower shards are sampled, which bounds the size of the page."""
+"""The number of equal arcs, of about two pixels each, in which the hash ring is drawn.
+
+An arc shows the shard at its start, so narrower shards may be skipped. This bounds the size of the page.
+"""
 
 
 def owner_paths(shards: Sequence[Shard]) -> dict[str, str]:
-    """Return each primary's arcs, clockwise from the top. The shards must be sorted and cover the hash space."""
+    """Return, by worker id, the SVG path of the hash ranges of which it is the primary, clockwise from the top.
+
+    The shards must be sorted and cover the hash space.
+    """
     starts = [shard.lo for shard in shards]
     paths: defaultdict[str, str] = defaultdict(str)
 

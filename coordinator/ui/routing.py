@@ -20,13 +20,13 @@ Context = dict[str, Any]
 
 @dataclass(slots=True)
 class View:
-    """One authorized request."""
+    """The context of one authorized dashboard request: its user, its parameters and cached access to the cluster."""
 
     cluster: AsyncClusterClient
     cache: ReadCache
     user: User
     parameters: Mapping[str, str]
-    """From the path, and from the query or the form."""
+    """The request's parameters by name: the path and query parameters of a GET, or the form fields of a POST."""
     now_ms: int
     failures: list[CachedRead] = field(default_factory=list)
 

@@ -41,7 +41,7 @@ HEADERS = {
 
 @dataclass(frozen=True, slots=True)
 class User:
-    """A signed-in browser."""
+    """A signed-in dashboard user: the API token behind a browser session, and that token's secret."""
 
     token: Token
     secret: str = field(repr=False)
@@ -64,7 +64,7 @@ def check_source(request: web.Request, hosts: Collection[str]) -> None:
 
 
 class Sessions:
-    """Sessions in memory.
+    """The signed-in browser sessions, which are kept only in memory.
 
     Browsers send a cookie to every port of a host, so there is none. The script keeps the session's id in
     localStorage, which belongs to one origin, and sends it in a header, which no other origin's page can forge.

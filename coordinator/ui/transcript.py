@@ -13,7 +13,7 @@ from coordinator.ui.waterfall import Row
 
 MESSAGE_CHARS_MAX = 20_000
 DETAIL_CHARS_MAX = 2_000
-"""For reasoning, and for a tool's arguments and result."""
+"""The maximum characters displayed of a model's reasoning, and of a tool's arguments or result."""
 
 _LABELS = {
     # A replay finds a step by its recorded name, so these are reworded only for display.
@@ -32,30 +32,30 @@ class Turn:
     """The events of a turn that are on the page, or one event that is part of no turn, such as a summary."""
 
     position: int
-    """That of its user's message, which may be on an earlier page."""
+    """The position in the thread of the user message that started the turn, which may be on an earlier page."""
     events: list[ThreadEvent] = field(default_factory=list)
 
     @property
     def task_id(self) -> str:
-        """The task that has answered the user's message, or "" if this is no turn."""
+        """The id of the task that answered the user's message, or "" for an event that belongs to no turn."""
         first = self.events[0]
         is_turn = first.type == "user" or first.position != self.position
         return first.turn if is_turn else ""
 
     @property
     def end(self) -> ThreadEvent | None:
-        """Its latest `end` event. A turn that was redriven has several."""
+        """The turn's latest `end` event on this page, or None. A turn that was redriven has several."""
         ends = [each for each in self.events if each.type == "end"]
         return ends[-1] if ends else None
 
     @property
     def superseded_by(self) -> int:
-        """The position of the rewind or reset that has superseded it, or 0."""
+        """The position in the thread of the rewind or reset event that has superseded this turn, or 0."""
         return self.events[0].superseded_by
 
     @property
     def events_json(self) -> str:
-        """Its events, shortened, for conversation.js."""
+        """The turn's events as a JSON array for conversation.js to render, with long texts truncated."""
         return json.dumps([_shown_fields(each) for each in self.events], ensure_ascii=False)
 
 
@@ -75,7 +75,7 @@ def _shown_fields(event: ThreadEvent) -> dict[str, object]:
 
 
 def group_turns(events: Sequence[ThreadEvent]) -> list[Turn]:
-    """Return the turns in the order of their messages. The events of turns that ran side by side are sorted apart."""
+    """Group events by turn, even if concurrent turns interleave, and order the turns by their user messages."""
     turns: dict[int, Turn] = {}
     for event in events:
         turn = turns.setdefault(event.turn_position, Turn(event.turn_position))

@@ -1,4 +1,4 @@
-"""Turn a task's record and a part of its journal into the rows of a waterfall. Pure.
+"""Turn a `TaskInfo` and a part of the task's journal into the rows of its timeline, a waterfall chart. Pure.
 
 Entries are shortened before they are cached, so neither the cache nor a page grows with the values in a journal.
 """
@@ -22,35 +22,35 @@ from coordinator.features.tasks.model_calls import ModelMessage
 
 NAME_CHARS_MAX = 100
 TEXT_CHARS_MAX = 1_500
-"""For a result, an error or a reply, and for a whole prompt."""
+"""The maximum characters displayed of a result, an error or a model's reply, and of a prompt's messages together."""
 MESSAGES_MAX = 25
 SHORT_GAP_MS = 50
-"""A shorter pause between two attempts gets no row."""
+"""The minimum pause between two attempts, in milliseconds, that gets its own row in the timeline."""
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One bar."""
+    """One bar of a task's timeline: time in a queue, an attempt, a step, a model call, a wait or a child task."""
 
     kind: Literal["queue", "attempt", "step", "call", "wait", "child"]
     name: str
     start_ms: int
     end_ms: int
-    """0 while it lasts."""
+    """When the activity ended, in Unix milliseconds; 0 while it is still in progress."""
     state: str = ""
     note: str = ""
     texts: Sequence[tuple[str, str]] = ()
-    """Labelled payloads, which are shown on request."""
+    """(label, text) pairs, such as a step's result or a model's prompt, which appear when the row is expanded."""
     is_cut: bool = False
     index: int = 0
-    """The position of its journal entry."""
+    """The index of the row's journal entry, from 1; 0 for a queue or attempt row, which has no entry."""
     attempt: int = 0
     link: str = ""
-    """The id of an attempt's worker, or of a child."""
+    """The id that the row links to: the worker of an attempt, or a child task."""
     path: str = ""
-    """Pairs the start of a wait with its end."""
+    """For a wait, the call's path in the journal. The rows of a wait's start and end are matched by it."""
     role: str = ""
-    """What the author of a finished step has declared it to be, such as "effect" or "bookkeeping"."""
+    """The purpose that the code of a finished step declared for it, such as "effect" or "bookkeeping"."""
     usage: str = ""
     """A model call's tokens and cost."""
 
@@ -120,9 +120,9 @@ def arrange(
 
     Args:
         steps: The rows of consecutive entries.
-        children: The records that exist, by id.
+        children: The child tasks that are still stored, by task id.
         is_first: Whether `steps` start at the start of the journal. If not, earlier attempts are left out.
-        is_last: Likewise for its end.
+        is_last: Whether `steps` reach the end of the journal. If not, later attempts are left out.
     """
     begun = {row.path: row for row in steps if row.kind == "wait" and not row.end_ms}
     ended = {row.path for row in steps if row.kind == "wait" and row.end_ms}
@@ -176,7 +176,7 @@ def _attempt_row(attempt: AttemptInfo) -> Row:
 
 
 def _gap(task: TaskInfo, attempt: AttemptInfo, following: AttemptInfo | None) -> Iterator[Row]:
-    """Yield the time between an attempt and the next, or the present."""
+    """Yield a row for the wait after an attempt, if any: until the next attempt, or open if the task still waits."""
     start_ms, end_ms = attempt.finished_unix_ms, following.started_unix_ms if following else task.finished_unix_ms
     if (end_ms - start_ms < SHORT_GAP_MS) if following else task.state != "waiting":
         return
@@ -186,7 +186,10 @@ def _gap(task: TaskInfo, attempt: AttemptInfo, following: AttemptInfo | None) ->
 
 
 def time_axis(rows: Sequence[Row], now_ms: int, *, is_whole: bool) -> tuple[int, int]:
-    """Return the period to draw. A part of a long journal is drawn at its own scale."""
+    """Return the start and end of the timeline's axis, in Unix milliseconds.
+
+    Unless the rows show the whole journal (`is_whole`), the axis spans only the rows of journal entries.
+    """
     shown = rows if is_whole else [row for row in rows if row.index] or rows
     start_ms = min((row.start_ms for row in shown), default=now_ms)
     # A child that outlives the task would shrink all other bars.

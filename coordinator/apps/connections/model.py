@@ -1,4 +1,8 @@
-"""The names, limits and rules of connections that the SDK, the gateway and the owner share. Pure."""
+"""Names, limits and validation for connections, which are a user's OAuth grants for outside services. Pure.
+
+The SDK, the gateway and the worker that stores the user's data share them. A *link* is the authorization URL that a
+turn asks its user to open.
+"""
 
 from __future__ import annotations
 
@@ -11,46 +15,55 @@ from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.normalization import split_url
 
 STATE_TTL_S = 600
-"""How long after its creation a link can bring a browser back."""
+"""Seconds after an authorization link's creation in which the OAuth redirect with its `state` is accepted."""
 LINK_TTL_S = 900
-"""How long a link is stored, and its turn waits. It leaves five more minutes to type the code."""
+"""Seconds for which an authorization link is stored, and for which the turn that sent it waits for the user.
+
+This exceeds `STATE_TTL_S` by five minutes, so that the user has time to type the confirmation code.
+"""
 ROW_BYTES_MAX = 128 << 10
 POOL = "connections"
 TASK_PREFIX = "connections."
 
 _UNREPORTED_SCOPES = frozenset({"offline_access", "openid"})
-"""Services honour these, but many do not list them among the granted ones."""
+"""OAuth scopes that never count as missing, because many services grant them without listing them as granted."""
 
 
 def check_name(name: str) -> str:
-    """Return a connection's name. Raises InvalidRequest."""
+    """Validate a connection's name and return it unchanged. Raises InvalidRequest."""
     if not isinstance(name, str) or not re.fullmatch(r"[a-z][a-z0-9_]{0,31}", name):
         raise InvalidRequest(f"invalid connection name {name!r:.60}; use up to 32 lower-case letters, digits and _")
     return name
 
 
 def task_name(name: str) -> str:
-    """Return the name of the task that talks to a connection's service."""
+    """Return the name of the built-in task that obtains and refreshes the OAuth tokens of the connection `name`."""
     return TASK_PREFIX + name
 
 
 def callback_path(name: str) -> str:
-    """Return where a service sends the browser back. Each has its own path, so none can pose as another."""
+    """Return the path of the OAuth redirect URI for the connection `name`.
+
+    Each connection has its own path, so that one service cannot pose as another.
+    """
     return f"/connections/{name}/callback"
 
 
 def signal_name(link_id: str) -> str:
-    """Return the signal that a link's turn waits for."""
+    """Return the name of the signal that a turn waits for after it has sent its user an authorization link."""
     return f"connect-{link_id}"
 
 
 def new_state(turn: str) -> str:
-    """Return a `state` parameter. The turn's id leads any gateway to the owner, and does not reveal the user's id."""
+    """Return a new OAuth `state` parameter: the turn's task id, a dot and a random secret.
+
+    The task id lets any gateway find the worker that stores the turn, and does not reveal the user's id.
+    """
     return f"{turn}.{secrets.token_urlsafe(16)}"
 
 
 def turn_of_state(state: str) -> str:
-    """Return the id of the turn that a `state` parameter claims to belong to."""
+    """Return the turn's task id from an OAuth `state` parameter, without verifying the parameter."""
     return state.partition(".")[0]
 
 

@@ -10,8 +10,8 @@ they differ. This handles both outages and data loss in Consul. Query results ar
    cached result would never be refreshed.
 3. Only instances whose metadata names this cluster count, so clusters can share one Consul.
 
-A daemon changes only its own checks. Maintenance mode is a check of the operator's, so it outlasts a new registration
-and a restart of the daemon.
+A daemon changes only its own checks. Consul stores maintenance mode as a separate check, so that mode survives a
+new registration and a restart of the daemon.
 
 Blocking queries follow Consul's guidelines: reset the index to 0 if it decreases, allow a sixteenth more than the
 requested wait plus a margin, and pause for QUERY_INTERVAL_S between queries in case the index changes constantly.
@@ -58,7 +58,7 @@ BACKOFF_S_MAX = 5.0
 REGISTRATION = "service registration"
 REJECTIONS = (BadRequest, ClientError, ACLDisabled, ACLPermissionDenied)
 META_VALUE_CHARACTERS_MAX = 512
-"""Consul rejects longer metadata values."""
+"""Length to which service metadata values are truncated, because Consul rejects longer ones."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,12 +90,12 @@ class ConsulDiscovery:
         self._desired: Registration | None = None
         self._has_changed = asyncio.Event()
         self._views: dict[str, tuple[ServiceInstance, ...] | None] = {}
-        """The latest result for each watched service, or None before the first."""
+        """The instances that Consul last reported, by watched service name; None before the first response."""
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._failing: dict[str, str] = {}
-        """Tasks whose last request failed, mapped to Consul's error, or to "" if it did not respond."""
+        """Consul's error, or "" if it did not respond, by the name of each background task whose request failed."""
         self._states: dict[str, ConsulState] = {}
-        """The outcome of each task's last request."""
+        """The outcome of each background task's last request, by task name: a watched service, or `REGISTRATION`."""
         self._logged_rejections: set[str] = set()
         """Rejections already logged, so that each is logged once."""
         self._trusted_from_s = 0.0
@@ -238,7 +238,7 @@ class ConsulDiscovery:
                 await client.agent.check.deregister(check_id)
 
     def _membership_check(self, registration: Registration) -> dict[str, Any]:
-        """Build the definition of the check that a first admission waits for."""
+        """Build the Consul check of the daemon's `health_path`, which must pass before a new worker is admitted."""
         check = Check.http(
             f"http://{registration.http_address}{registration.health_path}",
             interval=go_duration(self._settings.check_interval_s),
@@ -248,7 +248,7 @@ class ConsulDiscovery:
         return {"CheckID": MEMBERSHIP_CHECK_PREFIX + self._service_id(registration), **check}
 
     def _layer_check(self, registration: Registration, layer: LayerCheck) -> dict[str, Any]:
-        """Build a Consul check definition."""
+        """Build the Consul HTTP or TCP check for one application health check. It does not affect membership."""
         url = f"http://{registration.http_address}{layer.path}"
         return {
             "CheckID": f"{LAYER_CHECK_PREFIX}{self._service_id(registration)}:{layer.name}",
@@ -321,7 +321,7 @@ class ConsulDiscovery:
         return tuple(instances)
 
     def _record_response(self, task: str) -> None:
-        """Record a response, and start the settling period if it ends an outage."""
+        """Record that Consul answered a background task. If that ends an outage, ignore health data for `settle_s`."""
         if set(self._failing) == {task}:
             self._trusted_from_s = self._loop_time_s() + self.settle_s
             logger.info("Consul at %s is reachable again", self._access)

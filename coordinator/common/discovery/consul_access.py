@@ -25,7 +25,7 @@ class ConsulAccess:
     """The address of a Consul agent and the credentials for it."""
 
     address: str
-    """`host:port`. With a `socket_path`, it is only the Host header."""
+    """The Consul agent's `host:port`. If `socket_path` is set, it is used only for the Host header."""
     socket_path: str = ""
     tls: ssl.SSLContext | None = None
     server_name: str | None = None
@@ -39,7 +39,10 @@ class ConsulAccess:
 
 
 def load_access(settings: ConsulSettings, environment: Mapping[str, str]) -> ConsulAccess:
-    """Apply the variables and read the files that they name. Empty variables count as unset. Raises ConfigError."""
+    """Build the Consul address and credentials from `settings`, overridden by the `CONSUL_*` environment variables.
+
+    Reads the token and certificate files that the variables name. Empty variables count as unset. Raises ConfigError.
+    """
     variables = {name: value for name, value in environment.items() if value}
     scheme, _, address = variables.get("CONSUL_HTTP_ADDR", settings.address).rstrip("/").rpartition("://")
     default_tls = (scheme or settings.scheme) == "https"

@@ -17,20 +17,20 @@ class MasterAddress:
     id: str
     grpc_address: str
     is_leader: bool = False
-    """A hint from the backend, which may be stale."""
+    """Whether the discovery backend lists this master as the leader. This is a hint, and may be stale."""
 
 
 @dataclass(frozen=True, slots=True)
 class LayerCheck:
-    """A check of a worker's application. It is shown in the backend, but does not affect cluster membership."""
+    """A health check of a worker's application. Consul shows its result, but cluster membership ignores it."""
 
     name: str
     path: str
     """The HTTP path; empty for a TCP check of the gRPC address."""
     interval_s: float = 0.0
-    """0 uses the backend's setting."""
+    """Seconds between runs of the check; 0 uses the backend's setting."""
     timeout_s: float = 0.0
-    """0 uses the backend's setting."""
+    """Seconds after which one run of the check fails; 0 uses the backend's default."""
     failure_threshold: int = 1
 
 
@@ -45,9 +45,9 @@ class Registration:
     http_address: str
     tags: tuple[str, ...] = ()
     meta: tuple[tuple[str, str], ...] = ()
-    """Sorted pairs of name and value."""
+    """Service metadata to publish, as sorted (name, value) pairs."""
     health_path: str = "/health"
-    """The check that decides whether the daemon is healthy for cluster membership."""
+    """The HTTP path of the check that decides whether the daemon is healthy for cluster membership."""
     layers: tuple[LayerCheck, ...] = ()
 
 
@@ -83,7 +83,7 @@ class Discovery(Protocol):
         ...
 
     def reload(self, config: ClusterConfig) -> None:
-        """Use the configuration's token for further requests."""
+        """Use the Consul ACL token of a reloaded configuration for further requests."""
         ...
 
     async def masters(self) -> tuple[MasterAddress, ...]:

@@ -17,7 +17,10 @@ TOKEN_REJECTED = "Consul rejected the ACL token; check CONSUL_HTTP_TOKEN or disc
 
 
 def with_consul_state(document: Mapping[str, Any], state: ConsulState | None) -> dict[str, Any]:
-    """Extend a `/health` body. A rejected token only degrades the daemon, which keeps serving without Consul."""
+    """Return a copy of a `/health` response body with the state of the Consul connection added.
+
+    A rejected ACL token only turns "healthy" into "degraded", because the daemon keeps serving without Consul.
+    """
     result = dict(document)
     if state is not None:
         result["services"] = {**document["services"], "consul": state}
@@ -28,7 +31,7 @@ def with_consul_state(document: Mapping[str, Any], state: ConsulState | None) ->
 
 
 class ConsulCollector(Collector):
-    """Exports the connection's state, or nothing with embedded discovery."""
+    """Exports the state of the Consul connection as Prometheus gauges, or nothing with embedded discovery."""
 
     def __init__(self, discovery: Discovery) -> None:
         self._discovery = discovery

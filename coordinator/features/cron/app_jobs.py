@@ -1,7 +1,8 @@
-"""Keep a job for each loop that an app declares, with `@app.task(loop=...)`.
+"""Maintain a cron job for each task that an app declares with `@app.task(loop=...)`.
 
-The job has the task's name as its id, and the source "app". It follows the task's definition in the catalog, and is
-deleted with it. The operator has the last word: their own job for the task takes its place (machine/jobs.py).
+Such a job, called a loop, runs the task periodically for each user who has enabled it. The job has the task's name as
+its id, and the source "app". It follows the task's definition in the catalog, and is deleted with it. A job that the
+operator defines for the same task replaces it (machine/jobs.py).
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from coordinator.features.tasks.catalog import TASKS, CatalogChanged
 
 
 class AppJobsControl:
-    """Reconciles the replicated jobs with the catalog."""
+    """Creates, updates and deletes the jobs with source "app" to match the `loop` schedules in the task catalog."""
 
     def __init__(self, state: State, tokens: Tokens) -> None:
         self._state = state
@@ -41,7 +42,7 @@ class AppJobsControl:
         return self.on_advance(now, wall)
 
     def on_advance(self, now: Monotonic, wall: WallMs) -> Reaction:
-        """Propose the remaining changes."""
+        """Propose a command for each job that still differs from the task catalog, up to `PROPOSALS_MAX`."""
         if not self._todo:
             return Reaction()
         actions: list[Action] = []
@@ -51,7 +52,10 @@ class AppJobsControl:
 
 
 def _changes_definition(change: Change) -> bool:
-    """Return whether a change defines a task or a job. Every launch changes its job's row, too."""
+    """Return whether a change creates, edits or deletes the definition of a task or a job.
+
+    Other changes to a job's row do not count, because every scheduled launch causes one.
+    """
     if isinstance(change, CatalogChanged):
         return isinstance(change.after or change.before, TaskDefinition)
     if isinstance(change, JobChanged):
@@ -60,7 +64,7 @@ def _changes_definition(change: Change) -> bool:
 
 
 def _differences(state: State) -> dict[str, CronJobSpec | None]:
-    """Return the jobs to apply, or to delete (None), by id."""
+    """Return the job changes that the task catalog requires, by job id: the definition to apply, or None to delete."""
     jobs = JOBS.of(state)
     present = {job.id: job.spec for job in jobs.values() if job.source == APP_SOURCE}
     operators_jobs = [job for job in jobs.values() if job.source != APP_SOURCE]

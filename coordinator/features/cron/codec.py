@@ -63,7 +63,7 @@ def job_spec_to_proto(spec: CronJobSpec) -> types_pb2.CronJobSpec:
 
 
 def declared_job(task: TaskDefinition) -> CronJobSpec:
-    """Return the job for a task's `loop`."""
+    """Build the cron job for a task with `@app.task(loop=...)`, which runs it for each user who has enabled it."""
     return CronJobSpec(
         id=task.name,
         schedule=task.loop,
@@ -75,7 +75,7 @@ def declared_job(task: TaskDefinition) -> CronJobSpec:
 
 
 def loop_to_proto(spec: CronJobSpec) -> Loop:
-    """Encode what the owners of users need to know of a job that fans out."""
+    """Encode the task, schedule and priority of a `fan_out` job, for the workers that schedule each user's runs."""
     zone, cron = split_zone(spec.schedule)
     priority = parse_priority(f"P{spec.priority_class}")
     return Loop(task=spec.task, cron=cron.strip(), timezone=zone or spec.time_zone, priority=priority)

@@ -22,7 +22,10 @@ from coordinator.features.cron.model import APP_SOURCE, CronJobSpec
 
 CONFIG_SOURCE = "config"
 PROPOSALS_MAX = 100
-"""Jobs in flight at once. Each event scans them, so this bounds the work for a file with thousands of jobs."""
+"""Maximum number of job changes that are proposed concurrently.
+
+Each event scans them, so this bounds the work for a file with thousands of jobs.
+"""
 
 
 class ConfigJobsControl:
@@ -33,7 +36,10 @@ class ConfigJobsControl:
         self._specs = specs
         self._proposals = Proposals("config", tokens)
         self._todo: dict[str, CronJobSpec | None] | None = None
-        """Jobs to apply, or to delete (None), by id. None until the cluster is bootstrapped."""
+        """The pending changes by job id: the definition to apply, or None to delete the job.
+
+        The attribute itself is None until the cluster is bootstrapped.
+        """
         self._problems: list[str] = []
 
     def problems(self) -> Sequence[str]:
@@ -53,7 +59,7 @@ class ConfigJobsControl:
         return self.on_advance(now, wall)
 
     def on_advance(self, now: Monotonic, wall: WallMs) -> Reaction:
-        """Propose the remaining changes."""
+        """Propose the job changes that cluster.toml still requires, up to `PROPOSALS_MAX` at a time."""
         if self._todo is None and self._state.cluster_id:
             self._todo = self._differences()
         if not self._todo:

@@ -28,7 +28,10 @@ LATENESS_SECONDS = (
     *(0.001, 0.0025, 0.005, 0.01, 0.02, 0.05, 0.1, 0.25, 0.5),
     *(1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1_800.0, 3_600.0),
 )
-"""A healthy cluster stays within 20 ms. The larger buckets cover failover, queueing and catch-up."""
+"""Histogram bucket bounds for the delay between a launch's due time and its start, in seconds.
+
+A healthy cluster stays within 20 ms. The larger buckets cover failover, queueing and catch-up.
+"""
 RETRIED = (LaunchState.LOST, LaunchState.FAILED, LaunchState.TIMED_OUT)
 
 
@@ -122,6 +125,6 @@ class CronMetrics(Collector):
 
 
 def _is_declined(before: Launch, after: Launch) -> bool:
-    """Return whether an attempt ended without being added to `earlier_attempts`."""
+    """Return whether a worker declined the attempt: it ended without being added to `earlier_attempts`."""
     is_over = after.attempt > before.attempt or after.state is LaunchState.WAITING
     return is_over and after.earlier_attempts == before.earlier_attempts

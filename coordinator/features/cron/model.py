@@ -21,7 +21,7 @@ from coordinator.common.model.options import (
 )
 
 APP_SOURCE = "app"
-"""The source of a job for a loop that an app declares."""
+"""The value of `CronJob.source` for a job that an app declares with `@app.task(loop=...)`."""
 PRIORITY_CLASSES = {"high": 3, "medium": 4, "low": 5} | {f"p{number}": number for number in range(7)}
 
 REDACTED = "<redacted>"
@@ -76,7 +76,7 @@ class LaunchState(enum.Enum):
 
 
 _OPEN = (LaunchState.WAITING, LaunchState.COMMITTED, LaunchState.RUNNING)
-"""Precomputed because `has_ended` is on a hot path."""
+"""The states of a launch that has not ended. Precomputed because `has_ended` is on a hot path."""
 
 
 class LaunchTrigger(enum.Enum):
@@ -191,11 +191,20 @@ class CronJob:
     updated_ms: WallMs = UNSET_MS
     generation: int = 0
     skipped_intervals: tuple[SkippedInterval, ...] = ()
-    """Invariant: the end times are ascending and later than `decided_until_ms`."""
+    """Periods whose scheduled times a pause or a schedule change has skipped, for the leader to add to the history.
+
+    Invariant: their end times are ascending and later than `decided_until_ms`.
+    """
     reached_ms: WallMs = UNSET_MS
-    """The highest watermark before the clock was set back, if it ever was. Times up to it may have had a launch."""
+    """The highest `closed_until_ms` before the clock was set back; unset if it never was.
+
+    Scheduled times up to this one may already have had a launch.
+    """
     rewinds: int = 0
-    """How often the watermark has been moved back. It gives each pass over the same times its own launch keys."""
+    """Number of times that `decided_until_ms` was moved back because the clock was set back.
+
+    It is used to give a new launch key to a scheduled time that recurs.
+    """
 
     @property
     def id(self) -> str:
@@ -204,7 +213,10 @@ class CronJob:
 
     @property
     def closed_until_ms(self) -> WallMs:
-        """The time up to which every scheduled time is either decided or in a skipped interval."""
+        """The time up to which the schedule can create no more launches.
+
+        Every scheduled time up to it has been launched, is recorded as not launched, or is in a skipped interval.
+        """
         return self.skipped_intervals[-1].until_ms if self.skipped_intervals else self.decided_until_ms
 
 
@@ -245,7 +257,7 @@ class Launch:
 
     @property
     def key(self) -> tuple[str, WallMs]:
-        """The identity of the launch."""
+        """The launch's unique key: (job id, scheduled time in Unix milliseconds)."""
         return (self.job_id, self.scheduled_at_ms)
 
     @property

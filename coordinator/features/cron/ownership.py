@@ -19,9 +19,12 @@ from coordinator.features.cron.model import CronJob
 from coordinator.features.cron.placement import JobAssignment, place_jobs
 
 DEBOUNCE_S = 0.02
-"""Changes within this time share one placement round."""
+"""Seconds between a change and the recomputation of job placement, so that a burst of changes causes only one."""
 ASSIGNMENTS_MAX = 1_000
-"""Bounds the size and apply time of one command. Applying it triggers the next round."""
+"""Maximum number of jobs in one AssignJobs command, which bounds its size and the time to apply it.
+
+Applying the command triggers another placement round for the remaining jobs.
+"""
 _SUBJECT = "all"
 
 
@@ -79,7 +82,10 @@ class OwnershipControl:
         return self._finish_round(now, self._round)
 
     def _finish_round(self, now: Monotonic, placed: Future[list[JobAssignment]]) -> Reaction:
-        """Propose a round's result once it is ready. Any change since it started has scheduled the next round."""
+        """Propose the computed job assignments, if `placed` is done.
+
+        Any change since the computation started has already scheduled another one.
+        """
         if not placed.done():
             return Reaction()
         self._round = None
@@ -109,11 +115,11 @@ def _job_inputs(job: CronJob | None) -> tuple[object, ...] | None:
 
 
 class JobAssignments:
-    """The `jobs` field of each worker's assignment. Implements `AssignmentSection`."""
+    """Tracks the jobs that each worker owns or backs up, for its Assignment message. Implements `AssignmentSection`."""
 
     def __init__(self, state: State) -> None:
         self._ranks: dict[str, dict[str, int]] = {}
-        """Rank by worker id, then by job id, as of the last change."""
+        """Each worker's rank for its jobs, by worker id and then job id: 0 for the owner, from 1 for backups."""
         for job in JOBS.of(state).values():
             self.update(JobChanged(None, job))
 

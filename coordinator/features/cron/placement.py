@@ -41,7 +41,7 @@ class JobPlacer:
 
     def __init__(self, state: State, get_ring: RingFactory) -> None:
         self._jobs = sorted(JOBS.of(state).values(), key=lambda job: (not job.spec.required_labels, job.id))
-        """Jobs that require labels come first, because they have fewer candidates."""
+        """All jobs in placement order. Those that require labels come first, because fewer workers can take them."""
         self._by_id = {job.id: job for job in self._jobs}
         self._nodes: dict[str, Node] = dict(sorted(state.nodes.items()))
         self._members = {
@@ -67,7 +67,7 @@ class JobPlacer:
         return {name: band_around(share).high for name, share in zip(self._members, shares, strict=True)}
 
     def _eligible(self, job: CronJob) -> frozenset[str]:
-        """Return the workers eligible for the job."""
+        """Return the ids of the workers that may run jobs, are not draining and have the job's required labels."""
         return self._labelled[job.spec.required_labels]
 
     def _backups_wanted(self, job: CronJob) -> int:

@@ -13,7 +13,7 @@ from coordinator.features.cron.model import REDACTED, CronJob, CronJobSpec
 
 
 def redact_job(job: CronJob) -> CronJob:
-    """Return the job with every environment value replaced by the marker."""
+    """Return the job with every environment value replaced by `REDACTED`."""
     if not job.spec.environment:
         return job
     environment = tuple((name, REDACTED) for name, _ in job.spec.environment)
@@ -26,7 +26,7 @@ def redact_option(key: str, text: str) -> str:
 
 
 def restore_redacted(spec: CronJobSpec, stored: CronJob | None) -> CronJobSpec:
-    """Replace each marker in a definition with the stored value. Raises InvalidRequest if there is none."""
+    """Replace each `REDACTED` environment value with that of the stored job. Raises InvalidRequest if it has none."""
     names = [name for name, value in spec.environment if value == REDACTED]
     if not names:
         return spec

@@ -6,7 +6,10 @@ from coordinator.common.tls.authorization import OPERATORS, READERS, SUBMITTERS
 
 _CRON = "/coordinator.api.v1.CronService/"
 READ_OUTPUT = "/coordinator.api.v1.LaunchService/ReadOutput"
-"""A run can print secrets. The roles allowed to call this method also see the output tails in the launch history."""
+"""The gRPC method that reads a run's output, which is restricted because a run can print secrets.
+
+The roles allowed to call it also see the output tails in the launch history.
+"""
 
 ROLES = {
     _CRON + "ListJobs": READERS,

@@ -42,9 +42,12 @@ TIMES_PER_SLICE = 50
 """Upcoming times computed between yields. A sparse schedule takes about 0.5 ms per time."""
 LAUNCHES_PER_SLICE = 200
 OUTPUTS_BYTES_MAX = 8 << 20
-"""Output budget per response: half the message limit. The rest fits LATEST_MAX launches of 800 bytes."""
+"""Maximum total bytes of run output in one ListLaunches response.
+
+It is half the gRPC message limit. The other half fits LATEST_MAX launches of 800 bytes.
+"""
 _NEVER_RAN = (LaunchState.MISSED, LaunchState.SKIPPED, LaunchState.CANCELLED)
-"""Possible final states of a launch with no counted attempt."""
+"""The states in which a launch can end without any worker having started it."""
 _DISPATCHED = (LaunchState.COMMITTED, LaunchState.RUNNING)
 
 

@@ -16,7 +16,10 @@ from coordinator.features.cron.schedule.parser import format_wall
 from coordinator.features.tasks.catalog import PIPELINES, TASKS
 
 TIME_AHEAD_MS = 5_000
-"""Log time never decreases, so it is ahead of a wall clock that was set back. Smaller gaps are not reported."""
+"""How far the Raft log's time must be ahead of the wall clock for the status to warn, in milliseconds.
+
+Log time never decreases, so such a gap means that a clock was set back.
+"""
 _FAILURE_STATES = (LaunchState.FAILED, LaunchState.TIMED_OUT, LaunchState.LOST, LaunchState.MISSED)
 
 

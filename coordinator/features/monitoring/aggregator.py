@@ -43,7 +43,10 @@ Snapshot = dict[MetricScope, dict[str, dict[str, float]]]
 STALE_S_MIN = 3.0
 STALE_REPORTS = 3
 WORKERS_PER_S = 200
-"""Resource metrics are combined less often in a large fleet: every 5 s for 1,000 workers."""
+"""The number of workers that adds one second to the interval between aggregations of their resource metrics.
+
+For 1,000 workers, the interval is 5 s. It never exceeds `[monitoring] interval_s`.
+"""
 MODEL_POOL = "gpt"
 
 
@@ -69,7 +72,7 @@ class _Worker:
 
 
 class _PoolReport(NamedTuple):
-    """One pool in one dispatcher."""
+    """The metrics that one worker's dispatcher has reported for one pool."""
 
     samples: dict[Subject, Sample]
     user_hashes: Sequence[int]
@@ -91,7 +94,7 @@ class _Instance(NamedTuple):
 
 
 class Aggregator:
-    """The metrics of one leadership term."""
+    """Keeps the workers' latest reports and computes the current metric values. Each leader term has a new one."""
 
     def __init__(self, config: ClusterConfig) -> None:
         self._interval_s = config.monitoring.interval_s
@@ -147,7 +150,7 @@ class Aggregator:
             self._published[subject] = kept
 
     def explain(self, subject: Subject, metric: str, text: str) -> None:
-        """Set the leader's own note on a metric. An empty text removes it."""
+        """Set the text that explains a metric's value, overriding any from the workers. An empty text removes it."""
         if text:
             self._explanations[subject, metric] = text
         else:
@@ -184,7 +187,7 @@ class Aggregator:
         return max(noted, default=(0, ""))[1]
 
     def snapshot(self, state: State, now_s: float) -> Snapshot:
-        """Compute the current values."""
+        """Drop stale reports, and return the current value of every metric by scope and subject name."""
         self._drop_stale(state, now_s)
         self._update_instances(state)
         known, unserved = list(catalog.POOLS.of(state)), unserved_primaries(state)

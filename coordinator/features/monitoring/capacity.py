@@ -1,4 +1,7 @@
-"""Capacity levels, and the specification's planning formula and growth projection. Pure."""
+"""Rate metrics against capacity thresholds, and size a cluster with a fixed users-per-instance formula. Pure.
+
+The formula and the growth projection come from the project's original specification, and use no measurements.
+"""
 
 from __future__ import annotations
 
@@ -28,9 +31,12 @@ ALTERNATIVES = {
     "memory_percent": ("host_memory_percent", "Memory usage"),
     "queue_depth": ("tasks_throttled", "Throttled tasks"),
 }
-"""The metric and title that replace an indicator while their value is higher."""
+"""By metric in `INDICATORS`: the (metric, title) that is rated and displayed instead while its value is higher."""
 FEW_FAILURES = "handler_error_rate == 0 and consecutive_failures < 3"
-"""No handler has failed five attempts in a minute, or three tasks in a row."""
+"""The metric condition under which the error rate's level is capped at "warning".
+
+It holds if no handler has failed five attempts in a minute, or three tasks in a row.
+"""
 
 USERS_PER_INSTANCE = 5
 PEAK_FACTOR = 1.5
@@ -49,7 +55,7 @@ FORMULA_NOTE = (
 
 
 def assess(values: Mapping[str, float]) -> GetCapacityResponse:
-    """Compare a subject's current values with the thresholds."""
+    """Return the level of each capacity indicator, and the worst one, from the metrics of a pool or the cluster."""
     indicators = []
     for metric, (title, thresholds) in INDICATORS.items():
         if metric in ALTERNATIVES and values.get(ALTERNATIVES[metric][0], 0) > values.get(metric, 0):
@@ -68,7 +74,10 @@ def assess(values: Mapping[str, float]) -> GetCapacityResponse:
 
 
 def plan(users: int, peak_factor: float = PEAK_FACTOR, instances_min: int = 0) -> CapacityPlan:
-    """Return the resources that the formula requires for concurrent users. Raises InvalidRequest."""
+    """Return the instances and resources for `users` concurrent users. Raises InvalidRequest.
+
+    The formula is one instance per `USERS_PER_INSTANCE` users, times `peak_factor`, and at least `instances_min`.
+    """
     if not 0 <= users <= USERS_MAX:
         raise InvalidRequest(f"invalid number of users {users}; use 0 to {USERS_MAX}")
     if not 1 <= peak_factor <= PEAK_FACTOR_MAX:
@@ -85,7 +94,7 @@ def plan(users: int, peak_factor: float = PEAK_FACTOR, instances_min: int = 0) -
 
 
 def growth(peak_factor: float = 1.0) -> list[CapacityPlan]:
-    """Return the plans for the first two years. Raises InvalidRequest."""
+    """Return a capacity plan for each user count in the two-year projection `GROWTH_USERS`. Raises InvalidRequest."""
     plans = [plan(users, peak_factor, GROWTH_INSTANCES_MIN) for users in GROWTH_USERS.values()]
     for each, timeline in zip(plans, GROWTH_USERS, strict=True):
         each.timeline = timeline

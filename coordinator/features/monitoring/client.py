@@ -13,7 +13,11 @@ from coordinator.common.rpc.connection import BlockingNamespace, Namespace
 
 
 class AsyncMetricsClient(Namespace):
-    """`cluster.metrics`. A scope is "cluster", "pool", "node", "class" or "stage". The cluster's name is empty."""
+    """`cluster.metrics`: current and past metrics, latency, availability and capacity.
+
+    A scope is "cluster", "pool", "node", "class" or "stage". A subject is one member of a scope, such as one pool. The
+    cluster's subject name is empty.
+    """
 
     async def current(self, scope: str = "cluster") -> dict[str, dict[str, float]]:
         """Return the current values by subject name and metric. A metric without data is absent.
@@ -107,7 +111,7 @@ class AsyncMetricsClient(Namespace):
         return from_proto(records.GetCapacityResponse, response)
 
     async def plan(self, users: int, peak_factor: float | None = None) -> records.PlanCapacityResponse:
-        """Return the workers that a number of users needs, and the specification's formula for comparison.
+        """Estimate the workers that a number of users needs, and add a fixed formula's result for comparison.
 
         Args:
             users: The users who are active in the busiest five minutes.

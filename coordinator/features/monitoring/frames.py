@@ -60,7 +60,7 @@ class RecentFrames:
         self._scope = scope
         self._columns = {name: index for index, name in enumerate(NAMES_BY_SCOPE[scope])}
         self._subjects: dict[str, tuple[list[int], array[float]]] = {}
-        """The times and the concatenated rows of each subject."""
+        """By subject name: the frames' times in Unix milliseconds, and one row of values per time in a flat array."""
 
     def add(self, frame: MetricFrame) -> None:
         """Append a frame and drop what is older than the longest window."""

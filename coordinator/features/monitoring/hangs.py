@@ -17,10 +17,16 @@ from coordinator.common.model.formatting import format_duration
 from coordinator.features.monitoring.samples import Sample, clean_note
 
 QUIET_S_MIN = 45.0
-"""Longer than an unanswered model call takes to be reported, so that a provider's hang is not blamed on the handler."""
+"""The minimum number of seconds without progress before an attempt counts as stalled.
+
+An unanswered model call is reported sooner than this, so that a provider's hang is not blamed on the handler.
+"""
 USUAL_FACTOR = 4
 ATTEMPTS_MIN = 5
-"""Fewer stalled attempts may just have large inputs. They count as a hang only if they fill the pool."""
+"""The number of stalled attempts from which a handler counts as hanging.
+
+Fewer may just have large inputs. They count as a hang only if they fill the pool while other tasks wait.
+"""
 
 
 class HangDetector:
@@ -32,7 +38,10 @@ class HangDetector:
         """When each handler was last seen to hang, and for how many seconds."""
 
     def assess(self, reports: Iterable[HandlerProgress], pool: Mapping[str, float], now_s: float) -> Sample:
-        """Return `tasks_stuck` and `usual_quiet_time`. `pool` has the dispatchers' other metrics."""
+        """Return a sample with the pool's metrics `tasks_stuck` and `usual_quiet_time`.
+
+        `pool` has the pool's other metrics by name, of which `queue_depth` and `slots` are read.
+        """
         by_name = defaultdict[str, list[HandlerProgress]](list)
         for report in reports:
             by_name[report.name].append(report)

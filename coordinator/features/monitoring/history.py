@@ -40,14 +40,17 @@ _EVERY_SAMPLE = (
     *("network_send_rate", "request_rate", "response_time", "error_rate", "queue_depth"),
 )
 ARCHIVES = {RAW: (90 * DAY_MS, _EVERY_SAMPLE), MINUTE_MS: (366 * DAY_MS, _EVERY_SAMPLE + _EVERY_MINUTE)}
-"""By step: how long an expired frame of the cluster or the pools is still kept, and with which of its metrics.
+"""By resolution: (retention in ms, metrics kept) for cluster and pool frames that are older than `RETENTION_MS`.
 
 The ten metrics of each sample take 31 MB per pool over 90 days.
 """
 PRUNED_PER_FRAME_MAX = 10
 """Each new frame deletes at most this many old ones, so a clock that is briefly far ahead cannot erase the history."""
 RAW_WEIGHT_MS = 10_000
-"""The weight of a sample in a bucket that also has downsampled frames: the default interval."""
+"""The milliseconds that a raw sample counts for when it is averaged with minute or hour frames.
+
+This is the default sampling interval.
+"""
 POINTS_MAX = 200_000
 PAGE_BYTES = 1 << 20
 _END_OF_TIME_MS = 1 << 62
@@ -74,7 +77,10 @@ _log = logging.getLogger(__name__)
 
 
 class History:
-    """Opens its file on first use. Methods raise BackendUnavailable if the file cannot be used."""
+    """A master's metric history in a SQLite file, which is opened on first use.
+
+    Methods raise BackendUnavailable if the file cannot be used.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -119,7 +125,10 @@ class History:
     def query(
         self, metric: str, scope: MetricScope, name: str, start_ms: int, end_ms: int, step_ms: int
     ) -> dict[str, Points]:
-        """Return the points of one subject, or of all if `name` is empty. Raises InvalidRequest for too many."""
+        """Return a metric's mean per `step_ms` by subject name: for the subject `name`, or for all if it is empty.
+
+        Raises InvalidRequest if the result would have more than `POINTS_MAX` points.
+        """
         sums: defaultdict[tuple[str, int], list[float]] = defaultdict(lambda: [0.0, 0.0])
         with self.transaction() as database:
             for frame, weight in _cover(database, metric, scope, start_ms - start_ms % step_ms, end_ms + 1, step_ms):

@@ -42,7 +42,7 @@ class MasterReports:
         return [at_ms for _, report in self._reports.values() if (at_ms := report.certificate_expires_unix_ms)]
 
     def measure(self, now_s: float) -> dict[str, tuple[float, str]]:
-        """Return the values and notes of the cluster metrics that describe the masters. Call it only while leading."""
+        """Return (value, explanation) by name for the metrics on the masters' health. Call it only while leading."""
         if self._leading_since_s is None:
             self._leading_since_s = now_s
         heard_s = now_s - self._silence_s_max

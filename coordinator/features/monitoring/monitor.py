@@ -44,27 +44,30 @@ from coordinator.features.monitoring.masters import MasterReports
 
 T = TypeVar("T")
 Gap = dict[tuple[MetricScope, int], int]
-"""The time after which frames are still to be copied, by scope and step."""
+"""The history still to copy from another master: by (scope, resolution in ms), the Unix ms at which to resume."""
 
 HISTORY_FILE = "metrics.sqlite"
 REFRESH_S = 1.0
 CALL_TIMEOUT_S = 3.0
 CLOSE_TIMEOUT_S = 0.5
 BUFFERED_FRAMES = 6 * len(SCOPES)
-"""Six intervals: how far a follower or the disk may fall behind before samples are dropped."""
+"""The capacity of the buffers of frames that wait for the followers and for the disk.
+
+Either may fall six sampling intervals behind before samples are dropped.
+"""
 
 _log = logging.getLogger(__name__)
 
 
 class Monitor:
-    """Current values on the leader, and history on every master."""
+    """Collects and serves metrics: their current values on the leader, and their history on every master."""
 
     def __init__(self, master: Master) -> None:
         self._master = master
         self._interval_ms = round(master.config.monitoring.interval_s * 1000)
         self._aggregator = Aggregator(master.config)
         self.snapshot: Snapshot = {}
-        """Empty unless this master leads. Replaced, never modified."""
+        """The current value of every metric; empty unless this master leads. It is replaced, never modified."""
         self._refreshed_ms = 0
         self._bucket_ms = 0
         self._bucket: list[MetricFrame] = []
@@ -116,7 +119,10 @@ class Monitor:
         self._aggregator.publish(subject, values)
 
     def explain(self, subject: Subject, metric: str, text: str) -> None:
-        """Set the cause that alerts on a metric give, until it is replaced or the term ends. "" removes it."""
+        """Set the text that alerts on a metric report as their cause.
+
+        The text lasts until it is replaced or this leader's term ends. An empty text removes it.
+        """
         self._aggregator.explain(subject, metric, text)
 
     # On any master
@@ -151,7 +157,7 @@ class Monitor:
         self._aggregator.on_heartbeat(node_id, heartbeat, self._master.clock.monotonic())
 
     def on_poll(self, request: metrics_pb2.GetLatestFramesRequest) -> list[MetricFrame]:
-        """Note a follower's report, and return the frames that it lacks."""
+        """Store the health report in a follower's poll, and return the recent metric frames that it lacks."""
         self.masters.on_report(request, self._master.clock.monotonic(), self._master.clock.wall_ms())
         # A position in the future means that a clock was set back.
         after_ms = request.after_unix_ms if request.after_unix_ms <= self._master.clock.wall_ms() else 0

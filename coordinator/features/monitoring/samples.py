@@ -24,22 +24,25 @@ WINDOW_BUCKETS = 12
 ACTIVE_MINUTES = 5
 NOTE_CHARS_MAX = 300
 USER_HASHES_MAX = 1_024
-"""Above this many users, the count has a standard error of 1 / sqrt(1024), or 3%."""
+"""The number of smallest user id hashes that are kept to count distinct active users (a k-minimum-values sketch).
+
+Above this many users, the count has a standard error of 1 / sqrt(1024), or 3%.
+"""
 _HASH_SPACE = 1 << 32
 
 
 @dataclass(slots=True)
 class Sample:
-    """The values that one source contributes to one subject."""
+    """The metric values that one source, such as a worker, reports for one subject, such as a pool."""
 
     values: dict[str, float] = field(default_factory=dict)
     counts: dict[str, int] = field(default_factory=dict)
-    """The weights of means; 1 if absent."""
+    """By metric, the number of events that its mean is based on, which is its weight in `combine`; 1 if absent."""
     notes: dict[str, str] = field(default_factory=dict)
-    """The causes behind values, by metric."""
+    """By metric, a short text that explains its value, such as which provider is failing."""
 
     def add(self, name: str, amount: float) -> None:
-        """Add to a sum."""
+        """Add `amount` to the value of the metric `name`, which starts at 0."""
         self.values[name] = self.values.get(name, 0) + amount
 
     def add_events(self, name: str, total: float, count: int, elapsed_s: float) -> None:
@@ -150,7 +153,7 @@ class ActiveUsers:
             hashes.intersection_update(_smallest([hashes]))
 
     def hashes(self, now_s: float) -> list[int]:
-        """Return the sketch of the last five minutes."""
+        """Return the smallest `USER_HASHES_MAX` id hashes of the users who were active in the last five minutes."""
         self._minutes = {at: each for at, each in self._minutes.items() if at >= now_s // 60 - ACTIVE_MINUTES}
         return _smallest(self._minutes.values())
 

@@ -34,7 +34,7 @@ from coordinator.features.tasks.catalog import INSTANCES
 DEFAULT_POINTS = 360
 STEP_S_MAX = 366 * 86_400
 SUBJECTS_PER_SLICE = 100
-"""Encoding yields to the Raft loop after this many subjects."""
+"""The number of subjects, such as workers, whose metrics are encoded before yielding so that Raft can run."""
 
 
 class MetricsService(metrics_pb2_grpc.MetricsServiceServicer):
@@ -135,7 +135,7 @@ class MetricsService(metrics_pb2_grpc.MetricsServiceServicer):
         return metrics_pb2.GetStoredFramesResponse(frames=page)
 
     def _default_step_ms(self, range_ms: int) -> int:
-        """Choose a multiple of a stored resolution."""
+        """Return a query step that gives about `DEFAULT_POINTS` points and is a multiple of a stored resolution."""
         wanted_ms = range_ms / DEFAULT_POINTS
         interval_ms = round(self._master.config.monitoring.interval_s * 1000)
         unit_ms = next((each for each in (HOUR_MS, MINUTE_MS) if each <= 2 * wanted_ms), interval_ms)

@@ -14,18 +14,21 @@ from coordinator.features.monitoring.samples import clean_note
 
 
 class Streak(NamedTuple):
-    """How many tasks of one handler have failed since its last success, and how the latest one did."""
+    """The number of one handler's tasks that have failed since its last success, and the latest failure's cause."""
 
     tasks: int = 0
     cause: str = ""
 
 
 class StreakCounter:
-    """Combines the dispatchers' results for one pool."""
+    """Counts the consecutive failed tasks of each handler in one pool, from the reports of all dispatchers."""
 
     def __init__(self) -> None:
         self._succeeded_ms: dict[str, int] = {}
-        """By failing handler. It is kept here, because the worker that saw the success may stop."""
+        """By name of a failing handler, the time of its last success in Unix milliseconds.
+
+        The leader keeps it, because the worker that saw the success may stop.
+        """
 
     def longest(self, reports: Sequence[HandlerResults]) -> Streak:
         """Take the current reports of all dispatchers, and return the longest streak of any handler."""

@@ -46,7 +46,7 @@ from coordinator.features.tasks.ownership import abandoned_names, check_ownershi
 
 REGISTRATION_BYTES_MAX = 512 << 10
 DEFINITIONS_BYTES_MAX = 8 << 20
-"""Half of a gRPC message, so that the catalog can always be fetched."""
+"""The maximum total size of all definitions. It is half of gRPC's message limit, so the catalog can be fetched."""
 
 
 class CatalogChanged(RowChanged[TaskDefinition | PipelineDefinition | PoolDefinition | AppInstance]):
@@ -58,7 +58,7 @@ PIPELINES = Table[str, PipelineDefinition]("pipelines", lambda row: row.name, co
 POOLS = Table[str, PoolDefinition]("pools", lambda row: row.name, copy, copy, CatalogChanged)
 INSTANCES = Table[str, AppInstance]("app_instances", lambda row: row.id, copy, copy, CatalogChanged)
 LOOPS = Index[str, Loop]("loops", lambda _: {})
-"""The cron jobs that fan out and are not paused, by id. Cron builds and maintains it."""
+"""The unpaused *loops*, by job id: cron jobs that run a task for many users. The cron feature maintains this index."""
 RELEASE_NUMBERS = Index[str, int]("release_numbers", lambda _: {})
 """The current release of each deployed app. The deployments feature builds and maintains it."""
 

@@ -25,7 +25,7 @@ class CatalogCache(TableCache):
         self._masters = masters
         self._version: int | None = None
         self.instance_id = ""
-        """A worker sets this before the first fetch, to omit the other instances."""
+        """The only instance to include in fetched catalogs, or "" for all. A worker sets it before the first fetch."""
         self.current = catalog_pb2.Catalog()
         """The latest catalog; empty before the first fetch. It is replaced, never modified."""
         self.on_change: Callable[[], None] = lambda: None

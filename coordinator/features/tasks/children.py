@@ -9,7 +9,7 @@ from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.keys import SYSTEM_PREFIX, check_key
 
 ENTRY_PREFIX = "ctx.submit "
-"""The name of a child's entry is this and the task's name."""
+"""The prefix of the name of a journal entry that records a child task. The child's task name follows it."""
 ENTRY_CHARS_MAX = 16 << 10
 
 
@@ -24,12 +24,12 @@ class JournalEntryLike(Protocol):
 
 
 class Child(NamedTuple):
-    """The value of a child's entry. Together with the parent, it determines the child's id."""
+    """A child task as recorded in its parent's journal. Together with the parent, it determines the child's id."""
 
     name: str
     user: str
     key: str
-    """Unique within the parent."""
+    """The key that distinguishes this child from the parent's other children."""
     is_detached: bool
 
     @classmethod

@@ -65,7 +65,7 @@ class TaskOptions(TypedDict, total=False):
     If the work ahead of the task would take too long, the submission fails with WouldMissDeadline.
     """
     timeout_s: float
-    """How long it may run without finishing a step."""
+    """How long the task may run without finishing a step."""
     attempts_max: int
     """The number of runs that may fail without a finished step between them."""
     idempotency_key: str
@@ -270,7 +270,7 @@ class TaskHandle(Blocking[AsyncTaskHandle[Returned_co]]):
         return repr(self._wrapped)
 
     def result(self, timeout_s: float | None = None) -> Returned_co:
-        """See `AsyncTaskHandle.result`."""
+        """Wait for the task and return what its handler returned. See `AsyncTaskHandle.result`."""
         return self._loop.run(self._wrapped.result(timeout_s))
 
     wait = blocking(AsyncTaskHandle.wait)
@@ -401,9 +401,10 @@ class AsyncTasksClient(Namespace):
         return from_proto(records.ListTasksResponse, page)
 
     async def keep_replies(self, ids: Sequence[str] = (), *, difference: str = "") -> int:
-        """Let tasks that a changed model call or question has paused keep their replies, and return how many.
+        """Resume tasks that a changed model call or question has paused, with their recorded replies. Return how many.
 
-        This covers the requests that the deployed code makes, and no later edit. It is audited, and cannot be undone.
+        The recorded replies are accepted only for the requests that the currently deployed code makes, so a later edit
+        can pause the tasks again. The call is audited, and cannot be undone.
 
         Args:
             ids: The ids of the tasks.
@@ -465,18 +466,18 @@ class TasksClient(BlockingNamespace[AsyncTasksClient]):
         arguments: Mapping[str, Any] | None = None,
         **options: Unpack[TaskOptions],
     ) -> TaskHandle[Returned]:
-        """See `AsyncTasksClient.submit`."""
+        """Submit a task or pipeline, and return its handle once it is durable. See `AsyncTasksClient.submit`."""
         return TaskHandle(self._loop.run(self._wrapped.submit(name, arguments, **options)), self._loop)
 
     def submit_many(
         self, requests: Iterable[TaskRequest[Returned]]
     ) -> builtins.list[TaskHandle[Returned] | CoordinatorError]:
-        """See `AsyncTasksClient.submit_many`."""
+        """Submit tasks in order, and return a handle or an error for each. See `AsyncTasksClient.submit_many`."""
         outcomes = self._loop.run(self._wrapped.submit_many(requests))
         return [each if isinstance(each, CoordinatorError) else TaskHandle(each, self._loop) for each in outcomes]
 
     def handle(self, task_id: str, task: TaskFunction[Returned] | str = "") -> TaskHandle[Returned]:
-        """See `AsyncTasksClient.handle`."""
+        """Return a handle for an existing task, without contacting the cluster. See `AsyncTasksClient.handle`."""
         return TaskHandle(self._wrapped.handle(task_id, task), self._loop)
 
 

@@ -1,4 +1,4 @@
-"""Why a replay did not repeat a task's journal. Pure.
+"""Describe a *difference*: a mismatch between a replayed handler and its task's journal, which pauses the task. Pure.
 
 The invariant: a difference holds names from the app's code, and never an argument, a result or an exception's message.
 So it may be shown to roles that cannot read a user's data, and it is equal for all tasks that one change has paused.
@@ -14,12 +14,12 @@ from coordinator.api.v1.task_pb2 import ReplayDifference
 TEXT_CHARS_MAX = 400
 INPUTS_MAX = 10
 _NAME_DIGITS = 3
-"""How many digits at the start of an id depend only on the task's name."""
+"""How many hex digits at the start of a difference's id are a hash of the task's name alone."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Difference:
-    """A `ReplayDifference` as a handler process finds it. The fields are described there."""
+    """A mismatch between a replay and the journal, as a handler process finds it. `ReplayDifference` has the fields."""
 
     summary: str
     advice: str = ""
@@ -37,12 +37,12 @@ def difference_id(task_name: str, summary: str) -> str:
 
 
 def may_concern(difference_id: str, task_name: str) -> bool:
-    """Return whether the tasks of a name can have a difference. One other name in 4,096 passes too."""
+    """Return whether a difference id may belong to tasks with this name. One other name in 4,096 matches too."""
     return difference_id.startswith(_name_digits(task_name))
 
 
 def to_message(task_name: str, difference: Difference | ReplayDifference) -> ReplayDifference:
-    """Return a difference with its id, and small enough for a task's record."""
+    """Convert a replay difference to its protobuf message, with its id added and its strings truncated for storage."""
     return ReplayDifference(
         id=difference_id(task_name, difference.summary),
         summary=_one_line(difference.summary),

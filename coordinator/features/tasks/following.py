@@ -22,7 +22,10 @@ IDLE_CHECKS = 5
 MAP_TIMEOUT_S = 2.0
 UNREAD_MAX = 256
 UNREAD_BYTES_MAX = 2 << 20
-"""A reader that is this far behind is unsubscribed. It continues from stored output when it has caught up."""
+"""The most bytes of unread updates that a subscription buffers.
+
+A reader that is further behind is unsubscribed. It continues from stored output when it has caught up.
+"""
 
 
 class Subscription:
@@ -52,7 +55,7 @@ class Subscription:
         self._wake()
 
     def fail(self, error: CoordinatorError) -> None:
-        """End with an error, after the updates so far."""
+        """End the subscription. The reader gets `error` after the updates that are already buffered."""
         self._error = error
         self.close()
         self._wake()
@@ -68,7 +71,7 @@ class Subscription:
         self._waiter = None
 
     async def next(self) -> TaskUpdate:
-        """Return all that has arrived as one update. Raises the error that has ended the subscription."""
+        """Wait for updates, and return all unread ones as one. Raises the error that ended the subscription."""
         while not self._unread:
             if self._error:
                 raise self._error

@@ -63,7 +63,10 @@ def result_decoder(task: TaskFunction | str) -> Decode | None:
 
 
 def check_arguments(task: object, arguments: Mapping[str, Any] | None) -> None:
-    """Raise InvalidArguments if a task's function would get an argument as another class. A name always passes."""
+    """Raise InvalidArguments if an argument would reach the handler as a different class after JSON decoding.
+
+    Nothing is checked if `task` is a name instead of a function.
+    """
     if callable(task) and isinstance(task, Hashable) and isinstance(arguments, Mapping):
         for declaration in _declared[task].values() if task in _declared else ():
             declaration.check_arguments(arguments)

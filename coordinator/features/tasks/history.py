@@ -19,14 +19,14 @@ FAILED_OUTCOMES = (
     task_pb2.ATTEMPT_OUTCOME_TIMED_OUT,
     task_pb2.ATTEMPT_OUTCOME_CRASHED,
 )
-"""After an attempt with one of these outcomes, the executor records the inputs that it read."""
+"""The outcomes of a failed attempt after which the executor records the inputs that the attempt read."""
 OVERVIEW_STEPS = 100
 OVERVIEW_LINES = 50
-"""Per attempt."""
+"""How many of each attempt's last log lines an `Overview` keeps."""
 OVERVIEW_CHARS = 500
-"""Per step name, step result and line."""
+"""The length to which an `Overview` truncates each step name, step result and log line."""
 OVERVIEW_MESSAGE_CHARS = 4_000
-"""Per message of a prompt, and per reply."""
+"""The length to which an `Overview` truncates each prompt message and reply of a model call."""
 
 
 def is_shown(entry: JournalEntry) -> bool:
@@ -39,7 +39,7 @@ class Unloaded(str):
 
 
 def decode_value(stored: str) -> Any:
-    """Return the value of JSON text, or `Unloaded` for a reference."""
+    """Decode stored JSON text, or return `Unloaded` if the text is a reference to a blob."""
     return Unloaded(stored) if split_reference(stored) else json.loads(stored)
 
 
@@ -55,9 +55,9 @@ class Step:
     started_unix_ms: int
     finished_unix_ms: int
     model_call: ModelCall | None = None
-    """Set if the step is a model call. The result is then the text of the reply."""
+    """The details of the model call, if the step is one. `result` is then the text of the reply."""
     child_id: str = ""
-    """Set if the step submitted a task."""
+    """The id of the child task that the step submitted, or ""."""
 
     @classmethod
     def from_entry(cls, stage: int, entry: JournalEntry) -> Self:
@@ -84,7 +84,7 @@ class LogLine:
 
     @classmethod
     def from_entry(cls, stage: int, entry: JournalEntry) -> Self:
-        """Convert an entry of kind line."""
+        """Convert a journal entry of kind "line", which holds log output."""
         return cls(stage, entry.attempt, entry.started_unix_ms, entry.value.removesuffix("\n"))
 
 
@@ -121,7 +121,7 @@ class Overview:
     """The part of a journal that fits on a screen: its first steps, and the end of each attempt's log."""
 
     steps: list[Step] = field(default_factory=list)
-    """Each result is shortened JSON text."""
+    """The task's first OVERVIEW_STEPS steps. Each result is truncated JSON text."""
     has_more_steps: bool = False
     _lines: dict[tuple[int, int], deque[str]] = field(default_factory=dict)
     _line_counts: dict[tuple[int, int], int] = field(default_factory=dict)

@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from typing import Any, cast
 
 SCAN_CHARS_MAX = 100_000
-"""One native search covers this much text, so that a thread that counts releases the GIL often."""
+"""The most characters that one `str.find` or `str.count` scans, so that a counting thread releases the GIL often."""
 SHORT_CHARS_MAX = 1 << 20
-"""Up to this length, strings are counted like the rest of the text. Skipping them would cost more than it saves."""
+"""The longest JSON text whose items are counted without skipping its strings, which would cost more than it saves."""
 SHORT_CHARS_PER_ITEM = 256
 DIGITS_PER_ITEM = 16
 STRING_CHARS_PER_ITEM = 4_096

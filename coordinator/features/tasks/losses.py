@@ -1,6 +1,6 @@
-"""Report the parts of a value that its JSON lacks, where the reader would get a wrong value without an error.
+"""Report *losses*: data that JSON encoding drops silently, such as a time zone or a model's private attribute.
 
-That is an error in `AppTester` and `clusterctl dev`. Elsewhere it is a warning, because the reader may not need the
+A loss is an error in `AppTester` and `clusterctl dev`. Elsewhere it is a warning, because the reader may not need the
 part, and because a task that waits across an upgrade must go on.
 """
 
@@ -22,12 +22,12 @@ from zoneinfo import ZoneInfo
 from coordinator.features.tasks.unset_fields import holds_default, inner_values, is_model
 
 refuses_losses = ContextVar("refuses_losses", default=False)
-"""Whether a loss is an error."""
+"""Whether data that JSON encoding would drop raises ValueError instead of a warning."""
 _SIMPLE = (NoneType, str, bytes, int, float, Decimal, date, time, timedelta, UUID, PurePath, Enum)
 
 
 def report_losses(value: object, *, of_hidden_values: bool = False) -> None:
-    """Warn about a loss at any depth of a value, or raise ValueError if `refuses_losses` is set.
+    """Warn about data that JSON would drop at any depth of a value, or raise ValueError if `refuses_losses` is set.
 
     Args:
         of_hidden_values: Report the excluded fields and private attributes of models too, and not only time zones.
@@ -51,7 +51,7 @@ def report_losses(value: object, *, of_hidden_values: bool = False) -> None:
 
 
 def _report_loss(problem: str) -> None:
-    """Warn about a loss, or raise ValueError if `refuses_losses` is set."""
+    """Issue `problem` as a warning, or raise it as a ValueError if `refuses_losses` is set."""
     if refuses_losses.get():
         raise ValueError(problem)
     warnings.warn(problem, RuntimeWarning, stacklevel=1)

@@ -21,11 +21,11 @@ SUMMARY_TASK_PREFIX = "summaries."
 DEFAULT_POOL = "default"
 DEFAULT_PRIORITY = catalog_pb2.TASK_PRIORITY_P2
 RECURRING_PRIORITY = catalog_pb2.TASK_PRIORITY_P5
-"""The default for the runs of a recurring schedule, for which nobody is waiting."""
+"""The default priority class for the runs of a recurring schedule, for which nobody is waiting."""
 BUSY_MESSAGE = "The service is busy right now. Please try again in a few seconds."
 RETRY_AFTER_S_MIN = 1.0
 RETRY_AFTER_S_MAX = 3.0
-"""The pause that TooBusy asks for."""
+"""The upper bound of the random delay after which a TooBusy error tells the caller to retry."""
 DEFAULT_SLOTS = 10
 """Concurrent tasks per instance and pool."""
 DEFAULT_STAGE_BUFFER = 100
@@ -33,12 +33,12 @@ QUEUES = ("critical", "high", "normal", "background")
 
 BATCH_TASKS_MAX = 1_000
 BATCH_BYTES = 2 << 20
-"""A message is closed once it reaches this size. With one more record, it stays far below gRPC's 16 MiB."""
+"""The size at which a batch for one gRPC message is full. With its last item, it stays far below gRPC's 16 MiB."""
 LIST_TASKS_DEFAULT = 100
 LIST_TASKS_MAX = 10_000
 LIST_RESIDENTS_MAX = 1_000
 RESIDENT_CURSOR_SEPARATOR = "/"
-"""A page of residents ends at "USER/NAME". Only the user can contain this character."""
+"""The separator in "USER/NAME", the pagination cursor of a list of residents. Only USER can contain it."""
 NEVER_MS = 10**14
 """A time in the far future that means "never", for example as the expiry of a task that has waited."""
 ERROR_CHARS_MAX = 1_024
@@ -46,14 +46,17 @@ NO_INSTANCE_ADVICE = (
     "the app may have failed to load, which `clusterctl status` shows; "
     "otherwise start a worker with --app, unless the pool is autoscaled"
 )
-"""For operators. A worker whose app cannot load offers nothing, so a dispatcher cannot tell it from a missing one."""
+"""The advice that operators get when no instance serves a pool.
+
+It names both causes, because a dispatcher cannot tell a worker whose app failed to load from a missing worker.
+"""
 CAUSE = "; cause: "
 """Precedes the cause in the waiting reason of a task that is paused or in an outage. User tokens do not see the
 cause."""
 TAKEN_MAX = 32
 """The most queued messages that a running task can take over in one commit."""
 INTERRUPTIONS_MAX = 5
-"""After this many interruptions, a task runs to its end and newer messages wait."""
+"""How often newer messages may interrupt a task. After that, it runs to its end and they wait."""
 WEBHOOK_KEY_PREFIX = f"{SYSTEM_PREFIX}webhook/"
 """Starts the idempotency key of a webhook's event. No other caller may use it."""
 ON_BUSY = {"queue": catalog_pb2.ON_BUSY_QUEUE, "interrupt": catalog_pb2.ON_BUSY_INTERRUPT}
@@ -90,7 +93,7 @@ class TaskClass(NamedTuple):
     ttl_s: float
     """A task without a deadline expires once it has been due for this long. Attempts and their delays do not count."""
     balancer: str
-    """Used unless the pool sets one."""
+    """The name of the class's load balancing algorithm, which is used unless the pool sets one."""
 
 
 CLASSES: dict[Priority, TaskClass] = {
@@ -170,7 +173,10 @@ def parse_state(name: str) -> task_pb2.TaskState.ValueType:
 # A task's *home* is its user, or a system key if it has none. Its id is the home's key hash, a dash and a token.
 _TASK_ID = re.compile(r"[0-9a-f]{16}-[0-9a-f]{24}")
 SYSTEM_HOMES = [f"{JOURNAL_PREFIX}home/{index}" for index in range(64)]
-"""The homes of tasks without a user. With one key per task, each would count as a user and cause shard splits."""
+"""The 64 system keys under which tasks without a user are stored.
+
+With one key per task, each would count as a user and cause shard splits.
+"""
 SYSTEM_HOME_AT = {key_hash(home): home for home in SYSTEM_HOMES}
 
 
@@ -189,8 +195,8 @@ def new_task_id(submission: task_pb2.TaskSubmission, secret: bytes, generation: 
     The idempotency key has no record of its own, so it cannot outlive its task.
 
     Args:
-        generation: The user's. With it, a key that is used again after an erasure gives another id, so an old id never
-            leads to the new task. A child's key is never used again.
+        generation: The user's generation, which changes when the user is erased. A key that is used again after that
+            gives another id, so an old id never leads to the new task. A child's key is never used again.
     """
     identity = _identity(submission)
     if generation and submission.idempotency_key and not submission.parent_id:
@@ -212,7 +218,7 @@ def _identity(submission: task_pb2.TaskSubmission) -> bytes:
 
 
 def task_hash(task_id: str) -> int:
-    """Return the key hash of a task's home. Raises TaskNotFound if the id is malformed."""
+    """Return the hash of the user or system key that stores a task. Raises TaskNotFound if the id is malformed."""
     if _TASK_ID.fullmatch(task_id):
         return int(task_id[:16], 16)
     raise TaskNotFound(f"invalid task id {task_id[:100]!r}; use the id returned by the submission")
@@ -224,7 +230,7 @@ def summary_task_name(task: str) -> str:
 
 
 def is_internal(definition: catalog_pb2.TaskDefinition) -> bool:
-    """Return whether only owners create such tasks: those that run a resident program, or summarize a thread."""
+    """Return whether a task runs a resident program or summarizes a thread. Only shard primaries create such tasks."""
     return bool(definition.resident_memory_mb) or definition.traits.summarizes_threads
 
 
@@ -234,7 +240,7 @@ def submittable_names(catalog: catalog_pb2.Catalog) -> list[str]:
 
 
 def declared_priority(catalog: catalog_pb2.Catalog, name: str) -> Priority:
-    """Return the class that its author gave a task or pipeline. Unspecified if none, or if the name is unknown."""
+    """Return the priority class in a task's or pipeline's definition. Unspecified if it has none or is unknown."""
     pipeline = catalog.pipelines.get(name)
     if pipeline and pipeline.priority:
         return pipeline.priority

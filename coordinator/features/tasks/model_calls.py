@@ -27,22 +27,25 @@ class ModelCall:
     number: int
     """Its position among the calls of its attempt, from 1."""
     operation: str
-    """Such as "chat" or "text_completion"."""
+    """The kind of request, such as "chat" or "text_completion"."""
     model: str
     parameters: str = ""
-    """For display: "max_tokens=200 tools=search,send"."""
+    """The request's parameters, formatted for display: "max_tokens=200 tools=search,send"."""
     repeated_messages: int = 0
     """How many of the first messages are the same as in call `repeated_from`. They are not stored again."""
     repeated_from: int = 0
     prompt: list[ModelMessage] = field(default_factory=list)
-    """The other messages. One with the role "omitted" stands for those that did not fit. One with the role "thread"
-    stands for messages that are in a thread, and names their positions."""
+    """The prompt's messages after the first `repeated_messages`.
+
+    One with the role "omitted" stands for those that did not fit. One with the role "thread" stands for messages that
+    are in a thread, and names their positions.
+    """
     reply: str = ""
-    """As much as arrived, with the tool calls."""
+    """The text of the model's reply, including tool calls. It is partial if the reply was cut off."""
     finish_reason: str = ""
     error: str = ""
     is_cached: bool = False
-    """Whether the reply came from the user's cache, so that nothing was used."""
+    """Whether the reply came from the user's cache, so that no tokens were used."""
     usage: Usage = field(default_factory=Usage)
 
     @classmethod

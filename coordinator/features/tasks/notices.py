@@ -1,4 +1,4 @@
-"""What a user is told while a turn waits, or when it cannot be paid for. Pure.
+"""The notices that an end user gets while a turn is delayed, or when a usage limit is reached. Pure.
 
 Invariant: a default text is a whole sentence for an end user. It names no task, command or cause.
 """
@@ -24,7 +24,10 @@ DEFAULTS: dict[NoticeKind, str] = {
     "busy": "I am still finishing some earlier work, and will answer as soon as that is done.",
 }
 STOP_ADVICE = "To cancel, send /stop."
-"""Follows the default text for "provider" in a channel. An author's own text may be in another language."""
+"""The sentence appended to the default "provider" notice in a channel.
+
+It is not appended to an app's custom notice, which may be in another language.
+"""
 OVER_BUDGET = "over_budget"
 """The error code of a turn that a used-up budget has ended."""
 QUOTA_TOO_SMALL = "quota_exceeded"
@@ -35,7 +38,7 @@ EXPIRED_TEXT = "I could not answer in time. Please try again."
 
 
 def parse_notices(texts: Mapping[NoticeKind, str]) -> TaskNotices:
-    """Check an author's texts. Raises ValueError."""
+    """Validate an app's custom notices, and return them as a protobuf message. Raises ValueError."""
     for kind, text in texts.items():
         if kind not in DEFAULTS:
             raise ValueError(f"unknown notice {kind!r}; use {', '.join(DEFAULTS)}")
@@ -50,7 +53,7 @@ def parse_notices(texts: Mapping[NoticeKind, str]) -> TaskNotices:
 
 
 def notice_text(catalog: Catalog, task_name: str, kind: NoticeKind) -> str:
-    """Return the author's text for a task, or else the default."""
+    """Return a task's custom notice of this kind, or else the default text."""
     definition = catalog.tasks.get(task_name)
     own_text: str = getattr(definition.notices, kind) if definition else ""
     return own_text[:TEXT_CHARS_MAX] or DEFAULTS[kind]

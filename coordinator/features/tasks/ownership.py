@@ -19,7 +19,7 @@ from coordinator.features.tasks.settings import PoolSettings, TaskSettings
 Tasks = Mapping[str, TaskDefinition]
 
 POOL_BYTES_MAX = 1 << 20
-"""How far an instance may grow one pool's definitions, so that it cannot fill the catalog for the other pools."""
+"""The maximum size of one pool's definitions when a stateless instance registers, so it cannot fill the catalog."""
 
 
 def require_cross_user(instance_id: str, task: TaskDefinition, pool: PoolSettings) -> None:

@@ -17,9 +17,9 @@ from coordinator.features.tasks.unset_fields import UNSET_FIELDS, find_unset
 
 _encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
 _LONG_BITS = 256
-"""Writing a longer integer costs as much as several items."""
+"""The bit length above which an integer counts as several items of the JSON budget, because it is slow to encode."""
 _NUMPY = {"b": bool, "i": int, "u": int, "f": float}
-"""The types that stand for NumPy's scalars, by their kind."""
+"""The Python type to which a NumPy scalar is converted, by its `dtype.kind`."""
 
 
 def to_json(value: object, *, converts_keys: bool = False) -> str:
@@ -118,7 +118,11 @@ class _Converter:
             self.budget.spend(items)
 
     def _model(self, model: Any) -> Any:
-        """Prefer the model's JSON mode, which runs all its serializers, unless that would spoil bytes or sets."""
+        """Convert a pydantic model to JSON types.
+
+        The model's JSON mode is preferred, because it runs all its serializers. It is not used if the model holds
+        values, such as bytes or sets, that this module encodes differently.
+        """
         dump = partial(model.__pydantic_serializer__.to_python, model, by_alias=True)
         with_subclasses = _subclass_options(dump)
         own_forms_before = self.own_forms

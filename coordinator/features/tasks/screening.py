@@ -23,20 +23,20 @@ from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.features.tasks.model import BATCH_TASKS_MAX, RETRY_AFTER_S_MIN
 
 SCREENING_S = 3.0
-"""For how long after a refusal the turns of its task are screened."""
+"""How long after a TooBusy refusal the router asks owners about that task's turns before it submits them."""
 BURST_TURNS = 16
 """With more unanswered turns of one task than this, the next ones are submitted in batches."""
 BATCH_S = 0.1
 EARLY_RETRY_HOLD_S = 5.0
-"""A user who does not pause gets the next refusal this much later, and so cannot fill the worker's time with them."""
+"""How long the next refusal is delayed for a user who retries too soon, so that retries cannot keep a worker busy."""
 REMEMBERED_MAX = 10_000
 
 Ask = Callable[[list[TaskSubmission]], Awaitable[list[TooBusy | None]]]
-"""Returns the refusal, if any, of each of some turns whose owners are on one worker."""
+"""A function that asks one worker whether it would admit some turns. It returns TooBusy or None for each."""
 
 
 class _Kind(NamedTuple):
-    """A refusal does not delay other tasks or classes, such as phone calls."""
+    """The task name and priority class by which refusals are tracked, so they delay no others, like phone calls."""
 
     task: str
     priority: int
@@ -48,7 +48,7 @@ class _Question(NamedTuple):
 
 
 class Screening:
-    """What one router knows of recent refusals."""
+    """Tracks one router's recent TooBusy refusals, and asks owners in batches whether they would admit new turns."""
 
     def __init__(self, ask: Ask, background: BackgroundTasks) -> None:
         self._ask = ask
@@ -57,11 +57,11 @@ class Screening:
         self._refused_users = TTLCache[str, bool](REMEMBERED_MAX, RETRY_AFTER_S_MIN, timer=_now_s)
         self._unanswered = Counter[_Kind]()
         self._batches: dict[str, list[_Question]] = {}
-        """By the worker's address."""
+        """The turns that wait for the next batched admission check, by the address of their owner."""
 
     @contextmanager
     def unanswered(self, turn: TaskSubmission) -> Iterator[None]:
-        """Count a turn while the block runs."""
+        """Count a turn's submission as unanswered while the block runs, to detect bursts."""
         kind = _kind_of(turn)
         self._unanswered[kind] += 1
         try:
@@ -72,7 +72,7 @@ class Screening:
                 del self._unanswered[kind]
 
     def applies_to(self, turn: TaskSubmission) -> bool:
-        """Return whether a turn should be screened."""
+        """Return whether a turn must pass `screen`, because its task and class have a burst or a recent refusal."""
         kind = _kind_of(turn)
         return self._unanswered[kind] > BURST_TURNS or kind in self._refused_kinds
 
@@ -102,7 +102,7 @@ class Screening:
         return turn.user in self._refused_users
 
     async def on_refused(self, turn: TaskSubmission, *, is_early_retry: bool, left_s: float) -> None:
-        """Note a refusal, and return when the caller, who waits for another `left_s`, may learn of it."""
+        """Record a turn's refusal. For an early retry, also sleep, for at most the caller's remaining time `left_s`."""
         self._refused_kinds[_kind_of(turn)] = True
         if is_early_retry:
             await asyncio.sleep(min(EARLY_RETRY_HOLD_S, left_s))

@@ -83,7 +83,7 @@ class CatalogService(CatalogServiceServicer):
     async def RegisterApp(
         self, request: catalog_pb2.RegisterAppRequest, context: Call
     ) -> catalog_pb2.RegisterAppResponse:
-        """Record what an instance offers."""
+        """Register an instance, with its app's task and pipeline definitions, in the catalog."""
         catalog.check_registration(request)  # Keeps oversized requests out of the log.
         if (caller := caller_of(context)) and caller.id != request.instance.id:
             raise Forbidden(f"{caller.uri} may not register an app for instance {request.instance.id!r}")

@@ -17,9 +17,12 @@ from coordinator.features.tasks.router import describe_silent
 T = TypeVar("T")
 
 IDLE_ATTEMPTS = 0.1
-"""Recent attempts fade without ever reaching zero. Fewer than this count as no traffic."""
+"""The count of recent attempts below which a pool is idle. That count decays without ever reaching zero."""
 _REMOVED_TASKS_ADVICE = "If you have removed their handler or channel, delete any schedule for them, and cancel them"
-"""A schedule, such as a channel's poller, replaces each run that is cancelled."""
+"""The advice for queued tasks that no instance can run.
+
+Schedules come first, because a schedule, such as a channel's poller, replaces each run that is cancelled.
+"""
 
 
 class AtLeast(int):
@@ -36,7 +39,7 @@ class AtLeast(int):
 
 @dataclass(frozen=True, slots=True)
 class QueueSummary:
-    """One queue of a pool. The counts are those of `ClassStats`. With `silent_shards`, each is an `AtLeast`."""
+    """The task counts of one queue, summed from `ClassStats`. They are `AtLeast` if some shards did not answer."""
 
     pool: str
     name: str
@@ -54,7 +57,7 @@ class QueueSummary:
 
 @dataclass(frozen=True, slots=True)
 class InstanceSummary:
-    """One instance's share of a pool."""
+    """One instance's slots, load and status in a pool, combined from all dispatchers."""
 
     id: str
     slots: int
@@ -65,7 +68,7 @@ class InstanceSummary:
     app_version: str = ""
     """The version of the app's code: a hash of its source files."""
     utilization_percent: float = 0.0
-    """As the balancers see it: averaged over about 15 s, and in steps of five."""
+    """The instance's utilization as the balancers see it: averaged over about 15 s, and in steps of five."""
     weight_share: float | None = None
     """Its share of the balancer's weights, from 0 to 1; None if the balancer has no weights."""
     traffic_share: float | None = None
@@ -74,11 +77,11 @@ class InstanceSummary:
 
 @dataclass(frozen=True, slots=True)
 class PoolSummary:
-    """One pool. With `silent_shards`, each count of tasks is an `AtLeast`."""
+    """A pool's instances, task counts and problems. The counts are `AtLeast` if some shards did not answer."""
 
     name: str
     balancer: str
-    """Empty if each class uses its default."""
+    """The pool's configured load balancing algorithm, or "" if each priority class uses its default."""
     dispatchers: list[str]
     """The shard workers that have answered."""
     instances: list[InstanceSummary]
@@ -91,7 +94,10 @@ class PoolSummary:
     silent_shards: list[int] = field(default_factory=list)
     """The shards that did not answer."""
     class_balancers: dict[str, str] = field(default_factory=dict)
-    """Without `balancer`, the algorithm of each class that has had tasks, or else of the default class."""
+    """The balancing algorithm by priority class, or empty if `balancer` is set.
+
+    It lists the classes that have had tasks, or else the default class.
+    """
 
 
 def describe_balancers(pool: PoolSummary) -> str:

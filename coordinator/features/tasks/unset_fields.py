@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import Any
 
 UNSET_FIELDS = "$unset"
-"""The key of that list in a task's arguments."""
+"""The key in a task's JSON arguments that lists the unset fields of their pydantic models."""
 _SCALARS = frozenset({str, int, float, bool, type(None)})
 
 
@@ -71,7 +71,7 @@ def find_unset(value: Any, enclosing: tuple[int, ...] = ()) -> dict[str, Any]:
 
 
 def mark_unset(value: Any, unset: object) -> None:
-    """Apply what `find_unset` has returned to the value that was read from the JSON. What does not fit is ignored.
+    """Mark the fields in `unset`, a result of `find_unset`, as unset in a decoded value. Ignore unknown entries.
 
     Any caller can send the list. So a field stays set unless it holds its default, or the caller could hide a value
     from a check of `model_dump(exclude_unset=True)`.

@@ -18,7 +18,7 @@ WAIT_S_MAX = 366 * DAY_S
 SIGNAL_BYTES_MAX = 64 << 10
 SIGNALS_MAX = 100
 SIGNALS_BYTES_MAX = 256 << 10
-"""A task's pending signals are part of its row."""
+"""The maximum total size of the values of a task's pending signals, which are stored in the task's row."""
 WAITS_MAX = 1000
 """The most signal names that a handler can wait for at once. A handler that waits for more child tasks than this stays
 in memory."""
@@ -45,7 +45,7 @@ def check_signal_name(name: object) -> None:
 
 
 def sender_rules(names: Iterable[str], senders: str | Sequence[str] | None) -> list[str]:
-    """Return the `senders` of a WakeCondition. Raises InvalidRequest."""
+    """Return a "SIGNAL SENDER" string per name and sender, for `WakeCondition.senders`. Raises InvalidRequest."""
     if senders is None:
         return []
     if not (listed := [senders] if isinstance(senders, str) else list(senders)) or len(listed) > SENDERS_MAX:
@@ -95,7 +95,10 @@ def new_signal(name: str, value: object, idempotency_key: str = "") -> TaskSigna
 
 
 def new_answer(name: str, value: object, question_id: str) -> TaskSignal:
-    """Encode the answer to a question or an approval, which is refused unless that is open. Raises InvalidRequest."""
+    """Return a signal that answers a question or an approval request. Raises InvalidRequest.
+
+    The task's owner refuses the signal unless that question is still open.
+    """
     signal = new_signal(name, value, question_id)
     # Only the same value is a repeat. Another one must be refused, and not acknowledged as a duplicate.
     signal.id = hashlib.blake2b(f"{signal.id} {signal.value}".encode(), digest_size=12).hexdigest()

@@ -18,7 +18,7 @@ POINTS_MAX = 150
 async def read_latency(
     cluster: AsyncClusterClient, period: Period, by: tuple[str, ...], pool: str = "", task_class: str = ""
 ) -> list[LatencyRow]:
-    """Return a row for each group, or without groups for each step of a chart."""
+    """Return latency percentiles: a row per group of `by` or, if `by` is empty, a row per time step of a chart."""
     start_ms, end_ms = period.bounds(now_unix_ms())
     # A step that the masters store is the cheapest to read.
     wanted_ms = max(1, (end_ms - start_ms) // POINTS_MAX)

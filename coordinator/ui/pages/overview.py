@@ -23,13 +23,23 @@ DECISIONS_BY_KIND = {"scale": 3, "remediation": 2, "alert": 2, "node": 2, "move"
 """How many events of each kind to show, so that a busy kind does not hide the others."""
 CHARTED = (*INDICATORS, *(metric for metric, _ in ALTERNATIVES.values()))
 NO_SIGN_OF_STRAIN = ("task_latency", "gpt_latency", "loop_utilization")
-"""One task or model call may rightly take long, and a loop may be full for a second. Alerts report what lasts."""
+"""The capacity indicators that the overview does not report as overload, even at a critical level.
+
+One task or model call may rightly take long, and an event loop may be saturated for a second. Alerts report the
+problems that last.
+"""
 OLDER_REFRESH_S = 60.0
-"""Finding a rare kind makes a master scan its whole event log."""
+"""The refresh interval, in seconds, of the search for a kind of event that is not among the latest events.
+
+It is long because finding a rare kind makes a master scan its whole event log.
+"""
 
 
 async def _decisions(view: View, events: Sequence[Event]) -> list[Event]:
-    """Choose decisions from the latest events, and look further back for kinds that are not among them."""
+    """Return the latest events of each kind in `DECISIONS_BY_KIND`, newest first.
+
+    They are taken from `events`. For a kind that is missing there, older events are queried.
+    """
 
     async def latest(kind: str, count: int) -> list[Event]:
         found = [event for event in events if event.kind == kind][:count]

@@ -1,7 +1,7 @@
 """Who deployed what and when, and which instances run it.
 
-The masters answer the dashboard's own certificate, so they withhold nothing. The templates therefore show no release's
-[llm] or whole hash to anybody, and an instance's error only to operators.
+The dashboard calls the masters with its own operator certificate, so their responses are not redacted. The templates
+therefore never show a release's [llm] settings or full hash, and show an instance's error only to operators.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ from coordinator.ui.period import read_period
 from coordinator.ui.routing import Action, Context, Done, PageRoute, View, gather
 
 PLAN_REFRESH_S = 60.0
-"""A plan reads a day of history."""
+"""The refresh interval of the capacity plan, in seconds. It is long because a plan reads a day of metric history."""
 
 
 async def _scaling(view: View) -> Context:

@@ -48,7 +48,7 @@ class Window(NamedTuple):
 
     @property
     def later_end(self) -> int:
-        """The end of the next window; 0 if that is the last, which follows the log as it grows."""
+        """The `end` of the next newer window, or 0 if that is the newest one, which follows the log as it grows."""
         return end if (end := self.end + 2 * BLOCK_ENTRIES) < self.length else 0
 
 
@@ -61,7 +61,7 @@ class Stage(NamedTuple):
     lines: list[LogLine]
     log: Window
     bookkeeping: int
-    """How many of the steps are bookkeeping. `rows` has them only on request."""
+    """The number of steps that only a replay needs. `rows` includes them only if the URL has `bookkeeping=shown`."""
 
 
 async def _length(router: TaskRouter, task_id: str, log: str) -> int:
@@ -154,17 +154,17 @@ async def _task(view: View) -> Context:
 
 
 class FirstSteps(NamedTuple):
-    """The start of a task's timeline, without payloads and bookkeeping."""
+    """The first rows of a task's timeline, without payloads and without the steps that only a replay needs."""
 
     rows: list[Row]
     has_more: bool
 
 
 async def first_steps(router: TaskRouter, task_id: str, after_ms: int) -> FirstSteps | None:
-    """Return the steps in a journal's first two blocks, or None if the task's record has expired.
+    """Return the steps among the first `2 * BLOCK_ENTRIES` journal entries, or None if the task is no longer stored.
 
     Args:
-        after_ms: A time at which the task existed. A record that is younger belongs to another task with the same id.
+        after_ms: A time at which the task existed. A task that was submitted later only reuses its id.
     """
     try:
         task = from_proto(TaskInfo, await router.get(task_id))

@@ -14,7 +14,7 @@ from coordinator.ui.charts import Figure
 from coordinator.ui.routing import Context, View, gather
 
 PERIOD_MONTHS = {"month": 1, "quarter": 3, "year": 12}
-"""Whole months, for which the ledger has sums per user."""
+"""The length in calendar months of each selectable period. The usage ledger has per-user sums for whole months."""
 COLORS = ("--accent", "--good", "--warn", "--muted")
 USERS_REFRESH_S = 60.0
 

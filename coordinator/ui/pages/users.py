@@ -28,21 +28,21 @@ VALUE_BYTES_MAX = 50_000
 
 
 class Preview(NamedTuple):
-    """The start of a stored value."""
+    """The first bytes of a value in a user's state, as text, and the value's full size."""
 
     text: str
     size_bytes: int
 
     @classmethod
     def of(cls, value: bytes, bytes_max: int) -> Preview:
-        """Shorten a value. A large one is never downloaded."""
+        """Return a preview of the first `bytes_max` bytes. A large value stored by reference is not downloaded."""
         if reference := parse_reference(value):
             return cls("(too large to show; use clusterctl state get)", reference.size_bytes)
         return cls(value[:bytes_max].decode(errors="replace") + "..." * (len(value) > bytes_max), len(value))
 
 
 class Key(NamedTuple):
-    """A value, or a log and its length."""
+    """A key of a user's state, with a preview of its value or, if it holds a log, the number of entries."""
 
     name: str
     value: Preview | None = None
@@ -50,7 +50,7 @@ class Key(NamedTuple):
 
 
 class Entries(NamedTuple):
-    """Consecutive entries of a log that has the positions from `first` up to `end`."""
+    """A page of a state log's entries, from position `start`. The whole log spans `first` up to `end`."""
 
     values: list[Preview]
     start: int

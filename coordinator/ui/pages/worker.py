@@ -23,7 +23,7 @@ CHARTS = {
     ),
     "Busy slots": ("", {"Running tasks": "busy_slots"}),
 }
-"""The unit of each chart, and the metric of each of its lines."""
+"""The charts of a worker's page, by title: (unit, metric name by legend label)."""
 
 
 async def _history(cluster: AsyncClusterClient, worker: str, period: Period) -> dict[str, Points]:

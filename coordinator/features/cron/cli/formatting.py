@@ -244,7 +244,7 @@ def _day_and_time(at_unix_ms: int, zone: tzinfo | None) -> str:
 
 
 def due_ms(launch: records.Launch) -> int:
-    """Return the intended start time, from which lateness is measured."""
+    """Return a launch's intended start time, from which lateness is measured."""
     return launch.due_unix_ms or launch.scheduled_at_unix_ms
 
 

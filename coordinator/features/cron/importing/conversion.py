@@ -10,18 +10,18 @@ from coordinator.features.cron.job_specs import check_job_spec
 from coordinator.features.cron.model import CronJobSpec
 
 NO_TIMEOUT_S = 30.0 * DAY_S
-"""The longest timeout that a job can have, for sources that have none."""
+"""The timeout given to an imported job that had none. It is the longest that a job can have."""
 
 
 @dataclass
 class Conversion:
-    """Valid jobs, and one line for everything that was not converted."""
+    """The jobs converted from a crontab or Kubernetes manifests, and messages about what could not be converted."""
 
     jobs: dict[str, CronJobSpec] = field(default_factory=dict)
     skipped: list[str] = field(default_factory=list)
-    """Entries that produced no job."""
+    """One message for each crontab line or manifest that produced no job, with its location and the reason."""
     warnings: list[str] = field(default_factory=list)
-    """Settings that a converted job lacks."""
+    """Messages about settings of the source that the converted jobs do not reproduce."""
 
     def add(self, location: str, job: CronJobSpec) -> None:
         """Add a job under a valid id, or record why it was skipped."""

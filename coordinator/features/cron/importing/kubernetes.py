@@ -52,7 +52,10 @@ def _items(document: Any) -> list[Any]:
 
 
 def _convert(manifest: Mapping[str, Any], time_zone: str) -> tuple[CronJobSpec, list[str]]:
-    """Return the job and the names of the fields that it lacks. Raises ValueError if there is no equivalent job."""
+    """Convert a CronJob manifest, and return the job and the names of the manifest's fields that were ignored.
+
+    Raises ValueError if there is no equivalent job.
+    """
     if manifest["kind"] != "CronJob":
         raise ValueError("not a CronJob")
     # Each field is removed as it is converted, so that whatever remains can be reported.
@@ -100,7 +103,7 @@ def _expand(text: str, variables: Mapping[str, str]) -> str:
 
 
 def _convert_schedule(schedule: str) -> str:
-    """Spell out the steps that Kubernetes reads differently from Debian's cron."""
+    """Rewrite step values such as `5/10` with explicit ranges, where Kubernetes and Debian's cron disagree."""
     fields = schedule.replace("?", "*").split()
     if len(fields) < 5:
         return schedule

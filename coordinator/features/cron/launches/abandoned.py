@@ -16,7 +16,7 @@ class AbandonedAttempts:
 
     def __init__(self) -> None:
         self._sent: dict[str, tuple[int, set[tuple[LaunchKey, int]]]] = {}
-        """By worker id: the session, and the attempts that were sent a stop and still appear in heartbeats."""
+        """(session id, attempts that were told to stop but still appear in heartbeats), by worker id."""
 
     def stops(self, state: State, session: int, node_id: str, listed: Iterable[tuple[LaunchKey, int]]) -> list[Action]:
         """Return new stop requests for the abandoned attempts listed in a heartbeat."""

@@ -8,7 +8,10 @@ from coordinator.features.cron.model import Launch
 
 
 def report(report: Report, retry_at_ms: int) -> command_pb2.Command:
-    """Build the command that commits a report. `retry_at_ms` is the retry time, or 0 for no retry."""
+    """Build the command that records an attempt's start or result, as reported by its worker.
+
+    `retry_at_ms` is the Unix time of the retry, or 0 for no retry.
+    """
     message = report.message
     if not report.is_final:
         start = command_pb2.StartLaunch(
@@ -34,7 +37,10 @@ def report(report: Report, retry_at_ms: int) -> command_pb2.Command:
 
 
 def decline(report: Report, next_worker: str) -> command_pb2.Command:
-    """Build the command that commits a decline. If `next_worker` is empty, the launch waits."""
+    """Build the command that records a worker's refusal to start an attempt.
+
+    The launch moves to `next_worker`, or waits if that is empty.
+    """
     message = report.message
     declined = command_pb2.DeclineLaunch(
         job_id=message.job_id,
@@ -55,7 +61,10 @@ def assign(launch: Launch, worker: str) -> command_pb2.Command:
 
 
 def lose(launch: Launch, reason: str, next_worker: str = "", retry_at_ms: int = 0) -> command_pb2.Command:
-    """Build the command that abandons an attempt or a wait. Without a next worker or retry time, the launch ends."""
+    """Build the command that declares an attempt lost, or gives up on a launch that is waiting for a worker.
+
+    Without a next worker or a retry time, the launch ends.
+    """
     lost = command_pb2.LoseLaunch(
         job_id=launch.job_id,
         scheduled_at_unix_ms=launch.scheduled_at_ms,

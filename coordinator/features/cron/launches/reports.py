@@ -88,14 +88,17 @@ def evaluate_report(launch: Launch | None, report: Report) -> str | None:
 
 
 def _evaluate_decline(launch: Launch | None, report: Report) -> str | None:
-    """Evaluate a decline. A decline of a past attempt is simply acknowledged."""
+    """Evaluate a worker's refusal to start an attempt, with the return values of `evaluate_report`.
+
+    A decline of a past attempt is simply acknowledged.
+    """
     if launch is None or launch.attempt != report.message.attempt or launch.state is not LaunchState.COMMITTED:
         return ""
     return None if report.node_id == launch.worker else f"this attempt belongs to {launch.worker}"
 
 
 def _evaluate_earlier(launch: Launch, report: Report) -> str:
-    """Evaluate a report about an attempt that is no longer current."""
+    """Return "" if a report repeats the recorded result of a past attempt, otherwise the reason for refusing it."""
     attempt = report.message.attempt
     for earlier in launch.earlier_attempts:
         if earlier.attempt == attempt and earlier.worker == report.node_id and earlier.state is not LaunchState.LOST:

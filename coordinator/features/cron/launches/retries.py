@@ -58,7 +58,10 @@ def retry_at_ms(spec: CronJobSpec, launch: Launch, wall: WallMs) -> WallMs:
 
 
 def wait_left_ms(job: CronJob | None, launch: Launch, wall: WallMs) -> int:
-    """Return the remaining wait. For a retry it is capped at one backoff, in case the wall clock stepped back."""
+    """Return the milliseconds until a launch may start (`not_before_ms`), or 0 if it may start now.
+
+    For a retry, the result is capped at one backoff delay, in case the wall clock stepped back.
+    """
     left_ms = max(0, launch.not_before_ms - wall)
     return min(left_ms, retry_delay_ms(job.spec, launch)) if job is not None and launch.attempt else left_ms
 

@@ -23,15 +23,18 @@ class TrackedAttempt:
     ready_since: Monotonic | None = None
     """When the launch began waiting for a worker. The start deadline counts from here."""
     unfit: dict[str, str] = field(default_factory=dict)
-    """Workers that cannot run the job, with their reasons."""
+    """The reason that each worker gave for declining the launch as one that it cannot run, by worker id."""
     dispatched_at: Monotonic | None = None
-    """Start of the dispatch timeout: the planned start, or the last heartbeat listing the attempt. None if unsent."""
+    """The time from which `dispatch_timeout_s` counts, or None if the attempt has not been sent to its worker.
+
+    It is the attempt's planned start, or the time of the last heartbeat that listed the attempt if that is later.
+    """
     is_undelivered: bool = False
     """True if the worker has been disconnected since this attempt was committed, so it cannot have started it."""
     stop_sent_at: Monotonic | None = None
     """When a stop was last sent in the worker's current session, or None."""
     report: Report | None = None
-    """The latest report not yet proposed."""
+    """The worker's latest report on this attempt, if it has not been proposed to Raft yet."""
     proposed: Report | None = None
     """The report whose proposal is in flight."""
     loss_reason: str = ""
@@ -45,7 +48,10 @@ class TrackedAttempt:
         return any(report is not None and report.is_final for report in (self.report, self.proposed))
 
     def carry_over(self, now: Monotonic, successor: TrackedAttempt, before: Launch, after: Launch) -> None:
-        """Preserve the start deadline and the unfit workers across declined attempts."""
+        """Copy `unfit` and the start deadline to `successor`, the launch's next tracking record, unless an attempt ran.
+
+        A declined attempt therefore does not restart the deadline. A lost attempt counts as one that ran.
+        """
         if before.earlier_attempts == after.earlier_attempts:
             is_declined = before.state is LaunchState.COMMITTED
             successor.unfit = dict(self.unfit)

@@ -72,7 +72,7 @@ class LaunchTracker:
         self._ahead_ms = COMMIT_AHEAD_MS
         self._is_deciding = is_deciding
         self.in_flight: InFlight[LaunchKey] = InFlight(tokens)
-        """Pending proposals. The controller uses them to route ProposalEnded events."""
+        """The Raft proposals in flight, by launch key. `CronControl` uses them to route ProposalEnded events."""
         self._attempts: dict[LaunchKey, TrackedAttempt] = {}
         self._open = OpenLaunches()
         self.timers: Timers[LaunchKey] = Timers()
@@ -270,7 +270,10 @@ class LaunchTracker:
     # Decisions
 
     def reconcile(self, at: Moment, keys: Iterable[LaunchKey]) -> list[Action]:
-        """Reconcile the given launches, then the WAITING launches of their jobs."""
+        """Return the next actions for the given launches: commit a report, dispatch, stop, or declare a loss.
+
+        The WAITING launches of the same jobs are then assigned to workers where possible.
+        """
         actions: list[Action] = []
         job_ids: dict[str, None] = {}
         for key in keys:
@@ -321,7 +324,7 @@ class LaunchTracker:
         return [StopLaunch(launch.worker, *launch.key, launch.attempt, launch.cancel_reason)] if is_due else []
 
     def _can_propose(self, at: Moment, key: LaunchKey) -> bool:
-        """Return whether the launch can take a proposal now. Set a timer if it is backing off."""
+        """Return whether the launch has no proposal in flight and no backoff. Set a timer for the end of a backoff."""
         if key in self.in_flight:
             return False
         tracked = self._attempts[key]
@@ -392,7 +395,7 @@ class LaunchTracker:
         return [self._propose(launch, commands.lose(launch, reason))]
 
     def _fill_slots(self, at: Moment, node_id: str) -> list[Action]:
-        """Fill a worker's free slots with starved launches, highest priority first."""
+        """Assign launches that are waiting for a slot while this worker has free ones, highest priority first."""
         actions: list[Action] = []
         reconciled: set[str] = set()
         for job_id, _ in self._starved:

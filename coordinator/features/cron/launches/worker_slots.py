@@ -10,7 +10,10 @@ from __future__ import annotations
 from collections.abc import Container, Iterable
 
 SLOTS_ASSUMED = 32
-"""Slots assumed until a session's first heartbeat: the default `launches_max`. More would risk a flood of declines."""
+"""Number of free launch slots that a worker is assumed to have until the first heartbeat of its session.
+
+It equals the default `launches_max`. With more, the worker might have to decline a flood of launches.
+"""
 
 
 class WorkerSlots:
@@ -29,7 +32,7 @@ class WorkerSlots:
         return next((worker for worker in free if worker != avoid), avoid if avoid in free else "")
 
     def put(self, node_id: str, free: int) -> None:
-        """Record the count that a worker reported."""
+        """Set a worker's number of free launch slots, from a heartbeat or a declined launch."""
         self._free[node_id] = max(0, free)
 
     def forget(self, node_id: str) -> None:

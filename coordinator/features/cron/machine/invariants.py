@@ -36,7 +36,7 @@ def validate(state: State) -> None:
 
 
 def validate_step(before: State, after: State) -> None:
-    """Assert that no job's watermarks moved backwards, except by a rewind."""
+    """Assert that no job's `decided_until_ms` or `closed_until_ms` decreased, unless the clock was set back."""
     for job_id, job in JOBS.of(after).items():
         earlier = JOBS.of(before).get(job_id)
         if earlier is not None and job.rewinds > earlier.rewinds:

@@ -45,7 +45,10 @@ def _check_spec(spec: CronJobSpec) -> None:
 
 
 def _make_only_loop(draft: Draft, spec: CronJobSpec) -> None:
-    """Delete the app's job for the task that `spec` fans out. Raises Refused if the operator has one for it."""
+    """Make `spec` the only `fan_out` job of its task, by deleting the one that the app declared.
+
+    Raises Refused if the operator has already defined another such job for the task.
+    """
     for other in JOBS.of(draft).values():
         if not other.spec.fan_out or other.spec.task != spec.task or other.id == spec.id:
             continue

@@ -43,10 +43,12 @@ from coordinator.features.cron.model import CronJob, Launch, LaunchAttempt, Laun
 from coordinator.features.cron.scheduler.overlap import OverlapAction, evaluate_overlap
 
 OUTPUT_BYTES_MAX = 64 * 1024
-"""Longer output is truncated to its tail, regardless of the worker's own limit."""
+"""Maximum bytes of a run's output that the masters store. They keep the tail, regardless of the worker's limit."""
 AHEAD_MS_MAX = 5_000
-"""How far ahead of log time a decision may be. Leaders commit at most 1 s ahead, but a proposal from a leader with a
-fast clock can reach its successor, and would move the watermark past times that have not come yet.
+"""How far a scheduled time may be ahead of the Raft log's time when it is launched, or recorded as not launched.
+
+Leaders commit at most 1 s ahead. But a proposal from a leader with a fast clock can reach its successor, and would move
+the job's `decided_until_ms` past times that have not come yet.
 """
 RECORDS_MAX = 100
 """Maximum length of `RecordNoLaunch.earlier_unix_ms`. Each record takes up to 0.1 ms to apply."""
@@ -76,7 +78,7 @@ def _require_undecided(draft: Draft, command: command_pb2.CommitLaunch | command
 
 
 def _check_overlap(draft: Draft, job: CronJob) -> str:
-    """Return what a manual launch will wait for. Raises Refused if the overlap policy skips it.
+    """Return the reason to show while a manual launch waits. Raises Refused if the overlap policy skips it.
 
     The check runs in the state machine so that concurrent triggers see each other.
     """
@@ -191,7 +193,7 @@ def cancel_unstarted(draft: Draft, job_id: str, reason: str) -> None:
 
 
 def _is_unstarted(launch: Launch) -> bool:
-    """Return whether a WAITING launch came from the schedule and has no counted attempt."""
+    """Return whether a WAITING launch came from the schedule and has had no attempt, except declined ones."""
     return launch.attempts_counted == 0 and launch.trigger is LaunchTrigger.SCHEDULE
 
 

@@ -14,7 +14,10 @@ from coordinator.features.cron.machine.tables import JOBS, LAUNCHES, put_job
 from coordinator.features.cron.model import LaunchState
 
 KEPT_S_MAX = 3660 * 86_400
-"""Ten years. Retention must be finite because it is converted to integer milliseconds."""
+"""The longest allowed retention of launch history (`launches_kept_s`), in seconds: ten years.
+
+Retention must be finite because it is converted to integer milliseconds.
+"""
 OPEN = "open in the backup that was restored"
 """The reason recorded on launches that a restore ends."""
 
@@ -39,13 +42,13 @@ def on_settings_changed(draft: Draft, before: ClusterSettings) -> None:
 
 
 def forget_workers(draft: Draft) -> None:
-    """Unassign all jobs."""
+    """Clear the owner and backup workers of every job, when a backup is restored onto new workers."""
     for _, job in sorted(JOBS.of(draft).items()):
         put_job(draft, replace(job, owner="", backups=()))
 
 
 def end_open_launches(draft: Draft) -> None:
-    """End the launches that a backup shows as open: CANCELLED if waiting, otherwise LOST."""
+    """End the launches that are unfinished in a restored backup: CANCELLED if waiting, otherwise LOST."""
     launches = LAUNCHES.of(draft)
     for job_id, at_ms in sorted(key for key, launch in launches.items() if not launch.state.has_ended):
         launch = launches[job_id, at_ms]

@@ -1,4 +1,4 @@
-"""Move a job's watermark after the cluster's clock was set back. scheduler/rewind.py decides when.
+"""Move a job's watermark (`decided_until_ms`) after the clock was set back. scheduler/rewind.py decides when.
 
 `reached_ms` is the highest watermark that the job had before. A time up to it may have had a launch, so its next launch
 gets another key: workers, and the tasks that jobs submit, would otherwise take it for a duplicate.
@@ -16,11 +16,17 @@ from coordinator.features.cron.machine.tables import LAUNCH_TIMES, LAUNCHES, dro
 from coordinator.features.cron.model import CronJob
 
 KEY_OFFSET_MS_MAX = 999
-"""Keeps a launch's key within the second of its scheduled time."""
+"""Maximum milliseconds added to a launch's key when its scheduled time recurs after the clock was set back.
+
+The limit keeps the key within the second of the scheduled time.
+"""
 
 
 def reset_watermark(draft: Draft, command: command_pb2.ResetWatermark) -> None:
-    """Move a job's watermark back, or forward over times that it has passed before."""
+    """Set a job's `decided_until_ms` after the clock was set back.
+
+    Moving it back lets scheduled times launch again. It may move forward only over times that were decided before.
+    """
     job = require_job(draft, command.job_id)
     if job.closed_until_ms != command.closed_until_unix_ms:
         raise Refused(RefusalReason.STALE, f"job {job.id} has changed since the leader checked its clock")
@@ -41,7 +47,10 @@ def reset_watermark(draft: Draft, command: command_pb2.ResetWatermark) -> None:
 
 
 def launch_time_ms(job: CronJob, scheduled_at_ms: int) -> int:
-    """Return the time in the key of a scheduled launch: a few milliseconds later if the job has passed it before."""
+    """Return the timestamp for the key of a scheduled launch, normally `scheduled_at_ms` itself.
+
+    If that time recurs because the clock was set back, a few milliseconds are added to keep the key unique.
+    """
     if scheduled_at_ms > job.reached_ms:
         return scheduled_at_ms
     # A key is only a job and a time, so the milliseconds number the pass: 1 after the first rewind, 2 after the second.
@@ -51,7 +60,10 @@ def launch_time_ms(job: CronJob, scheduled_at_ms: int) -> int:
 
 
 def _make_room(draft: Draft, job_id: str, now_ms: WallMs) -> None:
-    """Leave at most half of a job's history to records in the future. Retention would prune all new ones first."""
+    """Delete a job's ended launches that are dated after `now_ms`, until they fill at most half of `launches_kept`.
+
+    They remain from before the clock was set back. New launches look older, so retention would prune those first.
+    """
     later = [each for each in LAUNCH_TIMES.of(draft).get(job_id, ()) if each > now_ms]
     ended = [each for each in later if LAUNCHES.of(draft)[(job_id, each)].state.has_ended]
     excess = len(ended) - draft.settings.launches_kept // 2

@@ -24,7 +24,10 @@ JOB_PAUSED = "the job was paused"
 ALL_PAUSED = "all jobs were paused"
 EDITED = "the schedule was changed"
 SKIPPED_INTERVALS_MAX = 32
-"""Maximum pending intervals per job. At most one is added per second, and recording one takes under a second."""
+"""Maximum length of a job's `skipped_intervals`, which wait to be written to its launch history.
+
+At most one is added per second, and recording one takes under a second.
+"""
 
 
 def pause_reason(draft: Draft, job: CronJob) -> str:
@@ -40,7 +43,10 @@ def skip_reason(draft: Draft, job: CronJob) -> str:
 
 
 def skip_until_now(draft: Draft, job: CronJob, reason: str) -> CronJob:
-    """Return the job with all undecided times up to now closed, for the leader to record as skipped."""
+    """Return the job with its undecided scheduled times up to now put into a skipped interval.
+
+    They can then no longer launch, and the leader records them as skipped, with `reason`.
+    """
     now_ms, closed_ms = draft.time_ms, job.closed_until_ms
     if now_ms <= closed_ms:
         return job
@@ -66,7 +72,7 @@ def skip_until_now(draft: Draft, job: CronJob, reason: str) -> CronJob:
 
 
 def move_watermark(job: CronJob, until_ms: WallMs) -> CronJob:
-    """Return the job with its watermark at `until_ms`, dropping intervals that end by then."""
+    """Return the job with `decided_until_ms` set to `until_ms`, and without the skipped intervals that end by then."""
     return replace(
         job,
         decided_until_ms=until_ms,

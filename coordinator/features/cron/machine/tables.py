@@ -24,7 +24,10 @@ from coordinator.features.cron.model import CronJob, Launch, LaunchState
 from coordinator.features.tasks import catalog
 
 LAUNCHES_PRUNED_AT_ONCE_MAX = 100
-"""Bounds the cost of one command after retention is shortened. Later commands prune the rest."""
+"""Maximum number of old launches that one `put_launch` deletes from a job's history.
+
+This bounds the cost of a command after retention is shortened. Later commands prune the rest.
+"""
 
 LaunchKey = tuple[str, WallMs]
 """(job id, scheduled time): the identity of a launch."""
@@ -83,7 +86,7 @@ def require_job(source: State | Draft, job_id: str) -> CronJob:
 
 
 def put_job(draft: Draft, job: CronJob) -> None:
-    """Insert or replace a job, and stamp its generation if it changed."""
+    """Insert or replace a job, and set its `generation` to the current log index if the job changed."""
     if job.generation != draft.index and job != JOBS.of(draft).get(job.id):
         job = replace(job, generation=draft.index)
     JOBS.put(draft, job)

@@ -47,7 +47,7 @@ class CronCalendar:
         self._walker = _parse(expression)
         minute, hour = self._walker.parts[1], self._walker.parts[2]
         self.is_interval = minute.startswith("*") or hour.startswith("*")
-        """True for an interval schedule, False for a fixed-time one. See the module docstring."""
+        """Whether the minute or hour field starts with `*`. This selects the module's daylight saving rule."""
 
     def next_after_s(self, after_s: int) -> int | None:
         """Return the first scheduled Unix time after `after_s`, or None if there is none within about 50 years."""

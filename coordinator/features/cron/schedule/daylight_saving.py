@@ -17,9 +17,12 @@ from coordinator.features.cron.schedule.parser import Schedule
 
 DAY_S = 86_400
 SEARCH_RADIUS_S = 2 * DAY_S
-"""Search radius for transitions. If a job's hour is skipped, its next run is a day later."""
+"""Seconds before and after a scheduled time in which to look for a daylight saving transition that affects it.
+
+It exceeds a day because, if a job's hour is skipped, its next run is a day later.
+"""
 LISTED_MAX = 3
-"""Longer lists of times are shown as a range."""
+"""Maximum number of times that a daylight saving note lists individually. More are shown as a range."""
 _EPOCH = datetime(1970, 1, 1)
 
 
@@ -48,7 +51,7 @@ class ClockChange:
 
     @property
     def description(self) -> str:
-        """A human-readable description."""
+        """The transition in words, such as "clocks go forward from 02:00 to 03:00"."""
         direction = "forward" if self.shift_s > 0 else "back"
         return f"clocks go {direction} from {_time(self.local_before)} to {_time(self.local_after)}"
 

@@ -38,7 +38,10 @@ MACROS = {
 EVERY = "@every"
 EVERY_S_MAX = 366 * 86_400
 SCAN_LIMIT_MIN = 60
-"""Minimum scan limit of `Schedule.latest`. Its first window, one minute, holds at most this many times."""
+"""Number of scheduled times that `Schedule.latest` scans per search window, in addition to twice its `count`.
+
+The first window is one minute long, so it holds at most this many times.
+"""
 _DURATION = re.compile(r"(?:(\d{1,9})h)?(?:(\d{1,9})m)?(?:(\d{1,9})s)?", re.ASCII)
 _EVERY_FORM = f'use "{EVERY} 90s", "{EVERY} 45m" or "{EVERY} 1h30m"'
 _CHECK_FROM_S = 1_704_067_200
@@ -54,7 +57,7 @@ class Rule(Protocol):
 
 
 class Every:
-    """An interval in seconds, counted from the Unix epoch."""
+    """An `@every` schedule, which is due at each multiple of `interval_s` seconds since the Unix epoch."""
 
     __slots__ = ("interval_s",)
 
@@ -67,7 +70,7 @@ class Every:
 
 
 class Once:
-    """A single Unix time."""
+    """An `@at` schedule, which is due once, at the Unix time `at_s`."""
 
     __slots__ = ("at_s",)
 
@@ -142,7 +145,10 @@ class Schedule:
 
 
 SCHEDULE_CACHE_SIZE = 65_536
-"""Large enough for every job: a new leader needs all schedules, and compiling one takes about 0.1 ms."""
+"""Number of compiled schedules that `compile_schedule` caches.
+
+It is large enough for every job: a new leader needs all schedules, and compiling one takes about 0.1 ms.
+"""
 
 
 @lru_cache(maxsize=SCHEDULE_CACHE_SIZE)
@@ -153,7 +159,7 @@ def compile_schedule(expression: str, time_zone: str) -> Schedule:
 
 @lru_cache(maxsize=4_096)
 def schedule_error(expression: str) -> str | None:
-    """Return an error message to follow the expression, or None if it is valid.
+    """Return why a schedule expression is invalid, as a phrase to print after it, or None if it is valid.
 
     The API and configuration files share this check. It is cached because the search may span years.
     """
@@ -185,7 +191,7 @@ def load_zone(name: str) -> ZoneInfo:
 
 
 def zone_error(name: str) -> str | None:
-    """Return an error message to follow the time zone name, or None if it is valid."""
+    """Return why a time zone name is invalid, as a phrase to print after the name, or None if it is valid."""
     try:
         ZoneInfo(name)
     except (KeyError, ValueError, OSError):

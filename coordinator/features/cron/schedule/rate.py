@@ -1,6 +1,6 @@
-"""Bound how often the schedules of one user run in total. Pure, and cheap enough for a shard's loop.
+"""Limit the total runs per minute of one user's schedules. Pure, and cheap enough for a worker's event loop.
 
-Only schedules that run more than once a minute count. The limit on their number bounds the others.
+Only schedules that run more than once a minute count. Slower ones are bounded by the limit on schedules per user.
 """
 
 from __future__ import annotations
@@ -20,7 +20,11 @@ RUNS_PER_MINUTE_MAX = 180
 
 
 def runs_per_minute(definition: bytes) -> float:
-    """Return what a serialized ScheduleDefinition counts: the runs in its busiest minute, or 0 if at most one."""
+    """Return the runs per minute that a serialized ScheduleDefinition counts toward its user's rate limit.
+
+    That is the number of runs in its busiest minute. The result is 0 if that is at most one, if the definition is
+    invalid, or if the schedule follows a `fan_out` job (`is_loop`).
+    """
     try:
         timing = ScheduleDefinition.FromString(definition).timing
     except DecodeError:
@@ -39,7 +43,10 @@ def _cron_runs(cron: str) -> int:
 
 
 def check_rate(stored: Mapping[str, float], changed: Mapping[str, float]) -> None:
-    """Raise TooManySchedules if changes raise a user's total above the limit. Both are `runs_per_minute` by name."""
+    """Raise TooManySchedules if `changed` increases a user's total runs per minute to above `RUNS_PER_MINUTE_MAX`.
+
+    `stored` (the existing schedules) and `changed` both map schedule names to their `runs_per_minute`.
+    """
     total = math.fsum({**stored, **changed}.values())
     if round(total, 6) > RUNS_PER_MINUTE_MAX and total > math.fsum(stored.values()):
         raise TooManySchedules(

@@ -27,14 +27,23 @@ from coordinator.features.cron.schedule.parser import Schedule, format_wall
 
 MISSED_RECORDS_MAX = 100
 MISSED_COUNT_MAX = 1_000
-"""Counting takes about 20 us per time, so this blocks the leader's event loop for at most 20 ms."""
+"""Maximum number of missed times that a summary record counts exactly. Beyond it, the record says "more than".
+
+Counting takes about 20 us per time, so this blocks the leader's event loop for at most 20 ms.
+"""
 SCAN_COST_MIN = 20
-"""Estimated fixed cost of `Schedule.latest`: the window doublings from one minute to a long outage."""
+"""The fixed cost of one `Schedule.latest` call, in scheduled times scanned, for the planning budget.
+
+It approximates how often the search window doubles from one minute to the length of a long outage.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class CatchUpPlan:
-    """Decisions for all times up to `until_ms`. Invariant: summary_until_ms < every member of `launch`."""
+    """Which of a job's overdue scheduled times, up to `until_ms`, to launch. The others are recorded as missed.
+
+    Invariant: `summary_until_ms` is earlier than every member of `launch`.
+    """
 
     until_ms: WallMs
     launch: frozenset[WallMs]
@@ -43,7 +52,7 @@ class CatchUpPlan:
     reason: str
     """The reason recorded for missed times."""
     summary_until_ms: WallMs | None = None
-    """Times up to this one share a summary record."""
+    """The last of the oldest missed times, which share one history record; None if each has its own record."""
     summary_reason: str = ""
 
 
@@ -58,7 +67,7 @@ class SummaryRecord:
 
 @dataclass(frozen=True, slots=True)
 class TimeCount:
-    """The scheduled times in a non-empty interval. Counting stops at MISSED_COUNT_MAX + 1."""
+    """The first, last and number of scheduled times in a non-empty interval. Counts up to MISSED_COUNT_MAX + 1."""
 
     first_ms: WallMs
     last_ms: WallMs
@@ -71,10 +80,10 @@ class TimeCounter:
     def __init__(self) -> None:
         self._cache: dict[tuple[Schedule, WallMs, WallMs], TimeCount | None] = {}
         self.scanned = 0
-        """Approximate number of times scanned, for work budgets."""
+        """Approximate number of scheduled times computed so far. `CatchUpPlanner` uses it to limit its CPU time."""
 
     def latest(self, schedule: Schedule, after_ms: WallMs, until_ms: WallMs, count: int) -> list[WallMs]:
-        """Call `Schedule.latest` and account for its cost."""
+        """Return the last `count` scheduled times in (after_ms, until_ms], and add the cost to `scanned`."""
         found = schedule.latest(after_ms, until_ms, count)
         # Earlier windows scan about as many times again, and up to half of the last window is discarded.
         self.scanned += SCAN_COST_MIN + 3 * len(found)
@@ -103,7 +112,7 @@ class TimeCounter:
 def make_plan(
     schedule: Schedule, spec: CronJobSpec, decided_until_ms: WallMs, wall_ms: WallMs, reason: str, counts: TimeCounter
 ) -> CatchUpPlan:
-    """Plan every time after `decided_until_ms` that is past its start deadline at `wall_ms`."""
+    """Choose which scheduled times to launch, among those after `decided_until_ms` whose start deadline has passed."""
     until_ms = WallMs(wall_ms - spec.jitter_ms - round(spec.start_deadline_s * 1_000) - 1)
     cause = reason
     launch_max, window_from_ms = 0, decided_until_ms
@@ -131,7 +140,10 @@ def make_plan(
 def summarize_times(
     schedule: Schedule, after_ms: WallMs, tail: Sequence[WallMs], reason: str, counts: TimeCounter
 ) -> SummaryRecord | None:
-    """Summarize the times after `after_ms` and before `tail`. Return None if there are none."""
+    """Build one history record for all scheduled times between `after_ms` and `tail`, or None if there are none.
+
+    `tail` holds the latest times, ascending, which get individual records.
+    """
     interval = counts.count(schedule, after_ms, WallMs(tail[0] - 1)) if tail else None
     if interval is None:
         return None

@@ -24,7 +24,7 @@ SLICE_S = 0.05
 
 
 class CatchUpPlanner:
-    """Builds catch-up plans within a work budget."""
+    """Builds catch-up plans, scanning only about `TIMES_PER_SLICE` scheduled times every `SLICE_S` seconds."""
 
     def __init__(self) -> None:
         self._waiting: dict[str, None] = {}
@@ -50,7 +50,7 @@ class CatchUpPlanner:
         return plan
 
     def next_jobs(self, now: Monotonic) -> Iterator[str]:
-        """Dequeue job ids while budget remains. Call this at the end of a controller step."""
+        """Yield the ids of jobs that wait for a plan, while budget remains. Call at the end of `CronControl._step`."""
         self._begin_slice(now)
         while self._waiting and self._times_left > 0:
             job_id = next(iter(self._waiting))

@@ -7,13 +7,16 @@ from coordinator.core.control.timers import Moment
 from coordinator.features.cron.model import CronJob
 
 STEP_MS_MIN = 1_000
-"""A gain of this much over the monotonic clock between two readings counts as a step."""
+"""Milliseconds that the wall clock must gain or lose against the monotonic clock to count as a step (a jump)."""
 STEADY_S = 30.0
-"""A clock counts as right once it has led this long without going back. A skewed leader is replaced sooner."""
+"""Seconds that a master must lead, without its wall clock jumping back, before jobs are rewound to that clock.
+
+A leader with a skewed clock is replaced sooner than this.
+"""
 
 
 class ClockMonitor:
-    """Tracks the start of leadership, the last clock reading and the last forward step."""
+    """Detects jumps of the leader's wall clock, and remembers the last forward jump and when leadership began."""
 
     def __init__(self, now: Monotonic, wall: WallMs) -> None:
         self.last = Moment(now, wall)

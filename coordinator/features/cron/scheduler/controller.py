@@ -71,15 +71,20 @@ from coordinator.features.cron.scheduler.tracked_job import TrackedJob
 from coordinator.features.cron.settings import CronSettings
 
 REPORT_BATCH_S = 0.1
-"""How long a report waits to share a log entry. A run that starts and ends within this time needs only one command.
+"""Seconds that a worker's launch report is held, so that several reports share one Raft log entry.
+
+A run that starts and ends within this time needs only one command.
 Batching never delays a due launch, or a result that another launch is waiting for.
 """
 RECONCILES_PER_SLICE = 400
 """Queued jobs reconciled per SLICE_S; about 60 ms if their schedules must be compiled first."""
 DECISIONS_IN_FLIGHT_MAX = 200
-"""Queued jobs wait while this many decisions are uncommitted. This bounds what a master applies without yielding."""
+"""Number of uncommitted scheduling proposals at which the scheduler stops taking jobs from its queue.
+
+This bounds the commands that a master applies without yielding to the event loop.
+"""
 WALL_CHECK_S = 1.0
-"""Maximum time to detect a wall clock step."""
+"""The longest that the scheduler sleeps, in seconds, so that it notices a jump of the wall clock within this time."""
 
 
 class CronControl:
@@ -287,7 +292,7 @@ class CronControl:
         return actions
 
     def _reconcile(self, at: Moment, job_id: str) -> list[Action]:
-        """Propose a job's next decision, or set its next wake time."""
+        """Propose the command that launches or skips a job's next scheduled time, or set when to check again."""
         job = JOBS.of(self._state).get(job_id)
         if job is None:
             self._jobs.pop(job_id, None)
@@ -327,7 +332,7 @@ class CronControl:
         return [] if decision is None else self._propose(job, decision)
 
     def _propose(self, job: CronJob, command: command_pb2.Command) -> list[Action]:
-        """Propose a decision, fenced by the job's current `closed_until_ms`."""
+        """Propose a scheduling command with the job's `closed_until_ms`, so that a stale command is refused."""
         command.cause = f"cron/{job.id}/{self._state.index}"
         if command.HasField("commit_launch"):
             command.commit_launch.closed_until_unix_ms = job.closed_until_ms
@@ -340,7 +345,7 @@ class CronControl:
     def _decide_ahead(
         self, at: Moment, job: CronJob, tracked: TrackedJob, due_ms: WallMs | None
     ) -> command_pb2.Command | None:
-        """Return the command for an early commit, or None if it is too early or the launch is blocked."""
+        """Return the command that commits the next launch shortly before it is due, or None if too early or blocked."""
         ahead_ms = None if due_ms is None else decide_at_ms(due_ms, self._ahead_ms)
         is_early = ahead_ms is None or at.wall < ahead_ms
         self._wake(job.id, tracked, ahead_ms if is_early else due_ms)
@@ -358,7 +363,10 @@ class CronControl:
     def _decide(
         self, at: Moment, job: CronJob, tracked: TrackedJob, schedule: Schedule, scheduled_ms: WallMs
     ) -> command_pb2.Command | None:
-        """Return the command for a due time, or None while waiting for a worker, a plan or an uncommitted result."""
+        """Return the command that launches a due scheduled time, or records it as missed or skipped.
+
+        Returns None while the job waits for a worker, a catch-up plan, or the commit of an earlier run's result.
+        """
         due_ms = WallMs(scheduled_ms + tracked.jitter_ms)
         deadline_ms = WallMs(due_ms + round(job.spec.start_deadline_s * 1_000))
         if tracked.plan is not None and scheduled_ms > tracked.plan.until_ms:

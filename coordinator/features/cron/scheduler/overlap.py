@@ -31,7 +31,7 @@ from coordinator.features.cron.schedule.parser import format_wall
 
 
 class OverlapAction(enum.Enum):
-    """The action to take for a due time."""
+    """What the overlap policy does with a launch that is due: start it, make it wait, or skip it."""
 
     LAUNCH = "launch"
     WAIT = "wait"
@@ -112,7 +112,7 @@ def has_begun(launch: Launch) -> bool:
 
 
 def is_throttled(launch: Launch) -> bool:
-    """Return whether the launch is waiting for a deferred first start."""
+    """Return whether the launch is WAITING for its first attempt and has an earliest start time (`not_before_ms`)."""
     return launch.state is LaunchState.WAITING and not has_begun(launch) and launch.not_before_ms > 0
 
 

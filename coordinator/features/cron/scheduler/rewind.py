@@ -1,8 +1,9 @@
-"""Decide how a job goes on when its watermark is ahead of the wall clock, because that was set back. Pure.
+"""Decide how a job continues after the wall clock was set back behind its watermark (`closed_until_ms`). Pure.
 
-A job that would pass over just one time keeps its watermark: a daily job that ran early does not run twice. A job that
-would pass over more starts again from the present. Times that it passes for the second time are launched only within
-their start deadline, and never caught up. A clock that was wrongly set back therefore repeats no backlog later.
+If at most one scheduled time lies between the clock and the watermark, the job keeps its watermark: a daily job that
+ran early does not run twice. If more do, the job starts again from the present. Scheduled times that recur are launched
+only within their start deadline, and never caught up. Correcting a clock that was wrongly set back therefore repeats no
+backlog.
 """
 
 from __future__ import annotations
@@ -13,11 +14,17 @@ from coordinator.features.cron.model import CronJob
 from coordinator.features.cron.schedule.parser import Schedule
 
 REWIND_MS_MIN = 30_000
-"""A watermark that is less far ahead is waited for. Masters' clocks may differ by seconds."""
+"""How far a job's `closed_until_ms` must be ahead of the wall clock before it is moved back, in milliseconds.
+
+With a smaller gap the job waits for the clock, because masters' clocks may differ by seconds.
+"""
 
 
 def go_back(job: CronJob, schedule: Schedule, wall: WallMs) -> command_pb2.Command | None:
-    """Return the command that makes a job continue from `wall`, or None if it should wait for its watermark."""
+    """Return the command that restarts a job's schedule from `wall`, after the clock was set back.
+
+    Returns None if the job should instead wait for the clock to reach its `closed_until_ms`.
+    """
     if job.closed_until_ms < wall + REWIND_MS_MIN:
         return None
     first_ms = schedule.next_after(wall)
@@ -28,7 +35,10 @@ def go_back(job: CronJob, schedule: Schedule, wall: WallMs) -> command_pb2.Comma
 
 
 def pass_over_repeats(job: CronJob, due_ms: WallMs, wall: WallMs) -> command_pb2.Command | None:
-    """Return the command that passes over late times which the job has decided before, or None if there are none."""
+    """Return the command that skips overdue times which were already decided before the clock was set back.
+
+    Returns None if there are none. A scheduled time is overdue once its start deadline has passed.
+    """
     too_late_ms = wall - round(job.spec.start_deadline_s * 1_000) - 1
     if job.closed_until_ms >= job.reached_ms or due_ms > too_late_ms:
         return None

@@ -25,11 +25,17 @@ from coordinator.features.cron.scheduler.catch_up import TimeCounter, summarize_
 
 SKIP_RECORDS_MAX = 20
 TIMES_PER_STEP = 1_000
-"""About 20 ms at 20 us per time. The last job of a step can add as much again."""
+"""Number of skipped scheduled times that one scheduler step may compute before it yields to the event loop.
+
+That takes about 20 ms, at 20 us per time. The last job of a step can add as much again.
+"""
 SLICE_S = 0.005
 """Time yielded to the event loop between steps."""
 JOBS_AT_ONCE = 50
-"""Limits a log entry to 1,000 records, matching the command limit of a batch."""
+"""Maximum number of jobs whose skipped times are being committed concurrently.
+
+This limits a log entry to 1,000 history records, matching the command limit of a batch.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,12 +47,12 @@ class SkipRecord:
     earlier: tuple[WallMs, ...] = ()
     """Earlier times that get individual records, ascending."""
     counted: int = 1
-    """The number of times scanned, charged to the work budget."""
+    """The number of scheduled times computed for this record, which counts against `TIMES_PER_STEP`."""
 
 
 @dataclass(slots=True)
 class _Prepared:
-    """A job's pending records."""
+    """The history records of one job's skipped times that are computed but not yet committed."""
 
     closed_ms: WallMs
     """The job's `closed_until_ms` when the records were computed."""
@@ -54,19 +60,19 @@ class _Prepared:
 
 
 class SkipRecorder:
-    """Computes each job's skip records within a work budget."""
+    """Computes the history records for each job's skipped times, about `TIMES_PER_STEP` times per scheduler step."""
 
     def __init__(self) -> None:
         self._prepared: dict[str, _Prepared] = {}
         self._recording: set[str] = set()
         """Jobs with prepared records that are not yet committed."""
         self._waiting: dict[str, None] = {}
-        """Queued job ids in FIFO order."""
+        """Ids of the jobs that wait to have their skip records computed, in FIFO order."""
         self._times_left = TIMES_PER_STEP
 
     @property
     def is_waiting(self) -> bool:
-        """Whether any job is queued."""
+        """Whether any job is waiting to have its skip records computed."""
         return bool(self._waiting)
 
     def try_prepare(self, job: CronJob) -> bool:
@@ -106,7 +112,10 @@ class SkipRecorder:
         self._recording.discard(job_id)
 
     def next_jobs(self) -> Iterator[str]:
-        """Dequeue job ids while budget remains, then reset it. Call this at the end of a controller step."""
+        """Yield the ids of waiting jobs while this step's budget lasts, then reset the budget to `TIMES_PER_STEP`.
+
+        Call this at the end of `CronControl._step`.
+        """
         while self._waiting and self._has_room():
             job_id = next(iter(self._waiting))
             del self._waiting[job_id]

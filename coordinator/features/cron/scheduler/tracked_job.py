@@ -17,10 +17,10 @@ class TrackedJob:
 
     spec: CronJobSpec
     schedule: Schedule | None
-    """None if the schedule is invalid, which validation normally prevents. Such a job is never due."""
+    """The compiled schedule, or None if it is invalid and the job is never due. Validation normally prevents that."""
     jitter_ms: int
     wake_ms: WallMs | None = None
-    """When to reconcile next. Heap entries with any other time are stale."""
+    """When the scheduler next checks this job. The job's entries in `CronControl._due` with other times are stale."""
     closed_ms: WallMs | None = None
     """The job's `closed_until_ms` for which `scheduled_ms` was computed."""
     scheduled_ms: WallMs | None = None
@@ -37,6 +37,6 @@ class TrackedJob:
     """Whether the next decision is waiting for another launch of the job to be assigned or to end."""
 
     def take_reservation(self, workers: Sequence[str]) -> str:
-        """Consume the reservation. Return its worker if it is in `workers`, otherwise an empty string."""
+        """Clear `reserved_worker`, and return that worker's id if it is in `workers`, otherwise an empty string."""
         reserved_worker, self.reserved_worker = self.reserved_worker, ""
         return reserved_worker if reserved_worker in workers else ""

@@ -68,7 +68,7 @@ class AsyncScalingClient(Namespace):
 
         Args:
             pool: The pool's name.
-            paused: False resumes them.
+            paused: True suspends the automatic decisions, and False resumes them.
             request_id: Makes your own retry apply at most once. Generated if empty.
         """
         request = scaling_pb2.SetScalingPausedRequest(

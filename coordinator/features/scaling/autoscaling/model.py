@@ -12,7 +12,7 @@ DECISIONS_KEPT = 200
 
 
 class Limit(enum.StrEnum):
-    """The values of `Decision.limit`."""
+    """The reasons why a pool did not get the size that a rule wanted, as stored in `Decision.limit`."""
 
     MINIMUM = "minimum"
     MAXIMUM = "maximum"
@@ -94,7 +94,10 @@ class Decision:
 
 @dataclass(frozen=True, slots=True)
 class PoolScale:
-    """Everything that a new leader needs to continue scaling a pool."""
+    """A pool's replicated scaling state: its desired size, cooldowns and recent decisions.
+
+    A new leader needs nothing else to continue scaling the pool.
+    """
 
     pool: str
     desired: int
@@ -105,7 +108,7 @@ class PoolScale:
     decisions: tuple[Decision, ...] = ()
 
     def apply(self, decision: Decision) -> PoolScale:
-        """Return the state after a decision. Moving into the limits starts no cooldown."""
+        """Return the state after a decision. Correcting a size outside the minimum or maximum starts no cooldown."""
         change = 0 if decision.rule == Cause.LIMITS else decision.after - self.desired
         return replace(
             self,

@@ -16,14 +16,14 @@ if TYPE_CHECKING:
     from coordinator.features.scaling.autoscaling.forecast import Forecaster
 
 METRIC = "busy_slots"
-"""Not `demand`, in which a single large backlog would dwarf the daily pattern."""
+"""The pool metric that is forecast. In `demand`, a single large backlog would dwarf the daily pattern."""
 STEP_S = 60
 HISTORY_S = 14 * DAY_S
 SAMPLES_MIN = 240
 
 
 class Predictor:
-    """Forecasts one pool."""
+    """Forecasts one pool's busy slots from the history of that metric."""
 
     def __init__(self, settings: PoolScalingSettings) -> None:
         self._uses_lstm = settings.forecast == "lstm"

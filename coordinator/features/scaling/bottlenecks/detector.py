@@ -1,4 +1,4 @@
-"""Match signatures against metrics. No I/O.
+"""Detect bottlenecks by evaluating the metric conditions of each kind of bottleneck (its *signature*). No I/O.
 
     (none) --matches--> pending --for_s--> active <--> clearing --for_s--> (none)
 
@@ -20,7 +20,7 @@ from coordinator.features.scaling.bottlenecks.settings import BottleneckSettings
 
 PENDING, ACTIVE, CLEARING = "pending", "active", "clearing"
 NO_DATA_S = 60.0
-"""How long a bottleneck outlasts its metrics, which are missing after every election."""
+"""The minimum time before a bottleneck without metrics is cleared. Metrics are missing after every election."""
 
 
 class Metrics(Protocol):
@@ -34,7 +34,7 @@ class Metrics(Protocol):
 
 
 class Detector:
-    """Tracks one signature for one leader term."""
+    """Detects one kind of bottleneck on all pools or workers, for one leader term."""
 
     def __init__(self, signature: Signature, settings: BottleneckSettings, metrics: Metrics) -> None:
         self._signature = signature
@@ -42,7 +42,7 @@ class Detector:
         self._for_s = settings.for_s
         self._metrics = metrics
         self._since_s: dict[tuple[str, str], float] = {}
-        """When each subject entered its current state, by (subject, state)."""
+        """When each pool's or worker's bottleneck entered its current state, by (pool or worker name, state)."""
 
     def evaluate(self, state: State, now_s: float) -> tuple[list[Bottleneck], list[SetBottleneck]]:
         """Return the current bottlenecks, and the transitions that are due."""

@@ -20,7 +20,7 @@ from coordinator.features.tasks.catalog import PIPELINES, TASKS
 from coordinator.features.tasks.model import DEFAULT_STAGE_BUFFER
 
 BACKED_UP_FRACTION = 0.5
-"""A buffer under back pressure is not full in every sample."""
+"""The fill level from which a stage's buffer counts as backed up. Such a buffer is not full in every sample."""
 
 Values = Mapping[str, float]
 

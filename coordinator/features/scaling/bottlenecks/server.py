@@ -20,7 +20,10 @@ from coordinator.features.scaling.bottlenecks.remediation import plan_remediatio
 from coordinator.features.scaling.bottlenecks.settings import SIGNATURES
 
 COMMANDS_MAX = 200
-"""Per round, because a network fault can affect every worker at once. The next round repeats the rest."""
+"""The most Raft commands that one evaluation submits. The next evaluation produces the rest again.
+
+A network fault can affect every worker at once.
+"""
 
 _log = logging.getLogger(__name__)
 
@@ -46,7 +49,7 @@ class BottleneckService(BottleneckServiceServicer):
         )
 
     async def lead(self) -> None:
-        """Evaluate twice per metrics interval until the term ends."""
+        """Detect and remediate bottlenecks twice per metrics interval, until this master's term as leader ends."""
         config = self._master.config
         detectors = [Detector(signature, config.bottlenecks, self._monitor) for signature in SIGNATURES]
         try:

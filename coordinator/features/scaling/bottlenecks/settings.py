@@ -17,14 +17,14 @@ from coordinator.features.monitoring.provider import (
 
 
 class Signature(NamedTuple):
-    """A kind of bottleneck. Its name is also the option that lists its indicators."""
+    """A kind of bottleneck. Its name is also the option that lists its *indicators*, which are metric conditions."""
 
     name: str
     scope: MetricScope
     severity: str
     advice: str
     indicators_min: int = 2
-    """It matches when this many of its indicators are true."""
+    """How many of the metric conditions must be true for this kind of bottleneck to be detected."""
 
 
 PROVIDER = Signature("provider_outage", "pool", "critical", "Check the provider's status, limits and key.", 1)
@@ -34,9 +34,13 @@ CPU = Signature("cpu_saturation", "node", "high", "Profile the handlers, or what
 NETWORK = Signature("network_congestion", "node", "high", "Review the network infrastructure.")
 DISK = Signature("disk_io", "node", "medium", "Upgrade the storage.")
 SIGNATURES = (PROVIDER, GPT, MEMORY, CPU, NETWORK, DISK)
-"""Most severe first."""
+"""All kinds of bottleneck, the most severe first."""
 _LOOPS_FULL = "avg(loop_utilization, 30s) > 90"
-"""It is part of two indicators, because nothing else shows a worker that fills one core of sixteen, or its quota."""
+"""The condition that a worker's event loops are saturated.
+
+It appears in two `cpu_saturation` indicators, so that it is enough for a match. No other metric shows a worker that
+fills one core of sixteen, or its CPU quota.
+"""
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,7 +19,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass
 class ProvisionerCall(Generic[T]):
-    """One call. `result` and `error` are valid once `is_done` is set."""
+    """One blocking call to a provisioner. `result` and `error` are valid once `is_done` is set."""
 
     function: Callable[[], T]
     started_s: float | None = None
@@ -41,7 +41,7 @@ class ProvisionerCall(Generic[T]):
 
 
 class Calls(Generic[T]):
-    """At most one call per key.
+    """Runs provisioner calls in the background, at most one per key, such as an instance id.
 
     Each call has a daemon thread. With an executor, a hung call would prevent the master from exiting. Calls only
     begin in `launch`, so those that are still queued when a term ends never run.

@@ -106,7 +106,7 @@ class Reconciler:
 
 
 class _PoolDriver:
-    """The provisioner calls of one pool, and their latest results."""
+    """Reconciles one pool: commits its plans, calls its provisioner, and keeps the latest results of those calls."""
 
     def __init__(self, master: Master, scope: PoolScope, provisioner: Provisioner) -> None:
         self._master = master

@@ -1,7 +1,7 @@
 """How an instance on a master's machine gets its configuration.
 
 It reads the machine's files itself, when it starts and for each version of the app, as the machine's worker does. The
-master's own values are as old as its process. The masters only decide who the instance is, and its least protection.
+master's own values are as old as its process. The masters only set the instance's identity and minimum security.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ WORKER_PREFIX = f"{PREFIX}WORKER__"
 
 @dataclass(frozen=True, slots=True)
 class LocalInstance:
-    """What the local provisioner tells an instance. It holds no secrets."""
+    """Tells a locally started instance where its machine's configuration is. It holds no secrets."""
 
     config_path: Path | None
     env_path: Path | None
     machine_worker_id: str
-    """Empty if the master knows of no worker on its machine."""
+    """The id of the worker on the master's machine, or "" if the master knows of none."""
     fixed_names: tuple[str, ...]
-    """The variables of this instance and its pool, which take precedence over the environment file."""
+    """The names of the environment variables set for this instance and its pool. They override the environment file."""
 
     def write(self, path: Path) -> None:
         """Save the record. Raises OSError."""
@@ -49,11 +49,17 @@ class LocalInstance:
             raise ConfigError([f"{path}: is not from this version's provisioner; restart the master"]) from None
 
     def pool_overrides(self, environment: Mapping[str, str]) -> dict[str, str]:
-        """Return the pool's own overrides of [worker]. Only these can lower the protection that the masters ask for."""
+        """Return the environment variables with which the pool overrides [worker] options.
+
+        Only these can weaken the security settings that the masters ask for.
+        """
         return {name: environment[name] for name in self.fixed_names if name.upper().startswith(WORKER_PREFIX)}
 
     def load_config(self, instance_id: str, joined: ClusterConfig, environment: Mapping[str, str]) -> ClusterConfig:
-        """Read the machine's configuration for an instance that got `joined` from the masters. Raises ConfigError."""
+        """Return the machine's configuration, merged with the one that the masters sent the instance (`joined`).
+
+        Raises ConfigError.
+        """
         machine = load(self.config_path, environment)
         certified = complete_constraints(WorkerConstraints(), joined.worker)
         config = worker_config(machine, instance_id, certified)
@@ -70,7 +76,7 @@ class LocalInstance:
 
 
 def listening_options(config: ClusterConfig, machine_worker_id: str) -> dict[str, Any]:
-    """Return the options that give an instance free ports, on no interface that the machine's worker avoids."""
+    """Return an instance's address and bind options: free ports, on interfaces that the machine's worker allows."""
     worker = worker_settings(config, machine_worker_id) if machine_worker_id else config.worker
     options: dict[str, Any] = {}
     for kind in ("grpc", "http", "gateway"):

@@ -37,7 +37,7 @@ from coordinator.features.tasks.catalog import INSTANCES
 IDLE_MS = 1_000
 """How long a draining worker must be idle before it is stopped, in case a task was still on its way to it."""
 STABLE_MS = 30_000
-"""A crash sooner than this after becoming ready counts as a failed start."""
+"""How long an instance must stay ready before a crash no longer counts as a failed start."""
 UNLISTED_MS = 30_000
 """How long a new instance may be missing from the provisioner's list. A failed leader may never have started it."""
 BACKOFF_S, BACKOFF_S_MAX = 2.0, 300.0
@@ -48,7 +48,7 @@ SERVING = ("healthy", "degraded")
 
 @dataclass(frozen=True, slots=True)
 class PlannerInputs:
-    """What the leader knows beyond the replicated state."""
+    """The planner's inputs besides the replicated state: heartbeats, and the results of provisioner calls."""
 
     heartbeat: Callable[[str], NodeMetrics | None]
     """Returns a worker's metrics, or None if it has not reported recently."""
@@ -61,7 +61,7 @@ class PlannerInputs:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """One round of decisions. `update` must be committed before anything is started or stopped."""
+    """The ids of the instances to start and stop in one round. `update` must be committed before either is done."""
 
     update: UpdateInstances | None
     start: tuple[str, ...]
@@ -72,7 +72,10 @@ class Plan:
 
 @dataclass
 class PoolPlanner:
-    """Plans one pool. It only remembers since when instances are idle, which a new leader observes again."""
+    """Decides which instances of one pool to start, drain and stop.
+
+    Its only state is when each draining instance became idle, which a new leader observes again.
+    """
 
     pool: str
     start_timeout_s: float
@@ -88,7 +91,7 @@ class PoolPlanner:
 
 
 class _Round:
-    """A working copy of one pool's records."""
+    """Computes one `Plan`, on a working copy of the replicated rows of a pool and its instances."""
 
     def __init__(self, planner: PoolPlanner, state: State, desired: int, seen: PlannerInputs, now_ms: int) -> None:
         self._planner = planner

@@ -20,7 +20,7 @@ class PoolStatus:
     starting: tuple[str, ...]
     ready: tuple[str, ...]
     draining: tuple[str, ...]
-    """Includes those that are stopping."""
+    """The ids of the instances that are draining or stopping."""
     replacing: tuple[str, ...]
     """The ready instances that wait for a replacement."""
     unmanaged: tuple[str, ...]

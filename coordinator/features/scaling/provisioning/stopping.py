@@ -10,12 +10,12 @@ from os.path import exists
 from pathlib import Path
 
 NOTICE_NAME = "_stopping"
-"""Not a valid id, so it cannot be a daemon's data directory."""
+"""The name of the marker file that suspends provisioning. It is not a valid id, so no daemon's directory has it."""
 
 
 @contextmanager
 def announce_stop(data_directory: Path) -> Iterator[None]:
-    """Suspend provisioning by the masters of this directory."""
+    """Create a marker file for the duration of the block, so that the masters of this directory stop provisioning."""
     with suppress(OSError):  # A full disk must not prevent the stop.
         (data_directory / NOTICE_NAME).touch()
     try:
@@ -25,11 +25,14 @@ def announce_stop(data_directory: Path) -> Iterator[None]:
 
 
 def withdraw_stop(data_directory: Path) -> None:
-    """Remove the notice. A master does so when it starts, because the last stop may have been cut short."""
+    """Remove the marker file that suspends provisioning.
+
+    A master does so when it starts, because the last stop may have been cut short.
+    """
     with suppress(OSError):
         (data_directory / NOTICE_NAME).unlink()
 
 
 def is_stopping(data_directory: Path) -> bool:
-    """Return whether a stop is announced."""
+    """Return whether the data directory has the marker file which says that the machine's daemons are stopping."""
     return exists(data_directory / NOTICE_NAME)

@@ -13,13 +13,16 @@ from xxhash import xxh3_64_intdigest
 from coordinator.api.v1 import dispatch_pb2
 
 URGENT_PRIORITY_MAX = 3
-"""P0 to P3: the critical and high queues."""
+"""The highest class number that `priority_queue` treats as urgent. P0 to P3 are the critical and high queues."""
 INDIFFERENCE = 0.8
-"""Dynamic weights within this ratio count as equal. Two more tasks on an idle instance lower its weight to 0.83."""
+"""The share of the chosen instance's weight that the user's primary needs in order to get the task instead.
+
+For scale: two more tasks on an idle instance lower its weight to 0.83.
+"""
 HEADROOM_MIN = 0.1
-"""Added to every headroom, so that the other factors still tell saturated instances apart."""
+"""Added to each instance's unused share, so that saturated instances still get distinct, nonzero weights."""
 NEGLIGIBLE_MS = 25.0
-"""Added to every response time. Smaller differences come from the network and the scheduler."""
+"""Added to response times before they are compared, to mask small differences from the network and the scheduler."""
 SLOWNESS_MAX = 20.0
 """An instance counts as at most this much slower than the fastest, so it gets enough tasks to show a recovery."""
 
@@ -28,9 +31,9 @@ class RouteRequest(NamedTuple):
     """The task to route."""
 
     key: str
-    """The user, or the task id if there is none."""
+    """The key for consistent hashing: the task's user, or the task id if there is none."""
     priority: int = 2
-    """0 (P0) to 6."""
+    """The number of the task's priority class, from 0 (P0) to 6."""
     avoid: Sequence[str] = ()
     """The instances on which the task has failed, the latest last."""
     primary: str = ""
@@ -49,11 +52,11 @@ class Candidate:
     needs_sample: bool = False
     """The response time is unknown or out of date."""
     is_overlooked: bool = False
-    """It has not been chosen for as long as a response time stays valid."""
+    """Whether the instance was not chosen in the last STALE_ROUNDS picks per instance, and so is due a trial task."""
     last_pick: int = 0
     """Sequence number of its latest task. Ties go to the instance that has waited longest."""
     credit: float = 0.0
-    """Maintained by weighted round robin."""
+    """The instance's accumulated share of tasks minus those it got. Weighted round robin picks the highest credit."""
 
     @property
     def capacity(self) -> float:
@@ -163,7 +166,7 @@ def power_of_two(candidates: Sequence[Candidate], request: RouteRequest, rng: Ra
 Algorithm = Callable[[Sequence[Candidate], RouteRequest, Random], Candidate]
 
 GREEDY: tuple[Algorithm, ...] = (least_connections, round_robin, priority_queue, least_response_time, resource_based)
-"""These can choose an idle instance every time that it is a candidate."""
+"""The algorithms that may choose an idle instance every time. Slow start must offer them a new instance less often."""
 PROPORTIONAL: tuple[Algorithm, ...] = (
     weighted_round_robin,
     consistent_hash,

@@ -41,7 +41,7 @@ def combine(*verdicts: Verdict) -> Verdict:
 
 
 class Layer(NamedTuple):
-    """The schedule of one check."""
+    """One health check's name, interval and timeout, and the number of failures that lead to `failed_status`."""
 
     name: str
     interval_s: float
@@ -51,7 +51,7 @@ class Layer(NamedTuple):
 
 
 def layers(settings: HealthSettings) -> tuple[Layer, ...]:
-    """Return the four layers, from shallow to deep."""
+    """Return the four health checks, from shallow to deep: TCP, HTTP, application and dependencies."""
     return (
         Layer("tcp", 5, 2, 3),
         Layer("http", 10, 5, 3),
@@ -63,7 +63,7 @@ def layers(settings: HealthSettings) -> tuple[Layer, ...]:
 
 @dataclass(slots=True)
 class LayerHealth:
-    """The state of one layer. It fails after consecutive failed probes and recovers after one success."""
+    """The state of one health check. It fails after consecutive failed probes and recovers after one success."""
 
     layer: Layer
     has_passed: bool = False
@@ -78,7 +78,7 @@ class LayerHealth:
 
     @property
     def verdict(self) -> Verdict:
-        """This layer's contribution to the instance's verdict."""
+        """The health status and reason that result from this check alone."""
         layer = self.layer
         reasons = (f"{layer.name}: {self.problem}",)
         # A slow start is not a fault, so only an instance that once worked can become unhealthy.

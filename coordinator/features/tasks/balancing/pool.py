@@ -37,23 +37,23 @@ SERVING = ("healthy", "degraded")
 SMOOTHING = 0.2
 """Weight of the latest sample in a moving average."""
 FAILURE_MS_MIN = 1_000.0
-"""Even an instant failure costs its task a retry backoff."""
+"""The minimum response time assumed for a failed attempt. Even an instant failure costs its task a retry backoff."""
 FAILURE_MS_MAX = 86_400_000.0
 STALE_ROUNDS = 50
 """A response time expires after this many results per instance, so trial tasks are at most 2% of the traffic."""
 EJECTION_FAILURES = 5
 EJECTION_S = 30.0
-"""Multiplied by the number of ejections since the instance's last success."""
+"""How long a failing instance is ejected (gets no tasks), multiplied by its ejections since its last success."""
 EJECTION_S_MAX = 300.0
 REPORT_S = 10.0
 """How long an ejection's failures are still reported. Any longer, and a dispatcher that ejected an instance late would
 make the others eject it a second time for the same failures."""
 FAILING_USERS_MAX = 1_000
 RECENT_S = 10.0
-"""The time constant with which a pick fades from an instance's share of the traffic."""
+"""The time constant of the exponential decay of `recent_picks`, an instance's count of recently assigned tasks."""
 WARMTH_MIN = 0.1
 PANIC_PERCENT = 50
-"""If a smaller share of instances is routable, ejected and degraded instances receive tasks again."""
+"""The percentage of routable instances below which ejected and degraded instances receive tasks again."""
 
 
 @dataclass(slots=True, eq=False)
@@ -63,7 +63,7 @@ class _Instance(Candidate):
     failures: int = 0
     """Consecutive failed attempts."""
     other_failures: float = 0
-    """The same for the other dispatchers."""
+    """The consecutive failed attempts on this instance that the other dispatchers report."""
     all_failures: int = 0
     """Consecutive failed attempts, including those that do not count towards an ejection."""
     failed_at_s: float = -math.inf
@@ -73,23 +73,23 @@ class _Instance(Candidate):
     warming_since_s: float = -math.inf
     excluded_reason: str = ""
     recent_picks: float = 0.0
-    """As of `picked_at_s`."""
+    """An exponentially decaying count of the tasks assigned to the instance, as of `picked_at_s`."""
     picked_at_s: float = -math.inf
 
 
 class PoolBalancer:
-    """The routing state of one dispatcher."""
+    """Chooses instances for one pool's tasks in one dispatcher, and tracks their health and response times."""
 
     def __init__(self, rng: Random, settings: PoolSettings | None = None) -> None:
         self._rng = rng
         self._settings = settings or PoolSettings()
         self._instances: dict[str, _Instance] = {}
         self._failing_users = LRUCache[str, tuple[str, float]](FAILING_USERS_MAX)
-        """Where each user's attempts have failed, or "" for several instances, and until when that counts."""
+        """By user: the id of the instance on which attempts failed ("" for several), and when the entry expires."""
         self._picks = 0
         self._results = 0
         self._mean_ms = 0.0
-        """Moving average of the pool's successful attempts."""
+        """The moving average of the response times of the pool's successful attempts."""
         self._refresh_at_s = -math.inf
         self._revision = 0
         self._warm_at_s = -math.inf
@@ -111,7 +111,10 @@ class PoolBalancer:
         self._refresh_at_s = -math.inf
 
     def record(self, instance_id: str, response_ms: float, succeeded: bool, now_s: float, user: str = "") -> bool:
-        """Record a finished attempt. Return False if it does not count, because the failure may be its user's."""
+        """Record a finished attempt, and return whether it counts in the instance's stats.
+
+        It does not if the instance is unknown, or if it failed and the user's tasks also fail on other instances.
+        """
         instance = self._instances.get(instance_id)
         if instance is None:
             return False
@@ -126,7 +129,7 @@ class PoolBalancer:
         return True
 
     def confirm_failure(self, instance_id: str, now_s: float) -> None:
-        """Count a failure that `record` did not, now that its task has succeeded.
+        """Count a failure that `record` blamed on the user against the instance, now that the task has succeeded.
 
         Otherwise, instances with the same fault would excuse each other.
         """
@@ -150,7 +153,10 @@ class PoolBalancer:
         instance.last_result = self._results = self._results + 1
 
     def is_failing(self, instance_id: str, now_s: float) -> bool:
-        """Return whether a known instance's latest attempts have failed. The more they are, the longer that holds."""
+        """Return whether a known instance's last two or more attempts have failed recently.
+
+        Each further failure extends the period that counts as recent, up to EJECTION_S_MAX.
+        """
         instance = self._instances[instance_id]
         if instance.all_failures < 2:
             return False
@@ -218,7 +224,7 @@ class PoolBalancer:
         return self._revision
 
     def _routable(self, running_by_id: Mapping[str, int], now_s: float) -> list[_Instance]:
-        """Return those of some instances that may receive tasks, brought up to date for an algorithm."""
+        """Return the instances in `running_by_id` that may receive tasks, with their `Candidate` fields updated."""
         self._refresh(now_s)
         overlooked_before = self._picks - STALE_ROUNDS * len(self._instances)
         candidates = []

@@ -107,7 +107,7 @@ def task_text(task: records.TaskInfo, overview: Overview) -> str:
 
 
 def difference_facts(difference: records.ReplayDifference) -> list[tuple[str, str]]:
-    """Return the labelled lines that explain a pause."""
+    """Return (label, text) pairs that explain how a paused task's replay differs from its journal."""
     return [
         ("reason", difference.summary),
         ("line", difference.location),
@@ -192,7 +192,7 @@ def line_text(line: LogLine) -> str:
 
 
 def retraction_text(retraction: Retraction) -> str:
-    """Say which printed values are void."""
+    """Return the message that lists the already printed values that a task has retracted."""
     values = shorten(", ".join(json.dumps(value, ensure_ascii=False) for value in retraction.values))
     return f"retracted, because the work was interrupted or redone: {values}"
 
@@ -230,7 +230,7 @@ def tasks_table(response: records.ListTasksResponse) -> str:
 
 
 def _pauses_text(tasks: Sequence[records.TaskInfo]) -> str:
-    """Format the differences of the paused tasks, most common first, or return ""."""
+    """Summarize the replay differences that have paused any of the tasks, most common first, or return ""."""
     groups: dict[str, list[records.TaskInfo]] = {}
     for task in tasks:
         if task.is_paused:

@@ -16,12 +16,12 @@ PROXY_KEY_PREFIX = "edge-"
 UNIT_WEIGHT = 5
 """The proxy weight of a worker with weight 1."""
 WEIGHT_MAX = 256
-"""HAProxy's limit."""
+"""The highest backend weight in a generated proxy configuration, which is HAProxy's limit."""
 
 
 @dataclass(frozen=True)
 class Backend:
-    """One gateway."""
+    """A gateway address to which the proxy forwards requests, with its load balancing weight."""
 
     id: str
     address: str
@@ -40,7 +40,7 @@ class Edge:
     ca_file: str = ""
     """The CA that signed the gateways' certificates."""
     server_name: str = ""
-    """The DNS name in all of those certificates."""
+    """The DNS name that the proxy verifies in every gateway's certificate."""
 
     @property
     def backends_use_tls(self) -> bool:

@@ -176,7 +176,10 @@ def _override(
 
 
 def _find_settings(session: Session, pool: str) -> PoolScalingSettings:
-    """Return a pool's table. The file comes first, so that a change can be simulated before it is applied."""
+    """Return a pool's scaling settings from the configuration file, or else from the running cluster.
+
+    The file comes first, so that a change can be simulated before it is applied.
+    """
     config = session.load_config()
     settings = config.scaling.pool(pool) if config else None
     problem = f"the configuration has no [scaling.pools.{pool}]; see --config"

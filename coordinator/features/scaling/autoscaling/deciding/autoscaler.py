@@ -8,7 +8,8 @@ Each round, the first step that applies decides:
 4. Of the rules that ask for more instances, the largest wins. A rule whose last instances did not help is held.
 5. Of those that ask for fewer, the largest step wins. Demand, residents, CPU and the forecast can veto it.
 
-In an elastic pool, an instance counts for as many slots as capacity.py has measured, and obstacles.py can veto step 4.
+A pool is *elastic* if the app does not set its slots per instance. There, an instance counts for as many slots as
+capacity.py has measured, and obstacles.py can veto step 4.
 
 Cooldowns are in the replicated `PoolScale`. Averages and rule timers are local and restart after a failover or a gap in
 the data, so a decrease always rests on a full period of observation.
@@ -45,7 +46,7 @@ from coordinator.features.scaling.autoscaling.measuring.obstacles import Obstacl
 from coordinator.features.scaling.autoscaling.model import Decision, Limit, PoolScale
 
 GAP_S_MAX = 15.0
-"""A longer gap in the data restarts all averages and timers. A shard's failover is shorter."""
+"""The longest gap between samples that does not reset the averages and timers. A shard's failover is shorter."""
 HOLD_RECORDED_AFTER_S = 5.0
 RECORDED_METRICS = (
     *WORK_METRICS,
@@ -61,14 +62,14 @@ _ROUTINE_LIMITS = ("", Limit.MINIMUM, Limit.SCALE_OUT_COOLDOWN, Limit.SCALE_IN_C
 
 
 class _Choice(NamedTuple):
-    """A proposal, and how much of it the limits allow."""
+    """A proposed pool size, and the size that the limits allow."""
 
     proposal: Proposal
     allowed: Bound
 
     @property
     def is_useless(self) -> bool:
-        """Whether it was refused because more instances would not help."""
+        """Whether the proposal was refused because more instances would not help."""
         return self.allowed.limit in _USELESS_LIMITS
 
 
@@ -77,7 +78,7 @@ class Autoscaler:
 
     def __init__(self, settings: PoolScalingSettings) -> None:
         self.obstacle: Obstacle | None = None
-        """What would make another instance useless now."""
+        """The overloaded shared resource that would make another instance useless now, or None."""
         self._settings = settings
         self._obstacles = ObstacleFinder(settings)
         self._sizer = Sizer(settings)
@@ -165,7 +166,7 @@ class Autoscaler:
         return demand
 
     def _choose(self, scale: PoolScale | None, seen: ScalingInputs, demand: Demand | None) -> _Choice:
-        """Take steps 1 to 3, and go on if none applies."""
+        """Choose the pool's size. Handle the special cases (steps 1 to 3 above), and otherwise follow the load."""
         fleet = seen.fleet
         metrics = seen.metrics
         size_min = minimum_size(self._settings, fleet)
@@ -198,14 +199,14 @@ class Autoscaler:
         return self._follow_load(pool)
 
     def _follow_load(self, pool: Situation) -> _Choice:
-        """Take steps 4 and 5."""
+        """Choose the largest allowed increase, or else the largest decrease, or keep the size (steps 4 and 5 above)."""
         increases = [self._limit_increase(pool, proposal) for proposal in propose_increases(pool)]
         if any(not increase.is_useless for increase in increases):
             for proposal, allowed in increases:
                 # Residents need memory, so throughput cannot show whether their instances helped.
                 if allowed.size > pool.size and proposal.rule != Cause.RESIDENTS:
                     self._trials.on_increase(proposal.rule)
-            # If none may grow, that instances are useless tells an operator more than a cooldown does.
+            # If no proposal may grow the pool, report "more instances do not help" rather than a cooldown.
             return max(increases, key=lambda each: (each.allowed.size, each.is_useless, each.proposal.wanted))
 
         decrease = self._largest_decrease(pool, held_rules={each.proposal.rule for each in increases})
@@ -267,7 +268,10 @@ class Autoscaler:
         return _settle_on(pool.size, Cause.STEADY, reason)
 
     def _inputs(self, seen: ScalingInputs, demand: Demand | None, rule: str) -> tuple[tuple[str, float], ...]:
-        """Return the values to record with a decision, for operators and for the next leader's trials."""
+        """Return the (metric, value) pairs to store with a decision.
+
+        Operators see them in the history, and the next leader uses them to evaluate whether a scale-out helped.
+        """
         names = list(RECORDED_METRICS)
         if rule in self._rules.conditions:
             names += self._rules.conditions[rule].metrics

@@ -12,7 +12,7 @@ FORECAST_HORIZON_S = 900
 
 
 class Fleet(NamedTuple):
-    """The instances that a pool really has."""
+    """Counts and averages of a pool's actual instances, which may differ from its desired size."""
 
     ready: int
     unmanaged: int = 0
@@ -26,7 +26,7 @@ class Fleet(NamedTuple):
 
 
 class ScalingInputs(NamedTuple):
-    """The inputs of one round."""
+    """The time, metrics and instance counts from which the autoscaler makes one decision for a pool."""
 
     now_s: float
     """Monotonic time, for averages and timers."""

@@ -16,11 +16,11 @@ PROVEN_GROWTH = 3
 """Under target tracking, a pool whose last increase raised its throughput may add this multiple of its size."""
 REPLACE_BACKOFF_S = 60
 REPLACE_MEMORY_S = 3_600
-"""The wait between emergency replacements doubles with each one in this period."""
+"""How long an emergency replacement of all instances is remembered. Each one doubles the wait before the next."""
 
 
 class Bound(NamedTuple):
-    """A pool size, and the limit that sets it, if any."""
+    """A ceiling or floor for a pool's size, with the name of the limit that imposes it, or "" for none."""
 
     size: int
     limit: str = ""

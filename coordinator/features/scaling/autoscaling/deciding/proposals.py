@@ -18,19 +18,22 @@ from coordinator.features.scaling.autoscaling.measuring.obstacles import SHARD_L
 from coordinator.features.scaling.autoscaling.model import Limit, PoolScale
 
 TOLERANCE = 1.125
-"""Mean demand may differ from the target by this factor: 62% to 79% for a target of 70%."""
+"""The factor by which mean demand may miss the target without a resize: 62% to 79% for a target of 70%."""
 HEADROOM_TOLERANCE = 1.3
-"""The same for the headroom. It is larger, because a variance is a noisier estimate than a mean."""
+"""The factor by which the slots needed for bursts may differ from the pool's slots without a resize.
+
+It exceeds TOLERANCE, because a variance is a noisier estimate than a mean.
+"""
 BURST_TOLERANCE = 1.25
 PRESCALE_FACTOR = 1.3
-"""A forecast acts when it needs more than this multiple of the current size."""
+"""The multiple of the current pool size that a forecast must exceed to start a scale-out."""
 CPU_PERCENT_MAX = 70.0
 """A decrease must not push CPU utilization above this, or the scale_out rule would undo it."""
 _CPU_RULE = "scale_out"
 
 
 class Proposal(NamedTuple):
-    """A size that a rule asks for."""
+    """A number of instances that a scaling rule asks for, before limits are applied."""
 
     wanted: int
     rule: str
@@ -41,7 +44,7 @@ class Proposal(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Situation:
-    """What is known about a pool in one round."""
+    """A pool's settings, replicated state and measurements, from which one round's proposals are computed."""
 
     settings: PoolScalingSettings
     scale: PoolScale
@@ -57,7 +60,7 @@ class Situation:
 
     @property
     def slots(self) -> float:
-        """The slots of the whole pool at that size."""
+        """The pool's total number of slots at its desired size."""
         return self.size * self.sizer.slots_each
 
     @property
@@ -111,7 +114,10 @@ def propose_decreases(pool: Situation) -> Iterator[Proposal]:
 
 
 def find_floors(pool: Situation, held_rules: Collection[str]) -> Iterator[Bound]:
-    """Yield the sizes below which a decrease would soon be undone. A held rule cannot undo one, so it sets none."""
+    """Yield lower bounds for a scale-in: the pool sizes below which a decrease would soon be undone.
+
+    `held_rules` are the rules that may not add instances, because more would not help. They set no bound.
+    """
     demand = pool.demand
     needed = pool.sizer.instances_for(max(demand.occupied, demand.peak))
     yield Bound(needed, Limit.DEMAND)

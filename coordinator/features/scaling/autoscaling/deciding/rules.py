@@ -13,14 +13,14 @@ from coordinator.features.scaling.autoscaling.deciding.inputs import ScalingInpu
 
 
 class RuleTimers:
-    """The active rules of one pool."""
+    """Tracks how long the condition of each of a pool's active threshold rules has been true."""
 
     def __init__(self, settings: PoolScalingSettings) -> None:
         self._rules = settings.active_rules()
         self.conditions = {rule.name: parse(rule.when, "pool") for rule in self._rules}
         self._indirect = {rule.name for rule in self._rules if settings.is_tracking and rule in INDIRECT_RULES}
         self._backstops = {rule.name for rule in self._rules if rule in (*CPU_RULES, *INDIRECT_RULES)}
-        """The rules that stand in for utilization while that is not measured."""
+        """The names of the built-in CPU and indirect rules, which apply only while utilization is not measured."""
         self._true_since_s: dict[str, float] = {}
 
     def restart(self) -> None:
@@ -28,7 +28,7 @@ class RuleTimers:
         self._true_since_s.clear()
 
     def observe(self, seen: ScalingInputs, *, is_above_target: bool, is_utilization_measured: bool) -> None:
-        """Evaluate the conditions. That of a rule which does not apply now counts as false."""
+        """Evaluate each rule's condition, and start or reset its timer. A rule that does not apply counts as false."""
         ignored: set[str] = set()
         if not is_above_target:
             ignored |= self._indirect

@@ -21,15 +21,21 @@ from coordinator.features.scaling.autoscaling.deciding.limits import Bound
 from coordinator.features.scaling.autoscaling.model import Limit
 
 GROWTH_MIN = 1.2
-"""The effect of a smaller increase is lost in the noise."""
+"""The factor by which a pool must grow before a scale-out is evaluated. A smaller effect is lost in the noise."""
 TRACKING_GROWTH_MIN = 1.5
-"""The same for target tracking. Holding it makes tasks wait, so that needs more evidence."""
+"""The factor by which busy slots must grow before a scale-out by target tracking is evaluated.
+
+It exceeds GROWTH_MIN, because blocking target tracking makes tasks wait and so needs more evidence.
+"""
 EFFICIENCY_MIN = 0.5
 """The share of a pool's relative growth by which its throughput must rise."""
 RELEASE_GROWTH = 2.0
-"""A failed trial is evaluated every second and could pass by chance, so it must show the gain for this much growth."""
+"""The minimum growth factor whose throughput gain a rule must show once its scale-out has been found useless.
+
+The requirement is stricter, because the comparison is repeated every second and could pass by chance.
+"""
 PROBE_AFTER_WINDOWS = (2, 15)
-"""How long a rule is held before each probe, in multiples of `window_s`."""
+"""How long a blocked rule waits before its first and second test scale-out (probe), in multiples of `window_s`."""
 PROBE_GROWTH = 4 / 3
 LONG_TASK_MS = 20_000
 WORK_METRICS = ("busy_slots", "throttled_slots", "service_time", "tasks_completed")
@@ -44,16 +50,19 @@ class PoolSample(NamedTuple):
     """A measurement of a pool's throughput at one size."""
 
     size: float
-    """Ready instances for a threshold rule. Target tracking uses busy slots, which idle headroom does not dilute."""
+    """The pool's size: ready instances for a threshold rule, or busy slots for target tracking.
+
+    Busy slots leave out the idle headroom, which would dilute the measured gain.
+    """
     busy: float
     service_ms: float
-    """0 if no attempt has ended recently."""
+    """The pool's service time: how long an attempt runs. 0 if no attempt has ended recently."""
     completed_per_min: float
     sides: Sides = ()
 
     @classmethod
     def from_metrics(cls, size: float, metrics: Mapping[str, float], sides: Sides = ()) -> PoolSample:
-        """Read a pool's metrics, or the inputs of a recorded decision."""
+        """Build a sample from a pool's metrics, or from the inputs of a recorded decision."""
         busy = max(0.0, metrics.get("busy_slots", 0) - metrics.get("throttled_slots", 0))
         return cls(
             size=size,
@@ -128,7 +137,7 @@ class Trial:
 
     @property
     def is_in_doubt(self) -> bool:
-        """Whether the rule is held or probing."""
+        """Whether the rule's scale-outs are blocked for lack of gain, or it is testing whether they help again."""
         return self._probes > 0 or self._held_since_s is not None
 
     def limit(self, now_s: float, now: PoolSample, desired: int, *, is_behind: bool, steady_s: float) -> Bound | None:
@@ -166,7 +175,7 @@ class Trial:
         return None
 
     def on_increase(self) -> None:
-        """Note that the pool grows, after `limit` allowed it."""
+        """Record that the increase which `limit` allowed takes place, and adopt the new baseline if there is one."""
         if self._next is None:
             return  # The pool has not grown enough to be evaluated, so the baseline stays.
         self._start = self._next.start

@@ -12,13 +12,16 @@ from coordinator.features.scaling.autoscaling.measuring.headroom import Headroom
 DEFAULT_SLOTS = 10.0
 """Assumed slots per instance until one reports."""
 MEASURED_HEADROOM_FACTOR_MAX = 2.0
-"""Unlike slots, a measured capacity stretches in a burst. So such a pool keeps at most this multiple of its demand."""
+"""The cap on demand plus burst headroom, as a multiple of mean demand, in a pool with a measured capacity.
+
+Such a pool needs less headroom, because an instance can exceed its measured capacity in a burst, unlike its slots.
+"""
 _ROUNDING_MARGIN = 1e-9
-"""Keeps a rounding error in a running sum from adding an instance."""
+"""Subtracted before rounding a size up, so that a floating-point error in a running sum does not add an instance."""
 
 
 class Sizer:
-    """Knows how many tasks fill an instance: its slots or, in an elastic pool, its measured capacity."""
+    """Converts demand to a number of instances, using each instance's slots or, if lower, its measured capacity."""
 
     def __init__(self, settings: PoolScalingSettings) -> None:
         self._settings = settings
@@ -27,16 +30,16 @@ class Sizer:
 
     @property
     def is_measured(self) -> bool:
-        """Whether something other than its slots fills an instance."""
+        """Whether `slots_each` is a measured capacity, because CPU, threads or memory run out before the slots do."""
         return self.slots_each == self.capacity.tasks_each
 
     def observe(self, seen: ScalingInputs) -> None:
-        """Take a sample."""
+        """Update `slots_each`, the number of tasks that fill one instance, from the latest metrics."""
         if seen.metrics.get("elastic_instances"):
             if self._settings.is_tracking:
                 self.capacity.add(seen.now_s, seen.metrics, seen.fleet.ready)
         elif seen.metrics.get("slots"):
-            # The app names its slots, perhaps since its latest release, so forget what was measured.
+            # The app sets its slot count, perhaps since its latest release, so forget what was measured.
             self.capacity = CapacityMeter(self._settings)
         if seen.fleet.slots_each:
             self.slots_each = min(seen.fleet.slots_each, self.capacity.tasks_each)

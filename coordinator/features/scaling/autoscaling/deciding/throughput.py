@@ -1,4 +1,4 @@
-"""Smooth the readings that trials compare, so that one noisy sample decides nothing."""
+"""Average the measurements that show whether a scale-out helped, so that one noisy sample decides nothing."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from coordinator.features.scaling.autoscaling.measuring.windows import MeanWindo
 
 KEEPING_UP_SHARE = 0.95
 CATCH_UP_WINDOWS = 2
-"""The trial of target tracking ends once the pool has mostly kept up for this many times `window_s`."""
+"""How long a pool must mostly keep up, in multiples of `window_s`, to end the evaluation of tracking's scale-outs."""
 
 
 class ThroughputMeter:
-    """Follows how much work one pool does, and whether that is enough."""
+    """Measures one pool's throughput, and whether it keeps up with the arriving tasks."""
 
     def __init__(self, settings: PoolScalingSettings) -> None:
         self.ready = 0
@@ -33,7 +33,7 @@ class ThroughputMeter:
         self._behind = MeanWindow(CATCH_UP_WINDOWS * settings.window_s)
 
     def observe(self, seen: ScalingInputs) -> None:
-        """Take a sample."""
+        """Update the moving averages and `is_behind` from the pool's latest metrics."""
         if seen.fleet.ready > self.ready:
             self.grown_s = seen.now_s
         self.ready = seen.fleet.ready
@@ -48,11 +48,11 @@ class ThroughputMeter:
         self.is_behind = is_behind_now or behind_share > 0.5
 
     def tracking_sample(self) -> PoolSample:
-        """Return the reading for target tracking, which reacts within seconds and so needs a short average."""
+        """Return a throughput sample for target tracking, which reacts within seconds and so needs a short average."""
         return self._latest._replace(size=max(1, self._recent_busy), busy=self._recent_busy)
 
     def rule_sample(self, sides: Sides) -> PoolSample:
-        """Return the reading for a threshold rule."""
+        """Return a throughput sample for a threshold rule, with the operands (`sides`) of its condition."""
         return self._latest._replace(busy=self._mean_busy, sides=sides)
 
 
@@ -65,7 +65,7 @@ class SidesMeter:
         self._lows = defaultdict[int, MeanWindow](lambda: MeanWindow(window_s))
 
     def add(self, now_s: float, sides: Sides) -> None:
-        """Take a sample."""
+        """Add the current operands of each comparison, and update `means`."""
         self.means = []  # A baseline may still refer to the previous list.
         for index, operands in enumerate(sides):
             if operands is None:

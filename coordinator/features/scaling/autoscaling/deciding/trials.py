@@ -16,12 +16,15 @@ from coordinator.features.scaling.autoscaling.deciding.throughput import CATCH_U
 from coordinator.features.scaling.autoscaling.model import Decision, Limit, PoolScale
 
 TASKS_PER_INSTANCE_MIN = 0.5
-"""With fewer tasks per instance, high CPU or memory use is not caused by tasks, so more instances would not help."""
+"""The minimum demand per instance, in tasks, for a rule on system metrics such as CPU or memory to scale out.
+
+Below it, high use is not caused by tasks, so more instances would not help.
+"""
 _TRACKING_CAUSES = (Cause.TRACKING, Cause.BURST, Cause.PREDICTIVE)
 
 
 class TrialVerdict(NamedTuple):
-    """What a rule's trial says about its next increase."""
+    """The ceiling, if any, on a rule's next increase, based on whether its earlier increases helped."""
 
     ceiling: Bound | None = None
     objection: str = ""
@@ -29,7 +32,10 @@ class TrialVerdict(NamedTuple):
 
 
 class Trials:
-    """One trial per threshold rule, and one shared by target tracking and the forecast. See scale_out_gain.py."""
+    """Tracks whether a pool's scale-outs help, and blocks the rules whose scale-outs do not.
+
+    Each threshold rule has its own `Trial`. Target tracking and the forecast share one. See scale_out_gain.py.
+    """
 
     def __init__(self, settings: PoolScalingSettings, conditions: Mapping[str, Expression]) -> None:
         self._window_s = settings.window_s
@@ -49,7 +55,11 @@ class Trials:
         self._revision: int | None = None
 
     def follow(self, scale: PoolScale, now_s: float) -> None:
-        """On the first call, restore the holds from recorded decisions. Later, end all trials after a manual resize."""
+        """Update the trials from the pool's recorded decisions.
+
+        The first call blocks the rules again that were blocked for lack of gain. Later calls end all trials after a
+        manual resize.
+        """
         if self._revision is None:
             self._restore(scale, now_s)
         elif self._revision != scale.revision and scale.decisions and scale.decisions[-1].rule == Cause.MANUAL:
@@ -57,7 +67,10 @@ class Trials:
         self._revision = scale.revision
 
     def observe(self, seen: ScalingInputs, true_rules: Iterable[str]) -> None:
-        """Take a sample, and end the trials whose cause has passed. `true_rules` are those whose condition holds."""
+        """Sample the throughput, and end the trials of rules that have not needed more instances for a while.
+
+        `true_rules` names the scale-out rules whose condition is true now.
+        """
         self._now_s = seen.now_s
         self._throughput.observe(seen)
         for name in true_rules:
@@ -92,7 +105,7 @@ class Trials:
 
     @property
     def is_tracking_in_doubt(self) -> bool:
-        """Whether target tracking is held or probing."""
+        """Whether target tracking is blocked for lack of gain, or is testing whether more instances help again."""
         return Cause.TRACKING in self._trials and self._trials[Cause.TRACKING].is_in_doubt
 
     def is_proven(self, rule: str) -> bool:
@@ -103,7 +116,7 @@ class Trials:
         return trial.is_proven if trial else self._has_caught_up
 
     def on_increase(self, rule: str) -> None:
-        """Note that the pool grows as a rule has asked."""
+        """Record a scale-out by a rule, with the baseline against which its effect will be evaluated."""
         name = self._trial_name(rule)
         if name == Cause.TRACKING:
             self._tracked_s = self._now_s
@@ -123,7 +136,7 @@ class Trials:
         return self._throughput.rule_sample(self._sides[name].means)
 
     def _restore(self, scale: PoolScale, now_s: float) -> None:
-        """Hold each rule again whose last increase an earlier leader found useless."""
+        """Block each rule whose last increase an earlier leader found useless."""
         last_increases: dict[str, Decision] = {}
         for decision in scale.decisions:
             if decision.rule == Cause.MANUAL:
@@ -140,7 +153,7 @@ class Trials:
                     self._tracked_s = now_s
 
     def _failed_trial(self, name: str, increase: Decision) -> Trial:
-        """Rebuild a trial. Its baseline is what was recorded with the increase."""
+        """Rebuild the trial of an increase that did not help, with the decision's recorded metrics as the baseline."""
         inputs = dict(increase.inputs)
         is_tracking = name == Cause.TRACKING
         if is_tracking:

@@ -25,7 +25,7 @@ from coordinator.features.scaling.autoscaling.forecast.series import (
 )
 
 ORIGINS_MIN = 240
-"""With fewer examples, a backtest cannot tell skill from luck."""
+"""The minimum number of examples to train a model. With fewer, a backtest cannot tell skill from luck."""
 FOLDS = 3
 REFIT_INTERVAL_S = 4 * 3600
 IMPROVEMENT_MIN = 0.05
@@ -50,7 +50,7 @@ class Forecast:
     """The expected load one horizon ahead."""
 
     value: float
-    """In the unit of the history. Never negative."""
+    """The predicted load, in the unit of the history. Never negative."""
     model: str
     shadow: bool
     """Whether the model has yet to beat the naive forecasts. If so, the value is reported but not acted on."""

@@ -24,7 +24,7 @@ LEARNING_RATE = 0.01
 
 
 def fit_lstm(series: Series, origins: Indices) -> Predict:
-    """Train on the given origins and return the predictor. Takes a few seconds on one core."""
+    """Train an LSTM on the examples at the indices `origins`, and return its predictor. Takes seconds on one core."""
     torch.set_num_threads(1)  # Leave the other cores to the master.
     torch.manual_seed(0)
     scale = float(np.abs(series.changes(origins)).mean()) or 1.0

@@ -11,14 +11,17 @@ from coordinator.features.scaling.autoscaling.forecast.series import WINDOW_STEP
 
 SEASONS_DAYS = (1, 2, 7)
 SEASON_MARGIN_STEPS = 5
-"""Samples on each side of a past day's interval, because peaks do not recur to the minute."""
+"""How many extra samples the model sees on each side of the forecast interval on an earlier day.
+
+Peaks do not recur to the minute.
+"""
 PENALTY = 3.0
 """The ridge penalty, as a number of average samples."""
 REWEIGHTINGS = 5
 
 
 def fit_regression(series: Series, origins: Indices) -> Predict:
-    """Train on the given origins and return the predictor."""
+    """Fit a ridge regression to the examples at the indices `origins`, and return its predictor."""
     lags = np.arange(1, WINDOW_STEPS + 1)
     for days in SEASONS_DAYS:
         season = days * series.day_steps

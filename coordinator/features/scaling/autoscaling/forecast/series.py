@@ -21,7 +21,7 @@ class Series:
     """A load history without gaps. An *origin* is the index from which a forecast is made."""
 
     values: Floats
-    """Shape (samples,), oldest first."""
+    """The load at each step, oldest first, with shape (samples,)."""
     step_s: float
     end_s: float
     """The Unix time of the last sample."""
@@ -43,10 +43,10 @@ class Series:
 
 
 Predict = Callable[[Series, Indices], Floats]
-"""Return the load one horizon after each origin, using no sample after that origin."""
+"""A trained model. It predicts the load `horizon_steps` after each given index, using no sample after that index."""
 
 Fit = Callable[[Series, Indices], Predict]
-"""Train a model on the given origins, which are in ascending order."""
+"""A function that trains a model on the examples at the given indices of a series, which are in ascending order."""
 
 
 def fill_gaps(values: Floats) -> Floats:

@@ -14,14 +14,14 @@ from coordinator.features.tasks.catalog import INSTANCES
 
 
 class PoolInstances(NamedTuple):
-    """A pool's instances, by name and in numbers."""
+    """A pool's instances: their ids by phase (`status`), and their counts and averages (`fleet`)."""
 
     status: PoolStatus
     fleet: Fleet
 
 
 class FleetCache:
-    """Keeps the summaries until membership changes."""
+    """Caches each pool's `PoolInstances` until the tables of nodes, instances or managed pools change."""
 
     def __init__(self) -> None:
         self._tables: tuple[object, ...] = ()

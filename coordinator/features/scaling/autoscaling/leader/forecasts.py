@@ -27,7 +27,7 @@ class PoolForecasts:
         self._has_new_predictor = asyncio.Event()
 
     def clear(self) -> None:
-        """Forget what an earlier term has left."""
+        """Discard the forecasts and models of this master's previous term as leader."""
         self.latest.clear()
         self._predictors.clear()
 
@@ -66,6 +66,6 @@ class PoolForecasts:
             _log.warning("pool %s: cannot forecast: %s", pool, error)
             forecast = DemandForecast(absent_reason=str(error))
         if self._predictors.get(pool) is not predictor:
-            return  # The table has changed meanwhile.
+            return  # The pool's settings have changed meanwhile.
         self.latest[pool] = forecast
         self._monitor.publish(subject, demand_forecast=forecast.slots if forecast.HasField("slots") else None)

@@ -34,7 +34,7 @@ from coordinator.features.tasks.catalog import POOLS
 
 INTERVAL_S = 1.0
 UNSCALED_PAUSE_S = 4.0
-"""Without an autoscaled pool, the leader only looks for a newly applied table, so that an idle master sleeps."""
+"""The extra pause between checks of the settings while no pool is autoscaled, so that an idle master sleeps."""
 STARTUP_GRACE_S = 15.0
 """How long a new leader waits for a pool's workers to report before it starts instances in their place."""
 
@@ -42,7 +42,7 @@ _log = logging.getLogger(__name__)
 
 
 class ScalingLeader:
-    """One per master. Get it with `master.shared(ScalingLeader)`."""
+    """Runs every pool's autoscaler while this master leads. Get it with `master.shared(ScalingLeader)`."""
 
     def __init__(self, master: Master) -> None:
         self._master = master
@@ -64,7 +64,8 @@ class ScalingLeader:
         self._settings.clear()
         self._autoscalers.clear()
         self._managed_sizes.clear()
-        await wait_out_hold(self._master)  # A copy would start instances, and stop those of its original.
+        # A cluster restored from a backup would start instances, and stop those of the original cluster.
+        await wait_out_hold(self._master)
         reconciler = Reconciler(self._master)
         async with asyncio.TaskGroup() as group:
             group.create_task(reconciler.run())
@@ -121,7 +122,11 @@ class ScalingLeader:
         reconciler.set_desired(self._managed_sizes)
 
     def _follow_settings(self, state: State) -> None:
-        """Start afresh for each pool whose table has changed, as after a failover. Its cooldowns are kept in Raft."""
+        """Create, replace or remove each pool's autoscaler to match the current scaling settings.
+
+        A pool whose settings have changed loses its averages and timers, as after a failover. Its cooldowns are kept in
+        Raft.
+        """
         previous = self._settings
         self._settings = {each.name: each for each in effective_config(self._master.config, state).scaling.pools}
         for pool in previous.keys() - self._settings.keys():

@@ -35,7 +35,7 @@ class _HostCpu:
 
 
 class SurroundingsMeter:
-    """Serves all pools."""
+    """Measures the CPU use of the leader's machine and the event loop load of the shard workers, for all pools."""
 
     def __init__(self, master: Master) -> None:
         self._master = master
@@ -47,7 +47,7 @@ class SurroundingsMeter:
         self._host_cpu.sample()
 
     def measure(self, state: State, status: PoolStatus, provisioner: ProvisionerSettings) -> Surroundings:
-        """Return the surroundings of one pool."""
+        """Return the load of the busiest shard worker and, if the pool's instances start here, of this machine."""
         shard_loops = {
             name: self._monitor.values(Subject("node", name)).get("worker_loop_utilization", 0)
             for name in summarize_shards(state).primaries

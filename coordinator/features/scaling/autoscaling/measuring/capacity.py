@@ -1,4 +1,4 @@
-"""Measure how many tasks fill one instance of an elastic pool. Pure.
+"""Measure how many tasks fill one instance of an elastic pool, whose app does not set a slot count. Pure.
 
 Such a pool runs out of CPU time, threads or memory long before its slots. If 60 tasks use half of an instance, its
 *capacity* is 120, and the autoscaler uses that in place of the slots. Demand stays a number of tasks, because
@@ -17,23 +17,29 @@ from coordinator.common.model.options import DAY_S
 from coordinator.features.scaling.autoscaling.measuring.windows import MeanWindow, MedianWindow, PeakWindow
 
 TASKS_MIN = 5
-"""With fewer tasks on each instance, their cost cannot be told from the instance's own."""
+"""The minimum tasks per instance to measure capacity. With fewer, the instance's idle overhead hides their cost."""
 SATURATED_SHARE = 0.95
 SATURATED_COUNTS_AS = 1.5
-"""A full instance goes on taking tasks, and slows them all. In `tools/bench scaling`, one held 43 streams at 100 %, and
-only 21 at 90 %. Taken at its word, it makes the pool grow by one instance a minute."""
+"""The utilization assumed for an instance at or above SATURATED_SHARE: 1.5 means 150 %.
+
+A full instance goes on taking tasks, and slows them all. In `tools/bench scaling`, one held 43 streams at 100 %, and
+only 21 at 90 %. Using the reported value would make the pool grow by only one instance a minute.
+"""
 
 
 class CapacityMeter:
-    """Follows one pool. Medians keep a spike, such as a first turn's imports, from counting as the cost of tasks."""
+    """Estimates how many concurrent tasks fill one instance of a pool.
+
+    Medians keep a spike, such as a first turn's imports, from counting as the cost of tasks.
+    """
 
     def __init__(self, settings: PoolScalingSettings) -> None:
         self.tasks_each = math.inf
-        """The capacity. It is infinite until something other than slots has been seen to fill."""
+        """How many tasks fill one instance. Infinite until their use of CPU, threads or memory has been measured."""
         self.has_enough_tasks = False
         """Whether the pool is busy enough to be measured."""
         self.instances_used_peak = 0.0
-        """The most that tasks have lately used, in whole instances: 1.5 for three that are half full."""
+        """The recent peak of the tasks' resource use, in instances: 1.5 for three instances that are half full."""
         self._measurable_share = settings.target_percent / 100 / 2
         self._usual_capacity = math.inf
         self._tasks = MedianWindow(settings.window_s / 2)
@@ -44,7 +50,7 @@ class CapacityMeter:
         self._memory = _MemoryMeter(settings.window_s)
 
     def add(self, now_s: float, metrics: Mapping[str, float], ready: int) -> None:
-        """Take a sample of a pool that has `ready` instances."""
+        """Update the capacity estimate from the metrics of a pool that has `ready` instances."""
         if not ready or "app_utilization" not in metrics:  # As during a deployment.
             return
         tasks_now = metrics["busy_slots"]
@@ -84,7 +90,7 @@ class _MemoryMeter:
         self._tasks_peak = PeakWindow(DAY_S)
 
     def add(self, now_s: float, percent: float, *, tasks_each: float) -> float:
-        """Take a sample and return that number, which is infinite if tasks have used no memory."""
+        """Add a sample of memory use, and return how many tasks fit: infinity if their use is not measurable."""
         if not percent:  # A new worker has not measured it yet.
             return math.inf
         free = 100 - self._percent.add(now_s, percent)

@@ -14,42 +14,42 @@ from coordinator.features.scaling.autoscaling.measuring.windows import MeanWindo
 from coordinator.features.tasks.model import CLASSES, DEFAULT_PRIORITY
 
 BACKLOG_DRAIN_S = 30.0
-"""A backlog counts as the slots that would clear it in this time. 3,000 tasks of 0.1 s need 10 slots, not 3,000."""
+"""The target time to clear a backlog, which converts it to slots: 3,000 tasks of 0.1 s need 10 slots, not 3,000."""
 ACTIVE_SLOTS_MIN = 0.01
 """The demand of a pool whose tasks are too short to appear in a sample. It keeps the last instance running."""
 DEFAULT_STARTUP_S = 30.0
-"""Assumed until the provisioner has started an instance."""
+"""The assumed start-up time of an instance, until the provisioner has started one."""
 BURST_MEMORY_FACTOR = 3
 """Bursts are remembered for this many scale-in cooldowns: 15 minutes by default."""
 _SLOW = parse(PROVIDER_SLOW, "pool")
 
 
 class Demand(NamedTuple):
-    """Slots needed, over several periods."""
+    """The number of slots that a pool's tasks need, now and over several recent periods."""
 
     current: float
-    """The latest sample."""
+    """The slots needed in the latest sample."""
     burst: float
-    """The mean over `burst_window_s`."""
+    """The mean of the slots needed over the last `burst_window_s`."""
     stable: float
-    """The mean over `window_s`."""
+    """The mean of the slots needed over the last `window_s`."""
     occupied: float
     """`current` plus tasks that hang or that a provider throttles. They justify no new instance, but hold slots."""
     peak: float
     """The highest mean of `occupied` over half a scale-in cooldown. A longer period trails a falling load."""
     long_peak: float
-    """The same over a whole cooldown, which bridges the pauses of a bursty load."""
+    """The highest mean of `occupied` over a whole scale-in cooldown, which bridges the pauses of a bursty load."""
     headroom: Headroom
     observed_s: float
     """The time covered by samples without a gap."""
     resident_size: int
     """The instances that resident programs need for their memory. They use no slots."""
     resident_size_peak: float
-    """Its maximum over a scale-in cooldown."""
+    """The highest `resident_size` over a scale-in cooldown."""
 
     @property
     def higher_mean(self) -> float:
-        """The short mean while the load rises, and the long one while it falls."""
+        """The larger of the two mean demands: `burst` while the load rises, and `stable` while it falls."""
         return max(self.stable, self.burst)
 
     @property
@@ -134,7 +134,7 @@ def _needed_slots(metrics: Mapping[str, float], stalled: float, sla_s: float) ->
 
 
 def _slots_for_rate(metrics: Mapping[str, float], rate_metric: str) -> float:
-    """Apply Little's law: 5 tasks a second that take 2 s each keep 10 slots busy."""
+    """Convert a rate of tasks to busy slots by Little's law: 5 tasks a second that take 2 s each use 10 slots."""
     return metrics.get(rate_metric, 0) * metrics.get("service_time", 0) / 1_000
 
 

@@ -1,4 +1,4 @@
-"""Recognize the loads that another instance of an elastic pool would not relieve, and say what would. Pure."""
+"""Detect an overloaded machine or shard worker, which another instance of an elastic pool would not relieve. Pure."""
 
 from __future__ import annotations
 
@@ -14,24 +14,24 @@ SHARD_LOOP_BUSY_PERCENT = 70.0
 
 
 class Surroundings(NamedTuple):
-    """The load of what a pool's instances share."""
+    """The load on the resources that a pool's instances share: the leader's machine and the shard workers."""
 
     local_cpu_percent: float = 0.0
-    """That of the leader's machine, if new instances would start there."""
+    """The CPU use of the leader's machine if new instances would start there, and otherwise 0."""
     shard_worker: str = ""
     """The shard worker whose own event loop is busiest."""
     shard_loop_percent: float = 0.0
 
 
 class Obstacle(NamedTuple):
-    """Why a pool must not grow."""
+    """An overloaded shared resource that blocks a pool's scale-out, with advice for the operator."""
 
     limit: Limit
     advice: str
 
 
 class ObstacleFinder:
-    """Follows one pool."""
+    """Detects when a busy machine or shard worker would make another instance of a pool useless."""
 
     def __init__(self, settings: PoolScalingSettings) -> None:
         self._target_percent = settings.target_percent

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 
 class TimedValue(NamedTuple):
-    """One sample."""
+    """A sampled value, with its time in seconds."""
 
     at_s: float
     value: float
@@ -54,7 +54,7 @@ class PeakWindow:
     def __init__(self, length_s: float) -> None:
         self._length_s = length_s
         self._samples: deque[TimedValue] = deque()
-        """Invariant: values decrease, because a sample before a higher one can never be the maximum again."""
+        """The samples that can still be the maximum, oldest first. Invariant: their values decrease."""
 
     def add(self, now_s: float, value: float) -> float:
         """Add a sample and return the maximum."""

@@ -17,7 +17,10 @@ LOG_DIRECTORY = "_shard_workers"
 
 
 class StartCommand:
-    """One run. It is never killed, because a command that seems to hang may have the worker as its child."""
+    """One run of `shard_provisioner.start_command`, which starts a worker with shards.
+
+    The process is never killed, because a command that seems to hang may have the worker as its child.
+    """
 
     def __init__(self, config: ClusterConfig, *, master_id: str, worker_id: str) -> None:
         self._config = config

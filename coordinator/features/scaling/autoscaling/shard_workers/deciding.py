@@ -24,29 +24,35 @@ from coordinator.features.scaling.autoscaling.shard_workers.holds import (
 from coordinator.features.scaling.autoscaling.shard_workers.machine import shard_scale, shard_workers
 
 DRAINED_SHARE_MAX = 0.7
-"""A suggested drain may leave this share of `busy_percent`, so that it does not cause the next start."""
+"""The share of `busy_percent` below which the remaining workers' load must stay for a drain to be suggested.
+
+The margin keeps the drain from causing another worker to be started.
+"""
 SMOOTHING_SHARE = 0.1
-"""The load is a median over this share of `for_s`, so that a short dip does not restart the wait."""
+"""The length of the load's median window, as a share of `for_s`. It keeps a short dip from restarting the wait."""
 
 
 class Evaluation(NamedTuple):
-    """The result of one round."""
+    """The shard workers' current load, and whether to start another worker or suggest draining one."""
 
     cpu_percent: float | None = None
-    """That of the median worker's own loop. None while a worker does not report."""
+    """The median CPU use of the shard workers' main event loops. None while any of them does not report."""
     busy_s: float = 0.0
-    """For how long that has been over the threshold, without the time on hold."""
+    """How long `cpu_percent` has been at least `busy_percent`, excluding the time in which starts were blocked."""
     should_start: bool = False
     drain_candidate: str = ""
 
 
 def new_worker_id() -> str:
-    """Generate an id. Its random part is shorter than an instance's, so no pool can take the worker for an orphan."""
+    """Generate the id of a new shard worker.
+
+    Its random part is shorter than an instance's, so no pool can mistake the worker for an orphaned instance.
+    """
     return f"shards-{secrets.token_hex(4)}"
 
 
 class ShardAutoscaler:
-    """Follows the load for one leader term."""
+    """Decides from the shard workers' CPU use when to start one or suggest a drain. Lasts at most one leader term."""
 
     def __init__(self, settings: ShardScalingSettings) -> None:
         self.settings = settings
@@ -58,7 +64,7 @@ class ShardAutoscaler:
         self._quiet_s = 0.0
 
     def evaluate(self, seen: Observation) -> Evaluation:
-        """Take a sample, and decide."""
+        """Sample the shard workers' load, and decide whether to start a worker or suggest draining one."""
         elapsed_s = 0 if self._evaluated_s is None else seen.now_s - self._evaluated_s
         self._evaluated_s = seen.now_s
         self._restart_after_change(seen)
@@ -68,7 +74,7 @@ class ShardAutoscaler:
             return Evaluation(busy_s=self._busy_s)
         percent = self._load.add(seen.now_s, median_low(percents))
 
-        # A hold pauses the wait. Restarting it would keep a cluster small whose overload costs a copy now and then.
+        # A hold only pauses the timer. If it reset it, a cluster whose overload causes repairs would never grow.
         if percent < self.settings.busy_percent:
             self._busy_s = 0
         elif hold is None:
@@ -85,7 +91,7 @@ class ShardAutoscaler:
         )
 
     def _restart_after_change(self, seen: Observation) -> None:
-        """Forget the load from before a start, or from another number of workers."""
+        """Reset the busy and quiet timers if the replicated scaling state or the number of workers has changed."""
         revision = shard_scale(seen.state).revision
         worker_count = len(shard_workers(seen.state))
         if revision != self._revision or worker_count != self._worker_count:
@@ -107,12 +113,15 @@ def _own_loop_percents(seen: Observation) -> list[float]:
 
 
 def _find_drain_candidate(seen: Observation) -> str:
-    """Return the newest worker that the autoscaler has added. The others may have masters, gateways and handlers."""
+    """Return the newest serving worker that the autoscaler has added, or "" if none can be drained now.
+
+    Other workers are never suggested, because they may have masters, gateways and handlers.
+    """
     scale = shard_scale(seen.state)
     settings = seen.state.settings
     serving = {node.id: node for node in shard_workers(seen.state) if node.is_serving}
     machines = {node.machine for node in serving.values()}
-    # A number of copies that does not follow the machines needs as many of them.
+    # A fixed replica count needs at least that many machines.
     fixed_copies = 0 if settings.replicas_max else settings.replicas
     if len(machines) <= max(MACHINES_MIN, fixed_copies) or scale.HasField("start") or find_disturbance(seen):
         return ""
@@ -120,7 +129,7 @@ def _find_drain_candidate(seen: Observation) -> str:
 
 
 def judge_start(seen: Observation, *, command_error: str) -> ReportShardWorkerStart | None:
-    """Return what has become of the open start, if that is news.
+    """Return a report if the pending start of a worker has ended, failed or recovered, or None if nothing changed.
 
     Membership outranks the command's result: SSH may lose its connection after it has started the worker.
     """

@@ -15,20 +15,23 @@ from coordinator.features.scaling.autoscaling.shard_workers.machine import CLUST
 from coordinator.features.tasks.catalog import INSTANCES, RELEASE_NUMBERS
 
 MACHINES_MIN = 3
-"""With fewer, another machine takes a copy of every shard, and relieves the others very little."""
+"""The minimum number of machines with shards before workers are added automatically.
+
+With fewer, another machine takes a copy of every shard, and relieves the others very little.
+"""
 PRIMARIES_MIN = 4
-"""For each worker. Fewer cannot be divided evenly enough."""
+"""The minimum number of shard primaries per worker after adding one. Fewer cannot be divided evenly enough."""
 
 
 @dataclass(frozen=True, slots=True)
 class Observation:
-    """What the leader knows in one round."""
+    """The leader's view of the cluster, from which it decides whether to start a shard worker."""
 
     now_s: float
     wall_ms: int
     state: State
     config: ClusterConfig
-    """With the applied tables."""
+    """The effective configuration, including the changes made with `clusterctl config apply`."""
     heartbeat: Callable[[str], NodeMetrics | None]
     plan: Plan | None
     """The latest placement plan. A new leader has none."""
@@ -36,14 +39,14 @@ class Observation:
 
 
 class Hold(NamedTuple):
-    """One reason, as a short name and as advice."""
+    """A reason not to start a shard worker now: a short name, and advice for the operator."""
 
     name: str
     advice: str
 
 
 def find_hold(seen: Observation) -> Hold | None:
-    """Return the first reason that applies."""
+    """Return the first reason not to start a shard worker now, or None if one may be started."""
     return _open_start(seen) or _missing_setup(seen) or _size_limit(seen) or find_disturbance(seen)
 
 

@@ -39,13 +39,16 @@ _log = logging.getLogger(__name__)
 
 
 class ShardScalingLeader:
-    """One per master. Get it with `master.shared(ShardScalingLeader)`."""
+    """Starts shard workers as needed while this master leads. Get it with `master.shared(ShardScalingLeader)`."""
 
     def __init__(self, master: Master) -> None:
         self._master = master
         self._latest = Evaluation()
         self._commands: dict[str, StartCommand] = {}
-        """Those that this master has run, by worker. Another leader never repeats one: it waits for the worker."""
+        """The start commands that this master has run, by worker id.
+
+        Another leader never repeats a command: it waits for the worker to join.
+        """
 
     async def run(self) -> None:
         """Evaluate until cancelled at the end of the term."""
@@ -65,7 +68,7 @@ class ShardScalingLeader:
             await asyncio.sleep(INTERVAL_S if settings.workers_max else IDLE_INTERVAL_S)
 
     def status(self, state: State) -> ShardScalingStatus:
-        """Describe the latest load, and what holds a start now."""
+        """Return the shard workers' latest load, and what prevents starting another worker now."""
         seen = self._observe(state)
         hold = find_hold(seen)
         start = shard_scale(state).start
@@ -136,7 +139,10 @@ class ShardScalingLeader:
         await in_thread(command.launch, token, seen.state.cluster_id)
 
     async def _commit_start(self, operation: StartShardWorker) -> None:
-        """Wait until the outcome is known. Only this leader has the token, so it must not lose a committed start."""
+        """Commit a worker's start through Raft, retrying until the outcome is known.
+
+        Only this leader has the join token, so it must not abandon a start that may have been committed.
+        """
         request_id = f"{CAUSE}/{operation.token.node_id}"
         while True:
             try:

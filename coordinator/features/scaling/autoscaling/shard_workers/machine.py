@@ -1,4 +1,4 @@
-"""The replicated record of the shard workers that the autoscaler starts. The row is a message: do not modify it.
+"""The replicated record of the shard workers that the autoscaler starts. Do not modify the protobuf row.
 
 Invariants
 1. At most one start is open. It is committed, with its join token, before its command runs.
@@ -34,19 +34,19 @@ _ONLY_KEY = ""
 
 
 class ShardScaleChanged(RowChanged[ShardScale]):
-    """A start was opened, has failed or has ended."""
+    """The shard workers' scaling state has changed, as when a worker's start has begun, failed or ended."""
 
 
 SHARD_SCALE = Table[str, ShardScale]("shard_scale", lambda row: _ONLY_KEY, copy, copy, ShardScaleChanged)
 
 
 def shard_scale(source: State | Draft) -> ShardScale:
-    """Return the row, which is empty before the first start."""
+    """Return the shard workers' scaling state, which is empty until the autoscaler first starts a worker."""
     return SHARD_SCALE.of(source).get(_ONLY_KEY) or ShardScale()
 
 
 def shard_workers(source: State | Draft) -> list[Node]:
-    """Return the workers that count towards the maximum. One that is down does, because it may come back."""
+    """Return the shard workers that count towards `workers_max`, including those that are down and may come back."""
     members = (node for node in source.nodes.values() if node.state is not NodeState.LEFT)
     return [node for node in members if not node.is_stateless and not node.drain_requested]
 
@@ -101,7 +101,7 @@ def _forget_removed(draft: Draft, worker_id: str) -> None:
 
 
 def _fail_restored_start(draft: Draft) -> None:
-    """Fail a start that a backup shows as open. Its machine may belong to the original cluster by now."""
+    """Mark a worker's pending start as failed after a restore. Its machine may belong to the original cluster."""
     worker_id = shard_scale(draft).start.worker_id
     if not worker_id:
         return

@@ -45,7 +45,7 @@ class _Pool:
         self.size = size
         self.busy_slots = 0.0
         self.backlog = 0.0
-        """In tasks."""
+        """The number of tasks that wait for a slot."""
         self._starting_until_s: deque[float] = deque()
 
     @property

@@ -40,7 +40,7 @@ class PolicyScore:
 
 
 class Scorecard:
-    """Collects the steps of one simulation."""
+    """Accumulates the cost, utilization and backlog of each time step of a simulation into a `PolicyScore`."""
 
     def __init__(self, *, steps: int, step_s: float, first_size: int) -> None:
         self._steps = steps

@@ -17,7 +17,7 @@ from coordinator.features.scaling.autoscaling.simulation.trace_file import read_
 DURATION_S_MAX = 366 * DAY_S
 REQUEST_STEP_S = 5.0
 _MILLISECONDS_MIN = 1e11
-"""As seconds, this would be the year 5138; as milliseconds, it is 1973."""
+"""The smallest timestamp that is read as milliseconds (1973). As seconds, it would be in the year 5138."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +30,7 @@ class Trace:
     values: Sequence[float]
     """Busy slots that the load needs. NaN marks a gap."""
     source: str = "a time series"
-    """How the file was interpreted."""
+    """A description of the input for display, such as "500 requests of 2 s each"."""
 
     @property
     def duration_s(self) -> float:
@@ -41,7 +41,7 @@ class Trace:
         return max(value for value in self.values if not math.isnan(value))
 
     def scaled_to(self, peak: float) -> Trace:
-        """Return the same shape with another peak. A trace without load is unchanged."""
+        """Return the trace multiplied so that its highest value is `peak`. A trace without load is unchanged."""
         factor = peak / (self.peak or 1)
         return replace(self, values=[value * factor for value in self.values])
 

@@ -13,7 +13,10 @@ POLL_S = 0.5
 
 
 def roll_pool(instances: InstancesClient, pools: PoolsClient, pool: str) -> Iterator[str]:
-    """Yield a line for each step. Raises DefiniteError if the pool is not managed, or a new instance is unhealthy."""
+    """Replace a pool's managed instances one at a time, and yield progress messages.
+
+    Raises DefiniteError if the pool is not managed, or a new instance is unhealthy.
+    """
     old = {row.id for row in instances.list().instances if row.pool == pool and row.phase != "stopping"}
     if not old:
         raise DefiniteError(f"pool {pool!r} has no managed instances; use `clusterctl deploy` instead")

@@ -26,7 +26,10 @@ OUTPUT_BYTES_MAX = 1 << 20
 
 
 class CommandProvisioner:
-    """Runs the commands without a shell. Their inputs are environment variables, which other users cannot read."""
+    """Manages instances by running the operator's start, stop and list commands, without a shell.
+
+    The commands' inputs are environment variables, which other users cannot read.
+    """
 
     def __init__(self, scope: PoolScope) -> None:
         self._scope = scope

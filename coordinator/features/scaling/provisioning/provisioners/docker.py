@@ -11,7 +11,7 @@ from coordinator.features.scaling.provisioning.provisioners.interface import CAL
 
 
 class DockerProvisioner:
-    """Uses the engine that DOCKER_HOST names, or the local one."""
+    """Runs instances as containers on the Docker engine that DOCKER_HOST names, or on the local one."""
 
     def __init__(self, scope: PoolScope) -> None:
         self._scope = scope

@@ -46,7 +46,11 @@ class PoolScope:
 
     @property
     def labels(self) -> dict[str, str]:
-        """The labels of the pool's instances. Clusters with the same name must not remove each other's as orphans."""
+        """The pod or container labels that identify the pool's instances.
+
+        They include the cluster id, so that clusters with the same name do not remove each other's instances as
+        orphans.
+        """
         return {"fleet-coordinator/cluster-id": self.cluster_id, "fleet-coordinator/pool": pool_label(self.pool)}
 
     @property
@@ -58,8 +62,9 @@ class PoolScope:
 class Provisioner(Protocol):
     """Runs the instances of one pool.
 
-    The constructor takes a Scope and must not block or fail. The methods run concurrently in threads, may block, should
-    time out, and raise ProvisionerError. A new leader creates a new object, which must find the existing instances.
+    The constructor takes a PoolScope and must not block or fail. The methods run concurrently in threads, may block,
+    should time out, and raise ProvisionerError. A new leader creates a new object, which must find the existing
+    instances.
     """
 
     def start(self, instance_id: str, environment: Mapping[str, str]) -> None:

@@ -20,14 +20,14 @@ from coordinator.features.scaling.provisioning.provisioners.interface import CAL
 
 NAMESPACE_FILE = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace")
 PAGE_PODS = 100
-"""Decoding a response holds the GIL, so a large one would stall Raft."""
+"""The page size for listing pods. Decoding a response holds the GIL, so a large one would stall Raft."""
 FATAL_WAITS = ("ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull")
 
 Json = dict[str, Any]
 
 
 class KubernetesProvisioner:
-    """Uses $KUBECONFIG, the master's service account, or ~/.kube/config, in that order."""
+    """Runs instances as pods. Uses $KUBECONFIG, the master's service account, or ~/.kube/config, in that order."""
 
     def __init__(self, scope: PoolScope) -> None:
         self._scope = scope

@@ -24,10 +24,10 @@ from coordinator.features.scaling.provisioning.local_instance import LocalInstan
 from coordinator.features.scaling.provisioning.provisioners.interface import PoolScope
 
 DIRECTORY = "_instances"
-"""Not a valid id, so it cannot be a daemon's data directory."""
+"""The subdirectory of the data directory for instances. It is not a valid id, so no daemon's directory has it."""
 ARGUMENTS = ["-m", "worker_agent.main", "--dir"]
 LOGS_KEPT = 20
-"""Logs of removed instances, per pool."""
+"""How many log files of removed instances are kept per pool."""
 KILL_TIMEOUT_S = 5.0
 
 
