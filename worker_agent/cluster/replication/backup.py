@@ -61,14 +61,17 @@ class BackupRole:
         self._answered_us = 0
         self._owes_ack = False
         self._next_epoch = 0
-        """The epoch to persist before a handoff. The primary waits for confirmation."""
+        """The epoch reserved for a planned handoff, or 0. The primary waits for this replica to persist it."""
         self._handoff_epoch = 0
         self._owes_handoff_ack = False
         self._cursor: bytes | None = None
-        """While receiving a copy: the cursor after all queued store operations finish."""
+        """The cursor at which the next copy chunk must start, counting queued chunks; None unless receiving a copy."""
         self._has_last_chunk = False
         self._may_restart_copy = False
-        """No chunk was accepted since the last position was sent, so a first chunk is not a duplicate."""
+        """Whether a first chunk restarts the copy, instead of being treated as a duplicate.
+
+        True from when this replica sends its log position until it accepts a chunk.
+        """
         self.fresh_at = fresh_at
         self._fresh_next: tuple[int, Monotonic] | None = None
         self._disk.read_tail(core.node_id)
@@ -320,7 +323,10 @@ class BackupRole:
         return proto.start_sequence >= self._disk.applying or not self._disk.position.is_complete
 
     def _report_clearing(self) -> None:
-        """Tell the primary why its first chunk has no ack. An old copy of gigabytes takes minutes to set aside."""
+        """Tell the primary that its first chunk has no ack yet because this replica is still clearing its old data.
+
+        An old copy of gigabytes takes minutes to set aside.
+        """
         core = self._core
         if core.is_epoch_durable:
             message = core.message(core.epoch_seen)

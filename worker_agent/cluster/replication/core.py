@@ -83,13 +83,19 @@ class Disk:
         self.last_epoch = 0
         self.applying = 0
         self.digest: Digest | None = None
-        """The latest digest that the store has reported. It may be older than the applied position."""
+        """The latest digest (checksum of all rows) that the store has reported. It may predate the applied position."""
         self.operations: deque[StoreOperation] = deque()
         self._counts: dict[type, int] = {}
         self._runs: list[tuple[int, int]] = [(0, 0)]
-        """(first sequence, epoch) in ascending order, starting at the position that was applied at startup."""
+        """The (first sequence, epoch) of each run of log records that share an epoch, in ascending order.
+
+        The list starts at the position that was applied at startup.
+        """
         self.known_until = 0
-        """Log epochs are known up to here. Below `last` only after starting with unapplied records."""
+        """Sequence number up to which each record's epoch is known.
+
+        It is below `last` only after starting with unapplied records.
+        """
 
     def load(self, position: StorePosition) -> None:
         """Initialize from a newly opened store."""
@@ -255,11 +261,14 @@ class Core:
         self.handoff: ReceivedHandoff | None = None
         """The latest Handoff message received."""
         self.is_unconfirmed = False
-        """The store predates this process, and no other replica has confirmed that it was not rolled back."""
+        """Whether the store predates this process, and no other replica has confirmed that it was not rolled back."""
         self.is_restarted = False
-        """The store predates this process, and has neither served nor caught up with a serving primary since."""
+        """Whether the store predates this process, and has not yet served or caught up with a serving primary."""
         self.fork: Fork | None = None
-        """Where this replica resumed as primary from such a store, until the masters have recorded it."""
+        """The log position at which this replica resumed as primary from a store that predates this process.
+
+        Reset to None once the masters have recorded it.
+        """
         self.blocked_until = LONG_AGO
         """After a store failure, no write is attempted before this time."""
         self.block_reason = ""
@@ -269,7 +278,7 @@ class Core:
     # Epochs
 
     def observe_epoch(self, epoch: int) -> None:
-        """Record an epoch. Messages may reveal it once `is_epoch_durable` is true."""
+        """Raise `epoch_seen` to `epoch` and persist it. Messages may carry it once `is_epoch_durable` is true."""
         self.epoch_seen = max(self.epoch_seen, epoch)
         self.persist_epoch()
 
@@ -323,7 +332,7 @@ class Core:
     # Forks
 
     def resume(self, epoch: int) -> None:
-        """Note that this replica starts serving as primary."""
+        """Set `fork` to the end of the log if this replica starts serving as primary while `is_restarted` is set."""
         if self.is_restarted:
             self.is_restarted = False
             self.fork = Fork(self.shard_id, epoch, self.disk.last, self.disk.last_epoch)
@@ -338,7 +347,11 @@ class Core:
     # Leases
 
     def may_be_replaced(self, now: Monotonic) -> bool:
-        """Return True if the masters may have promoted an eligible replica, which grants this primary no lease."""
+        """Return True if too few replicas are in sync and the session lease has expired.
+
+        The masters may then have promoted a replica from outside the in-sync set (`Shard.eligible`), which grants this
+        primary no lease.
+        """
         return self.view is not None and self.is_below_minimum(self.view) and not self.has_session_lease(now)
 
     def is_below_minimum(self, view: ShardView) -> bool:
@@ -346,7 +359,10 @@ class Core:
         return len(view.in_sync) < view.min_in_sync
 
     def grant_lease(self, now: Monotonic, lease_s: float) -> float:
-        """Grant a lease and return its duration on the holder's clock."""
+        """Promise not to serve as primary for `lease_s` plus a margin for clock drift, and return `lease_s`.
+
+        The holder of the lease measures that duration on its own clock.
+        """
         self.promised_until = Monotonic(max(self.promised_until, now + lease_s * LEASE_MARGIN))
         return lease_s
 
@@ -372,7 +388,11 @@ class Core:
         self._is_blocked_by_epoch = isinstance(operation, SeeEpoch)
 
     def unblock(self, operation: StoreOperation) -> None:
-        """Clear the failure if this success shows recovery. Reads and epoch writes do not prove there is space."""
+        """Clear `block_reason` if the success of `operation` shows that the store is writable again.
+
+        Reads never show that. An epoch write does not prove that there is space, so it counts only if the operation
+        that failed was an epoch write too.
+        """
         if isinstance(operation, SeeEpoch) and not self._is_blocked_by_epoch:
             return
         if not isinstance(operation, ReadLog | ReadChunk):

@@ -39,7 +39,7 @@ COPY_CHUNKS_MAX = 3
 """Maximum number of chunks being read or awaiting an ack, per copy."""
 URGENT_HEARTBEAT_S = 0.01
 HEARTBEAT_SLOTS = 4
-"""Number of shared send slots per heartbeat interval."""
+"""Number of evenly spaced send times per heartbeat interval. All shards use them, so heartbeats travel together."""
 HEARTBEAT_EARLY_S = 0.002
 """How early a heartbeat may be sent, to allow for timer jitter."""
 TAIL_RECORDS_MAX = 4_096
@@ -151,7 +151,7 @@ class Copy:
     is_read: bool = False
     """True when the last chunk has been read."""
     unacknowledged: deque[bytes] = field(default_factory=deque)
-    """`next_cursor` of the chunks that were sent."""
+    """The `next_cursor` of each chunk that was sent and is not yet acknowledged, oldest first."""
     progress_at: Monotonic = LONG_AGO
     """When a chunk was last sent or acknowledged."""
 
@@ -164,18 +164,24 @@ class Follower:
     phase: Phase = Phase.DISCONNECTED
     is_joining: bool = False
     is_counted: bool = False
-    """A joining replica whose acks and lease are already required."""
+    """Whether commits already require this joining replica's acks, and reads its lease."""
     is_reported: bool = False
-    """Reported to the leader as caught up, so `is_counted` must stay set for this epoch."""
+    """Whether this joining replica was reported as caught up. `is_counted` must then stay set for this epoch."""
     is_complete: bool = False
     is_different: bool = False
     compared_until: int = 0
     wants_copy: bool = False
     """A joining replica needs a full copy whatever its position: its rows differ, or the primary's log is corrupt."""
     diverged_sequence: int = 0
-    """The end of a joining replica's log if that extends past a fork, else 0. Such a log is replaced, not continued."""
+    """The last sequence number of a joining replica whose log has records outside the shard's history, else 0.
+
+    Such a log (see `Fork`) is replaced by a copy, not continued.
+    """
     has_acknowledged: bool = False
-    """It has acknowledged an Append since reporting its position, so its log has no divergent suffix."""
+    """Whether the follower has acknowledged an Append since reporting its position.
+
+    If so, its log has no suffix that diverges from the primary's.
+    """
     next: int = 1
     previous_epoch: int = 0
     """Epoch of the record before `next`; 0 if the receiver will not check it."""
@@ -185,16 +191,16 @@ class Follower:
     """(last sequence, bytes, send time) of each unacknowledged Append that carried records."""
     unacknowledged_bytes: int = 0
     behind_since: Monotonic | None = None
-    """Send time of the oldest records that it has not written."""
+    """Send time of the oldest records that the follower has not acknowledged as durable; None if there are none."""
     is_reading: bool = False
     """A ReadLog for this follower is pending."""
     answered_us: int = 0
     heard_at_us: int = 0
     """Send time of its latest ack on this stream, on the follower's clock."""
     heard_at: Monotonic = LONG_AGO
-    """Arrival time of that ack, on the local clock."""
+    """Arrival time of the follower's latest ack, on the local clock."""
     epoch_on_disk: int = 0
-    """Highest epoch that it has reported as durable."""
+    """Highest epoch that the follower has reported as durable."""
     lease_until: Monotonic = LONG_AGO
     sent_at: Monotonic = LONG_AGO
     sent_us: int = 0
@@ -202,18 +208,24 @@ class Follower:
     """The commit point in the latest Append."""
     probe_at: Monotonic = LONG_AGO
     waits_since: Monotonic | None = None
-    """Since when it has been disconnected or has owed a response."""
+    """Since when the follower has been disconnected or has owed a response; None if it has answered everything."""
     opening_at: Monotonic = LONG_AGO
-    """When it last reported that its store is still opening."""
+    """When the follower last reported that its store is still opening."""
     progress_at: Monotonic = LONG_AGO
-    """While it joins a serving primary: when it last made progress or was waiting for the primary."""
+    """When a follower that joins a serving primary last made progress or was waiting for that primary.
+
+    The `stall_s` timeout counts from this time.
+    """
     copy: Copy | None = None
     copy_begun_us: int = 0
-    """Send time of the latest first chunk. Acks of earlier messages describe the store that this chunk wipes."""
+    """When the first chunk of the latest copy was sent.
+
+    That chunk wipes the follower's store, so acks of earlier messages describe data that is gone.
+    """
     copied_rows: int = 0
     copied_bytes: int = 0
     has_acknowledged_handoff: bool = False
-    """It has acknowledged the Handoff message."""
+    """Whether the follower has acknowledged the Handoff message."""
     stuck_reason: str = ""
     unreadable: str = ""
     """The local read error that stopped its copy, if any."""
@@ -355,7 +367,10 @@ class Follower:
         return ""
 
     def keeps_up(self, now: Monotonic, settings: ReplicaSettings) -> bool:
-        """Return True if it can become required: its digest matches, its lease is valid and it is not lagging."""
+        """Return True if this joining follower's digest matches, its lease is valid and it is not lagging.
+
+        The primary may then start to require its acks.
+        """
         is_equal = self.is_complete and not self.is_different and self.compared_until > 0
         is_streaming = self.phase is Phase.STREAMING and self.lease_until > now
         return is_equal and is_streaming and not self.lag_reason(now, settings)

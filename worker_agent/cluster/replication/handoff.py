@@ -39,7 +39,10 @@ from worker_agent.cluster.replication.streams import Streams
 QUIET_S = 0.05
 """How long to wait for a gap in writes. In-flight writes would otherwise lengthen the pause."""
 OWN_LEASE_S = 0.3
-"""The old primary's own lease, for the successor's first round trip. It cannot serve again until this expires."""
+"""Duration of the lease that the old primary grants its successor, to cover the successor's first round trip.
+
+The old primary cannot serve again until it expires.
+"""
 
 
 class HandoffPreparation:

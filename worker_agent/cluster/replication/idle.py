@@ -40,7 +40,10 @@ class IdleShards:
         """The time of each peer's latest response, on its own clock."""
 
     def update(self, now: Monotonic, shard_id: int, replica: Replica | None) -> bool:
-        """Return True if a replica needs no timer. Call after each of its steps."""
+        """Track whether a replica is an idle primary, and return True if so. Call after each of its steps.
+
+        An idle primary needs no timer, because `renew` renews its leases.
+        """
         primary = replica.idle_primary(now) if replica is not None else None
         if primary is not None:
             self._idle[shard_id] = primary
@@ -76,7 +79,7 @@ class IdleShards:
         self._heard_at_us.pop(node_id, None)
 
     def on_message(self, now: Monotonic, node_id: str, message: ShardMessage, is_response: bool) -> None:
-        """Handle a message that has no shard id."""
+        """Handle a peer's RenewLeases request or LeasesRenewed response. These have no single shard ID."""
         if is_response and message.HasField("leases_renewed"):
             self._on_response(now, node_id, message.leases_renewed)
         elif not is_response and message.HasField("renew_leases"):

@@ -10,16 +10,16 @@ from worker_agent.cluster.replication.interface import Settle
 
 IN_FLIGHT_RECORDS_MAX = 4_096
 IN_FLIGHT_BYTES_MAX = 16 << 20
-"""Writes beyond either limit fail with Overloaded."""
+"""Limits on the number and total size of one shard's in-flight writes. Further writes fail with Overloaded."""
 
 
 class InFlight:
-    """The tokens of pending writes, in log order."""
+    """The writes that a primary has accepted but not yet answered, in log order, identified by their Submit tokens."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
         self._waiting: deque[tuple[int, int, int]] = deque()
-        """(sequence, token, bytes)."""
+        """The (sequence number, Submit token, size in bytes) of each pending write, in log order."""
         self._bytes = 0
 
     def __len__(self) -> int:
@@ -47,7 +47,7 @@ class InFlight:
             self.settle(token, sequence=sequence)
 
     def reject_after(self, sequence: int, error: CoordinatorError) -> None:
-        """Fail the writes after `sequence` with a definite error."""
+        """Fail the writes after `sequence` with a definite error, which means that they will never be applied."""
         while self._waiting and self._waiting[-1][0] > sequence:
             _, token, size = self._waiting.pop()
             self._bytes -= size

@@ -44,7 +44,7 @@ class ShardView:
     shard_id: int
     lo: int
     hi: int
-    """First key hash after the range, at most 2^64."""
+    """Exclusive end of the shard's key hash range [lo, hi), at most 2^64."""
     epoch: int
     role: ReplicaRole
     primary: str
@@ -57,7 +57,7 @@ class ShardView:
     Afterwards, a missing store means data loss.
     """
     handoff_to: str = ""
-    """The successor in a planned handoff. The next epoch is reserved for it."""
+    """ID of the worker that becomes primary in a planned handoff, or empty. The next epoch is reserved for it."""
     is_sealed: bool = False
     """The primary must stop and have all replicas apply the whole log, ready for a split or merge."""
     parents: tuple[int, ...] = ()
@@ -68,12 +68,15 @@ class ShardView:
     restoring_from: str = ""
     """ID of the backup that is being loaded; empty for a shard that is open to clients."""
     base_sequence: int = 0
-    """Sequence number at which the shard's first stores start."""
+    """The log sequence number at which the empty stores of a new shard start."""
     has_absent: bool = False
-    """A worker has dropped out of the shard, and may return."""
+    """Whether a worker has left the shard's replica set and may return. The log is then kept for it to catch up."""
     min_in_sync: int = 1
-    """In-sync replicas that a write needs. With fewer, the primary also needs its session lease: an eligible replica
-    may replace it."""
+    """Minimum number of in-sync replicas needed to acknowledge a write.
+
+    With fewer, the primary also needs its session lease, because the masters may replace it with an eligible replica:
+    one that has left the in-sync set but still has every acknowledged write.
+    """
 
 
 # Events and actions. A commit creates about twenty, and a frozen dataclass takes ten times as long as a Struct.
@@ -164,7 +167,7 @@ class Settle(Struct, frozen=True):
 
 
 class Progress(enum.Enum):
-    """A replica's reported progress. The values match ReplicaProgress in session.proto."""
+    """How far a replica has carried out its assignment. The values match ReplicaProgress in session.proto."""
 
     ACCEPTED = 1
     SERVING = 2
@@ -185,9 +188,12 @@ class ReportReplica(Struct, frozen=True):
     is_unconfirmed: bool = False
     """The store may have been rolled back: no other replica has confirmed it since this process started."""
     fork: Fork | None = None
-    """Where it resumed as primary after a restart, until the masters have recorded that."""
+    """The log position at which this replica resumed as primary after a restart; None once the masters record it."""
     unacknowledged: Fork | None = None
-    """See `Shard.unacknowledged`."""
+    """The log position at which the primary stopped acknowledging writes because too few replicas were in sync.
+
+    None while enough are in sync. The masters store it as `Shard.unacknowledged`.
+    """
 
 
 ReplicaAction = StoreOperation | SendToPeer | Settle | ReportReplica
@@ -215,7 +221,7 @@ class ReplicaSettings:
     stall_s: float = 20.0
     """A joining replica is reported as stalled if it owes a response and makes no progress for this long."""
     probe_s: float = 0.1
-    """How often an unanswered probe is repeated."""
+    """Interval for resending an unanswered probe, the primary's request for a follower's log position."""
     handoff_wait_s: float = 0.5
     """Timeout for each handoff step: preparing, draining writes, and awaiting the successor's ack."""
 
@@ -226,7 +232,7 @@ class ReplicaSettings:
 
 
 class Transport(Protocol):
-    """Ordered streams to other workers. transport.py implements them on the links."""
+    """Ordered message streams to other workers. transport.py implements them on the worker-to-worker connections."""
 
     def follow(self, peers: Mapping[str, str]) -> None:
         """Keep streams open to `peers`, given as addresses by ID."""

@@ -97,9 +97,9 @@ class ReceivedHandoff:
 
     epoch: int
     last: int
-    """Sequence number of its last record."""
+    """Sequence number of the old primary's last log record."""
     last_epoch: int
-    """Epoch of that record."""
+    """Epoch of the old primary's last log record."""
     holders: tuple[str, ...]
     """All in-sync workers if each has the whole log on disk, which is then committed. Otherwise empty."""
     successor: str

@@ -64,11 +64,15 @@ class Primary:
         self._preparation = HandoffPreparation(core, self.streams)
         self.view = view
         self.since_epoch = view.epoch
-        """The first epoch of this tenure. Responses from earlier epochs are ignored."""
+        """The epoch since which this worker has been primary without a break. Older epochs' responses are ignored."""
         self.state = PrimaryState.WAITING
         self._writes = InFlight(core)
         self._unknown_until = 0
-        """Records up to here may have no token. Write evaluation cannot see them until they are applied."""
+        """The last sequence number at the time when in-flight writes were last failed with OutcomeUnknown.
+
+        Their records stay in the log, but write evaluation cannot see them until they are applied. New writes are
+        refused until then.
+        """
         self._barriers: deque[tuple[int, int]] = deque()
         self._drain_deadline = NEVER
         self._handoff_ack_deadline = NEVER
@@ -98,7 +102,10 @@ class Primary:
             self.state = PrimaryState.RECOVERING
 
     def _note_unacknowledged(self) -> None:
-        """Remember the commit point at which too few replicas were left. Task owners go on writing after it."""
+        """Record the commit point at which the in-sync set fell below `min_in_sync`, or clear it if the set recovered.
+
+        The log can still grow past that point, because the worker goes on writing the rows of its tasks.
+        """
         core, committed = self._core, self.streams.committed
         if not core.is_below_minimum(self.view):
             self._unacknowledged = None
@@ -111,7 +118,7 @@ class Primary:
 
     @property
     def is_serving(self) -> bool:
-        """Whether it accepts requests, subject to its leases."""
+        """Whether this primary is in the SERVING state. Reads also need valid leases (`may_read`)."""
         return self.state is PrimaryState.SERVING
 
     @property
@@ -122,7 +129,7 @@ class Primary:
 
     @property
     def is_idle(self) -> bool:
-        """Whether it has no write, barrier or handoff in progress."""
+        """Whether this primary has no write, read barrier, joining replica or handoff in progress."""
         return not (self._barriers or self.view.handoff_to) and self.streams.is_idle
 
     @property
@@ -133,12 +140,12 @@ class Primary:
 
     @property
     def has_applied_all(self) -> bool:
-        """Whether all committed records are applied, and only their writers were waiting for that."""
+        """Whether all committed records are applied, with no move, read barrier or store failure left to handle."""
         return self._is_plain and self.streams.committed == self._disk.position.applied
 
     @property
     def _is_plain(self) -> bool:
-        """Whether it serves in a durable epoch, with no move, barrier or failure in progress."""
+        """Whether this primary serves in a durable epoch, with no move, read barrier or store failure in progress."""
         view, core = self.view, self._core
         is_moving = view.joining or view.handoff_to or view.is_sealed
         if self.state is not PrimaryState.SERVING or is_moving or self._barriers:
@@ -157,7 +164,11 @@ class Primary:
         return self.is_idle and core.is_epoch_durable and not core.block_reason and self.streams.have_leases(now)
 
     def begin_renewal(self, now: Monotonic, now_us: int) -> bool:
-        """Record that a lease renewal replaces this idle primary's heartbeats. Returns False if it must run instead."""
+        """Record that a batched lease renewal (idle.py) is being sent in place of this idle primary's heartbeats.
+
+        Returns False if a follower owes a response or a lease has expired. The caller must then advance the replica,
+        which sends its own heartbeats.
+        """
         required = self.streams.required
         for follower in required:
             if follower.waits_since is not None:

@@ -84,7 +84,10 @@ class Replica:
         self._lost_reason = ""
         self._reported: ReportReplica | None = None
         self._report_inputs: tuple[object, ...] = ()
-        """The inputs of the last report, except for timeouts, which are checked periodically."""
+        """The state from which the last report to the leader was built, kept to detect changes.
+
+        It does not reflect lag timeouts, which are checked periodically.
+        """
         self._next_check_at = started_at
         self._wake: Monotonic | None = None
 
@@ -92,12 +95,12 @@ class Replica:
 
     @property
     def is_primary(self) -> bool:
-        """Whether it is primary in the newest epoch that it knows."""
+        """Whether this replica is primary in the newest epoch that it knows."""
         return isinstance(self._role, Primary)
 
     @property
     def is_serving(self) -> bool:
-        """Whether it accepts requests, subject to its leases."""
+        """Whether this replica is a primary in the SERVING state. Reads also need valid leases (`may_read`)."""
         return isinstance(self._role, Primary) and self._role.is_serving
 
     def may_read(self, now: Monotonic) -> bool:
@@ -142,12 +145,12 @@ class Replica:
 
     @property
     def view(self) -> ShardView | None:
-        """The current view, from an assignment or a handoff."""
+        """The shard's current epoch, roles and replica set, from an assignment or a handoff; None before the first."""
         return self._core.view
 
     @property
     def epoch(self) -> int:
-        """Highest epoch that it knows of."""
+        """The shard's highest epoch that this replica knows of."""
         return self._core.epoch_seen
 
     @property
@@ -200,13 +203,16 @@ class Replica:
         return self.on_advance(now) if self.take(now, event) else ReplicaStep(self.take_actions(), self._wake)
 
     def take_actions(self) -> tuple[ReplicaAction, ...]:
-        """Return the actions so far. They must be performed before the next event from the store."""
+        """Remove and return the queued actions. They must be performed before the next event from the store."""
         actions = tuple(self._core.actions)
         self._core.actions.clear()
         return actions
 
     def take(self, now: Monotonic, event: ReplicaEvent) -> bool:
-        """Handle an event without advancing, so that several can share one `on_advance`. Return whether it is due."""
+        """Handle an event, and return whether the caller must then call `on_advance`.
+
+        Unlike with `on_event`, several events can share one `on_advance` call.
+        """
         core, role = self._core, self._role
         match event:
             case StoreDone():

@@ -35,7 +35,7 @@ CHUNK_TIMEOUT_FACTOR = 3.0
 
 
 class Streams:
-    """The followers of one primary."""
+    """Sends one primary's log records and shard copies to its followers, and tracks their acks and leases."""
 
     def __init__(self, core: Core, tail: Tail) -> None:
         self._core = core
@@ -45,13 +45,13 @@ class Streams:
         self.followers: dict[str, Follower] = {}
         self.required: list[Follower] = []
         self.is_serving = False
-        """Copies are sent only while the primary is serving."""
+        """Whether the primary is serving requests. Shard copies are sent only while it is."""
         self.is_urgent = False
-        """Send heartbeats faster, because a seal is waiting for all replicas to apply the log."""
+        """Whether to send heartbeats faster, because a sealed shard is waiting for all replicas to apply the log."""
         self.committed = 0
-        """Records up to here are durable on all required replicas."""
+        """The commit point: the sequence number up to which records are durable on all required replicas."""
         self.sent_until = 0
-        """A follower may have the records up to here even without an ack, which a broken stream can lose."""
+        """Highest sequence number sent to any follower. It may have arrived even without an ack, which can be lost."""
         self.caught_up_count = 0
         """Incremented when a replica catches up, to trigger a new report."""
         self._grace_until = LONG_AGO
@@ -59,7 +59,7 @@ class Streams:
         self._move_id = 0
 
     def follow_view(self, now: Monotonic, view: ShardView) -> None:
-        """Update the followers from an assignment. A reported replica stays counted while it is joining."""
+        """Update the followers from an assignment. A joining replica that was reported as caught up stays required."""
         own = self._core.node_id
         before, self.followers = self.followers, {}
         for node_id in (*view.in_sync, *view.joining):
@@ -126,11 +126,14 @@ class Streams:
         return is_applied and all(each.durable == last and not each.is_joining for each in self.followers.values())
 
     def caught_up(self) -> tuple[str, ...]:
-        """Return the joining replicas that the leader may promote."""
+        """Return the IDs of the joining replicas that have caught up, which the leader may add to the in-sync set."""
         return tuple(sorted(each.node_id for each in self.followers.values() if each.is_joining and each.is_reported))
 
     def lagging(self, now: Monotonic) -> dict[str, str]:
-        """Return reasons by worker ID: lagging or stalled followers, and this worker if it cannot read a copy."""
+        """Return the replicas to report as lagging, as a map from worker ID to reason.
+
+        These are the lagging or stalled followers, and this worker itself if it cannot read its rows for a copy.
+        """
         if now < self._grace_until:
             return {}
         settings = self._core.settings
@@ -312,7 +315,7 @@ class Streams:
     # Sending
 
     def pump(self, now: Monotonic) -> None:
-        """Send all messages that are due and fit in the windows."""
+        """Send each follower the probes, records and heartbeats that are due, as far as its send window allows."""
         for follower in self.followers.values():
             if follower.phase is Phase.PROBING:
                 self._probe(now, follower)
@@ -405,7 +408,10 @@ class Streams:
     # Joining replicas
 
     def evaluate_joining(self, now: Monotonic) -> None:
-        """Count the joining replicas that keep up, and report those that have caught up (ordering rule 1)."""
+        """Require acks from the joining replicas that keep up, and mark those that have caught up for reporting.
+
+        See ordering rule 1 in the module docstring.
+        """
         disk = self._core.disk
         for follower in self.followers.values():
             if not follower.is_joining or follower.is_reported:

@@ -4,9 +4,9 @@
     send(is_response=False)      --> _Outgoing -- requests -->  Open --> on_message(is_response=False)
     on_message(is_response=True) <-- _Outgoing <-- responses -- Open <-- send(is_response=True)
 
-Each shard has its own lane, so its messages stay in order and overtake other shards' large ones. Unsent messages are
-dropped when a stream closes, and `on_lost` is called before the next stream carries anything. A peer's new stream
-replaces its old one, since the peer has restarted or reconnected.
+Each shard has its own send queue (lane) within a stream, so its messages stay in order and overtake other shards' large
+ones. Unsent messages are dropped when a stream closes, and `on_lost` is called before the next stream carries anything.
+A peer's new stream replaces its old one, since the peer has restarted or reconnected.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class _Outgoing:
     def __init__(self, owner: Replication, node_id: str, address: str) -> None:
         self.address = address
         self.call: Call | None = None
-        """Set while it is connected."""
+        """The streaming call to the peer; None while disconnected."""
         self._owner = owner
         self._node_id = node_id
         self._task = asyncio.create_task(self._run(), name=f"replication to {node_id}")
@@ -159,7 +159,7 @@ class Replication(ReplicationServiceServicer):
             call = outgoing.call if (outgoing := self._outgoing.get(node_id)) else None
         if call is None:
             return
-        if call.unacked_bytes < WINDOW_BYTES:  # It has not been waiting for credit.
+        if call.unacked_bytes < WINDOW_BYTES:  # Flow control is not blocking the stream, so it is not stalled.
             call.credited_at_s = call.link.loop.time()
         call.send(message, message.shard_id)
         if call.unacked_bytes > QUEUE_BYTES_MAX and call.link.loop.time() >= call.credited_at_s + QUEUE_STALL_S:

@@ -27,9 +27,9 @@ from coordinator.common.model.errors import CorruptData, UpgradeRequired
 from worker_agent.cluster.replication.interface import ReplicaRole, ShardView
 
 MAGIC = b"WASSIGN2"
-"""Its digit is the format of the whole data directory."""
+"""The first bytes of the assignment file. The final digit is the format version of the whole data directory."""
 _HEADER = struct.Struct(">8sIII")
-"""Magic, cluster id length, assignment length, CRC-32 of both values."""
+"""The assignment file's header: MAGIC, cluster ID length, assignment length, and CRC-32 of the ID and assignment."""
 _ROLES = {role.value: role for role in ReplicaRole}
 
 
@@ -62,11 +62,15 @@ class ApplyResult:
     """Rate limit for sending shard copies; 0 for unlimited."""
     next_write: Persist | None
     ignored: tuple[str, ...]
-    """The reason for each ignored entry."""
+    """One message for each shard of the assignment that was ignored, because of a stale epoch or an unknown role."""
 
 
 class AssignmentTracker:
-    """Tracks the worker's assignments. `stored` is the decoded file, if any. `min_in_sync` is this worker's own."""
+    """Orders the writes of the worker's assignments, and derives the shards to host from each durable one.
+
+    `stored` is the decoded assignment file, if any. `min_in_sync` is this worker's configured value; an assignment's
+    value applies if it is higher.
+    """
 
     def __init__(self, stored: Stored | None, min_in_sync: int) -> None:
         self._min_in_sync = min_in_sync
@@ -95,7 +99,7 @@ class AssignmentTracker:
 
     @property
     def jobs_owned(self) -> tuple[str, ...]:
-        """Jobs that this worker owns, sorted."""
+        """Sorted IDs of the cron jobs for which this worker is the first choice (rank 0)."""
         return tuple(sorted(job.job_id for job in self._jobs if job.rank == 0))
 
     @property

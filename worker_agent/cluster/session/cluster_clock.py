@@ -15,7 +15,10 @@ from coordinator.common.model import Clock, Monotonic, WallMs
 
 STEP_MS_MIN = 1_000
 STEP_AFTER_S = 30.0
-"""A correction of `STEP_MS_MIN` or more waits this long. A leader whose clock has jumped is replaced sooner."""
+"""How long the leader's time must differ from this clock by `STEP_MS_MIN` or more before this clock jumps to it.
+
+A leader whose clock has jumped is replaced sooner.
+"""
 
 
 class ClusterClock:
@@ -27,7 +30,7 @@ class ClusterClock:
         self._offset_ms = local.wall_ms() - 1000 * local.monotonic()
         self._disputed_since: Monotonic | None = None
         self.is_set = False
-        """False until the first grant. Until then the time is this worker's own, and may be wrong."""
+        """Whether a lease grant has supplied the leader's time. Until then the time is local, and may be wrong."""
 
     def wall_ms(self) -> WallMs:
         return WallMs(round(1000 * self._local.monotonic() + self._offset_ms))

@@ -42,19 +42,19 @@ _log = logging.getLogger(__name__)
 
 
 class LaunchRunner(Protocol):
-    """The launcher interface that the driver uses."""
+    """Runs the cron job launches that the leader dispatches to this worker."""
 
     @property
     def slots_free(self) -> int:
-        """Number of additional dispatches that would be accepted now."""
+        """Number of additional cron launches that this worker would accept now."""
         ...
 
     async def launch(self, dispatch: session_pb2.LaunchDispatch) -> None:
-        """Accept or decline a dispatch. Idempotent per token."""
+        """Accept or decline a launch from the leader. Idempotent per token (job ID, scheduled time and attempt)."""
         ...
 
     def pending_reports(self) -> Sequence[session_pb2.LaunchReport]:
-        """Return the unacknowledged reports."""
+        """Return the launch reports that the leader has not acknowledged."""
         ...
 
     async def stop_launch(self, stop: session_pb2.LaunchStop) -> None:
@@ -62,11 +62,11 @@ class LaunchRunner(Protocol):
         ...
 
     def set_lease_end(self, until: Monotonic) -> None:
-        """Update the lease expiry."""
+        """Set the time at which the worker's session lease expires."""
         ...
 
     def end_lease(self, reason: str) -> None:
-        """Abort all runs without a result."""
+        """Abort all running launches without a result, because the session lease has ended."""
         ...
 
     def known_launches(self) -> Sequence[session_pb2.LaunchToken]:
@@ -145,9 +145,9 @@ class SessionDriver:
         self._loop = asyncio.get_running_loop()
         self.ended: asyncio.Future[interface.End] = self._loop.create_future()
         self._lease_number = 0
-        """Incremented whenever a lease ends."""
+        """Number of session leases that have ended. A launch that was queued under an earlier number is dropped."""
         self._lease_until = NO_LEASE
-        """The expiry last passed to the launcher."""
+        """The session lease's expiry time, as last passed to the launcher."""
         self._storage_problem = ""
         self._sessions_opened = 0
         self._in_contact_since_ms = 0
@@ -165,7 +165,7 @@ class SessionDriver:
         self._logged_refusal = ""
         self._reports: dict[int, session_pb2.ReplicaReport] = {}
         self._starts: dict[tuple[str, int, int], asyncio.TimerHandle] = {}
-        """Timers of delayed RUNNING reports, by token."""
+        """Timers that send the delayed RUNNING reports of launches, by (job ID, scheduled time, attempt)."""
 
     @property
     def storage_problem(self) -> str:

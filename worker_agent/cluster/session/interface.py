@@ -127,7 +127,7 @@ Event = MastersFound | StreamOpened | Received | StreamEnded | AssignmentApplied
 
 @dataclass(frozen=True, slots=True)
 class FindMasters:
-    """Ask discovery; answer with MastersFound."""
+    """Look up the masters' addresses through service discovery. The driver answers with MastersFound."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,7 +178,7 @@ class Apply:
 
 @dataclass(frozen=True, slots=True)
 class RunLaunch:
-    """Run a committed launch."""
+    """Start a cron job launch that the masters have committed and dispatched to this worker."""
 
     dispatch: session_pb2.LaunchDispatch
 
@@ -200,7 +200,7 @@ class SetClock:
 
 @dataclass(frozen=True, slots=True)
 class AbortRuns:
-    """The lease ended: abort all runs without a result and discard pending dispatches."""
+    """Abort all running cron launches without a result and discard pending ones, because the session lease ended."""
 
     reason: str
 

@@ -66,7 +66,7 @@ class KeyCache(TableCache):
         return self._known.keys
 
     async def _update(self) -> None:
-        if not self._cluster_id():  # Only a member may fetch them.
+        if not self._cluster_id():  # Only a worker that has joined the cluster may fetch the keys.
             return
         response = await self._masters.call(
             lambda link: link.stub(KeyServiceStub).GetClusterKeys, GetClusterKeysRequest(), FETCH_TIMEOUT_S

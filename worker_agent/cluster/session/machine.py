@@ -152,7 +152,7 @@ class WorkerSession:
         self._hint = ""
         self._failed_rounds = 0
         self._timeouts: Counter[str] = Counter()
-        """Connect and Welcome timeouts since the last lease grant, by address."""
+        """Number of connection attempts and handshakes that timed out since the last lease grant, by master address."""
         self._timeout_factor = 1.0
         self.lateness = Lateness()
         self._leader_slowdown = 1.0
@@ -207,7 +207,10 @@ class WorkerSession:
         return self._cluster_id
 
     def slowdown(self) -> float:
-        """Return the factor for this worker's timeouts (slowness.py)."""
+        """Return the factor, at least 1, for lengthening timeouts while this worker or the leader is short of CPU.
+
+        See coordinator/common/model/slowness.py.
+        """
         return max(self.lateness.slowdown(), self._leader_slowdown)
 
     def has_lease(self, now: Monotonic) -> bool:

@@ -13,11 +13,11 @@ from collections import deque
 from coordinator.api.v1 import session_pb2
 
 BATCH_BYTES_MAX = 1 << 20
-"""A batch ends with the report that reaches this size."""
+"""Size limit of a batch of launch reports. The report that reaches the limit is still included."""
 
 
 class Outbox:
-    """Decides which message to write next."""
+    """The send queue of a session stream. It batches launch reports, and lets other messages overtake them."""
 
     def __init__(self) -> None:
         self._ready: deque[session_pb2.OpenRequest] = deque()

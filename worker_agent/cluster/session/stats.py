@@ -5,11 +5,15 @@ from __future__ import annotations
 from coordinator.api.v1 import session_pb2
 
 FULL_REPORT_AFTER_S = 9.0
-"""The leader reconsiders splits and merges when a shard is reported. This is just under an idle worker's interval."""
+"""Time after a full stats report from which the next report again includes the unchanged shards.
+
+The leader reconsiders splits and merges when a shard is reported. The value is just under an idle worker's reporting
+interval.
+"""
 
 
 class StatsFilter:
-    """Remembers the last report. Call `reset` whenever the leader may no longer have it."""
+    """Reduces a stats report to the shards that changed. Call `reset` whenever the leader may lack the last report."""
 
     def __init__(self) -> None:
         self._last: session_pb2.ShardStatsReport | None = None

@@ -20,7 +20,7 @@ from coordinator.common.tls.diagnosis import tls_problem
 from worker_agent.cluster.session.outbox import Outbox
 
 MESSAGE_BYTES_MAX = 64 << 20
-"""An assignment of 65,536 shards is about 8 MiB; gRPC's default limit is 4 MiB."""
+"""Maximum size of a session message. An assignment of 65,536 shards is about 8 MiB; gRPC's default limit is 4 MiB."""
 CHANNEL_OPTIONS = (
     *FIXED_WINDOW,
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),

@@ -13,8 +13,10 @@ from coordinator.api.v1 import session_pb2
 from coordinator.common.model import Monotonic
 
 WINDOW_S = 1.0
-"""The minimum covers the last one to two windows. If this machine's clock pauses, runs start early by that amount until
-the older samples expire."""
+"""Length of a sampling window. Delay is measured against the fastest message of the current and previous windows.
+
+If this machine's clock pauses, cron launches start early by that amount until the older samples expire.
+"""
 
 
 class DelayEstimator:

@@ -17,7 +17,7 @@ from worker_agent.cluster.storage.commit_loop import CommitLoop
 from worker_agent.cluster.storage.store import StoreSettings
 
 HEARTBEATS_PER_LEASE = 2
-"""With two renewals per lease, an ack can be half a lease late before reads have to wait."""
+"""Heartbeats per replica lease period. With two, an ack can be half a lease late before reads have to wait."""
 
 
 def replica_settings(config: ClusterConfig) -> ReplicaSettings:
@@ -95,9 +95,9 @@ class ShardContext:
     """Called synchronously and in order when a shard starts or stops serving."""
     idle: IdleShards
     on_repaired: Callable[[HostedShard], None] = lambda shard: None
-    """Called when a last copy can read rows or index entries again that were corrupt."""
+    """Called when corrupt rows or index entries of a shard's only in-sync replica have become readable again."""
     slowdown: Callable[[], float] = lambda: 1
-    """Returns the factor for this worker's timeouts."""
+    """Returns the factor, at least 1, by which to lengthen timeouts while this worker is short of CPU."""
     is_crowded: bool = False
     """The worker has so many shards that newly opened stores must save memory."""
     copy_rate: CopyRate = field(default_factory=CopyRate)

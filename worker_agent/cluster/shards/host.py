@@ -106,12 +106,12 @@ class Shards:
         self._lows: list[int] = []
         self._closing: dict[int, asyncio.Task[None]] = {}
         self._parent_locks: dict[int, asyncio.Lock] = {}
-        """Held while a child is built from the parent's store."""
+        """Locks by parent shard ID, each held while a split or merge builds a new store from that parent's store."""
         self.retained = RetainedCopies(node_id, directory, clock, settings.delete_delay_s, self._is_in_use)
         self._renewing: asyncio.Task[None] | None = None
         self._sweeping: asyncio.Task[None] | None = None
         self.disk_levels: dict[str, int] = {}
-        """The workers, including this one, whose disks are nearly full (state/space.py)."""
+        """The disk level, LOW or FULL (state/space.py), of each worker that is short of space, including this one."""
         self._redirects = Redirects()
         self._addresses: dict[str, str] = {}
         self._corrupt: set[int] = set()
@@ -388,7 +388,7 @@ class Shards:
 
     @property
     def is_swept(self) -> bool:
-        """Whether the unused stores are known, and may be opened."""
+        """Whether the startup cleanup of the store directory (`_sweep`) has ended, so unused stores may be opened."""
         return self._sweeping is not None and self._sweeping.done()
 
     def reports(self) -> tuple[session_pb2.ReplicaReport, ...]:
@@ -412,7 +412,10 @@ class Shards:
         return self._clock.monotonic() - (self._started_at if ended_at is None else ended_at)
 
     async def stats(self) -> session_pb2.ShardStatsReport:
-        """Return the sizes of the shards that this worker is primary of, and its copies that follow no primary."""
+        """Build the stats report for the leader: the sizes of this worker's primary shards, and its idle stores.
+
+        A store is idle if it is no longer assigned here, or has had no serving primary for two lease periods.
+        """
         stats = [await shard.stats() for shard in self.shards if shard.is_primary]
         copies = await self.retained.scan(self._shards) if self.is_swept else []
         copies += filter(None, (shard.idle_copy() for shard in self.shards))

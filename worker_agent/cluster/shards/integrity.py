@@ -36,7 +36,7 @@ VERIFICATION_ERROR_TTL_S = 5.0
 FAILURES_MAX = 50
 RETRY_DELAY_S = 0.1
 RECHECK_S = 5.0
-"""How often a last copy reads a corrupt batch again."""
+"""Interval at which a shard's only in-sync replica rereads a corrupt batch, to see whether it has been repaired."""
 
 Result = TypeVar("Result")
 
@@ -92,9 +92,9 @@ class StoreIntegrity:
         self._abandon = abandon
         self._on_repaired = on_repaired
         self.corruption = ""
-        """Describes the known corruption of a last copy; empty if there is none."""
+        """The error message for corruption found while this is the shard's only in-sync replica; empty if none."""
         self.is_abandoned = False
-        """True if the store's files must not be reused."""
+        """Whether the replica was stopped because its store is corrupt. Its files must not be reused."""
         self._verification_error = ""
         """The error from the latest verification of a last copy."""
         self._verified_until_s = 0.0
@@ -107,7 +107,7 @@ class StoreIntegrity:
         self._has_corrupt_index = False
 
     def report_corruption(self, error: CorruptData) -> bool:
-        """Handle corruption. Returns True if the replica is abandoned, or False for a last copy."""
+        """Abandon the corrupt replica and return True. If no other is in sync, start a repair and return False."""
         self._scrub_stats.record_corrupt(self._shard_id)
         if self._is_last_copy():
             message = str(error).removesuffix(f"; {ADVICE}")  # The advice assumes another copy.
@@ -271,6 +271,6 @@ class StoreIntegrity:
 
 
 def _rebuild_indexes(store: ShardStore) -> bool:
-    """Return True, because None stands for a call that was dropped or has failed."""
+    """Rebuild the store's indexes. Returns True, because the caller gets None for a dropped or failed call."""
     store.rebuild_indexes()
     return True

@@ -26,9 +26,9 @@ from worker_agent.cluster.storage.store import ShardStore, StoreSettings, create
 
 OPEN_RETRY_S = 1.0
 OPEN_RETRY_S_MAX = 10.0
-"""Bounds of the exponential backoff. An attempt may write most of a shard before it fails."""
+"""Minimum and maximum backoff between attempts to open a store. A failed attempt may have written most of a shard."""
 QUIET_ATTEMPTS = 3
-"""Report a problem after this many failures, which take 3 s."""
+"""Number of failed attempts to open a store before the problem is reported. They take 3 s."""
 FIRST_ATTEMPTS_MAX = 4
 """Give up on a shard that has no data yet after this many failures, which take 7 s."""
 
@@ -41,7 +41,10 @@ class FoundStore:
 
     store: ShardStore
     is_new: bool
-    """A new store has granted no leases. Any parent's primary stopped before the split or merge."""
+    """Whether the store was just created, so that there is no earlier lease to wait out.
+
+    That holds after a split or merge too, because the parent's primary stopped before it.
+    """
 
 
 def find_store(

@@ -42,7 +42,7 @@ class RetainedCopies:
         self._retention_s = retention_s
         self._is_in_use = is_in_use
         self._known: dict[Path, tuple[ShardCopy, Monotonic]] = {}
-        """Each copy, with the time at which it was first listed."""
+        """The description of each unused store and the time at which `scan` first found it, by path."""
         self._lock = asyncio.Lock()
 
     async def release(self, path: Path) -> None:
@@ -106,7 +106,7 @@ class RetainedCopies:
         return [f"{path.relative_to(self._root).as_posix()} ({why})" for path, why in problems.items() if why]
 
     async def _purge(self, path: Path, user: str, generation: int) -> str:
-        """Return why a copy still holds the user, if it may."""
+        """Purge an erased user from one unused store. Return why the data may still be there, or an empty string."""
         copy = self._known[path][0] if path in self._known else await in_thread(inspect_store, path)
         if not copy.lo <= key_hash(user) < (copy.hi or HASH_SPACE):
             return ""

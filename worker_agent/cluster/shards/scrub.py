@@ -37,7 +37,7 @@ class Scrubbable(Protocol):
 
 
 class Scrub:
-    """Checks all shards repeatedly."""
+    """Reads all of a worker's stores once every `round_s` seconds to verify their checksums."""
 
     def __init__(
         self, shards: Callable[[], Sequence[Scrubbable]], round_s: float, stats: ScrubStats, clock: Clock

@@ -35,8 +35,11 @@ from worker_agent.cluster.storage.queue import CHUNK_BYTES, HUNG_WRITE_FACTOR, S
 from worker_agent.cluster.storage.retention import describe_store
 
 BACKUP_FLUSH_FACTOR = 2
-"""Multiplies a backup's flush limits. It normally flushes where its primary has, so that their digests can be compared.
-Its own limits are only a fallback."""
+"""Factor by which a backup replica's thresholds for flushing its write buffer exceed the primary's.
+
+A backup normally flushes at the same log positions as its primary, so that their digests can be compared. Its own
+thresholds are only a fallback.
+"""
 NEVER_PROMISED = Monotonic(-math.inf)
 
 _log = logging.getLogger(__name__)
@@ -218,7 +221,7 @@ class LocalShard:
             self._run_step(now, self._replica.on_event(now, event))
 
     def take(self, event: interface.ReplicaEvent) -> None:
-        """Like `feed`, but let the replica advance once for all events in this tick of the commit loop."""
+        """Pass an event to the replica like `feed`, but defer `advance`, so that a batch of events shares one call."""
         if (replica := self._replica) is not None:
             if replica.take(self._context.clock.monotonic(), event):
                 self._context.commits.defer(self.advance)
@@ -230,7 +233,7 @@ class LocalShard:
         self.advance()
 
     def advance(self) -> None:
-        """Let the replica do whatever is due."""
+        """Advance the replica state machine to the current time, and perform the resulting actions."""
         if self._replica is not None:
             now = self._context.clock.monotonic()
             self._run_step(now, self._replica.on_advance(now))
@@ -329,7 +332,7 @@ class LocalShard:
         self.take(event)
 
     def active_queue(self) -> StoreQueue | None:
-        """Return the queue of the store, while the replica uses it."""
+        """Return the store's operation queue, or None if the shard is not open or its replica is lost."""
         return self._queue if self.is_open and not self._is_lost else None
 
     def _is_last_copy(self) -> bool:

@@ -24,30 +24,40 @@ from worker_agent.cluster.state.space import FULL, LOW
 from worker_agent.cluster.storage.store import ShardStore
 
 FILL_BYTES_PER_S = 200 << 20
-"""The disk is measured again before writes at this rate could make it low, within the next two bounds."""
+"""Assumed maximum rate at which the disk fills up, which determines how often its free space is measured.
+
+The next measurement comes before writes at this rate could reach the LOW level, with a delay between MEASURE_S_MIN and
+MEASURE_S_MAX.
+"""
 MEASURE_S_MIN, MEASURE_S_MAX = 0.1, 5.0
 INTERVAL_S = 5.0
 FREE_BYTES_KEPT = 4 << 20
-"""Free pages that a store keeps unless the disk is low. Trimming its log frees 2 MiB, which it soon needs again."""
+"""Bytes of free pages that a store keeps instead of returning them to the file system, unless disk space is low.
+
+Trimming the store's log frees 2 MiB, which it soon needs again.
+"""
 PURGE_TIME_SHARE = 0.05
-"""A purge copies the whole shard, so erasures that follow it closely share the next one."""
+"""Fraction of the time that a shard may spend on purges, which rewrite its file without erased users' data.
+
+A purge copies the whole shard, so a pause follows it. Erasures during the pause share the next purge.
+"""
 PURGE_WAIT_S_MAX = 600.0
 
 _log = logging.getLogger(__name__)
 
 
 class DiskUpkeep:
-    """The background work on the disk of one worker's shards."""
+    """Measures a worker's free disk space, shrinks its stores and purges erased users' data, in the background."""
 
     def __init__(self, shards: Shards) -> None:
         self._shards = shards
         self.level = 0
-        """0, LOW or FULL."""
+        """How full this worker's disk is: LOW or FULL (state/space.py), or 0 if it has enough free space."""
         self._purges: WeakKeyDictionary[LocalShard, tuple[float, str]] = WeakKeyDictionary()
         """When each shard may be purged again, and why its last attempt failed."""
 
     async def run(self) -> None:
-        """Work until cancelled."""
+        """Periodically measure the disk, purge and shrink the stores, and replace the commit log, until cancelled."""
         await asyncio.gather(self._measure(), self._clean_stores(), self._replace_commit_log())
 
     async def _measure(self) -> None:
@@ -95,7 +105,7 @@ class DiskUpkeep:
                 return
 
     async def purge_copies(self, user: str, generation: int) -> list[str]:
-        """See `RetainedCopies.purge`."""
+        """Remove an erased user from the unused stores, and describe the files that may still hold the data."""
         if not self._shards.is_swept:
             return ["any file (the worker is starting)"]
         return await self._shards.retained.purge(user, generation, [shard.shard_id for shard in self._shards.shards])

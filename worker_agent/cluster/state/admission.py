@@ -22,21 +22,21 @@ WRITES_MAX = 2_048
 WRITE_BYTES_MAX = 64 << 20
 """Limits on uncommitted writes. Replicas clear this backlog in about a second, well within the lag timeout."""
 WRITES_RESERVED = 4
-"""Each shard may have this many regardless of WRITES_MAX, so that a stalled shard cannot block the others."""
+"""Uncommitted writes that each shard may have despite WRITES_MAX, so that a stalled shard cannot block the others."""
 RETRY_AFTER_S = 0.1
 
 
 class Admission:
-    """The limits of one worker. Use only on the event loop."""
+    """Queues or rejects a worker's state requests under overload. Use only on the event loop."""
 
     def __init__(self) -> None:
         self.rejected = RecentRate()
-        """Operations that were rejected or dropped, on the event loop's clock."""
+        """The recent rate of operations that were rejected or expired before starting, on the event loop's clock."""
         self._slice_end_s: float | None = None
         self._next_slice = asyncio.Lock()
         self._queued = self._queued_bytes = 0
         self._queue_delay_s = 0.0
-        """The latest wait for a slice; 0 once the queue is empty."""
+        """How long the most recently dequeued request waited in `wait_for_slice`; 0 once the queue is empty."""
         self._writes = self._write_bytes = 0
         self._writes_by_shard: Counter[int] = Counter()
 

@@ -13,7 +13,10 @@ from worker_agent.cluster.storage.interface import Reader
 
 LIST_USERS_MAX = 1_000
 IMPORT_BYTES_MAX = writes.READ_BYTES_MAX + (2 << 20)
-"""Fits the largest export batch: an almost full batch plus one scan page with its keys."""
+"""Maximum size of an import request.
+
+It fits the largest export batch: an almost full batch plus one scan page with its keys.
+"""
 
 
 def list_users(request: state_pb2.ListUsersRequest, reader: Reader, hi: int) -> state_pb2.ListUsersResponse:

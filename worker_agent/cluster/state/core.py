@@ -86,14 +86,14 @@ class StateCore:
         """When a write other than a blob's was last submitted, on the event loop's clock."""
         self.upkeep_due = asyncio.Event()
         self.marked_users: set[str] = set()
-        """The users who may be near a limit or have log rows to sweep. `Upkeep` takes them from here."""
+        """IDs of users who may be near a size limit or have trimmed log rows to delete. `Upkeep` drains this set."""
         self.written_users: set[str] = set()
-        """The users whose rows have changed. The blob collector takes them from here."""
+        """IDs of the users whose rows have changed since the blob garbage collector last drained this set."""
         self.operations: defaultdict[str, int] = defaultdict(int)
-        """The number of reads and writes by user. `ShardRates` takes them from here."""
+        """The number of reads and writes by user ID, since `ShardRates` last collected them."""
         self.refusals = Refusals()
         self.disk_levels: Mapping[str, int] = {}
-        """The workers whose disks are nearly full."""
+        """The disk level, LOW or FULL (space.py), by worker ID. Workers with enough free space are omitted."""
         self.on_write: Callable[[str, Collection[str]], None] = lambda user, keys: None
         """Called with the user and keys of each request's write once it has ended, even if it failed."""
         self.on_erasure: Callable[[str, bytes], None] = lambda user, generation: None
@@ -131,7 +131,7 @@ class StateCore:
         return await self._router.route(key_hash(request.user), scope, run_locally, request)
 
     def send(self, request: state_pb2.ReadRequest | state_pb2.ScanRequest | state_pb2.WriteRequest) -> Awaitable[Any]:
-        """Make a request for this worker itself, with LOCAL_TIMEOUT_S."""
+        """Route and run a read, scan or write that originates in this worker, with a timeout of LOCAL_TIMEOUT_S."""
         scope = Routing(asyncio.get_running_loop().time() + LOCAL_TIMEOUT_S)
         if isinstance(request, state_pb2.WriteRequest):
             return self.write(request, scope)
@@ -182,7 +182,7 @@ class StateCore:
         batches: Callable[[Reader, HostedShard], Iterator[Result]],
         send: Callable[[Result], Awaitable[None]],
     ) -> None:
-        """Send what `batches` makes of a snapshot of the shard that contains a hash."""
+        """Snapshot the shard that contains `from_hash`, and `send` each item of `batches(snapshot, shard)`."""
 
         async def run_locally(shard: HostedShard) -> tuple[HostedShard, Reader]:
             return shard, await self._linearizable_read(shard, lambda reader: reader, scope)
@@ -423,9 +423,10 @@ class StateCore:
     def submit_rows(
         self, shard: HostedShard, user: str, rows: dict[str, bytes | None], writes: Sequence[PendingWrite]
     ) -> Submitted:
-        """Submit the rows of the owner of a user's tasks, which has evaluated `writes` and added them to `overlay`.
+        """Replicate rows for the code that manages a user's tasks (worker_agent/tasks/owner), without evaluating them.
 
-        Raises CoordinatorError if the shard's last copy is corrupt where the rows belong.
+        The caller has already evaluated `writes` and added them to `overlay`. Raises CoordinatorError if the shard's
+        only in-sync replica is corrupt where the rows belong.
         """
         self._check_last_copy(shard, user, rows)
         return self._acknowledged(shard, self._submit(shard, user, user_state.encode_record(user, rows), writes))
@@ -449,7 +450,10 @@ class StateCore:
             space.check_space(self.disk_levels, shard.in_sync, shard.min_in_sync, is_large=is_large)
 
     def _check_last_copy(self, shard: HostedShard, user: str, keys: Collection[str]) -> None:
-        """On a last copy, check that the keys are readable. A record that cannot be applied would block the shard."""
+        """Raise CorruptData if this is the shard's only in-sync replica and the user's `keys` are unreadable.
+
+        A log record that cannot be applied would block the shard.
+        """
         if shard.in_sync_count < 2 and shard.reader is not None:
             with _report_corruption(shard):
                 shard.reader.check_readable(user, keys)

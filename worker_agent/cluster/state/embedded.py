@@ -43,7 +43,7 @@ class EmbeddedStore:
         self._fence = 0
 
     async def stored_fence(self) -> int:
-        """Return the latest writer's fence, or 0."""
+        """Return the fencing token that the latest writer passed to `open`, or 0 if there has been no writer."""
         return self._read_fence(await self._readable_shard())
 
     async def confirm(self) -> None:
@@ -51,7 +51,7 @@ class EmbeddedStore:
         self._check_fence(await self._readable_shard())
 
     async def open(self, fence: int) -> None:
-        """Become the writer. Raises NotPrimary if the store has seen a higher fence."""
+        """Become the only writer by storing `fence`, a fencing token. Raises NotPrimary if a higher one is stored."""
         shard = await self._readable_shard()
         if self._read_fence(shard) > fence:
             raise NotPrimary("a newer writer has opened the store")

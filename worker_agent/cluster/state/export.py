@@ -16,7 +16,10 @@ from worker_agent.cluster.storage.interface import Reader
 
 BATCH_ITEMS = 256
 BATCH_BYTES = 256 << 10
-"""A batch ends at either limit. Batches are built on the event loop, so they must be small."""
+"""Number of items and size at either of which an export batch ends.
+
+Batches are built on the event loop, so they must be small.
+"""
 
 _Piece = UserItems | ExportGap
 
@@ -30,7 +33,7 @@ class ShardExport:
         self._on_corruption = on_corruption
 
     def batches(self, from_hash: int) -> Iterator[ExportUsersResponse]:
-        """Yield the users from a key hash on."""
+        """Yield batches with the rows of all users whose key hash is at least `from_hash`."""
         batch = ExportUsersResponse()
         items = size_bytes = 0
         for piece in self._read_users(from_hash):
@@ -69,7 +72,7 @@ class ShardExport:
             from_hash = key_hash(after)
 
     def _next_readable_hash(self, unreadable: int) -> int:
-        """Search for the end of a corrupt stretch in the list of users."""
+        """Return a key hash just past the corrupt range at `unreadable`, from which users can be listed again."""
         step = 1
         while not self._is_readable(unreadable + step):
             unreadable += step

@@ -19,13 +19,13 @@ def is_erasure(request: WriteRequest) -> bool:
 
 
 def read_generation(reader: Reader, user: str) -> UserGeneration | None:
-    """Return a user's generation row, if there is one."""
+    """Return the row that tracks a user's erasures, or None if the user was never erased."""
     found = reader.get(user, [GENERATION_KEY])
     return UserGeneration.FromString(found[0].value) if found else None
 
 
 def refusal(request: WriteRequest, reader: Reader) -> CoordinatorError | None:
-    """Return why a write is refused, if it is."""
+    """Return the error for a write that predates its user's erasure or arrives during one; otherwise None."""
     if (generation := read_generation(reader, request.user)) is None:
         return None
     if request.HasField("generation") and request.generation < generation.number:

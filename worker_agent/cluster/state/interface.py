@@ -19,7 +19,7 @@ class NodeAddress:
     """A worker's ID and address."""
 
     node_id: str = ""
-    """Empty if unknown."""
+    """The worker's ID; empty if unknown."""
     address: str = ""
     """gRPC host:port; empty if unknown."""
 
@@ -29,7 +29,7 @@ class Elsewhere:
     """The result of looking up a shard that has no replica on this worker."""
 
     shard_id: int = 0
-    """0 if this worker never hosted the shard."""
+    """The ID of the shard that contains the key hash; 0 if this worker never hosted it."""
     epoch: int = 0
     """Highest epoch that this worker has seen for the shard."""
     primary: NodeAddress = NodeAddress()
@@ -94,7 +94,7 @@ class HostedShard(Protocol):
 
     @property
     def min_in_sync(self) -> int:
-        """The in-sync replicas that a write needs."""
+        """The minimum number of in-sync replicas needed to acknowledge a write."""
         ...
 
     @property

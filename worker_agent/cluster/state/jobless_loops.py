@@ -1,6 +1,7 @@
-"""Find the loops that users have enabled and no cron job runs, so that `clusterctl status` can name them.
+"""Find the loops that users have enabled but no cron job runs, so that `clusterctl status` can name them.
 
-Such a schedule has no timer, so nothing else ever looks at it. This only reads.
+A loop is a user's schedule that takes its times from the cron job that fans out its task (`timing.is_loop`). Without
+that job the schedule has no timer, so nothing else ever looks at it. This module is read-only.
 """
 
 from __future__ import annotations
@@ -21,13 +22,16 @@ from worker_agent.cluster.storage.interface import Reader
 
 INTERVAL_S = 30.0
 USERS_READ_MAX = 4
-"""For each task and shard. Every user may have an ordinary schedule that is named after a task."""
+"""Maximum number of users whose schedule is read, per task and shard, to see whether it is a loop.
+
+The limit is needed because every user may have an ordinary schedule that is named after a task.
+"""
 
 _log = logging.getLogger(__name__)
 
 
 class JoblessLoops:
-    """Looks for such loops in one worker's primary shards."""
+    """Scans a worker's primary shards for loop schedules, which need a cron job to run them, that have no job."""
 
     def __init__(self, host: ShardHost, catalog: Callable[[], Catalog]) -> None:
         self._host = host
@@ -35,7 +39,7 @@ class JoblessLoops:
         self._tasks_by_shard: dict[int, set[str]] = {}
 
     async def run(self) -> None:
-        """Make passes until cancelled."""
+        """Call `make_pass` every INTERVAL_S until cancelled."""
         while True:
             await next_tick(INTERVAL_S)
             try:
@@ -44,7 +48,7 @@ class JoblessLoops:
                 _log.exception("internal error while looking for loops without a job")
 
     async def make_pass(self) -> None:
-        """Look at each primary shard. One that cannot be read is left for the next pass."""
+        """Find the tasks with a loop schedule but no cron job in each primary shard. Unreadable shards are skipped."""
         throttle = WalkThrottle()
         found = {}
         for shard in [each for each in self._host.shards if each.is_primary]:
@@ -54,7 +58,7 @@ class JoblessLoops:
         self._tasks_by_shard = found
 
     def add_to(self, report: ShardStatsReport) -> None:
-        """Add the loops to a report, except those that have got a job since the last pass."""
+        """Set each shard's `loops_without_job` in a report, omitting tasks that have got a job since the last scan."""
         jobless = _tasks_without_job(self._catalog())
         for stats in report.shards:
             enabled = self._tasks_by_shard.get(stats.shard_id, set())

@@ -17,11 +17,17 @@ from worker_agent.cluster.state.references import blob_row_bytes
 from worker_agent.cluster.storage.interface import Reader, UserSize
 
 NEAR_SHARE = 0.8
-"""A user at this share of a limit shows in `clusterctl status`."""
+"""Fraction of the key or byte limit from which `clusterctl status` reports a user as near the limit."""
 FULL_ROOM_BYTES = 64 << 10
-"""A user with less room than this counts as full. With more, a refusal only shows that the write was too large."""
+"""Bytes left under a user's size limit below which the user counts as full.
+
+With more room, a refusal only shows that the write was too large.
+"""
 REFUSAL_TTL_S = 600.0
-"""After this time a refused task gets another try, because its code may have changed."""
+"""How long a task stays blocked for a user after its commit exceeded the user's size limit.
+
+It then gets another try, because its code may have changed.
+"""
 REFUSED_USERS_MAX = 10_000
 REFUSED_TASKS_MAX = 32
 HOW_TO_FREE = (
@@ -55,13 +61,13 @@ def journal_bytes(reader: Reader, user: str) -> int:
 
 
 def thread_size(reader: Reader, user: str) -> UserSize:
-    """Return about how much of a user's size is threads."""
+    """Estimate the number of rows and bytes that store a user's conversation threads."""
     totals = ThreadTotals.FromString(b"".join(item.value for item in reader.get(user, [THREAD_TOTALS_KEY])))
     return UserSize(totals.rows, totals.bytes)
 
 
 def used_share(size: UserSize, settings: StateSettings) -> float:
-    """Return the share that a user has used of the nearer limit."""
+    """Return the fraction used of the per-user key limit or byte limit, whichever fraction is higher."""
     return max(size.keys / settings.user_keys_max, size.bytes / settings.user_bytes_max)
 
 
@@ -72,7 +78,10 @@ class Refusals:
         self._by_user: dict[str, dict[str, float]] = {}
 
     def add(self, now_s: float, user: str, task_name: str, *, is_full: bool) -> None:
-        """Remember a refusal. Unless the user `is_full`, only the second one in a row counts."""
+        """Record that a task's commit exceeded a user's size limit.
+
+        The task is blocked for REFUSAL_TTL_S if the user `is_full`, and otherwise from its second refusal in a row.
+        """
         tasks = self._by_user.setdefault(user, {})
         tasks[task_name] = now_s + REFUSAL_TTL_S if is_full or task_name in tasks else -math.inf
         if len(tasks) > REFUSED_TASKS_MAX:
@@ -85,6 +94,6 @@ class Refusals:
         self._by_user.pop(user, None)
 
     def of(self, now_s: float, user: str) -> list[str]:
-        """Return the names of the user's refused tasks."""
+        """Return the names of the tasks that are blocked for a user because their commits exceeded a size limit."""
         tasks = self._by_user.get(user)
         return [name for name, until_s in tasks.items() if now_s < until_s] if tasks else []

@@ -25,12 +25,15 @@ from worker_agent.cluster.storage.interface import Reader, StateItem, UserSize
 ENTRY_OVERHEAD_BYTES = 32
 """Added to each entry's size, so that empty entries also reach the user's limit."""
 ROW_BYTES = 16 << 10
-"""Only a row with a single entry is larger."""
+"""Size up to which appended log entries are packed into one row. Only a row with a single entry is larger."""
 SWEEP_ROWS = 128
 SWEEP_BYTES = 256 << 10
-"""What one write sweeps beyond the size of its own rows. It bounds the time on the loop that serves shards."""
+"""Number and size of the discarded log rows that one write may delete, on top of as much as it writes itself.
+
+The limits bound the write's time on the event loop that serves the shards.
+"""
 TRIM_BYTES_MAX = 16 << 20
-"""Limit on the rows that one write loads to find its new first entries."""
+"""Maximum total size of the rows that one write may load to find the new first entries of the logs that it trims."""
 
 
 def read_totals(reader: Reader, user: str) -> LogTotals | None:
@@ -51,7 +54,10 @@ def has_log(reader: Reader, user: str, keys: Sequence[str]) -> bool:
 
 
 class LogWrite:
-    """What one write does to a user's logs. None of the user's pending writes may touch its keys or `TOTALS`."""
+    """Computes the hidden rows to store and delete for one write's changes to a user's logs.
+
+    None of the user's pending writes may touch this write's keys or `TOTALS`.
+    """
 
     def __init__(self, reader: Reader, user: str, totals: LogTotals | None) -> None:
         self._reader = reader
@@ -66,12 +72,12 @@ class LogWrite:
 
     @property
     def added_bytes(self) -> int:
-        """The change in what the user's entries count towards the limit."""
+        """The net bytes of log entries that this write adds to the user's size; negative if it frees space."""
         return self._totals.live_bytes - self._live_bytes_before
 
     @property
     def has_trash(self) -> bool:
-        """Whether rows are left to sweep after `finish`."""
+        """Whether rows of trimmed or deleted logs still await deletion after `finish`."""
         return self._totals.trash_ranges > 0
 
     def apply(self, mutation: Mutation) -> Mutation | None:
@@ -108,7 +114,7 @@ class LogWrite:
         return visible
 
     def finish(self) -> None:
-        """Sweep some trash, and complete `rows`."""
+        """Complete `rows` with a bounded number of deletions of discarded log rows, and with the updated totals."""
         totals, rows_left = self._totals, SWEEP_ROWS + len(self.rows)
         bytes_left = SWEEP_BYTES + sum(len(value or b"") for value in self.rows.values())
         stored: dict[str, StateItem] = {}

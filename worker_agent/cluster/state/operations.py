@@ -93,7 +93,7 @@ class Operations:
 
 
 def request_scope(request: Request, deadline_s: float, hint: ShardHint = NO_HINT) -> Routing:
-    """Build the scope of a request."""
+    """Build a request's Routing: its deadline, shard hint and size, and whether it is forwarded or safe to retry."""
     is_idempotent = not isinstance(request, state_pb2.WriteRequest) or bool(request.request_id)
     return Routing(deadline_s, request.is_forwarded, hint, request.ByteSize(), is_idempotent)
 

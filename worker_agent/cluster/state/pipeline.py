@@ -30,7 +30,7 @@ Write = Callable[[state_pb2.PipelineResponse], Awaitable[None]]
 
 
 class Pipeline:
-    """One client's stream. Not thread-safe."""
+    """Runs the operations that arrive on one client's Pipeline stream, and sends their outcomes. Not thread-safe."""
 
     def __init__(self, operations: Operations) -> None:
         self._operations = operations
@@ -45,7 +45,7 @@ class Pipeline:
         self._written = asyncio.Event()
         """Set and replaced after each batch of responses is written."""
         self._tasks = BackgroundTasks(ignore_error)
-        """The reader, the writer, and the operations on the slow path, which wait for more than a commit."""
+        """The asyncio tasks that read requests, write responses, and run operations that await more than a commit."""
 
     async def run(self, requests: AsyncIterator[state_pb2.PipelineRequest], write: Write) -> None:
         """Serve until the client is done and has all responses. Raises InvalidRequest for a malformed message."""

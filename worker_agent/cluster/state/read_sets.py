@@ -21,11 +21,14 @@ from worker_agent.cluster.storage.interface import Reader
 READS_MAX = 10_000
 KEY_LISTS_MAX = 100
 READ_BYTES_MAX = 64 << 20
-"""The check runs on the worker's event loop, so these limits bound its work."""
+"""Limits on what one transaction may read: keys and logs, key listings, and bytes of values.
+
+They bound the work of `is_current`, which runs on the worker's event loop.
+"""
 
 
 def hash_key_list(keys_json: str) -> bytes:
-    """Return what `StateTransaction.key_lists` holds for a JSON array of keys."""
+    """Return the 128-bit hash of a JSON array of keys, as stored in `StateTransaction.key_lists`."""
     return xxh3_128_digest(keys_json.encode())
 
 

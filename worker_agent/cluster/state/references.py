@@ -1,7 +1,8 @@
 """Track which blobs state values refer to, so that they are not garbage-collected. Pure.
 
-A write that stores a reference also stores a holder for that blob, atomically. It is refused if the collector has
-marked the blob, so a key never refers to a blob that is gone.
+A write that stores a blob reference atomically also stores a holder: a row that records which key refers to the blob.
+The write is refused if the garbage collector has marked the blob for deletion, so a key never refers to a blob that is
+gone.
 """
 
 from __future__ import annotations
@@ -18,7 +19,11 @@ from worker_agent.cluster.storage.interface import Reader
 
 
 def with_holders(request: WriteRequest, reader: Reader) -> WriteRequest | Refused:
-    """Return the write with a holder for each reference that it stores, or why it is refused."""
+    """Return the write with an added BlobHolder row for each blob reference that it stores.
+
+    The row protects the blob from garbage collection. Returns Refused if a blob is missing, incomplete, deleted or
+    marked for deletion.
+    """
     result = request
     for mutation in request.mutations:
         if (reference := parse_reference(mutation.put)) and not mutation.key.startswith(BLOB_PREFIX):
@@ -34,5 +39,5 @@ def with_holders(request: WriteRequest, reader: Reader) -> WriteRequest | Refuse
 
 
 def blob_row_bytes(reader: Reader, user: str) -> int:
-    """Return about how much of a user's size is blobs."""
+    """Estimate the bytes of a user's rows that store blobs."""
     return sum(BlobUsage.FromString(item.value).row_bytes for item in reader.get(user, [USAGE]))

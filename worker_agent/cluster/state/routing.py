@@ -39,7 +39,7 @@ RETRY_DELAY_S = 0.05
 """Delay before retrying on a shard that rejected the request but still reports that it is serving."""
 HELD_MAX = 10_000
 HELD_BYTES_MAX = 64 << 20
-"""Limits on held requests. Further requests fail with Overloaded."""
+"""Limits on the number and total size of requests waiting for a shard. Further requests fail with Overloaded."""
 
 Response = TypeVar("Response")
 
@@ -66,7 +66,7 @@ class Routing:
     """The deadline and routing options of one request."""
 
     deadline_s: float
-    """On the event loop's clock."""
+    """The time at which the request expires, on the event loop's clock."""
     is_forwarded: bool = False
     hint: ShardHint = ShardHint()
     size: int = 0
@@ -78,7 +78,10 @@ class Routing:
 
 
 class Reroute(Exception):
-    """The shard stopped serving, so the request must be routed again. `cause` may be indefinite."""
+    """The shard stopped serving, so the request must be routed again.
+
+    If `cause` is an IndefiniteError, the request may already have been applied.
+    """
 
     def __init__(self, cause: CoordinatorError) -> None:
         super().__init__(str(cause))
@@ -98,7 +101,7 @@ def combine_retry_errors(earlier: CoordinatorError, error: CoordinatorError) -> 
 
 
 class Wait(enum.Enum):
-    """How long to wait for a change."""
+    """How long a request waits for its shard to change: until its deadline, or for ASSIGNMENT_WAIT_S at most."""
 
     UNTIL_DEADLINE = enum.auto()
     FOR_ASSIGNMENT = enum.auto()
@@ -124,7 +127,7 @@ Route = HostedShard | Forward | Hold | NotPrimary
 
 
 def choose_route(found: HostedShard | Elsewhere, scope: Routing, node_id: str) -> Route:
-    """Choose the route for a request. Pure."""
+    """Decide whether to run a request on the local shard, forward it, make it wait, or fail it. Pure."""
     primary, shard_id = found.primary, found.shard_id
     is_behind = scope.hint.shard_id == shard_id != 0 and scope.hint.epoch > found.epoch
     if not isinstance(found, Elsewhere):
@@ -163,7 +166,7 @@ def _not_primary(found: HostedShard | Elsewhere, node_id: str) -> NotPrimary:
 
 
 class Router:
-    """Runs, forwards or holds requests."""
+    """Runs each state request on the local primary, forwards it to a remote one, or makes it wait for a primary."""
 
     def __init__(self, host: ShardHost, links: WorkerLinks, node_id: str) -> None:
         self._host = host
@@ -171,14 +174,14 @@ class Router:
         self._node_id = node_id
         self._is_stopping = False
         self._waiting: set[asyncio.Timeout] = set()
-        """The timeout of each request that waits."""
+        """The timeout of each request that is waiting for its shard to become available."""
         self.held_bytes = 0
         self.forwarded = 0
         """Requests forwarded since startup."""
 
     @property
     def held(self) -> int:
-        """The number of requests that wait."""
+        """The number of requests that are waiting for their shard to become available."""
         return len(self._waiting)
 
     async def route(

@@ -62,7 +62,10 @@ CheckGrant = Callable[[Any, str], None]
 
 
 class ExternalData(Protocol):
-    """Data that rows only name, which a backup must contain. See worker_agent/cluster/blobs/backup.py."""
+    """Exports and restores data that is stored outside the shards but belongs in a backup: blob chunks in a bucket.
+
+    See worker_agent/cluster/blobs/backup.py.
+    """
 
     def exporting(self) -> AbstractContextManager[None]: ...
     def export(self, batch: state_pb2.ExportUsersResponse) -> AsyncIterator[state_pb2.ExportUsersResponse]: ...
@@ -250,7 +253,7 @@ class StateService(state_pb2_grpc.StateServiceServicer):
         return Operations(self.core, authorize)
 
     async def _admit(self, request: Request, context: Context) -> Routing:
-        """Wait until a single call may start, and return its scope. Raises Forbidden, Overloaded or Expired."""
+        """Authorize a unary call, await admission and return its Routing. Raises Forbidden, Overloaded or Expired."""
         if not isinstance(request, state_pb2.DescribeUserRequest) and (instance_id := instance_of(context)):
             self._check_grant(request, instance_id)
         scope, admission = _call_scope(request, context), self.core.admission
@@ -292,7 +295,11 @@ def _is_for_erasure(request: state_pb2.WriteRequest | state_pb2.ReadRequest | st
 
 
 def _is_directory_purge(request: state_pb2.WriteRequest) -> bool:
-    """Return whether a write only deletes a directory entry and asks for a purge. A hidden write has wider limits."""
+    """Return whether a write only deletes one visible key of a channels system user, and sets PURGE_KEY.
+
+    That is how an entry of the channels' directory is erased. The match is strict, because a write with
+    `include_hidden` has wider limits.
+    """
     if not SYSTEM_USER.fullmatch(request.user) or len(request.mutations) != 2:
         return False
     deletion, purge = request.mutations
@@ -317,7 +324,7 @@ async def _without_hidden(
 
 
 def _call_scope(request: Request, context: Context) -> Routing:
-    """Build a request's scope from the call's deadline and metadata."""
+    """Build a request's Routing from the gRPC call's deadline and shard hint metadata."""
     hint = ShardHint()
     for name, value in context.invocation_metadata() or ():
         if name == SHARD_METADATA and isinstance(value, str):

@@ -24,7 +24,10 @@ def is_large(rows: Mapping[str, bytes | None]) -> bool:
 
 
 def check_space(levels: Mapping[str, int], in_sync: Sequence[str], min_in_sync: int, *, is_large: bool) -> None:
-    """Raise Overloaded if a shard must refuse a write that adds data. `levels` has the disks by worker."""
+    """Raise Overloaded if a shard's disks are too full for a write that adds data.
+
+    `levels` maps the ID of each worker that is short of space to LOW or FULL.
+    """
     short = [name for name in in_sync if levels.get(name, 0) >= (LOW if is_large else FULL)]
     if short and (is_large or len(in_sync) - len(short) < min_in_sync):
         raise Overloaded(

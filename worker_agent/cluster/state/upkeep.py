@@ -30,23 +30,26 @@ from worker_agent.cluster.storage.interface import UserSize
 
 INTERVAL_S = 1.0
 SWEEPS_PER_PASS = 20
-"""For one user: up to 5 MiB or 2,560 rows a second. More would lengthen the flushes that the shard's writes await."""
+"""Maximum number of writes that delete trimmed log rows, per user and `make_pass` call.
+
+That is up to 5 MiB or 2,560 rows a second. More would lengthen the flushes that the shard's writes await.
+"""
 
 _log = logging.getLogger(__name__)
 
 
 class Upkeep:
-    """The background work on the users of one worker's primary shards."""
+    """Deletes trimmed log rows and tracks the users near a size limit, for one worker's primary shards."""
 
     def __init__(self, host: ShardHost, core: StateCore, settings: StateSettings) -> None:
         self._host = host
         self._core = core
         self._settings = settings
         self._near: dict[tuple[int, int], dict[str, float]] = {}
-        """The used share of each user near a limit, by the id and epoch of the shards that have been examined."""
+        """For each scanned (shard ID, epoch), a map from each user near a size limit to the fraction of it used."""
 
     async def run(self) -> None:
-        """Make passes while there is work, until cancelled."""
+        """Call `make_pass` every INTERVAL_S while there are new primary shards or marked users, until cancelled."""
         due = self._core.upkeep_due
         async with asyncio.TaskGroup() as group:
             group.create_task(self._follow_shards())
@@ -68,7 +71,10 @@ class Upkeep:
         return {(each.shard_id, each.epoch): each for each in self._host.shards if each.is_primary}
 
     async def make_pass(self) -> None:
-        """Examine new shards and marked users. What fails is left for the next pass."""
+        """Scan new primary shards, then measure each of `StateCore.marked_users` and delete their trimmed log rows.
+
+        A shard or user that fails is retried in the next pass.
+        """
         shards = self._primaries()
         self._near = {term: users for term, users in self._near.items() if term in shards}
         throttle = WalkThrottle()

@@ -13,20 +13,23 @@ from worker_agent.cluster.storage.key_index import IndexedKey
 
 PAGE_ROWS = 200
 FIRST_PAGE_ROWS = 16
-"""A list merges the walks of many shards, and needs few entries of each."""
+"""Number of entries in the first page of `walk_index`. A listing merges many shards, and needs few entries of each."""
 SLICE_USERS = 25
 PAUSE_S = 0.01
-"""At about 0.1 ms for each user, a walk takes a fifth of a core, and visits 2,000 users a second."""
+"""Length of the pause after every SLICE_USERS users that a background scan visits.
+
+At about 0.1 ms for each user, a scan takes a fifth of a core, and visits 2,000 users a second.
+"""
 
 
 class WalkThrottle:
-    """Slows down one walk."""
+    """Rate-limits one background scan over users, so that it does not delay requests."""
 
     def __init__(self) -> None:
         self._visited = 0
 
     async def step(self) -> None:
-        """Count a user, and pause at the end of a slice."""
+        """Count one visited user, and sleep for PAUSE_S after every SLICE_USERS of them."""
         self._visited += 1
         if self._visited % SLICE_USERS == 0:
             await asyncio.sleep(PAUSE_S)

@@ -4,7 +4,8 @@ The primary evaluates a write against the applied rows and the pending writes (t
 yet applied.
 
 1. A write whose request ID is already applied or pending is a duplicate, and gets the original's response. It is
-   refused if their fingerprints differ. A write that an earlier version has stored has none, and matches any.
+   refused if their fingerprints (content hashes) differ. A write stored by an earlier version of the worker has no
+   fingerprint, and matches any.
 2. Conditions use applied rows only. If a pending write touches a conditional key, evaluation waits for it, because its
    version is not known yet and it may still fail.
 3. Limits are first checked against an upper bound: the applied size plus all pending puts. Only a write that might
@@ -66,7 +67,7 @@ from worker_agent.cluster.storage.interface import Reader, StateItem, UserSize
 
 MUTATIONS_MAX = 1_000
 HIDDEN_MUTATIONS_MAX = 2_000
-"""With `include_hidden`. A task commits its 900 keys with its schedules."""
+"""Maximum number of mutations in a write with `include_hidden`. It fits a task's 900 keys plus its schedules."""
 WRITE_BYTES_MAX = 8 << 20
 """Limit on the keys and values of one write, which shares a replication message of at most 16 MiB."""
 KEYS_READ_MAX = 1_000
@@ -76,7 +77,7 @@ READ_BYTES_MAX = 8 << 20
 """Limit on the values in one response. A scan ends its page there; a read is rejected."""
 REQUEST_ID_BYTES_MAX = 128
 LOAD_BATCH_ITEMS = 8
-"""Values loaded without first checking their size: 8 values of 4 MiB are 32 MiB."""
+"""Maximum number of values loaded at once without first checking their size: 8 values of 4 MiB are 32 MiB."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -90,9 +91,9 @@ class PendingWrite:
     bytes_put: int
     """Total size of the keys and values that it puts, and of the log entries that it adds."""
     needs_upkeep: bool = False
-    """Whether the user may be near a limit, or has log rows to sweep."""
+    """Whether `Upkeep` must examine the user, who may be near a size limit or have trimmed log rows to delete."""
     frees_space: bool = False
-    """Whether it may leave the user with more room."""
+    """Whether the write may reduce the user's size, as counted towards the per-user limits."""
     fingerprint: bytes = b""
 
 
@@ -120,14 +121,14 @@ class Overlay:
 
 @dataclass(frozen=True, slots=True)
 class Accept:
-    """Submit `rows` now and add `write` to the overlay."""
+    """The verdict for a valid write: the caller must submit `rows` now, and add `write` to the `Overlay`."""
 
     rows: dict[str, bytes | None]
     write: PendingWrite
 
     @property
     def payload(self) -> bytes:
-        """The log record."""
+        """The write as a serialized Effects message, for the shard's replication log."""
         return encode_record(self.write.user, self.rows, self.write.request_id, self.write.fingerprint)
 
 
@@ -221,7 +222,10 @@ def evaluate(request: state_pb2.WriteRequest, reader: Reader, overlay: Overlay, 
 
 
 def _fingerprint(request: state_pb2.WriteRequest) -> bytes:
-    """Return what a retry of a write has in common with it, or nothing if that is unknown."""
+    """Return a hash of a write's content, which tells a retry from another write that reuses its request ID.
+
+    It is empty if the write has no request ID, or sets `include_hidden` without supplying a fingerprint.
+    """
     if not request.request_id:
         return b""
     # Services derive hidden rows from the time and from other rows, so only they know what the caller asked for.
@@ -247,7 +251,7 @@ def _check_schedules(
     """Enforce the limits on a user's schedules, which concurrent turns cannot check for themselves."""
     is_put = {each.key: each.HasField("put") for each in request.mutations if each.key.startswith(SCHEDULE_PREFIX)}
     rates = {each.key: runs_per_minute(each.put) for each in request.mutations if each.key in is_put}
-    # A put on condition of an existing version does not add to their number.
+    # A put on condition of an existing version does not add to the number of schedules.
     if not any(rates.values()) and not any(
         is_put.get(each.key) and not each.expected_version for each in request.mutations
     ):
@@ -347,7 +351,11 @@ def _accept(write: PendingWrite, rows: dict[str, bytes | None], log_write: logs.
 
 
 def stored_id(request_id: str) -> str:
-    """Hash a request id. It may quote the user, and must outlive an erasure so that a late retry writes nothing."""
+    """Return the hash under which a request ID is stored.
+
+    The ID itself may contain the user's data, yet its record must outlive the user's erasure so that a late retry
+    writes nothing.
+    """
     return xxh3_128_hexdigest(request_id.encode())
 
 
@@ -457,7 +465,7 @@ def check_write(request: state_pb2.WriteRequest) -> None:
 
 
 def _check_log_changes(request: state_pb2.WriteRequest) -> int:
-    """Return the size of the entries that a write appends."""
+    """Validate a write's log changes, and return the total bytes of the entries it appends. Raises InvalidRequest."""
     if not (changes := [mutation for mutation in request.mutations if mutation.HasField("log")]):
         return 0
     entries = sum(len(mutation.log.values) for mutation in changes)
