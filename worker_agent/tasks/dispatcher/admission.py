@@ -1,4 +1,4 @@
-"""Admission control: store a turn that somebody waits for only when it can start. Pure. See ../../load/README.md.
+"""Admission control: store a turn that somebody waits for only when it can start. Pure. See ../load/README.md.
 
 Until then the turn waits in memory (waiting_turns.py), and if that takes too long, it is refused. An admitted turn has
 a start set aside for it, and goes first in its class, so it does not wait for the pacer a second time.
@@ -27,25 +27,34 @@ from worker_agent.tasks.dispatcher.queues import Lane, ReadyQueues, Tier
 from worker_agent.tasks.dispatcher.waiting_turns import Ticket, WaitingTurns
 
 DELAYED_S = 0.05
-"""A round through idle loops takes less, so a longer wait means that they are busy."""
+"""A turn that has waited this many seconds for admission counts as delayed, and other work then slows down.
+
+Idle event loops renew the credit for starts sooner, so a longer wait means that they are busy.
+"""
 RETRIES_S = 5.0
-"""A user's refusals within this time count as one turn of demand."""
+"""All refusals of one user within this many seconds count as one refused turn in the metrics."""
 REFUSED_USERS_MAX = 10_000
 FLOOD_PAUSE_S = 1.0
-"""For how long a flood gets no start after another user's turn has been delayed."""
+"""Seconds for which a flood of extra turns (`Ticket.is_extra`) is not admitted after an ordinary turn was delayed."""
 CHILDREN_FIRST_MAX = 20
-"""A turn with more queued children has started a batch job, which must not shut new turns out."""
+"""The queued children of an admitted turn go before new turns while their user has at most this many in the lane.
+
+A turn with more queued children has started a batch job, which must not shut new turns out.
+"""
 TURNS_PER_STORED_TASK = 3
-"""Within a class, a stored task starts after this many new turns. It can wait, whereas they would be refused."""
+"""How many new turns of a class are admitted before an already stored task of that class goes next.
+
+New turns get the larger share because they would be refused, whereas a stored task can wait.
+"""
 
 
 class _QueueKey(Struct, frozen=True):
-    """What the turns of one queue have in common."""
+    """Identifies a queue of turns that wait for admission: by handler name, priority class and `is_extra`."""
 
     name: str
     priority: Priority
     is_extra: bool
-    """See `Ticket.is_extra`."""
+    """Whether the queue is for turns whose user already had another turn waiting when they arrived."""
 
 
 class AdmissionControl:
@@ -67,7 +76,7 @@ class AdmissionControl:
         self.waiting_count = 0
         self._waiting = defaultdict[_QueueKey, WaitingTurns](WaitingTurns)
         self._unstored: set[Ticket] = set()
-        """The admitted turns that are not in a lane yet."""
+        """The tickets of turns that are admitted, but not yet stored and queued. One start is set aside for each."""
         self._turns_since_stored_task = 0
         self._counted_users = TTLCache[str, bool](REFUSED_USERS_MAX, RETRIES_S, timer=self._clock.monotonic)
 
@@ -79,7 +88,10 @@ class AdmissionControl:
         return not has_rivals and self._pacer.is_idle()
 
     def enter(self, entry: QueueEntry) -> Ticket | None:
-        """Admit a new turn at once, or let it wait. Return None if load does not decide when it starts."""
+        """Return a ticket for a new turn, which is either admitted at once or queued for admission.
+
+        Return None if admission control does not apply: the turn is not paced, or `SlotLimits` holds it back anyway.
+        """
         starts = self._pacer.count_starts(entry)
         if starts == math.inf or self._limits.hold_reason(entry):
             return None
@@ -95,7 +107,10 @@ class AdmissionControl:
         return ticket
 
     def screen(self, entries: list[QueueEntry]) -> dict[QueueEntry, TooBusy]:
-        """Refuse those of some new turns that would wait in vain. The others are expected to enter."""
+        """Return a TooBusy error for each of the new turns that would probably be refused after waiting.
+
+        The other turns are assumed to be passed to `enter` soon, so each takes up room for the rest of the batch.
+        """
         now_s = self._clock.monotonic()
         refusals = {}
         expected = Counter[WaitingTurns]()
@@ -135,7 +150,7 @@ class AdmissionControl:
     # For the pool
 
     def may_start(self, entry: QueueEntry) -> bool:
-        """Return whether the pacer has a start for a stored task that is not set aside for a turn."""
+        """Return whether the pacer lets a stored task start now, without using a start promised to an admitted turn."""
         if not self._unstored and self._pacer.is_idle():
             return True
         set_aside = 0 if entry.is_admitted else len(self._unstored)
@@ -163,7 +178,7 @@ class AdmissionControl:
             self._admit(ticket)
 
     def check_waits(self, now_s: float) -> None:
-        """Refuse the turns that have waited for too long. Have other work yield to those that are delayed."""
+        """Refuse the turns that have waited too long, and record delayed turns so that other work slows down."""
         for key, queue in self._waiting.items():
             if queue.tickets and key.priority < P4 and now_s >= queue.oldest.arrived_s + DELAYED_S:
                 self._foreground.delayed_s[queue.oldest.entry.pool] = now_s
@@ -173,7 +188,7 @@ class AdmissionControl:
 
     @property
     def expires_s(self) -> float:
-        """When `check_waits` is due."""
+        """The monotonic time at which the next waiting turn times out and `check_waits` must run, or infinity."""
         return min((queue.expires_s for queue in self._waiting.values()), default=math.inf)
 
     # Decisions
@@ -200,14 +215,14 @@ class AdmissionControl:
         return self._turns_since_stored_task < TURNS_PER_STORED_TASK
 
     def _must_yield(self, key: _QueueKey, now_s: float) -> bool:
-        """Return whether a queue holds a flood, whose running turns are delaying the other users."""
+        """Return whether an overloaded queue of extra turns must pause, because an ordinary turn was just delayed."""
         if not key.is_extra or not self._waiting[key].is_overloaded(now_s):
             return False
         first_turns = self._waiting[_QueueKey(key.name, key.priority, is_extra=False)]
         return now_s < first_turns.delayed_s + FLOOD_PAUSE_S
 
     def _next_of(self, queue: WaitingTurns, now_s: float) -> Ticket | None:
-        """Return the first turn of a queue for which a start is left."""
+        """Return the next ticket of a queue that the pacer has room to start, or None."""
         if not queue.tickets:
             return None
         starts = self._pacer.count_starts(queue.oldest.entry)

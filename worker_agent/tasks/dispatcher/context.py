@@ -20,25 +20,25 @@ YIELD_S = 2.0
 """For how long other work slows down after a turn has had to wait."""
 
 Observer = Callable[[str, QueueEntry, float], None]
-"""Takes a metric's name, a task and a value."""
+"""A callback that records one metric event. Its arguments are the metric's name, the task and the value."""
 CreditSource = Callable[[CreditRequest, Callable[[], None]], None]
-"""Takes a request for credit, and a function to call after the round."""
+"""A function that requests credit for more task starts, and calls its second argument once the credit is granted."""
 
 
 @dataclass
 class Hold:
-    """The hold of a restored cluster. While it is on, no task starts and the owners fire no timer."""
+    """Whether the cluster is on hold after a restore. While it is, no task starts and the owners fire no timer."""
 
     is_on: bool = False
 
 
 @dataclass
 class Foreground:
-    """The tasks of P0 to P3, in all pools. Background tasks leave room for them."""
+    """The recent activity of foreground tasks (P0 to P3) in all pools. Background tasks leave room for them."""
 
     last_start_s: float = -math.inf
     delayed_s: dict[str, float] = field(default_factory=dict)
-    """By pool, when a turn was last seen waiting for admission."""
+    """By pool name, the monotonic time at which a turn was last seen to be delayed by admission control."""
 
     def is_delayed(self, now_s: float, *, outside_pool: str = "") -> bool:
         """Return whether turns have just had to wait, so that other work should slow down."""
@@ -56,7 +56,7 @@ class PoolContext:
     """Returns a user's share of the slots, relative to the default of 1."""
     observer: Observer
     request_own_credit: CreditSource
-    """Makes rounds through this worker's loop."""
+    """Requests credit for task starts from this worker, which grants it once its own event loop has caught up."""
     others: OtherDispatchers
     pipelines: PipelineBuffers
     hold: Hold

@@ -23,7 +23,7 @@ FAILING = "failing"
 
 
 class RestingKey(NamedTuple):
-    """What an owner's `TaskTotals` counts the tasks by that are not in memory."""
+    """The key under which an owner's `TaskTotals` counts *resting* tasks: those that are stored but not in memory."""
 
     pool: str
     priority: int
@@ -44,7 +44,7 @@ class RestingKey(NamedTuple):
 
 
 class PhaseKey(Struct, frozen=True):
-    """What the tasks in memory are counted by."""
+    """The key under which tasks in memory are counted: priority class, pipeline stage and phase."""
 
     priority: Priority
     stage: str
@@ -52,16 +52,16 @@ class PhaseKey(Struct, frozen=True):
 
 
 class TaskCounts:
-    """The numbers of one pool's tasks on this worker."""
+    """Counts one pool's tasks on this worker, by phase, by queue and by user."""
 
     def __init__(self) -> None:
         self.in_memory = Counter[PhaseKey]()
         self.resting = Counter[RestingKey]()
         self.by_queue = Counter[str]()
-        """The tasks that count towards each queue's size limit."""
+        """By queue name, the number of tasks that count towards the queue's size limit."""
         self.by_queue_and_user = Counter[tuple[str, str]]()
         self.busy_by_user = Counter[str]()
-        """The tasks that hold a slot. A resident holds none, and neither does an idle attempt."""
+        """By user, the number of tasks that hold a slot. A resident holds none, and neither does an idle attempt."""
         self._idle: set[QueueEntry] = set()
 
     @property

@@ -1,6 +1,6 @@
 """How many more tasks a dispatcher may start on an event loop before that loop has caught up. Pure.
 
-Each start takes one credit. When none is left, the loop is asked for a round (../../load/rounds.py), whose end renews
+Each start takes one credit. When none is left, the loop is asked for a round (../load/rounds.py), whose end renews
 the credit.
 
 Invariant: credit comes back whether or not any task ends, so it cannot leak, and slow models play no part.
@@ -13,8 +13,11 @@ from collections import deque
 
 RATE_WINDOW_S = 2.0
 GROUP_SHARE = 0.18
-"""A round gives one credit, and this share of a second's starts. Tasks that start together share wake-ups and commits.
-The groups grow until a round takes about this share of a second, which also bounds what they add to a P0 turn."""
+"""Each renewal grants one credit, plus this fraction of the recent number of starts per second.
+
+Tasks that start together share wake-ups and commits. The groups grow until a renewal takes about this fraction of a
+second, which also bounds the latency that they add to a P0 turn.
+"""
 BACKGROUND_GROUP_SHARE = 0.12
 
 
@@ -41,25 +44,28 @@ class EventRate:
 
 
 class Credit:
-    """The credit of one pool with one instance, or with the dispatcher's own worker."""
+    """Counts how many more tasks one pool may start before it must wait for an event loop to catch up.
+
+    The event loop is that of one instance, or that of the dispatcher's own worker.
+    """
 
     def __init__(self, *, is_background: bool) -> None:
         self.is_background = is_background
         self.balance = 1
-        """It is negative if the balancer has chosen an instance that had none left."""
+        """The number of starts left. It is negative (a *debt*) if the balancer chose an instance that had none left."""
         self.exhausted_s = math.inf
-        """Since when none is left."""
+        """The monotonic time at which `balance` reached zero, or infinity while it is positive."""
         self._starts = EventRate(RATE_WINDOW_S)
 
     def spend(self, now_s: float) -> None:
-        """Count a start."""
+        """Take one credit for a task that starts."""
         self._starts.add(now_s)
         self.balance -= 1
         if self.balance == 0:
             self.exhausted_s = now_s
 
     def renew(self, now_s: float) -> None:
-        """Note the end of a round."""
+        """Grant new credit, because the event loop has caught up. The amount grows with the recent rate of starts."""
         share = BACKGROUND_GROUP_SHARE if self.is_background else GROUP_SHARE
         group = 1 + int(share * self._starts.per_s(now_s))
         self.balance = min(self.balance, 0) + group
@@ -68,12 +74,12 @@ class Credit:
 
 
 class Credits:
-    """The two kinds of credit. Background tasks have their own, so that a turn never waits for their rounds."""
+    """Separate credit for ordinary and background tasks, so that a turn never waits for a slow background renewal."""
 
     def __init__(self) -> None:
         self.ordinary = Credit(is_background=False)
         self.background = Credit(is_background=True)
 
     def of(self, *, is_background: bool) -> Credit:
-        """Return one of the two."""
+        """Return the background credit or the ordinary credit."""
         return self.background if is_background else self.ordinary

@@ -29,17 +29,23 @@ from worker_agent.tasks.dispatcher.counts import add_count
 from worker_agent.tasks.dispatcher.entries import QueueEntry, RunTiming
 
 MARGIN = 0.25
-"""Without a margin, accepted tasks would finish at their deadline on average, and half of them would miss it."""
+"""The safety margin of a deadline prediction, as a fraction of the wait or of the run time.
+
+Without a margin, accepted tasks would finish at their deadline on average, and half of them would miss it.
+"""
 RUNS_KEPT = 5
-"""For each handler and user."""
+"""How many recent run times are kept for each handler and user."""
 USERS_KEPT = 64
-"""For each handler."""
+"""The maximum number of users whose run times are kept for each handler."""
 MEMORY_S = 30.0
-"""A user's run times count for this long, or for twice their median if that is longer."""
+"""Seconds after a user's last run until their run times are forgotten, or twice their median if that is longer."""
 LINE_COUNTED_MAX = 256
 """How many of a user's serial tasks a prediction looks at."""
 CONTINUATIONS_MAX = 16
-"""The limit per run, including its descendants. Further ones queue as usual, so a loop or fan-out starves nobody."""
+"""How often one run and its descendants may go to the front of their class as continuations.
+
+Further continuations queue as usual, so a loop or fan-out starves nobody.
+"""
 
 
 def continue_run(entry: QueueEntry) -> RunTiming | None:
@@ -58,7 +64,7 @@ class _Runs(NamedTuple):
     median_s: float
     forget_at_s: float
     were_stopped: bool
-    """Whether all of them were stopped at their deadlines, and so are only lower bounds."""
+    """Whether all measured runs were stopped at their deadlines, so that `times_s` are only lower bounds."""
 
 
 class _Times:
@@ -66,7 +72,7 @@ class _Times:
 
     def __init__(self) -> None:
         self._users: dict[str, _Runs] = {}
-        """The least recently updated user comes first."""
+        """The recent measurements by user, least recently updated first."""
 
     def add(self, user: str, time_s: float, *, now_s: float, was_stopped: bool) -> None:
         """Record a measurement. A lower bound counts only if it raises the prediction."""
@@ -125,7 +131,7 @@ class _Backlog:
 
 
 class _Ahead(NamedTuple):
-    """The tasks of one class and handler that start before a new task: its own user's, and the others'."""
+    """The number of queued tasks of one class and handler that start before a new task, of its user and of others."""
 
     name: str
     own: int
@@ -133,11 +139,14 @@ class _Ahead(NamedTuple):
 
 
 class Forecast:
-    """The run times and backlogs of one pool."""
+    """Predicts the waits and run times of one pool's tasks, from recent run times and the current backlog."""
 
     def __init__(self) -> None:
         self.merging: set[str] = set()
-        """Handlers that have used `ctx.take_pending`. The length of their lines says little about the wait."""
+        """The names of the handlers that have used `ctx.take_pending`.
+
+        One run of such a handler can absorb many queued serial tasks, so their number says little about the wait.
+        """
         self._slot_times: defaultdict[str, _Times] = defaultdict(_Times)
         self._durations: defaultdict[str, _Times] = defaultdict(_Times)
         self._backlogs: defaultdict[tuple[Priority, str], _Backlog] = defaultdict(_Backlog)
@@ -215,7 +224,7 @@ class Forecast:
                 yield _Ahead(name, own=backlog.sizes[entry.user], others=backlog.count_others(entry.user, rounds))
 
     def line_wait_s(self, line: Iterable[QueueEntry], user: str, now_s: float) -> float:
-        """Predict how long a user's serial tasks take."""
+        """Predict the seconds needed to run `line`, the serial tasks of a user that are ahead of a new task."""
         counts = Counter(entry.name for entry in line if entry.name not in self.merging)
         wait_s = 0.0
         for name, count in counts.items():

@@ -1,5 +1,8 @@
 """Tell instances which tasks wait for their slots, and how many slots they must keep for P0. Pure.
 
+A *demand* (`PoolDemand`) is a dispatcher's request for slots. An instance answers by *allotting* slots to that
+dispatcher. It also *keeps* some slots for *first tasks*, whose users have nothing running.
+
 Invariant: each instance that may run a waiting task has heard of a demand that is at least as urgent.
 
 Nothing else is worth a frame to every instance. One that allots a slot or gets a task hears the exact demand at once,
@@ -29,7 +32,7 @@ RENEW_S = 0.5
 
 
 class _Need(Struct, frozen=True):
-    """What some instances must hear of a lane at once."""
+    """The part of a lane's demand that is announced without delay to `group`, the instances that may run its tasks."""
 
     group: OfferGroup
     priority: int
@@ -37,21 +40,23 @@ class _Need(Struct, frozen=True):
 
 
 class Announcer:
-    """Announces the demand of one pool."""
+    """Tells the instances of one pool which tasks wait for their slots."""
 
     def __init__(self, pool: str, routing: Routing, *, reserved_slots: int) -> None:
         self._pool = pool
         self._routing = routing
         self._reserved_slots = reserved_slots
         self.renew_at_s = math.inf
-        """When `announce` is due. It is infinite if no instance knows of a demand."""
+        """The monotonic time at which `announce` must renew the demand, or infinity if no instance knows of one."""
         self._reserve_group: OfferGroup | None = None
-        """The instances among which the reserve has been divided."""
+        """The instances among which the slots reserved for P0 were last divided."""
         self._needs: list[_Need] = []
-        """Those of the previous call."""
+        """The needs that the previous call of `announce` computed, kept to detect a change."""
         self._uninformed: dict[_Need, dict[Offer, None]] = {}
-        """For each need since the last renewal, the instances that have since been sent a less urgent demand. Nobody
-        has heard of a need that is missing here."""
+        """For each need announced since the last renewal, the instances that were later sent a less urgent demand.
+
+        A need that is missing here counts as unknown to all instances.
+        """
 
     @property
     def has_demand(self) -> bool:
@@ -87,7 +92,10 @@ class Announcer:
                 self._send(offer, demand, now_s, is_renewal=is_renewal)
 
     def _take_involved(self, needs: list[_Need]) -> dict[Offer, None]:
-        """Return the instances that must hear the exact demand."""
+        """Return the instances that must be sent the exact demand, and clear `Routing.changed`.
+
+        They are the instances that have changed and, if the needs have changed, those with an unused allotted slot.
+        """
         if self._reserved_slots:
             self._follow_reserve()
         involved = self._routing.changed.copy()
@@ -108,7 +116,7 @@ class Announcer:
                 offer.note_change()
 
     def _take_uninformed(self, needs: list[_Need]) -> dict[Offer, None]:
-        """Return the instances that may not know of some need."""
+        """Return the instances that may not know of one of `needs`, and count them as informed from now on."""
         uninformed: dict[Offer, None] = {}
         for need in needs:
             uninformed.update(self._uninformed.get(need, need.group.offers))
@@ -204,7 +212,10 @@ def _keep_allotments(offer: Offer, demand: PoolDemand) -> None:
 
 
 def _keep_allotments_for_first_tasks(offer: Offer, demand: PoolDemand) -> None:
-    """Do the same for the kept slots."""
+    """Keep a demand's `first_priority` and `first_tasks` up while assignments for kept slots are unsent.
+
+    The instance would otherwise take those slots back, as in `_keep_allotments`.
+    """
     old = offer.demand
     unsent = sum(not claim.is_additional and claim.entry.priority <= old.first_priority for claim in offer.unsent)
     if not unsent:

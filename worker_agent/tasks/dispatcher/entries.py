@@ -17,12 +17,12 @@ from coordinator.features.tasks.model import CLASSES, DEFAULT_STAGE_BUFFER, Prio
 
 
 class Phase(enum.IntEnum):
-    """Where a task is, while it is in memory."""
+    """The scheduling state of a task that is in memory."""
 
     DELAYED = enum.auto()
-    """Between two attempts."""
+    """Waiting for the delay between two attempts to pass."""
     SERIAL = enum.auto()
-    """Behind another task of its user."""
+    """Waiting for an earlier serial task of the same user."""
     THROTTLED = enum.auto()
     """Held back because similar tasks of its user were throttled; see throttles.py."""
     STALLED = enum.auto()
@@ -45,23 +45,26 @@ HELD_PHASES = (Phase.DELAYED, Phase.SERIAL, Phase.THROTTLED, Phase.STALLED, Phas
 
 @dataclass(slots=True)
 class RunTiming:
-    """The timing of an attempt for the forecast. With a deadline, it also spans the attempts after suspensions."""
+    """The timing of a *run*, from which `Forecast` learns how long a handler takes.
+
+    A run is one attempt. For a task with a deadline, it also spans the attempts that follow suspensions.
+    """
 
     started_ms: int
     slot_ms: int = 0
-    """Slot time of its ended attempts, and of the descendants that continued it."""
+    """Milliseconds spent in slots by the run's ended attempts, and by the descendants that continued the run."""
     continuations: int = 0
-    """How often it has let a task go first."""
+    """How often the task or a descendant has gone to the front of its class to continue this run."""
 
 
 class Source(Protocol):
     """The owner of some tasks, as the dispatcher sees it."""
 
     is_stalled: bool
-    """Whether its writes are not becoming durable, so that a claim would keep a slot without using it."""
+    """Whether the owner's writes are not becoming durable, so that a new attempt would hold a slot without running."""
 
     def start(self, entry: QueueEntry, instance_id: str) -> None:
-        """Claim a ready task for an instance that has an offer in its pool."""
+        """Begin an attempt of a ready task on an instance, which must be connected and serve the task's pool."""
 
     def expire(self, entry: QueueEntry, error: str = "") -> None:
         """End a waiting task that is out of time."""
@@ -77,7 +80,10 @@ class Source(Protocol):
 
 
 class LaneKey(Struct, frozen=True):
-    """What the ready tasks of one lane have in common. See `QueueEntry` for the fields."""
+    """Identifies a *lane*: a queue of ready tasks that have the same class and can run on the same instances.
+
+    `QueueEntry` describes the fields.
+    """
 
     priority: Priority
     name: str
@@ -125,7 +131,7 @@ class QueueEntry:
     def __init__(self, task: Task, owner: Source) -> None:
         self.owner = owner
         self.phase: Phase | None = None
-        """None while it is not in memory."""
+        """The task's scheduling state, or None while the task is not in memory."""
 
         # Copied from the task. The strings are interned, because a long backlog repeats them.
         self.id = task.id
@@ -133,7 +139,7 @@ class QueueEntry:
         self.user = sys.intern(task.user)
         self.pool = sys.intern(task.pool)
         self.priority = task.priority
-        """Its class. A lower number is more urgent."""
+        """The task's priority class. A lower number is more urgent."""
         self.queue = CLASSES[task.priority].queue
         self.sequence = task.sequence
         self.due_ms = task.due_unix_ms
@@ -146,9 +152,12 @@ class QueueEntry:
 
         # Where and when it may run.
         self.failed_on: tuple[str, ...] = ()
-        """The instances of its latest failures in a row, the newest last."""
+        """The ids of the instances on which the task's latest consecutive attempts failed, newest last."""
         self.excused_on: tuple[str, ...] = ()
-        """Those whose failure the balancer counts only if a retry succeeds."""
+        """The ids of the instances where the task failed without the balancer counting that against them.
+
+        If a retry succeeds, those failures are counted after all.
+        """
         self.is_in_outage = False
         self.version = ""
         """The app version to try a paused task on."""
@@ -173,7 +182,7 @@ class QueueEntry:
         self.is_admitted = False
         """Whether it is a turn that has waited for admission, and has not started yet."""
         self.serves_turn = False
-        """Whether it is such a turn, started or not, or a descendant of one with the same user."""
+        """Whether the task is a turn that was admitted, started or not, or a descendant of one with the same user."""
 
         # For deadlines.py.
         self.run: RunTiming | None = None
@@ -188,7 +197,7 @@ class QueueEntry:
 
     @property
     def lane_key(self) -> LaneKey:
-        """The key of the task's lane."""
+        """The key of the lane (the queue of similar ready tasks) in which the task waits for a slot."""
         return LaneKey(
             priority=self.priority,
             name=self.name,

@@ -13,16 +13,19 @@ from functools import cached_property
 from worker_agent.tasks.dispatcher.instances import VERSION_CHARS_MAX, Offer
 
 Measure = Callable[[Offer], int]
-"""Counts something of an offer, such as its free slots. Equal measures share a tally, so do not pass a new lambda."""
+"""A function that computes a number for one instance's `Offer`, such as its free slots.
+
+Tallies are cached by this function, so do not pass a new lambda for each call.
+"""
 
 
 class Tally:
-    """One measure of some offers."""
+    """The value of one `Measure` for each instance of a group, and their total. Both are updated incrementally."""
 
     def __init__(self, offers: Collection[Offer], measure: Measure) -> None:
         self.total = 0
         self.positive: list[Offer] = []
-        """The offers that count more than 0. It is a list, so that a random sample is cheap."""
+        """The instances whose measured value is above 0. It is a list, so that a random sample is cheap."""
         self.values = dict.fromkeys(offers, 0)
         self.changed: dict[Offer, None] = dict.fromkeys(offers)
         self._measure = measure
@@ -31,7 +34,7 @@ class Tally:
             offer.watchers.append(self.changed)
 
     def update(self) -> None:
-        """Measure the offers that have changed."""
+        """Recompute the values of the instances that have changed, and adjust `total` and `positive`."""
         for offer in self.changed:
             value = self._measure(offer)
             self.total += value - self.values[offer]
@@ -52,11 +55,14 @@ class Tally:
 
 
 class OfferGroup:
-    """Some instances of a pool. `Routing` replaces it when what they offer changes, so do not keep it."""
+    """A fixed subset of a pool's instances, with cached totals such as their free slots.
+
+    `Routing` replaces the group when the instances' handlers or status change, so do not keep a reference to it.
+    """
 
     def __init__(self, offers: Iterable[Offer]) -> None:
         self.offers: dict[Offer, None] = dict.fromkeys(offers)
-        """An ordered set."""
+        """The `Offer` of each instance in the group, as an ordered set."""
         self.slots = sum(offer.status.slots for offer in self.offers)
         unpaced_slots = {offer.status.unpaced_slots for offer in self.offers} - {0}
         self.unpaced_slots_min: float = min(unpaced_slots, default=math.inf)
@@ -65,16 +71,16 @@ class OfferGroup:
 
     @cached_property
     def common_names(self) -> frozenset[str]:
-        """The handlers that all of them have. The group must not be empty."""
+        """The names of the handlers that every instance in the group has. The group must not be empty."""
         return frozenset.intersection(*{offer.names for offer in self.offers})
 
     @cached_property
     def versions(self) -> set[str]:
-        """The app versions of those that have slots."""
+        """The app versions of the group's instances that have at least one slot."""
         return {offer.status.app_version[:VERSION_CHARS_MAX] for offer in self.offers if offer.status.slots} - {""}
 
     def tally(self, measure: Measure) -> Tally:
-        """Return the current tally of a measure."""
+        """Return the up-to-date values of `measure` for the group's instances, with their total."""
         if measure not in self._tallies:
             self._tallies[measure] = Tally(self.offers, measure)
         tally = self._tallies[measure]
@@ -83,7 +89,7 @@ class OfferGroup:
         return tally
 
     def count_free_slots(self, *, is_urgent: bool = True) -> int:
-        """Return how many more tasks they would accept. Only urgent ones may use the slots that are reserved for P0."""
+        """Return how many more tasks the instances would accept. Slots reserved for P0 count only with `is_urgent`."""
         return self.tally(_count_free if is_urgent else _count_unreserved).total
 
 

@@ -30,7 +30,7 @@ from worker_agent.tasks.dispatcher.entries import QueueEntry
 
 NO_REPORT = AttemptReport()
 VERSION_CHARS_MAX = 16
-"""An app version comes from an instance and is stored with each attempt, so its length is limited."""
+"""The length to which an app version is truncated, because an instance supplies it and every attempt stores it."""
 
 
 class _Queued(Struct, frozen=True):
@@ -45,7 +45,7 @@ class AttachedInstance:
         self.id = instance_id
         self.incarnation = ""
         self.address = ""
-        """Where this incarnation is known to have accepted a connection."""
+        """The address at which the instance's current process has accepted a test connection, or "" if it has not."""
         self.is_stateless = False
         self.wake: Callable[[], None] | None = None
         """Called when there is something to send. None while it is disconnected."""
@@ -58,9 +58,9 @@ class AttachedInstance:
         self.is_silent = False
         """Whether it is connected but silent, while an attempt's heartbeat is overdue or the leader suspects it."""
         self.claims: dict[int, Claim] = {}
-        """By attempt id."""
+        """The attempts that the instance holds for this dispatcher, by attempt id."""
         self.has_listed_attempts = False
-        """Whether its last heartbeat named any of `claims`, whose owners then confirm them."""
+        """Whether the instance's last heartbeat listed an attempt in `claims`, so that an owner will confirm it."""
         self.unsent_bytes = 0
         self._messages: deque[_Queued] = deque()
         self._confirmations: list[Confirmation] = []
@@ -105,7 +105,10 @@ class AttachedInstance:
             self.wake()
 
     def renew(self, demand: PoolDemand) -> None:
-        """Queue a demand that can wait for the answer to a heartbeat, but no longer than until the next renewal."""
+        """Queue a renewed demand, to be sent with the next heartbeat reply if the instance sends heartbeats.
+
+        It is sent at once if the instance holds no attempts, or if the pool's previous demand is still unsent.
+        """
         sends_heartbeats = bool(self.claims)
         if self.wake and sends_heartbeats and demand.pool not in self._demands:
             self._demands[demand.pool] = demand
@@ -113,7 +116,7 @@ class AttachedInstance:
             self.announce(demand)
 
     def request_credit(self, request: CreditRequest) -> None:
-        """Queue a request for credit."""
+        """Queue a request that the instance grant credit for more task starts; see credit.py."""
         if self.wake:
             self._credit_requests.append(request)
             self.wake()
@@ -145,11 +148,11 @@ class AttachedInstance:
 
 @dataclass(slots=True, eq=False)
 class Offer:
-    """What a connected instance offers in one pool, and what this dispatcher has sent to it."""
+    """One connected instance in one pool: its handlers, status and load, and what this dispatcher has sent to it."""
 
     instance: AttachedInstance
     names: frozenset[str]
-    """The handlers that it has."""
+    """The names of the handlers that the instance runs in this pool."""
     status: InstanceStatus
     load: PoolLoad = field(default_factory=PoolLoad)
     assignments: int = 0
@@ -159,15 +162,15 @@ class Offer:
     demand: PoolDemand = field(default_factory=PoolDemand)
     """The demand that was last announced to the instance."""
     reserved_slots: int = 0
-    """Its part of the slots that the pool keeps for P0."""
+    """The instance's share of the slots that the pool reserves for P0."""
     credits: Credits = field(default_factory=Credits)
     late_credits: set[Credit] = field(default_factory=set)
-    """Those of its credits that have been used up for so long that the pacer passes it over."""
+    """The members of `credits` that have been exhausted for `pacing.BEHIND_S`, so that the pacer skips the instance."""
     watchers: list[dict[Offer, None]] = field(default_factory=list, repr=False)
-    """The ordered sets to which `note_change` adds it."""
+    """The sets of changed offers that `Routing` and each `Tally` keep. `note_change` adds this offer to all of them."""
 
     def note_change(self) -> None:
-        """Report a change of its load, its assignments or its credit. See groups.py."""
+        """Invalidate what is cached about the instance. Call it when its load, assignments or credit change."""
         for changed in self.watchers:
             changed[self] = None
 
@@ -198,7 +201,8 @@ class Offer:
     def free_slots(self, *, is_urgent: bool, is_additional: bool = False) -> int:
         """Return how many more tasks the instance would probably accept.
 
-        Only urgent ones may use reserved slots, and additional ones may not use kept slots.
+        Only P0 tasks (`is_urgent`) may use reserved slots. A task whose user already holds a slot (`is_additional`) may
+        not use the slots that are kept for users who have nothing running.
         """
         reported = self.load.free if is_urgent else self.load.unreserved
         if is_additional:

@@ -23,13 +23,16 @@ from worker_agent.tasks.dispatcher.queues import Lane
 from worker_agent.tasks.dispatcher.routing import Routing
 
 BACKGROUND_BURST_S = 0.1
-"""Background tasks may catch up on this much of their rate, so that a late timer does not lower it."""
+"""The burst size of the background rate limit, in seconds of that rate. It keeps late timers from lowering the rate."""
 FIRST_TASKS_COUNTED_MAX = 8
-"""Bounds the search through a lane's users. A demand is announced again as its tasks start."""
+"""The count at which `count_first_tasks` stops, which bounds its search through a lane's users.
+
+A low count is enough, because the demand is announced again as those tasks start.
+"""
 
 
 class SlotLimits:
-    """The limits of one pool. It only reads the parts that it is given."""
+    """Decides whether a pool's ready task may take a free slot. It does not modify the objects that it is given."""
 
     def __init__(
         self,
@@ -101,7 +104,10 @@ class SlotLimits:
         return entry.priority != P0 and not entry.is_resident
 
     def count_first_tasks(self, lane: Lane) -> int:
-        """Return how many of a lane's tasks could start in kept slots, up to FIRST_TASKS_COUNTED_MAX."""
+        """Count a lane's tasks that may use the slots kept for users with nothing running.
+
+        The result is at most FIRST_TASKS_COUNTED_MAX.
+        """
         count = 0
         for user in lane.users.values():
             tasks = user.lanes[lane]

@@ -21,13 +21,19 @@ from worker_agent.tasks.dispatcher.progress import ProgressMeter
 from worker_agent.tasks.dispatcher.symptoms import SymptomMeter
 
 ARRIVAL_WINDOW_S = 10.0
-"""Shorter than the window of other events, so that the autoscaler sees a burst early."""
+"""The window, in seconds, over which the request rate and the refusal rate are measured.
+
+It is shorter than the window of other events, so that the autoscaler sees a burst early.
+"""
 PLAUSIBLE_DELAY_S_MAX = 1e10
-"""A `RetryAfter` comes from the handler. A longer one would overflow the task's times."""
+"""The upper bound, in seconds, on a `RetryAfter` delay that is excluded from a task's latency.
+
+The handler chooses the delay, and a longer one would overflow the task's timestamps.
+"""
 
 
 class EventKey(Struct, frozen=True):
-    """What events are summed by."""
+    """The key under which metric events are summed: metric name, priority class and pipeline stage."""
 
     metric: str
     priority: Priority
@@ -47,10 +53,10 @@ class LoadMeter:
         self._observer = observer
         self._users = ActiveUsers()
         self._new_users: set[str] = set()
-        """Those seen since the last report. Hashing them then keeps that cost off a task's path."""
+        """The users seen since the last report. They are hashed at the next report, so that no task pays for it."""
 
     def observe(self, metric: str, entry: QueueEntry, value: float) -> None:
-        """Record an event."""
+        """Record one value of a metric under a task's class and stage, and count the task's user as active."""
         window = self.arrivals if metric in ("request_rate", "refusal_rate") else self.events
         window.add(EventKey(metric, entry.priority, entry.stage), value)
         self._new_users.add(entry.user)
@@ -64,7 +70,7 @@ class LoadMeter:
         return self._users.hashes(now_s)
 
     def on_submitted(self, entry: QueueEntry) -> None:
-        """Count a new task. Waking a resident is no request."""
+        """Count a new task in the request rate, unless it only wakes a resident."""
         if not entry.is_resident:
             self.totals[entry.priority].submitted_total += 1
             self.observe("request_rate", entry, 1)

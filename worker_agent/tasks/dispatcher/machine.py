@@ -26,7 +26,10 @@ from worker_agent.tasks.dispatcher.usage import OtherDispatchers, ready_items
 
 
 class Dispatcher:
-    """Call `advance` after any change, and at `wake_at_s`."""
+    """Assigns the ready tasks of this worker's shards to free slots on instances, in all pools.
+
+    Call `advance` after any change, and at `wake_at_s`.
+    """
 
     def __init__(
         self,
@@ -52,7 +55,10 @@ class Dispatcher:
         self.hold = Hold()
         self.foreground = Foreground()
         self.ttls_restarted_ms = 0
-        """When every time to live last started again: at the end of a hold, or a forward step of the clock."""
+        """The Unix time in ms at which the time to live of all tasks was last restarted.
+
+        That happens when the hold of a restored cluster ends, and when the clock steps forward.
+        """
         self._releases: dict[str, int] = {}
         self._context = PoolContext(
             releases=self._releases,
@@ -89,7 +95,7 @@ class Dispatcher:
 
     @property
     def wake_at_s(self) -> float:
-        """When `advance` is due if nothing happens."""
+        """The monotonic time at which `advance` must be called even if nothing changes."""
         return min([pool.wake_at_s for pool in self.pools.values()], default=math.inf)
 
     def count_resting(self, counted_as: str, user: str, change: int) -> None:
@@ -98,14 +104,14 @@ class Dispatcher:
         self.pool(key.pool).counts.count_resting(key, user, change)
 
     def set_on_hold(self, is_on_hold: bool) -> None:
-        """Follow the hold of a restored cluster."""
+        """Set whether the cluster is on hold after a restore. Ending the hold restarts every task's time to live."""
         if self.hold.is_on and not is_on_hold:
             self.ttls_restarted_ms = self.clock.wall_ms()
             self._refill_all()
         self.hold.is_on = is_on_hold
 
     def set_releases(self, numbers: Mapping[str, int]) -> None:
-        """Follow the current release of each app."""
+        """Store the current release number of each app. If one has changed, recompute where tasks may run."""
         if numbers != self._releases:
             self._releases.clear()
             self._releases.update(numbers)

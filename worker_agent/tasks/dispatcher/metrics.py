@@ -27,7 +27,7 @@ _MILESTONES = {"wait_time": "start", "first_output_time": "first_output", "respo
 class _ClassMetric(NamedTuple):
     name: str
     field: str
-    """In `ClassStats`."""
+    """The name of the `ClassStats` field that holds the metric's value."""
     description: str
 
 
@@ -47,7 +47,7 @@ _CLASS_METRICS = (
 
 
 class TaskMetrics(Collector):
-    """Exports nothing on a worker that owns no tasks."""
+    """The Prometheus collector of the dispatcher's task metrics. It exports nothing on a worker that owns no tasks."""
 
     def __init__(self, stats: Callable[[], Iterable[PoolStats]]) -> None:
         self._stats = stats

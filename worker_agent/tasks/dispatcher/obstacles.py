@@ -23,9 +23,9 @@ class HandlerOutage:
     """The tasks of one handler that wait for a provider."""
 
     since_ms: int
-    """Since when none of these tasks has made progress, and no task of the handler has succeeded."""
+    """The Unix time in ms since which no waiting task has made progress, and no task of the handler has succeeded."""
     until_ms: int = 0
-    """When it counts as over, unless another task fails."""
+    """The Unix time in ms at which the outage counts as over, unless another task fails."""
     cause: str = ""
     entries: set[QueueEntry] = field(default_factory=set)
 
@@ -35,7 +35,7 @@ class HandlerOutage:
 
 
 class Pause(NamedTuple):
-    """The latest pause of a task."""
+    """The app version and the cause of a task's latest pause, which happens when replay differs from the journal."""
 
     version: str
     cause: str
@@ -58,14 +58,17 @@ class Obstacles:
 
     def __init__(self) -> None:
         self.outages: dict[str, HandlerOutage] = {}
-        """By handler."""
+        """The current provider outages, by handler name."""
         self.retrying: set[QueueEntry] = set()
         """The tasks in an outage that are running."""
         self.paused: dict[QueueEntry, Pause] = {}
         self.over_quota: set[QueueEntry] = set()
 
     def update(self, entry: QueueEntry, task: Task) -> None:
-        """Update the lists for a task that has run before, and is being queued or loaded."""
+        """Record whether a task is in an outage, paused or over a quota.
+
+        Call it when a task that has run before is queued or loaded.
+        """
         entry.is_in_outage = bool(task.outage_unix_ms)
         if entry.is_in_outage:
             self._add_to_outage(entry, task)

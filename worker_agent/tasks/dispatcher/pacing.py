@@ -1,4 +1,4 @@
-"""Limit how fast the tasks of an elastic pool start. Pure. See ../../load/README.md.
+"""Limit how fast the tasks of an elastic pool start. Pure. See ../load/README.md.
 
 A start needs credit (credit.py) from the instances, whose loops run the task, and from this worker, whose loop stores
 its writes. The instances' credit is added up, so that the balancer still chooses among all that keep up.
@@ -28,13 +28,19 @@ from worker_agent.tasks.dispatcher.instances import Offer
 from worker_agent.tasks.dispatcher.routing import Routing
 
 BEHIND_S = 0.1
-"""An instance that has given no credit for this long is passed over, and its debt no longer holds back the others."""
+"""Seconds for which an instance's credit may stay exhausted before the pacer skips that instance.
+
+Its negative balance then no longer reduces the starts that the other instances may take.
+"""
 FOREGROUND_S = 300.0
-"""For how long after a more urgent task P4 to P6 count as background. Alone, they may fill the loops."""
+"""Seconds after the start of a P0 to P3 task during which P4 to P6 tasks are paced as background work.
+
+Without more urgent tasks, they may use the event loops fully.
+"""
 
 
 class _Starts(Struct, frozen=True):
-    """Measures how many starts an instance adds to those of its pool. A debt is negative."""
+    """A `Measure` of how many tasks an instance may start now. It is negative if the instance's credit is overdrawn."""
 
     is_background: bool
     is_yielding: bool
@@ -48,7 +54,10 @@ class _Starts(Struct, frozen=True):
 
 
 class _CurrentSlots(Struct, frozen=True):
-    """Measures an instance's free slots for one kind of task. It has none while it is too far behind."""
+    """A `Measure` of an instance's free slots for one kind of task.
+
+    It is 0 if the task needs credit, and the instance's credit is overdue for renewal or deeply overdrawn.
+    """
 
     is_urgent: bool
     is_additional: bool
@@ -64,7 +73,10 @@ class _CurrentSlots(Struct, frozen=True):
 
 
 class StartPacer:
-    """Paces one pool. `count_running` counts its tasks that hold a slot. `on_credit` is called when more may start."""
+    """Limits how fast one pool's tasks start, so that the event loops that run and store them keep up.
+
+    `count_running` counts the pool's tasks that hold a slot. `on_credit` is called when more tasks may start.
+    """
 
     def __init__(
         self,
@@ -84,10 +96,10 @@ class StartPacer:
         self._on_credit = on_credit
         self._own_credits = Credits()
         self._exhausted = OrderedDict[Credit, Offer]()
-        """The instances' credits that are used up but not late yet, oldest first."""
+        """The exhausted credits that are not in `Offer.late_credits` yet, oldest first, each with its instance."""
 
     def is_idle(self) -> bool:
-        """Return whether any one task may start without credit. It saves `count_starts` under light load."""
+        """Return whether any one task may start without credit. Under light load, this avoids `count_starts`."""
         group = self._routing.connected()
         if not group.unpaced_slots_max:
             return True
@@ -167,7 +179,10 @@ class StartPacer:
             offer.late_credits.discard(credit)
 
     def wake_at_s(self, now_s: float) -> float:
-        """Return when an instance's debt stops holding back the others, or infinity."""
+        """Return the monotonic time at which an instance with overdrawn credit is next skipped, or infinity.
+
+        Its negative balance then stops counting, so the other instances may be able to start more tasks.
+        """
         for credit in self._exhausted:
             behind_at_s = credit.exhausted_s + BEHIND_S
             if credit.balance < 0 and now_s < behind_at_s:

@@ -20,7 +20,7 @@ class BufferUse(NamedTuple):
 
     here: int
     elsewhere: float
-    """At the other dispatchers."""
+    """The number of the stage's ready items at all other dispatchers."""
     of_user: int
 
 
@@ -33,7 +33,7 @@ class PipelineBuffers:
         self.ready_by_stage = Counter[str]()
         self._queued_by_stage_and_user = Counter[tuple[str, str]]()
         self._held_by_stage_and_user = Counter[tuple[str, str]]()
-        """The queued items that a free slot would not start."""
+        """By stage and user, the number of queued items that a free slot would not start (`HELD_PHASES`)."""
 
     def on_move(self, entry: QueueEntry, phase: Phase | None) -> None:
         """Count an item that is about to leave `entry.phase` for another."""

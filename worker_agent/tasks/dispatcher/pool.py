@@ -38,11 +38,14 @@ from worker_agent.tasks.dispatcher.waiting_turns import Ticket
 RECHECK_S = demand.RENEW_S
 """How soon to look again at tasks that cannot start."""
 SKIPPED_RETRIES_MAX = 16
-"""How many retries one round passes over while they wait for a better instance. It bounds the round's time."""
+"""How many retries one call of `fill` skips while they wait for a better instance. It bounds the call's time."""
 FAILURES_KEPT = 8
 """How many of its failed attempts a task remembers for routing."""
 CLAIMS_PER_TICK = 500
-"""Bounds the time for which `fill` keeps the event loop from heartbeats and replication."""
+"""The maximum number of tasks that one call of `fill` tries to start.
+
+It bounds how long `fill` blocks the event loop, which also serves heartbeats and replication.
+"""
 
 
 class Pool:
@@ -53,9 +56,9 @@ class Pool:
         self.settings = settings
         self.context = context
         self.needs_fill = False
-        """Set it after any change that may let a task start, or alter the demand."""
+        """Whether `fill` must run. Set it after any change that may let a task start, or alter the demand for slots."""
         self.wake_at_s = math.inf
-        """When `fill` is due if nothing happens."""
+        """The monotonic time at which `fill` must run even if nothing changes."""
         self.claims: dict[Claim, None] = {}
         """The running attempts, as an ordered set. Their owners add and remove them."""
         self.counts = TaskCounts()
@@ -97,12 +100,15 @@ class Pool:
     # Tasks
 
     def request_admission(self, entry: QueueEntry) -> Ticket | None:
-        """See `AdmissionControl.enter`."""
+        """Return a new turn's ticket, either admitted or waiting, or None if admission control does not apply.
+
+        Pass every ticket to `end_admission` later.
+        """
         self.needs_fill = True
         return self.admission.enter(entry)
 
     def end_admission(self, ticket: Ticket) -> None:
-        """See `AdmissionControl.leave`."""
+        """Give back a turn's ticket, because the turn has been stored or refused, or its caller has gone."""
         self.needs_fill = True
         self.admission.leave(ticket)
 
@@ -111,7 +117,7 @@ class Pool:
         self.meter.on_submitted(entry)
 
     def release(self, entry: QueueEntry) -> None:
-        """Queue a task that needs only a slot."""
+        """Make a runnable task READY, or THROTTLED if similar tasks of its user are being held back."""
         self.move(entry, Phase.THROTTLED if self._gates.park(entry) else Phase.READY)
 
     def move(self, entry: QueueEntry, phase: Phase | None) -> None:
@@ -142,7 +148,10 @@ class Pool:
         self.needs_fill = True
 
     def promote(self, entry: QueueEntry, priority: Priority) -> None:
-        """Dispatch a READY or SERIAL task in a more urgent class. Its record and its queue's size limit stay."""
+        """Dispatch a READY or SERIAL task in a more urgent class.
+
+        The stored task keeps its class, and still counts towards the size limit of its original queue.
+        """
         phase = entry.phase
         self.move(entry, Phase.SERIAL)  # It leaves the lane of its old class.
         self.counts.on_promoted(entry, priority)
@@ -246,7 +255,7 @@ class Pool:
     # Instances
 
     def set_offer(self, instance: AttachedInstance, sent: PoolOffer) -> None:
-        """Store an instance's offer, and resume the paused tasks that its app may now fit."""
+        """Store an instance's handlers and status. If its app has changed or reloaded, retry the paused tasks on it."""
         old = self.routing.offers.get(instance.id)
         # A reload may restore a library, a data file or a variable, none of which is part of the version.
         has_reloaded = old is not None and sent.status.reloads > old.status.reloads
@@ -260,7 +269,7 @@ class Pool:
         self.needs_fill = True
 
     def set_load(self, instance_id: str, load: PoolLoad) -> None:
-        """Store the load of an instance that has an offer."""
+        """Store the slot counts that an instance has reported. `set_offer` must have been called for it."""
         offer = self.routing.offers[instance_id]
         offer.load.CopyFrom(load)
         offer.note_change()
@@ -357,13 +366,16 @@ class Pool:
         return False
 
     def has_only_kept_slots(self, entry: QueueEntry) -> bool:
-        """Return whether some instances have free slots for a task below P0, but all are kept for first tasks."""
+        """Return whether a non-P0 task finds free slots, but all are kept for users who have nothing running."""
         if self.pacer.select_current(entry, is_additional=True).positive:
             return False
         return bool(self.pacer.select_current(entry, is_additional=False).positive)
 
     def _find_rival_for_slot(self) -> Lane | None:
-        """In a full pool, return the stored tasks that would get the next slot unless another turn is admitted."""
+        """Return the lane of stored tasks that gets the next slot unless another turn is admitted.
+
+        Return None if the pool has a free unreserved slot, or no such lane could start a task.
+        """
         lanes = [lane for lane in self.ready.lanes.values() if not lane.key.is_admitted]
         if not lanes or self.routing.usable().count_free_slots(is_urgent=False):
             return None
@@ -434,7 +446,7 @@ class Pool:
         return used
 
     def on_others_changed(self) -> None:
-        """Apply new sums of the other dispatchers."""
+        """React to new usage totals of the other dispatchers: pass their failure counts to the balancer, and refill."""
         others = self.context.others
         self.routing.balancer.set_other_failures(
             lambda instance_id: others.use(usage.failures(self.name, instance_id)), self._clock.monotonic()

@@ -15,23 +15,26 @@ from coordinator.api.v1.metrics_pb2 import HandlerProgress
 from worker_agent.tasks.dispatcher.instances import Claim
 
 SUCCESSES_REMEMBERED = 100
-"""The usual time without progress is the maximum over the last 100 to 200 successes: this many, up to twice as many."""
+"""The number of successes in one batch of a handler's history.
+
+The usual time without progress is the maximum over the current and the previous batch, so over 100 to 200 successes.
+"""
 _ENDED_WELL = (task_pb2.ATTEMPT_OUTCOME_SUCCEEDED, task_pb2.ATTEMPT_OUTCOME_SUSPENDED)
 
 
 @dataclass(slots=True)
 class _History:
-    """What is usual for one handler."""
+    """One handler's past successes and longest times without progress: the baseline for detecting hangs."""
 
     successes: int = 0
     quiet_s_max: int = 0
     """The longest time without progress, in the current batch of SUCCESSES_REMEMBERED."""
     earlier_quiet_s_max: int = 0
-    """The same in the batch before."""
+    """The longest time without progress in the previous batch of successes, in seconds."""
     sequence: int = 0
     """The sequence number of the newest task that has succeeded."""
     has_succeeded_lately: bool = False
-    """Since the last report, which then sets `succeeded_ms`."""
+    """Whether a task has succeeded since the last report. The next report then sets `succeeded_ms`."""
     succeeded_ms: int = 0
 
 

@@ -32,7 +32,7 @@ class _Refusal(NamedTuple):
 
 
 class QueueLimits:
-    """Checks the submissions to one pool. It changes nothing but the metrics."""
+    """Refuses a submission if its queue or buffer is full, or it would miss its deadline. It changes only metrics."""
 
     def __init__(
         self,
@@ -122,7 +122,10 @@ class QueueLimits:
 
 
 def _refusal(*, limit: int, here: int, elsewhere: float, of_user: int) -> _Refusal | None:
-    """Return None if a user may add a task, given the tasks on this worker, on the others, and of this user."""
+    """Return why a user may not add a task to a queue or buffer of size `limit`, or None if they may.
+
+    `here`, `elsewhere` and `of_user` count its tasks on this worker, on the other workers, and of this user.
+    """
     if not here:
         return None
     size = here + round(elsewhere)

@@ -37,7 +37,7 @@ class Place(Struct, frozen=True, order=True):
     claims: int
     """How many tasks the pool had started when the user took this place. -1 is ahead of everyone."""
     had_turn: bool
-    """A user whose turn has just ended also goes behind those who arrive before the next task starts."""
+    """Whether the user was just moved to the back. They then also go behind users who arrive before the next start."""
     tick: int
 
 
@@ -58,7 +58,7 @@ class Rank(Struct, frozen=True, order=True):
     tier: Tier
     place: Place
     sequence: int
-    """Decides between the lanes of one user, so that its oldest task starts."""
+    """The sequence number of the lane's next task. Among one user's lanes, it makes the oldest task start first."""
 
 
 @dataclass(slots=True, eq=False)
@@ -69,20 +69,26 @@ class _User:
     weight: float
     place: Place
     lanes: dict[Lane, OrderedDict[QueueEntry, None]] = field(default_factory=dict)
-    """Its tasks in each lane."""
+    """The user's ready tasks by lane, each as an ordered set."""
     claims: float = 0
-    """The tasks started in this round. At the user's weight, the next user follows, and any excess carries over."""
+    """The number of tasks that the user has started in this pass of the round robin.
+
+    When it reaches the user's weight, the next user is served, and any excess carries over.
+    """
 
 
 class Lane:
-    """The ready tasks with one `LaneKey`. Never empty."""
+    """A queue of ready tasks that share a `LaneKey`, and so a class and the instances that may run them.
+
+    A lane is never empty.
+    """
 
     def __init__(self, key: LaneKey, last_claim: int) -> None:
         self.key = key
         self.priority = key.priority
         self.name = key.name
         self.entries: OrderedDict[QueueEntry, None] = OrderedDict()
-        """In the order in which they became ready."""
+        """The lane's tasks as an ordered set, in the order in which they became ready."""
         self.users: dict[Place, _User] = {}
         self._places: list[Place] = []
         """A heap of the keys of `users`. Obsolete items are skipped."""
@@ -91,9 +97,9 @@ class Lane:
         self.last_claim = last_claim
         """How many tasks the pool had started when this lane last started one, or was created."""
         self.passed_over = 0
-        """How often a more urgent class has gone first since then, while this lane was past its SLA."""
+        """How often a more urgent class went first while this lane was past its SLA, since it last started a task."""
         self.passed_by = 0
-        """The class that last did so."""
+        """The priority class that last went ahead of this lane while it was past its SLA."""
 
     @property
     def size(self) -> int:
@@ -114,7 +120,7 @@ class Lane:
 
     @property
     def head(self) -> QueueEntry:
-        """The next task."""
+        """The task that starts next: the first task of the user who is served next."""
         return next(iter(self.first_user.lanes[self]))
 
     def is_overdue(self, now_ms: int) -> bool:
@@ -122,7 +128,7 @@ class Lane:
         return now_ms - self.oldest.due_ms > CLASSES[self.priority].sla_s * 1000
 
     def rank(self) -> Rank:
-        """Return the lane's current position."""
+        """Return the lane's sort key. The lane with the lowest one starts a task next."""
         if self.passed_over >= AGEING_CLAIMS:
             # Among aged lanes, the one that has started nothing for longest goes first.
             place = Place(claims=self.last_claim, had_turn=False, tick=0)
@@ -135,7 +141,7 @@ class Lane:
         return Rank(priority=self.priority, tier=tier, place=self.first_user.place, sequence=self.head.sequence)
 
     def add_user(self, user: _User) -> None:
-        """Add a user at its current place."""
+        """Add a user to the lane's round robin, at `user.place`."""
         self.users[user.place] = user
         heapq.heappush(self._places, user.place)
         if len(self._places) > 2 * len(self.users) + 16:  # Mostly obsolete. A sorted list is a heap too.
@@ -149,7 +155,7 @@ class ReadyQueues:
         self._user_weight = user_weight
         self.lanes: dict[LaneKey, Lane] = {}
         self._users: dict[tuple[Priority, str], _User] = {}
-        """By class and name. A user has one place in a class, which holds in all of its lanes."""
+        """The users with ready tasks, by class and name. A user's round-robin place applies to all lanes of a class."""
         self._claims = 0
         self._ticks = itertools.count()
 

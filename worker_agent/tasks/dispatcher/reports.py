@@ -25,7 +25,7 @@ from worker_agent.tasks.dispatcher.reasons import why_not_started
 from worker_agent.tasks.dispatcher.symptoms import report_obstacles
 
 _PHASE_METRICS = {Phase.SERIAL: "tasks_blocked", Phase.READY: "queue_depth", Phase.RUNNING: "busy_slots"}
-"""Tasks in any other phase count as "tasks_delayed"."""
+"""The metric that counts the tasks in each phase. Tasks in any other phase count as "tasks_delayed"."""
 _RESTING_PHASES = {DELAYED: Phase.DELAYED, "waiting": Phase.SUSPENDED, "taken": Phase.TAKEN}
 """The phase that a task would have if it were in memory, by `RestingKey.kind`."""
 _ZERO_WHEN_IDLE = (
@@ -39,12 +39,12 @@ _ZERO_WHEN_IDLE = (
 
 
 class _Group(NamedTuple):
-    """Some tasks that are reported alike."""
+    """A count of tasks that have the same priority class, pipeline stage and phase."""
 
     priority: Priority
     stage: str
     phase: Phase | None
-    """None for dead letters."""
+    """The tasks' phase, or None for dead letters."""
     size: int
 
 
@@ -141,7 +141,7 @@ class _Samples:
         """The classes that have tasks or recent events."""
 
     def concerning(self, priority: Priority, stage: str) -> list[Sample]:
-        """Return the samples in which a task counts."""
+        """Return the samples that a task counts towards: those of its pool, its class and its stage, if it has one."""
         samples = [self.whole, self._of(Subject("class", CLASSES[priority].name))]
         if stage:
             samples.append(self._of(Subject("stage", stage)))
@@ -204,7 +204,10 @@ def _add_counts(samples: _Samples, pool: Pool, attempts: list[Claim]) -> None:
 
 
 def _add_lanes(samples: _Samples, pool: Pool, *, now_s: float, now_ms: int) -> list[Lane]:
-    """Take the tasks that more slots would not start out of the queue's depth. Return the lanes without a limit."""
+    """Subtract the tasks that more slots would not start from "queue_depth", and set "oldest_wait_time".
+
+    Return the lanes that are held back by neither a full pipeline buffer, a provider outage nor a rate limit.
+    """
     runnable = []
     for lane in pool.ready.lanes.values():
         concerned = samples.concerning(lane.priority, lane.key.stage)

@@ -26,7 +26,7 @@ CANDIDATES_MAX = 16
 
 
 class _Requirements(Struct, frozen=True):
-    """All of a task that decides which instances may run it."""
+    """The properties of a task that decide which instances may run it. They are the cache key for that group."""
 
     name: str
     is_urgent: bool
@@ -36,11 +36,11 @@ class _Requirements(Struct, frozen=True):
 
 
 class Routing:
-    """The offers for one pool, and its balancer."""
+    """Tracks the instances that serve one pool, and chooses one for each task with the pool's balancer."""
 
     def __init__(self, settings: PoolSettings, context: PoolContext) -> None:
         self.offers: dict[str, Offer] = {}
-        """By instance id."""
+        """The handlers, status and load of each connected instance, by instance id."""
         self.balancer = PoolBalancer(context.rng, settings)
         self._settings = settings
         self._worker_id = context.worker_id
@@ -48,18 +48,18 @@ class Routing:
         self._releases = context.releases
         self._rng = context.rng
         self.changed: dict[Offer, None] = {}
-        """The offers that have noted a change since demand.py last emptied this ordered set."""
+        """The instances whose state has changed since `demand.Announcer` last emptied this ordered set."""
         self._balancer_revision: int | None = None
-        """The one for which the groups below were made. None if they are out of date anyway."""
+        """The balancer's revision when the cached instance groups were built, or None if they must be rebuilt."""
         self._connected = OfferGroup(())
         self._routable = OfferGroup(())
         self._usable = OfferGroup(())
         self._by_requirements: dict[_Requirements, OfferGroup] = {}
         self._by_members: dict[tuple[Offer, ...], OfferGroup] = {}
-        """Most handlers run on the same instances, and so share a group."""
+        """The cached instance groups, by their members. Most handlers run on the same instances, and share a group."""
 
     def set_offer(self, instance: AttachedInstance, sent: PoolOffer) -> str:
-        """Store an instance's offer. Return the app version that it has just begun to serve, or ""."""
+        """Store an instance's handlers and status. Return the app version that it has just begun to serve, or ""."""
         # Copy the status, because a reference to it would keep the whole received frame in memory.
         status = InstanceStatus.FromString(sent.status.SerializeToString())
         offer = self.offers.setdefault(instance.id, Offer(instance, frozenset(), status))
@@ -75,7 +75,7 @@ class Routing:
         return version if version != old_version else ""
 
     def remove_offer(self, instance_id: str) -> None:
-        """Forget an instance that has an offer."""
+        """Remove an instance from the pool. It must be in `offers`."""
         offer = self.offers.pop(instance_id)
         offer.watchers = []
         self.changed.pop(offer, None)
@@ -126,7 +126,7 @@ class Routing:
         return set(self.routable().versions)
 
     def forget_groups(self) -> None:
-        """Note a change in which instances may run which tasks."""
+        """Invalidate the cached instance groups, after a change in which instances may run which tasks."""
         self._balancer_revision = None
 
     def _refresh_groups(self) -> None:
@@ -182,7 +182,10 @@ class Routing:
     # Which one gets it
 
     def pick(self, entry: QueueEntry, free: Tally, now_s: float, *, most_urgent: int) -> Offer | None:
-        """Choose an instance with a free slot for a task. `most_urgent` is the first class that could start."""
+        """Choose one of the instances in `free` for a task, or return None if none is suitable.
+
+        `most_urgent` is the most urgent class that has a task which could start now.
+        """
         if entry.priority == P0:  # Leave the ordinary slots to the classes that can use no others.
             dedicated = self.usable_for(entry).tally(_count_dedicated_slots)
             if dedicated.positive:
@@ -221,7 +224,7 @@ class Routing:
         return [offer for offer in allowed if may_work(offer)]
 
     def _sample(self, entry: QueueEntry, free: Tally, algorithm: str) -> list[Offer]:
-        """Return the instances among which a task's place is chosen."""
+        """Return the candidate instances for a task: all with a free slot, or a random sample if there are many."""
         needs_all = entry.is_resident or algorithm == "consistent_hash"
         if needs_all or len(free.positive) <= CANDIDATES_MAX:
             return free.positive

@@ -23,11 +23,17 @@ from worker_agent.tasks.dispatcher.obstacles import Obstacles
 from worker_agent.tasks.dispatcher.queues import Lane
 
 FAILURES_MIN = 5
-"""More than the attempts of one task, so that a single bad input is not a failing handler."""
+"""The number of recent failures from which a handler counts towards "handler_error_rate".
+
+It exceeds the attempts of one task, so that a single bad input does not look like a failing handler.
+"""
 STREAK_TTL_S = 12 * 3600
-"""Twice the longest delay before a thread's summary is tried again."""
+"""Seconds after its last failure until a streak of consecutive failures is forgotten.
+
+It is twice the longest delay before a thread's summary is tried again.
+"""
 STREAK_TASKS_MAX = 100
-"""The most failures that a worker remembers for one handler, because every heartbeat carries their times."""
+"""The maximum number of failures kept in a handler's streak, because every heartbeat carries the time of each."""
 _EXCEPTION = re.compile(r"(?P<type>\w{1,60})(?::|$)")
 _REFUSALS = frozenset(
     kind.__name__
@@ -39,7 +45,10 @@ _REFUSALS = frozenset(
         errors.UserSuspended,
     )
 )
-"""Errors that a task's caller or an operator has caused. The app's own refusals have an error code instead."""
+"""The names of the errors that a caller or an operator causes, which do not extend a handler's failure streak.
+
+The app's own refusals are recognized by their error code instead.
+"""
 _OUTCOMES = {
     task_pb2.ATTEMPT_OUTCOME_TIMED_OUT: "times out",
     task_pb2.ATTEMPT_OUTCOME_LOST: "loses its instance",
@@ -73,7 +82,7 @@ class _FailedTasks(NamedTuple):
 
 
 class FailureStreaks:
-    """Counts the tasks in a row that each handler has failed. On a quiet cluster, they are too few for a rate.
+    """Counts each handler's consecutive failed tasks. A quiet cluster has too few tasks for an error rate.
 
     A dispatcher sees only the tasks of its own shards, so the leader combines the `results` of all.
 
@@ -144,7 +153,7 @@ class _LastStart(NamedTuple):
     """When a lane last started a task, as far as the reports have seen."""
 
     claim: int
-    """The lane's `last_claim`."""
+    """The value of `Lane.last_claim` at that time. A different value shows that the lane has started another task."""
     seen_ms: int
 
 
@@ -155,12 +164,12 @@ class SymptomMeter:
         self._results = EventWindow[str](now_s)
         """By handler, 1 for each failure and 0 for each success."""
         self._last_failures: dict[str, str] = {}
-        """How each handler last failed."""
+        """By handler name, a description of its latest failure."""
         self._summary_failures: dict[str, _Streak] = {}
-        """By handler. Summaries run too rarely for a rate."""
+        """By name, the consecutive failures of each handler that summarizes threads. They run too rarely for a rate."""
         self._reported_s = now_s
         self._last_starts: dict[Lane, _LastStart] | None = None
-        """None before the first report."""
+        """When each lane was last seen to start a task, or None before the first report."""
 
     def on_result(self, name: str, result: AttemptResult | None) -> None:
         """Record an attempt that succeeded or failed, or with None a task that expired while it was waiting."""
@@ -199,7 +208,9 @@ class SymptomMeter:
     def report_waits(
         self, sample: Sample, lanes: list[Lane], *, explain: Callable[[QueueEntry], str], now_ms: int
     ) -> None:
-        """Add to a pool's sample for how long a lane has been past its SLA, and has started nothing since.
+        """Set "overdue_time" and "stalled_time" in a pool's sample, each in milliseconds and for the worst lane.
+
+        The first is how long a lane has been past its SLA. The second is how long it has also started no task.
 
         `lanes` are those that only need a slot. `explain` says why a task has not started.
         """
@@ -230,7 +241,7 @@ class SymptomMeter:
 
 
 def report_obstacles(sample: Sample, obstacles: Obstacles, *, slots_in_outage: int, parked: int, now_ms: int) -> None:
-    """Add the outages, quotas and pauses to a pool's sample. `parked` counts the tasks behind closed gates."""
+    """Add the metrics of outages, quotas and pauses to a pool's sample. `parked` is the number of THROTTLED tasks."""
     outages = obstacles.outages.values()
     longest = max(outages, key=lambda outage: outage.stalled_ms(now_ms), default=None)
     # A single pause may be only a slow replay.

@@ -22,14 +22,14 @@ from worker_agent.tasks.dispatcher.entries import Phase, QueueEntry
 
 STEP_MS = 250
 STEPS_MAX = 20
-"""A gate is fully open after this many steps without a throttle."""
+"""After this many intervals of STEP_MS without a throttled attempt, a flow's tasks are no longer held back."""
 PAUSE_S_MAX = 60.0
-"""A gate tries one task after this long at the latest, because the quota may have been raised."""
+"""The most seconds for which throttled tasks are held back before one is tried, as the quota may have been raised."""
 RELEASES_PER_TICK = 500
 
 
 class Flow(NamedTuple):
-    """The tasks that one gate holds back."""
+    """Identifies the tasks that are throttled together: those with the same user, handler and priority class."""
 
     user: str
     name: str
@@ -37,11 +37,11 @@ class Flow(NamedTuple):
 
 
 class _Parked(NamedTuple):
-    """A task behind a gate. The oldest sorts first."""
+    """The heap item of a task that is held back after a throttle. The oldest task sorts first."""
 
     sequence: int
     tick: int
-    """Unique, so that entries are never compared."""
+    """A unique number that breaks ties, so that the heap never compares `entry`."""
     entry: QueueEntry
 
 
@@ -58,11 +58,11 @@ class _Gate:
     admitted: int = 0
     """The number of tasks admitted since the gate was last closed."""
     parked: list[_Parked] = field(default_factory=list)
-    """A heap. Tasks that have left the THROTTLED phase are skipped."""
+    """A heap of the tasks that are held back, oldest first. Tasks that have left the THROTTLED phase are skipped."""
     passed: set[str] = field(default_factory=set)
     """The ids of the tasks that have been let through, and must not be parked again."""
     wake_ms: float = math.inf
-    """The time of its current timer. Its other timers are obsolete."""
+    """The Unix time in ms of the gate's current timer, or infinity. Its timers for other times are obsolete."""
 
     def close(self, now_ms: int, delay_s: float) -> None:
         """Admit nothing for a delay, and then start slowly."""
@@ -87,13 +87,13 @@ def _flow(entry: QueueEntry) -> Flow:
 
 
 class FlowGates:
-    """The gates of the throttled flows, and the tasks that are parked behind them, oldest first."""
+    """Holds back the tasks with the user, handler and class of a throttled task. Releases them slowly, oldest first."""
 
     def __init__(self) -> None:
         self._ticks = count()
         self._gates: dict[Flow, _Gate] = {}
         self._timers: list[_Timer] = []
-        """A heap."""
+        """A heap of the times at which a gate releases its next task or is removed."""
 
     @property
     def next_timer_ms(self) -> float:
@@ -101,13 +101,16 @@ class FlowGates:
         return self._timers[0].at_ms if self._timers else math.inf
 
     def close(self, entry: QueueEntry, now_ms: int, delay_s: float) -> None:
-        """Close the gate of a throttled task's flow."""
+        """Hold back the tasks with the user, handler and class of `entry` for `delay_s`, at most PAUSE_S_MAX."""
         gate = self._gates.setdefault(_flow(entry), _Gate())
         gate.close(now_ms, delay_s)
         self._schedule(_flow(entry), gate.next_ms)
 
     def park(self, entry: QueueEntry) -> bool:
-        """Park a runnable task unless it may pass. If this returns True, move the task to THROTTLED."""
+        """Hold back a runnable task if its flow is throttled, unless the task has been released already.
+
+        Return whether it is held back. The caller must then move it to THROTTLED.
+        """
         gate = self._gates.get(_flow(entry)) if self._gates else None
         if gate is None or entry.id in gate.passed:
             return False
@@ -116,7 +119,7 @@ class FlowGates:
         return True
 
     def parked_with(self, entry: QueueEntry) -> Iterator[QueueEntry]:
-        """Yield the parked tasks of a task's flow."""
+        """Yield the held-back tasks that have the same user, handler and class as `entry`."""
         gate = self._gates.get(_flow(entry))
         for parked in gate.parked if gate else ():
             if parked.entry.phase is Phase.THROTTLED:

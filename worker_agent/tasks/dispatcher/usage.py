@@ -10,41 +10,41 @@ from collections.abc import Mapping
 
 
 def queue_size(pool: str, queue: str) -> str:
-    """Name the number of tasks that count towards a queue's size limit."""
+    """Return the usage key for the number of tasks that count towards a queue's size limit."""
     return f"queue {pool} {queue}"
 
 
 def ready_items(stage: str) -> str:
-    """Name the number of items that wait for a slot in a pipeline stage."""
+    """Return the usage key for the number of items that wait for a slot in a pipeline stage."""
     return f"ready {stage}"
 
 
 def waiting_users(pool: str, priority: int) -> str:
-    """Name the total weight of the users who wait in a class."""
+    """Return the usage key for the total weight of the users who have ready tasks in a class."""
     return f"users {pool} {priority}"
 
 
 def failures(pool: str, instance_id: str) -> str:
-    """Name the number of an instance's recent failures."""
+    """Return the usage key for the number of an instance's recent failures."""
     return f"failures {pool} {instance_id}"
 
 
 def slots_in_outage(pool: str) -> str:
-    """Name the number of running tasks that try a provider again."""
+    """Return the usage key for the number of running tasks that are retrying a provider during an outage."""
     return f"retries {pool}"
 
 
 def background_dispatchers(pool: str) -> str:
-    """Name the number of dispatchers that have ready background tasks."""
+    """Return the usage key for the number of dispatchers that have ready background tasks."""
     return f"background {pool}"
 
 
 class OtherDispatchers:
-    """What all other dispatchers use together. Without masters, the last sums hold."""
+    """The other dispatchers' total use of the shared limits. While the masters are down, the last totals apply."""
 
     def __init__(self) -> None:
         self.sums: Mapping[str, float] = {}
 
     def use(self, name: str) -> float:
-        """Return the sum with one of the names above."""
+        """Return the other dispatchers' total for a usage key, such as one from `queue_size`, or 0 if there is none."""
         return self.sums.get(name, 0)

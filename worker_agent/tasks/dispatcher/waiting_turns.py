@@ -24,25 +24,30 @@ from worker_agent.tasks.dispatcher.credit import EventRate
 from worker_agent.tasks.dispatcher.entries import QueueEntry
 
 BURST_WAIT_S = 5.0
-"""How long a turn may wait until one has been refused. A burst or a stall that is over by then costs no refusal."""
+"""The longest wait for admission, in seconds, while the queue is not overloaded.
+
+A burst or a stall that is over within this time causes no refusal.
+"""
 OVERLOAD_WAIT_S = 0.7
 OVERLOAD_S = 3.0
-"""For how long after a refusal the shorter wait applies."""
+"""Seconds for which a queue counts as overloaded after a refusal, so that turns wait at most OVERLOAD_WAIT_S."""
 GROWTH_FACTOR = 1.3
-"""The queue grows if this many turns arrive for each that is admitted."""
+"""A queue counts as growing if more than this many turns arrive for each one that is admitted."""
 BURST_TURNS = 64
 SHORT_QUEUE_TURNS = 10
 BEHIND_S_MAX = 1.0
-"""A queue that falls behind is overloaded at once if it is longer than a burst, and after this time unless it is
-short."""
+"""Seconds for which a queue of more than SHORT_QUEUE_TURNS may fall behind before it counts as overloaded.
+
+It is overloaded at once if it falls behind with over BURST_TURNS more turns than it admits in OVERLOAD_WAIT_S.
+"""
 SHORT_WAIT_S = 0.25
 SCREENED_TURNS_MIN = 2
-"""Screening keeps the queue to what is admitted in SHORT_WAIT_S, and this many more."""
+"""How many turns screening lets into an overloaded queue, beyond the number that it admits in SHORT_WAIT_S."""
 
 
 @dataclass(eq=False, kw_only=True, slots=True)
 class Ticket:
-    """A turn that somebody waits for, and that is not stored yet."""
+    """A turn's request for admission, and the decision on it. The caller is waiting, and the turn is not stored yet."""
 
     entry: QueueEntry
     arrived_s: float
@@ -55,24 +60,24 @@ class Ticket:
 
     @property
     def sender(self) -> Hashable:
-        """Its user. Callers without one cannot be told apart, so each of their turns stands for itself."""
+        """The key by which turns are grouped for fairness: the user, or the ticket itself for a turn without a user."""
         return self.entry.user or self
 
 
 class WaitingTurns:
-    """The waiting turns of one handler and class."""
+    """A queue of the turns of one handler and class that wait for admission."""
 
     def __init__(self) -> None:
         self.tickets: OrderedDict[Ticket, None] = OrderedDict()
-        """In the order of arrival."""
+        """The waiting turns as an ordered set, oldest first."""
         self.admitted_s = -math.inf
-        """When one was last admitted."""
+        """The monotonic time at which a waiting turn was last admitted."""
         self.delayed_s = -math.inf
-        """When one was last admitted after more than SHORT_WAIT_S."""
+        """The monotonic time at which a turn was last admitted after waiting for more than SHORT_WAIT_S."""
         self._behind_since_s = math.inf
         self._overloaded_until_s = -math.inf
         self._by_user: OrderedDict[Hashable, OrderedDict[Ticket, None]] = OrderedDict()
-        """The user who came last is at the end."""
+        """The waiting turns by `Ticket.sender`. The user who arrived last is at the end."""
         self._arrivals = EventRate(window_s=1.0)
         self._admissions = EventRate(window_s=1.0)
 
@@ -101,7 +106,7 @@ class WaitingTurns:
             self.note_overload(now_s)
 
     def remove(self, ticket: Ticket) -> None:
-        """Remove a turn from anywhere."""
+        """Remove a turn from any position in the queue."""
         user = ticket.sender
         del self.tickets[ticket]
         del self._by_user[user][ticket]
@@ -132,7 +137,7 @@ class WaitingTurns:
         self._admissions.add(now_s)
 
     def note_overload(self, now_s: float) -> None:
-        """Shorten the waits, because turns are being refused."""
+        """Mark the queue as overloaded for OVERLOAD_S, so that turns are refused sooner and the newest go first."""
         self._overloaded_until_s = now_s + OVERLOAD_S
 
     def has_user(self, user: str) -> bool:
@@ -140,17 +145,20 @@ class WaitingTurns:
         return user in self._by_user
 
     def count_room(self, now_s: float) -> float:
-        """Return how many more turns would have a fair chance."""
+        """Return how many more turns could join and probably be admitted in time. It is infinite without overload."""
         if not self.is_overloaded(now_s):
             return math.inf
         return SCREENED_TURNS_MIN + self._admissions.per_s(now_s) * SHORT_WAIT_S - len(self.tickets)
 
     def is_overloaded(self, at_s: float) -> bool:
-        """Return whether turns have been refused shortly before a time, or since."""
+        """Return whether an overload was noted less than OVERLOAD_S before `at_s`, or at any time after it."""
         return at_s < self._overloaded_until_s
 
     def _follow_backlog(self, now_s: float) -> None:
-        """At an admission, note an overload if the queue has kept falling behind. A stall has no admissions."""
+        """Mark the queue as overloaded if it is not short, and has been falling behind for BEHIND_S_MAX.
+
+        This runs only when a turn is admitted, so that a stall, which admits none, is not taken for an overload.
+        """
         if not self._is_falling_behind(now_s):
             self._behind_since_s = math.inf
             return

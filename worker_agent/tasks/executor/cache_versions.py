@@ -38,7 +38,7 @@ class _Place(NamedTuple):
     """Where the version of a cache key is stored."""
 
     user: str
-    """A system key."""
+    """The internal user id under which the row is stored: CACHE_PREFIX followed by a number."""
     key: str
 
 
@@ -54,12 +54,15 @@ class Versions(Protocol):
 
 
 class CacheVersions:
-    """The worker's side of its handlers' caches."""
+    """Reads and changes the versions of `ctx.cache` keys on behalf of this worker's handlers."""
 
     def __init__(self, cluster: AsyncClusterClient) -> None:
         self._cluster = cluster
         self.tuning = CacheTuning()
-        """Assign to this at any time. Each handler process adopts it when it next reads or changes a version."""
+        """The cache settings for handler processes: compression, size and write-behind.
+
+        They may be replaced at any time. Each process adopts them when it next reads or changes a key's version.
+        """
 
     async def read(self, key: str, task: TaskAssignment, grant: bytes) -> int | None:
         """Return a key's version, or None if a shard is unavailable or the key is private to an erased generation."""
@@ -81,7 +84,10 @@ class CacheVersions:
         return _version(version, response.version) ^ await self._salt(key, task, grant)
 
     async def _salt(self, key: str, task: TaskAssignment, grant: bytes) -> int:
-        """Return what to mix into a key's version. Raises UserErased."""
+        """Return the number to XOR into a key's version, so that a restore or an erasure changes the version.
+
+        It is the catalog's timeline, combined for a private key with the user's generation. Raises UserErased.
+        """
         timeline = (await self._cluster.task_router.catalog.get()).timeline
         if not key.startswith(PRIVATE):
             return timeline
@@ -99,7 +105,7 @@ class CacheVersions:
 
 
 def is_version_row(user: str, key: str) -> bool:
-    """Return whether a row is one of the fixed set."""
+    """Return whether a user id and a state key name one of the rows that store cache versions."""
     return user in _USERS and key in _ROWS
 
 

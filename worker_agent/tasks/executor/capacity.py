@@ -21,30 +21,42 @@ from worker_agent.tasks.executor.permits import Permits
 
 ELASTIC_SLOTS = 500
 SLOT_BYTES = 4 << 20
-"""A machine with less than 2 GiB has fewer slots."""
+"""The machine memory required per slot of an elastic pool. Below about 2 GiB, a pool gets under ELASTIC_SLOTS."""
 SHORT_SHARE = 0.1
 RECOVERED_SHARE = 0.15
-"""Memory is short once less than the first share of it is available, and until the second is."""
+"""The fraction of memory that must be available to end a shortage, which begins below SHORT_SHARE."""
 MEMORY_INTERVAL_S = 0.5
 """How often memory is measured while there are attempts."""
 UNMEASURED_TASK_BYTES = 64 << 20
-"""What a task is assumed to need until it has run for a whole interval. With 4 GiB to spare, the number of running
-tasks thus grows by up to 128 a second, which is about as many turns as one core can start."""
+"""The memory that a task is assumed to need until it has run for MEMORY_INTERVAL_S and so has been measured.
+
+With 4 GiB to spare, the number of running tasks thus grows by up to 128 a second, which is about as many turns as one
+core can start.
+"""
 PLAIN_HANDLERS_MAX = 64
-"""Threads that compute take turns of 5 ms, so each of them delays the event loop of their process by that much."""
+"""The limit on synchronous (plain `def`) handlers that run at once in elastic pools, each in its own thread.
+
+A CPU-bound thread holds the GIL for 5 ms at a time, so each one delays its process's event loop by that much.
+"""
 SANDBOX_BYTES = 256 << 20
-"""The machine's memory for each sandbox. That is a typical use, and far below a sandbox's limit."""
+"""The machine memory budgeted per concurrent sandbox. This is typical use, and far below a sandbox's limit."""
 ISOLATED_BYTES = 512 << 20
-"""The machine's memory for each isolated process that is working."""
+"""The machine memory budgeted per active isolated process. It determines `Capacity.isolated_max`."""
 ISOLATED_MIN = 4
 ISOLATED_MAX = 16
-"""Enough to find the cause of a crash among 500 tasks without making any of them wait."""
+"""The upper limit on active isolated handler processes, however much memory the machine has.
+
+It is enough to find the cause of a crash among 500 tasks without making any of them wait.
+"""
 
 _log = logging.getLogger(__name__)
 
 
 class Capacity:
-    """The bounds of one instance, on a machine or in a container with `memory_bytes`."""
+    """The concurrency limits of one instance: slots per pool, and permits for memory, threads and sandboxes.
+
+    `memory_bytes` is the total memory of the machine or container.
+    """
 
     def __init__(self, settings: WorkerSettings, memory_bytes: float) -> None:
         self.memory = Permits(DEFAULT_SLOTS)
@@ -53,7 +65,7 @@ class Capacity:
         self.isolated_max = min(max(ISOLATED_MIN, int(memory_bytes // ISOLATED_BYTES)), ISOLATED_MAX)
         self.elastic_pools: set[str] = set()
         self.plain_tasks: set[str] = set()
-        """The tasks that need one of `threads`."""
+        """The names of the elastic pools' synchronous handlers, whose attempts need a permit from `threads`."""
         self.available_bytes = memory_bytes
         """How much more memory the instance can use."""
         self._memory_bytes = memory_bytes
@@ -62,7 +74,7 @@ class Capacity:
         self._elastic_slots = min(ELASTIC_SLOTS, int(memory_bytes // SLOT_BYTES))
         self._is_memory_short = False
         self._running_before = 0
-        """The holders of `memory` that were running at the previous measurement."""
+        """How many attempts with a memory permit were running at the previous measurement."""
 
     def slots(self, pool: str, needs: PoolNeeds) -> int:
         """Return the slots that this instance registers for a pool."""
@@ -73,21 +85,30 @@ class Capacity:
         return max(self._elastic_slots, needs.slots)
 
     def adopt(self, pools: dict[str, PoolNeeds]) -> None:
-        """Take the pools of the version that gets new attempts."""
+        """Store the pool requirements of a newly loaded app version, and update `elastic_pools` and `plain_tasks`."""
         self._pools = pools
         self.elastic_pools = {name for name, needs in pools.items() if self.slots(name, needs) > needs.slots}
         self.plain_tasks = {task for name in self.elastic_pools for task in pools[name].plain_tasks}
 
     def permits_share(self) -> float:
-        """Return the share in use of the scarcest permits."""
+        """Return the fraction in use of the thread permits or the sandbox permits, whichever is higher.
+
+        Return 1 if any attempt is waiting for a memory permit.
+        """
         if self.memory.has_queue:  # Their limit follows the running tasks, so only a queue shows a shortage.
             return 1.0
         return max(each.count_running() / each.limit for each in (self.threads, self.sandboxes))
 
     def note_memory(self, *, own_bytes: float, host_available_bytes: float, process_bytes: float = 0) -> None:
-        """Take what the worker's processes use, what the machine has left, and the size of the largest shared process.
+        """Record a memory measurement, decide whether memory is short, and resize the memory permits.
 
-        A container runs out of memory at its limit or with its host. But a tenth of a large host may be plenty for it.
+        A container runs out of memory at its own limit or when its host does. The threshold for a shortage is a
+        fraction of the container's memory, because a tenth of a large host may be plenty.
+
+        Args:
+            own_bytes: The memory that the worker and all its processes use.
+            host_available_bytes: The memory available on the host.
+            process_bytes: The size of the largest shared handler process.
         """
         self.available_bytes = max(0, min(self._memory_bytes - own_bytes, host_available_bytes))
         needed_share = RECOVERED_SHARE if self._is_memory_short else SHORT_SHARE
@@ -102,7 +123,7 @@ class Capacity:
         self._resize_memory_permits(min(machine_room_bytes, process_room_bytes))
 
     def _resize_memory_permits(self, room_bytes: float) -> None:
-        """Allow as many tasks as the measurement covers, and as many more as are sure to fit."""
+        """Set the memory permits to the number of tasks already measured, plus those that fit in `room_bytes`."""
         measured = min(self._running_before, self.memory.count_running())
         fitting = int(room_bytes // UNMEASURED_TASK_BYTES)
         # As in `offered_slots`, a batch must be able to fill.

@@ -1,4 +1,7 @@
-"""Give the dispatchers credit for new attempts, as fast as this instance's loops make rounds. See ../../load/README.md.
+"""Admission control: let dispatchers start attempts only as fast as this instance's event loops keep up.
+
+A dispatcher requests *credit*, which is permission to start more attempts. The instance answers after a *round*: a
+fixed number of pings to a handler process, which take longer when the event loops are busy. See ../../load/README.md.
 
 Invariant: a group of processes answers one request in each round, in their order, however many pools and dispatchers
 use it. Background tasks have rounds of their own.
@@ -28,14 +31,14 @@ BACKLOG_S = 1.0
 
 
 class _Line(NamedTuple):
-    """Identifies the requests that wait for each other."""
+    """The key of a queue of credit requests. Requests with the same key are answered one at a time."""
 
     group: str
     is_background: bool
 
 
 class Creditor:
-    """Answers the requests for credit of one instance."""
+    """Answers dispatchers' requests for credit, which is permission to start more attempts on this instance."""
 
     def __init__(self, supervisor: Supervisor) -> None:
         self._supervisor = supervisor
@@ -44,17 +47,17 @@ class Creditor:
         self._tasks = BackgroundTasks()
 
     def on_request(self, request: CreditRequest, answer: Callable[[], None]) -> None:
-        """Call `answer` after a round."""
+        """Queue a credit request, and call `answer` after a round of pings to its pool's handler processes."""
         line = _Line(self._supervisor.group_of(request.pool), request.is_background)
         self._requested_s[line] = time.monotonic()
         self._tasks.spawn(self._serve(line, answer))
 
     def has_backlog(self, group: str) -> bool:
-        """Return whether background tasks have just had to wait for a group of processes."""
+        """Return whether credit for background tasks was requested for a process group in the last BACKLOG_S."""
         return time.monotonic() < self._requested_s.get(_Line(group, is_background=True), -math.inf) + BACKLOG_S
 
     async def close(self) -> None:
-        """End the rounds."""
+        """Cancel the asyncio tasks that serve pending credit requests."""
         await self._tasks.close()
 
     async def _serve(self, line: _Line, answer: Callable[[], None]) -> None:

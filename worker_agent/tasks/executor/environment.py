@@ -12,21 +12,27 @@ from worker_agent.common.protocol.settings import SdkSettings
 
 @dataclass(frozen=True)
 class AppEnvironment:
-    """What all processes of one version start with, even if the links and files change afterwards."""
+    """The directory, environment variables and settings with which all processes of one app version start.
+
+    They stay the same even if symlinks or files change afterwards.
+    """
 
     directory: str
-    """The worker's. A process leaves it for its release by itself, so that releases can share a fork server."""
+    """The worker's working directory, in which processes start.
+
+    Each process changes to its release's directory itself, so that releases can share a fork server.
+    """
     variables: dict[str, str] = field(repr=False)
     sdk: SdkSettings = field(repr=False)
     deployment: Deployment = field(repr=False)
     report: AppReport = field(compare=False)
-    """Only the lists of variables."""
+    """The part of the heartbeat's report that names variables: shadowed, machine-only, or needing a restart."""
     is_trial: bool = False
-    """Its processes never get a task."""
+    """Whether the version is started only to check a release or its models. Such processes never get a task."""
     id: str = field(default_factory=secrets.token_hex, compare=False)
-    """Differs for each load of the app, even if only its files have changed."""
+    """A random id that is new for each load of the app, even if only its files have changed."""
 
     @property
     def release_root(self) -> str:
-        """Where the app's module is in the release; empty if it comes from the machine."""
+        """The release's directory from which the app is imported; empty if the code does not come from a release."""
         return self.variables.get(RELEASE_VARIABLE, "")

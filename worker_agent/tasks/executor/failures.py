@@ -12,19 +12,19 @@ from coordinator.api.v1.dispatch_pb2 import AttemptResult, TaskAssignment
 from coordinator.features.tasks.history import FAILED_OUTCOMES
 
 QUIET_S = 60.0
-"""A task name is logged with the same cause only once in this time."""
+"""The minimum time between two log messages about failures with the same task name and cause."""
 
 _log = logging.getLogger(__name__)
 
 
 class FailureLog:
-    """The failures of one instance."""
+    """Writes rate-limited warnings about an instance's failed attempts to the worker's log."""
 
     def __init__(self) -> None:
         self._quiet_until_s: dict[tuple[str, str], float] = {}
 
     def add(self, assignment: TaskAssignment, result: AttemptResult, now_s: float) -> None:
-        """Log a result if it is a fault. An error for the user, or a request to retry later, is none."""
+        """Log a warning if an attempt has failed. User-facing errors and requests to retry later are not logged."""
         if result.outcome not in FAILED_OUTCOMES or result.error_code or result.retry_after_s:
             return
         if result.crash_group.size > 1:  # Probably another task has caused it.

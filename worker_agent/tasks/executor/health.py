@@ -15,13 +15,16 @@ from worker_agent.tasks.executor.processes.process import HandlerProcess
 from worker_agent.tasks.executor.processes.supervisor import Supervisor
 
 TRIES = 2
-"""A second crash in a row is probably caused by the app's checks themselves."""
+"""How many times the app's health checks are tried if their process crashes.
+
+A second crash in a row is probably caused by the checks themselves.
+"""
 ANSWER_S_MAX = 10.0
 """How long a process may take to report that its checks have timed out."""
 
 
 class AppChecks:
-    """Runs the checks when the worker's health monitor asks, and remembers the last verdict."""
+    """Pings handler processes and runs the app's health checks in them, and remembers whether those last passed."""
 
     def __init__(self, supervisor: Supervisor) -> None:
         self._supervisor = supervisor
@@ -49,7 +52,10 @@ class AppChecks:
             self._were_run.set()
 
     async def run_in(self, process: HandlerProcess, timeout_s: float) -> dict[str, str]:
-        """Like `check_dependencies`, for a process that does not serve yet. The verdict is not remembered."""
+        """Run the app's health checks in a given process, and return each one's error or "".
+
+        Unlike `check_dependencies`, this does not affect `have_passed`. Raises CoordinatorError.
+        """
         try:
             async with asyncio.timeout(timeout_s + ANSWER_S_MAX):
                 return await process.request(CheckDependencies(timeout_s))

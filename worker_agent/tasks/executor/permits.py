@@ -24,7 +24,7 @@ class Claimant:
 
     user: str
     priority: int
-    """A lower number is more urgent."""
+    """The task's priority class. A lower number is more urgent."""
     is_waiting: Callable[[], bool]
     awaits_provider: Callable[[], bool] = lambda: False
     has_started: Callable[[], bool] = lambda: True
@@ -32,14 +32,17 @@ class Claimant:
 
 
 class Permits:
-    """A limited number of permits. Call `grant` whenever a holder has begun to wait."""
+    """A semaphore for attempts, which grants permits by priority and then fairly among users.
+
+    An attempt's permit does not count while the attempt waits, so call `grant` whenever a holder begins to wait.
+    """
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
         self._unkept = limit - limit // SLOTS_PER_KEPT_SLOT
         self._holders: set[Claimant] = set()
         self._queue: dict[Claimant, asyncio.Future[None]] = {}
-        """In the order of arrival."""
+        """The attempts waiting for a permit, in arrival order, each with a future that is resolved at the grant."""
 
     @property
     def has_queue(self) -> bool:
@@ -51,13 +54,20 @@ class Permits:
         return sum(each.has_started() and not each.is_waiting() for each in self._holders)
 
     def resize(self, *, base: int, extra: int) -> None:
-        """Set the limit to `base + extra`. Only a fifth of `extra` is kept. No holder loses its permit."""
+        """Set the number of permits to `base + extra`, without revoking any.
+
+        A fifth of `extra` is reserved for P0, for tasks without a user, and for users who hold no permit.
+        """
         self.limit = base + extra
         self._unkept = self.limit - extra // SLOTS_PER_KEPT_SLOT
         self.grant()
 
     def request(self, claimant: Claimant) -> asyncio.Future[None] | None:
-        """Return None if the claimant has its permit, or else what is done once it has. Call `release` in any case."""
+        """Request a permit.
+
+        Return None if it is granted at once, or else a future that is resolved when it is. Call `release` in either
+        case.
+        """
         if claimant in self._holders or (not self._queue and len(self._holders) < self._unkept):
             self._holders.add(claimant)
             return None

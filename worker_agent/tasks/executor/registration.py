@@ -27,7 +27,9 @@ _log = logging.getLogger(__name__)
 
 
 class Registration:
-    """Set `request`, call `register`, and then run `follow_catalog`.
+    """Registers an instance and its app's definitions with the masters, and keeps them registered.
+
+    Set `request`, call `register`, and then run `follow_catalog`.
 
     `on_entry` is called with this instance's entry in the catalog, whenever that may have changed. `release_number`
     returns the release that it serves.
@@ -45,11 +47,11 @@ class Registration:
         release_number: Callable[[], int],
     ) -> None:
         self.request = RegisterAppRequest()
-        """The instance, and all definitions of the code that it serves."""
+        """The full registration: this instance, and the task and pipeline definitions of its current code."""
         self.problem = "the app is not registered yet"
-        """Empty once it is registered."""
+        """Why the app is not registered with the masters; empty once it is."""
         self.is_stopping = False
-        """Set it when the instance begins to stop, so that it does not restore definitions that it will not serve."""
+        """Whether the instance is shutting down. If so, it does not restore definitions that the catalog has lost."""
         self._settings = settings
         self._cluster = cluster
         self._catalog = cluster.task_router.catalog
@@ -119,7 +121,10 @@ class Registration:
             self._may_have_candidate = False
 
     async def announce_reload(self, request: RegisterAppRequest) -> None:
-        """Register new code. Assign it to `request` before the next `await`. Raises CoordinatorError."""
+        """Register the definitions of a new app version just before a reload switches to it.
+
+        The caller must assign `request` to `self.request` before its next `await`. Raises CoordinatorError.
+        """
         if request == self.request or not self._has_begun:
             return
         part = own_part(request, self._constraints, self._catalog.current.tasks)

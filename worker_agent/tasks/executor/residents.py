@@ -18,44 +18,50 @@ from worker_agent.tasks.executor.turn_calls import TurnCalls
 from worker_agent.tasks.quotas.instance import InstanceFull
 
 WARM_S_MIN = 2.0
-"""A resident is not evicted this soon after its start or a turn. The turn that has woken it may be on its way."""
+"""How long a resident must be idle before it can be evicted, since the turn that woke it may be on its way."""
 START_S_MAX = 60.0
-"""Starts are queued to share the CPUs. One that takes longer than this keeps no other waiting."""
+"""How long a starting resident counts against the limit on concurrent starts, which exists to share the CPUs."""
 START_IDLE_S_MAX = 1.0
-"""Nor does one that has not computed for this long."""
+"""How long a starting resident may use almost no CPU before it stops counting against the limit on starts."""
 RECHECK_S = 1.0
 
 
 @dataclass(eq=False)
 class MemoryReservation:
-    """One resident's memory."""
+    """The memory reserved for one resident, with the state and callbacks needed to evict it."""
 
     memory_mb: int
     ask_to_sleep: Callable[[], None]
     ask_to_leave: Callable[[], None] = lambda: None
-    """Unlike `ask_to_sleep`, this cannot be refused."""
+    """Tells the resident to save a checkpoint and stop. Unlike `ask_to_sleep`, this cannot be refused."""
     idle_s: Callable[[], float] = lambda: 0
     """Returns for how long its program has used almost no CPU time."""
     state: str = "queued"
-    """See ResidentReport in resident.proto."""
+    """The resident's state: "queued" to start, "starting", "idle", "busy" with a turn, or "stopping"."""
     since_s: float = 0
-    """When it last reported its state."""
+    """The monotonic time at which `state` was last set."""
     is_evicted: bool = False
-    """It has been asked to sleep, and has not refused."""
+    """Whether the resident is stopping, or has been asked to sleep and has not refused."""
     process: AttemptProcess | None = None
     expected: set[object] = field(default_factory=set)
-    """The running attempts that have come for it since its last turn began. If it were evicted meanwhile, handlers that
-    are slow to reach their turns would evict each other's residents forever."""
+    """The asyncio tasks of the running attempts that were routed to this resident since its last turn began.
+
+    The resident is not evicted while there are any. Otherwise handlers that are slow to reach their turns would evict
+    each other's residents forever.
+    """
     turn_calls: TurnCalls | None = None
-    """Set from the start of a turn until its checkpoint."""
+    """The model calls of the current turn, collected from its start until its checkpoint; otherwise None."""
 
 
 class Residents:
-    """The reservations of one instance. `on_change` is called when one has been added or removed."""
+    """Reserves memory for an instance's residents, queues their starts, and evicts idle ones to make room.
+
+    `on_change` is called when a reservation is added or removed.
+    """
 
     def __init__(self, memory_mb: int, starts_max: int, clock: Clock, on_change: Callable[[], None]) -> None:
         self.reservations: dict[int, MemoryReservation] = {}
-        """By attempt id, in the order of arrival."""
+        """The memory reservation of each resident, by attempt id, in arrival order."""
         self.total_mb = memory_mb
         self._starts_max = starts_max
         self._clock = clock
@@ -69,7 +75,7 @@ class Residents:
 
     @property
     def room_mb(self) -> int:
-        """The same, with the memory of the residents that can be evicted."""
+        """The memory that a new resident could get: `free_mb` plus that of the idle residents that can be evicted."""
         return self.free_mb + sum(each.memory_mb for each in self._evictable())
 
     def reserve(self, attempt_id: int, reservation: MemoryReservation) -> None:
@@ -90,7 +96,7 @@ class Residents:
         self.set_state(reservation, "starting")
 
     def set_state(self, reservation: MemoryReservation, state: str) -> None:
-        """Take a resident's state. If it was asked to sleep, any state but "stopping" is a refusal."""
+        """Record a resident's new state. If it was asked to sleep, any state but "stopping" cancels the eviction."""
         if state == "busy":  # The turn that it expected has begun.
             reservation.expected.clear()
         if reservation.state != "stopping":  # That state is final.

@@ -12,7 +12,7 @@ import logging
 from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 
 UNSENT_BYTES_MAX = 4 << 20
-"""Beyond this, output is dropped, so that a paused terminal cannot fill the worker's memory."""
+"""The send buffer size above which output is dropped, so that a paused terminal cannot fill the worker's memory."""
 _PROCESS_LOGGER = "worker_agent.tasks.executor.processes.process"
 _LOGGERS = (_PROCESS_LOGGER, "worker_agent.tasks.executor.processes.supervisor", "worker_agent.tasks.gateway.webhooks")
 
@@ -46,7 +46,7 @@ class Terminal(logging.Handler):
             self._writer.write(json.dumps(message).encode() + b"\n")
 
     def show(self, task: TaskAssignment, text: str) -> None:
-        """Show a line of a task."""
+        """Print a line in the terminal, labeled with the task's name and user."""
         self._show(f"{task.name} {task.user}" if task.user else task.name, text)
 
     def emit(self, record: logging.LogRecord) -> None:

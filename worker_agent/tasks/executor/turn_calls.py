@@ -12,11 +12,14 @@ from coordinator.api.v1.thread_pb2 import TurnUsage
 from coordinator.features.tasks.model_calls import ModelCall
 
 ENTRIES_MAX = 100
-"""A turn shows this many of its latest calls. Its usage counts all of them."""
+"""How many of a resident's latest model calls are copied to a turn's journal. The turn's usage counts all calls."""
 
 
 class TurnCalls:
-    """The calls that have ended since a turn began, in one attempt of a resident's task."""
+    """The journal entries and total usage of the model calls that a resident has finished during one turn.
+
+    `task_id` and `attempt` identify the resident's own attempt.
+    """
 
     def __init__(self, task_id: str, attempt: int) -> None:
         self.task_id = task_id
@@ -25,7 +28,7 @@ class TurnCalls:
         self.usage = TurnUsage()
 
     def add(self, entry: JournalEntry) -> None:
-        """Add a journal entry of the kind "call"."""
+        """Add the journal entry of a model call, and add its tokens and cost to `usage`."""
         self.entries.append(entry)
         used = ModelCall.from_json(entry.value).usage
         self.usage.tokens += used.tokens

@@ -26,9 +26,15 @@ loop that sleeps forever therefore ends up staying in memory, and replays take a
 CLOCK_CHECK_S = 60.0
 """A wait reads the cluster's clock at least this often, because that clock can jump."""
 CROWDED = 200
-"""With this many idle attempts on one instance, only those that have long journals or await children stay in memory."""
+"""The number of idle attempts on an instance at which further waiting attempts are suspended at once.
+
+Attempts that have long journals or await children still stay in memory.
+"""
 FULL = 2000
-"""With this many, only those that await children stay."""
+"""The number of idle attempts on an instance at which even those with long journals are suspended at once.
+
+Attempts that await children still stay in memory.
+"""
 NEVER_UNIX_MS = 10**14
 EXTENSION_S_MAX = 900.0
 """The most that throttling can add to a timeout. Without a bound, an endless download would hold its slot for days."""
@@ -75,7 +81,7 @@ class TimeLimit:
         self._pauses = 0
 
     def start(self) -> None:
-        """Start counting, unless it has started. The assignment's limit is already within the deadline."""
+        """Start the timeout's timer, unless it has started. The assignment's timeout already fits the deadline."""
         if self._timer:
             return
         self._running_since_s = self._loop.time()
@@ -108,7 +114,7 @@ class TimeLimit:
 
     @contextmanager
     def paused(self, refund_s: float) -> Iterator[None]:
-        """Stop the clock during the block, and give back the `refund_s` that it has counted just before."""
+        """Pause the timeout during the `with` block, and add `refund_s` to the remaining time."""
         self._left_s += refund_s
         self._pauses += 1
         self.update(is_idle=self._is_idle)
@@ -131,16 +137,16 @@ class Waiter:
     def __init__(self, clock: Clock, on_change: Callable[[], None]) -> None:
         """`on_change` is called when `is_idle` or `current_wait` has changed."""
         self.condition: WakeCondition | None = None
-        """Set once the handler has been told to suspend."""
+        """The condition that will wake the task again; None unless the handler has been told to suspend."""
         self._clock = clock
         self._on_change = on_change
         self._signals: dict[str, Signal] = {}
         self._request: Wait | None = None
         self._changed = asyncio.Event()
         self.must_leave = False
-        """See `leave`."""
+        """Whether the attempt must start no new step, and suspend as soon as possible. Set by `leave`."""
         self.must_not_idle = False
-        """See `stop_idling`."""
+        """Whether the attempt must suspend at its next wait or commit point. Set by `stop_idling`."""
         self._must_yield = False
         """Whether the owner has asked it to let its user's next task run."""
         self._has_committed = False
@@ -182,7 +188,7 @@ class Waiter:
         self._wake()
 
     def signal(self, name: str) -> None:
-        """Give the handler a signal that comes from its own instance."""
+        """Deliver a signal without a value to the handler directly, without going through the task's owner."""
         self.notify(AttemptNotice(signals=[TaskSignal(id=name, name=name, value="null")]))
 
     def drop_signals(self, ids: Iterable[str]) -> list[str]:

@@ -16,7 +16,7 @@ from coordinator.features.blobs.transfer import BlobStore
 from worker_agent.tasks.gateway import schema
 
 Piece = bytes | Reference
-"""Part of a response."""
+"""Part of a response body: literal bytes, or a reference to a blob whose content is streamed in its place."""
 
 
 async def read_body(request: web.Request) -> AsyncGenerator[bytes, None]:
@@ -76,7 +76,7 @@ async def _read_or_upload(request: web.Request, store: BlobStore) -> bytes | Ref
 
 
 def split_pieces(text: str) -> list[Piece]:
-    """Split the result of `schema.encode` at its large values."""
+    """Split JSON from `schema.encode` into literal bytes and the blob references that its placeholders enclose."""
     return [
         each.encode() if index % 2 == 0 else schema.parse_placeholder(each)
         for index, each in enumerate(text.split(schema.PLACEHOLDER))

@@ -22,7 +22,7 @@ class FileSource(NamedTuple):
     source: str
     """An HTTP address, a data URL, or base64."""
     media_type: str = ""
-    """If it is empty, that of a data URL is used."""
+    """The MIME type. If it is empty and `source` is a data URL, the URL's type is used."""
     filename: str = ""
 
 

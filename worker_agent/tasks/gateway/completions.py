@@ -46,7 +46,7 @@ QUIET_S = schema.WAIT_S_MAX
 USAGE_TIMEOUT_S = 10.0
 CANCEL_TIMEOUT_S = 10.0
 REPLY_BYTES_MAX = 4 << 20
-"""A reply is held and encoded as a whole, on the worker's event loop."""
+"""The largest chat reply. It is limited because a reply is buffered and encoded on the worker's event loop."""
 _SHOWN = ('"', '{"reasoning":')
 """How the JSON of an emitted value starts if it becomes part of the reply."""
 

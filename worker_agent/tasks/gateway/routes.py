@@ -223,7 +223,7 @@ class TaskRoutes:
         return token, self._unrestricted_router.on_behalf_of(lambda: credential)
 
     async def wait(self, router: TaskRouter, task_id: str, wait_s: float) -> task_pb2.TaskInfo | None:
-        """Return the final record, or None if the task does not finish in time."""
+        """Wait up to `wait_s` for a task to finish, and return it. Return None on timeout or gateway shutdown."""
         if not wait_s:
             return None
         try:
@@ -362,7 +362,10 @@ def audited(request: web.Request, method: str, token: Token | None = None) -> It
 
 @contextmanager
 def submitting(request: web.Request, token: Token, user: str, task: str) -> Iterator[None]:
-    """Enclose a submission, which the token must allow. Its error names no task outside the token's list."""
+    """Check that the token may submit `task` for `user`, and then run the block that submits it.
+
+    If the token is limited to some tasks, an UnknownTask error is reworded so that it reveals no other task's name.
+    """
     with audited(request, "SubmitTasks", token):
         token.scope.check(user, task)
     try:

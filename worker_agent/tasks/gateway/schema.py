@@ -18,7 +18,10 @@ from coordinator.features.tasks import model
 from coordinator.features.tasks.history import LogLine, Step, Unloaded, decode_value
 
 WAIT_S_MAX = 45
-"""With up to 10 s for the submission, a response arrives within the 60 s that proxies allow."""
+"""The longest `wait_s` that a request may ask for.
+
+With up to 10 s for the submission, a response arrives within the 60 s that proxies allow.
+"""
 
 POSITION = r"([0-9]{1,9})\.([0-9]{1,9})"
 """STAGE.INDEX: the start of an event id, or the end of a page."""
@@ -30,7 +33,7 @@ State = Literal["waiting", "running", "taken", "forwarded", "succeeded", "failed
 
 
 def _refuse_number(text: str) -> str:
-    """Pydantic would take `2026` for seconds since 1970."""
+    """Reject a timestamp without a time of day. Pydantic would take `2026` for seconds since 1970."""
     if ":" not in text:
         raise ValueError("write a date and a time, such as 2026-11-23T09:00:00Z")
     return text

@@ -1,4 +1,4 @@
-"""The /v1/secrets routes. None returns a value."""
+"""The /v1/secrets routes, which list, set and delete a user's secrets. No route returns a secret's value."""
 
 from __future__ import annotations
 

@@ -45,7 +45,7 @@ from worker_agent.tasks.gateway.webhooks import WebhookRoutes
 LINGER_S = 3.0
 """How long a stopping gateway keeps listening. The rendered proxy configurations need up to two 1 s probes to react."""
 PROBED_WITHIN_S = 30.0
-"""A gateway that has not been probed for this long has no proxy to wait for."""
+"""A stopping gateway waits `LINGER_S` only if /health was requested this recently. Otherwise it has no proxy."""
 
 
 class Gateway:

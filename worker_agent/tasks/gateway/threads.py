@@ -40,11 +40,11 @@ Body = TypeVar("Body", bound=BaseModel)
 Query = TypeVar("Query", bound=schema.UserQuery)
 
 BODY_BYTES_MAX = 3 * model.ATTACHMENT_BYTES_MAX // 2
-"""Attachments grow by a third in base64."""
+"""The largest request body that may hold attachments. It allows for base64, which makes them a third larger."""
 ALL_THREADS = "-"
-"""Stands for a thread's id in a search. No thread can have it."""
+"""The thread id that makes a search cover all of a user's threads. No real thread can have it."""
 PARSED_HERE_BYTES = 64 << 10
-"""A larger body is parsed off the loop that serves shards."""
+"""The largest body that is parsed on the event loop, which also serves shards. Larger ones use a thread pool."""
 
 
 class ThreadRoutes:
@@ -257,7 +257,7 @@ def attachment_url(thread: str, event: ThreadEvent, index: int) -> str:
 
 
 def event_json(thread: str, event: ThreadEvent) -> dict[str, Any]:
-    """Return the fields that an event has."""
+    """Convert a thread event to its JSON form in the HTTP API, without the fields that are not set."""
     fields: dict[str, Any] = {
         field.name: list(value) if field.is_repeated else value for field, value in event.ListFields()
     }

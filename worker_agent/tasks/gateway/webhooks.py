@@ -45,7 +45,10 @@ from worker_agent.tasks.gateway.routes import TaskRoutes
 
 SMALL_BYTES_MAX = 8 << 10
 SMALL_CHECKS_MAX = 32
-"""Verifications in progress per webhook. Larger requests go one at a time, so that they cannot delay the usual ones."""
+"""The most requests of up to `SMALL_BYTES_MAX` that one webhook verifies concurrently.
+
+Larger requests are verified one at a time, so that they cannot delay the usual ones.
+"""
 CALL_TIMEOUT_S = 10.0
 RESULT_BYTES_MAX = 4 << 20
 REPEAT_LOG_S = 10.0

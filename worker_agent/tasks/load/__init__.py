@@ -1,1 +1,1 @@
-"""The one measure of load, and the limit that keeps a worker's event loops responsive. See README.md."""
+"""Measure a worker's utilization, and time task starts so that its event loops stay responsive. See README.md."""

@@ -12,7 +12,7 @@ from worker_agent.tasks.load.loops import LoopUse, read_loop_times
 
 
 class HandlerLoop:
-    """The use of one process's loop. `send_ping` makes a round trip through it."""
+    """Measures how busy a handler process's event loop is. `send_ping` makes a round trip through that loop."""
 
     def __init__(self, process_id: int, send_ping: Callable[[], asyncio.Future[None]]) -> None:
         """Start to measure. Raises psutil.Error if the process is gone."""

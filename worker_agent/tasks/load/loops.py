@@ -15,18 +15,21 @@ SMOOTHING_S = 1.5
 
 
 class LoopTimes(NamedTuple):
-    """Three totals, each of which is a lower bound of the time for which a loop could not take new work."""
+    """Three cumulative times, each a lower bound of the seconds for which an event loop could not take new work."""
 
     cpu_s: float
-    """Of all threads, which take the interpreter's lock from the loop."""
+    """The CPU time of all threads of the process. Other threads count because they take the GIL from the event loop."""
     runnable_s: float
     """The main thread's time on a core or waiting for one. Only Linux counts that."""
     unanswered_s: float
-    """For how long pings have waited. Only this shows a blocking call."""
+    """The total time that pings have waited for an answer. Only this time shows a blocking call."""
 
 
 def read_loop_times(process: psutil.Process, *, unanswered_s: float = 0.0) -> LoopTimes:
-    """Return the totals of a process whose main thread runs the loop. Raises psutil.Error once it is gone."""
+    """Return the cumulative times of a process whose main thread runs an event loop.
+
+    Raises psutil.Error if the process is gone.
+    """
     times = process.cpu_times()
     running_and_waiting_ns = read_text(Path(f"/proc/{process.pid}/schedstat")).split()[:2]
     runnable_s = sum(map(int, running_and_waiting_ns)) / 1e9
@@ -34,20 +37,20 @@ def read_loop_times(process: psutil.Process, *, unanswered_s: float = 0.0) -> Lo
 
 
 class LoopUse:
-    """The recent use of one event loop. Pure."""
+    """Moving averages of how busy one event loop is. Pure."""
 
     def __init__(self, times: LoopTimes, now_s: float) -> None:
         self.busy_share = 0.0
-        """From 0 to 1."""
+        """The fraction of time, from 0 to 1, for which the event loop computes, is blocked or waits for a core."""
         self.cores = 0.0
         """The CPU time of the loop's process per second."""
         self.own_share = 0.0
-        """The share for which it computes or is blocked, without its waits for a core."""
+        """The fraction of time for which the event loop computes or is blocked, without its waits for a core."""
         self._times = times
         self._measured_s = now_s
 
     def observe(self, times: LoopTimes, now_s: float) -> None:
-        """Take newer totals."""
+        """Update the moving averages from a new reading of the cumulative times."""
         elapsed_s = now_s - self._measured_s
         if elapsed_s <= 0:
             return

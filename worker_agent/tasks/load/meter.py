@@ -12,7 +12,7 @@ from worker_agent.tasks.load.utilization import AppLoad, compute_own_use, comput
 
 
 class UtilizationMeter:
-    """Measures a worker that may use `cores` and `memory_bytes`."""
+    """Measures the utilization of this worker, relative to its limits `cores` and `memory_bytes`."""
 
     def __init__(self, *, cores: float, memory_bytes: float) -> None:
         self._cores = cores

@@ -19,20 +19,20 @@ SMOOTHING_S = 10.0
 USERS_KEPT = 32
 USERS_REPORTED = 5
 RATE_PER_S_MIN = 0.05
-"""A user with less is forgotten."""
+"""The rate, in operations per second, below which a user is dropped from a shard's busiest users."""
 
 
 class _RecentOperations:
-    """One shard's operations, and the time in which they were counted.
+    """Exponentially decaying sums of one shard's operations, and of the time in which they were counted.
 
-    Both fade at the same pace, so their ratio is right from a new primary's first reports on.
+    Both decay at the same rate, so their ratio is correct even in a new primary's first reports.
     """
 
     def __init__(self) -> None:
         self._duration_s = 0.0
         self._total = 0.0
         self._by_user: dict[str, float] = {}
-        """The busiest first."""
+        """The decayed operation counts of the busiest users, by user and highest first."""
 
     def add(self, counts: Mapping[str, int], elapsed_s: float) -> None:
         kept_share = math.exp(-elapsed_s / SMOOTHING_S)
@@ -54,7 +54,10 @@ class _RecentOperations:
 
 
 class ShardRates:
-    """The rates of a worker's primaries. Others increment `counts`, and `shard_at` gives a key hash's shard id."""
+    """Computes the operations per second and the busiest users of each shard whose primary is this worker.
+
+    Requests increment `counts`, the number of operations by user. `shard_at` returns a key hash's shard id.
+    """
 
     def __init__(self, counts: dict[str, int], shard_at: Callable[[int], int], now_s: float) -> None:
         self._counts = counts

@@ -11,15 +11,24 @@ from worker_agent.tasks.load.loops import LoopUse
 STATUS_S = 2.5
 """How often an instance updates the status that the balancers see."""
 HANDLERS_SHARE_MIN = 0.25
-"""Moving handlers that use much less than this share of a full worker's cores would not relieve it."""
+"""The smallest fraction of a shard worker's cores that counts as available to its handlers in `app_percent`.
+
+Moving handlers that use much less than this off a fully loaded worker would not relieve it.
+"""
 STATUS_SMOOTHING = 0.15
-"""The weight of each update, which makes an average over about 15 s."""
+"""The weight of each measurement in the moving average of the reported utilization, which spans about 15 s."""
 STATUS_STEP_PERCENT = 5
-"""Every change of a status is sent to every dispatcher, so small ones are rounded away."""
+"""The reported utilization is rounded to a multiple of this, because every change is sent to every dispatcher."""
 STATUS_CHANGE_PERCENT_MIN = 4
-"""More than half a step, so that a steady load between two steps does not alternate between them."""
+"""The percentage points by which the average utilization must differ from the reported one to replace it.
+
+It is more than half of STATUS_STEP_PERCENT, so that a steady load between two steps does not alternate between them.
+"""
 STATUS_STEP_THINKING_MS = 500
-"""One step changes an instance's weight by at most a tenth."""
+"""The `thinking_ms` in an instance's status is rounded to a multiple of this.
+
+One step changes the instance's balancing weight by at most a tenth.
+"""
 
 
 class HandlerGroup(NamedTuple):
@@ -27,7 +36,7 @@ class HandlerGroup(NamedTuple):
 
     loops: Sequence[LoopUse]
     processes_max: int
-    """How many the instance would start if they were busy."""
+    """The number of handler processes up to which the instance would grow the group under load."""
 
     @property
     def size(self) -> int:
@@ -39,13 +48,13 @@ class AppLoad(NamedTuple):
     """What an instance's app is using. The default stands for a worker without an app."""
 
     slots_share: float = 0.0
-    """That of the fullest pool."""
+    """The fraction of slots in use in the instance's fullest pool."""
     groups: Sequence[HandlerGroup] = ()
     elastic_share: float = 0.0
-    """The fullest of the bounds on its elastic pools, such as the threads."""
+    """The highest used fraction among the limits on the instance's elastic pools, such as the limit on threads."""
     is_stateless: bool = False
     is_settled: bool = False
-    """Whether it is serving one version, and loading no other."""
+    """Whether the instance is serving one version of its app, and loading no other."""
 
 
 class ReportedUtilization:
@@ -59,7 +68,7 @@ class ReportedUtilization:
         self._mean_percent = 0.0
 
     def observe(self, percent: float) -> None:
-        """Take a measurement. Call it every `STATUS_S`."""
+        """Add a measurement to the moving average, and update `percent` if that has moved. Call it every `STATUS_S`."""
         self._mean_percent += STATUS_SMOOTHING * (percent - self._mean_percent)
         if abs(self._mean_percent - self.percent) >= STATUS_CHANGE_PERCENT_MIN:
             self.percent = round(self._mean_percent / STATUS_STEP_PERCENT) * STATUS_STEP_PERCENT

@@ -21,7 +21,10 @@ from coordinator.features.tasks.settings import TaskSettings
 DURATION_S_MAX = 366 * DAY_S
 METADATA_BYTES_MAX = 32 << 10
 _COMMITTED_EXTRA_BYTES = 1024
-"""Room for what the owner adds to a submission that it may no longer refuse."""
+"""How far a submission with `is_committed` may exceed `METADATA_BYTES_MAX`.
+
+The owner adds fields to such a submission, and may no longer refuse it.
+"""
 CHILD_SHARES = 3
 AWAITED_SIGNAL_SHARES = 4
 """Multiples of tasks.user_bytes_max up to which children and awaited signals are still accepted. Existing tasks need
@@ -89,7 +92,11 @@ def admit(
 
 
 def priority_of(submission: task_pb2.TaskSubmission, declared: model.Priority) -> model.Priority:
-    """Return a submission's class, given the one that its task or pipeline declares. Raises InvalidRequest."""
+    """Return a submission's priority class: its own, else `declared`, else the default. Raises InvalidRequest.
+
+    `declared` is the class in the definition of its task or pipeline. The result is never more urgent than
+    `submission.priority_max`.
+    """
     wanted_priority = submission.priority or declared or model.DEFAULT_PRIORITY
     priority = max(wanted_priority, submission.priority_max)  # A higher number is less urgent.
     if priority not in model.CLASSES:
@@ -125,7 +132,11 @@ def interrupts(submission: task_pb2.TaskSubmission, catalog: catalog_pb2.Catalog
 
 
 def check_instance(name: str, *, pool: str, catalog: catalog_pb2.Catalog, settings: TaskSettings) -> None:
-    """Raise Forbidden if a stateless instance of `pool` would reach other users by starting a task or pipeline."""
+    """Raise Forbidden if a stateless instance of `pool` may not start the task or pipeline `name`.
+
+    A task with `cross_user` could give the instance access to other users' data, so the pool's settings must allow
+    that.
+    """
     if name in catalog.pipelines:
         require_cross_user_caller(name, stages_of(catalog.pipelines[name], catalog.tasks), settings.pool(pool))
     elif name in catalog.tasks:

@@ -1,4 +1,4 @@
-"""Store what an agent's browser keeps for a user. Pure.
+"""Store the profile of the browser that an agent uses for a user, so that the user stays signed in. Pure.
 
 The row is a secret under a name that no user can choose, so it is encrypted, erased and left out of exports like the
 others. worker_agent/runtime/browser/profile.py has its content.
@@ -17,7 +17,7 @@ _NAME = f"{RESERVED}browser"
 
 
 def read(secrets: Secrets, home: Home) -> BrowserProfileRow:
-    """Return the row. It is empty if none is stored, or if it comes from another cluster."""
+    """Return a user's browser profile. It is empty if none is stored, or if another cluster has encrypted it."""
     try:
         return BrowserProfileRow.FromString(secrets.load(home, _NAME))
     except Refused:  # It cannot be decrypted. The user signs in again, which replaces it.
@@ -25,7 +25,10 @@ def read(secrets: Secrets, home: Home) -> BrowserProfileRow:
 
 
 def write(secrets: Secrets, home: Home, change: BrowserProfileWrite) -> None:
-    """Replace the row. Repeating the write changes nothing. Raises VersionConflict or PayloadTooLarge."""
+    """Replace a user's browser profile if it still has `change.expected_revision`.
+
+    Repeating the write changes nothing. Raises VersionConflict or PayloadTooLarge.
+    """
     check_user_id(home.user)
     revision = read(secrets, home).revision
     if revision and revision == change.row.revision:

@@ -1,4 +1,4 @@
-"""Keep tasks and schedules going when the cluster's time steps. Pure.
+"""Keep tasks and schedules going when the cluster's clock jumps forward or backward (a *step*). Pure.
 
 Stored times are absolute, but a deadline, a time to live and a retry's delay stand for durations.
 
@@ -21,12 +21,12 @@ from worker_agent.tasks.owner.requests import RewindSchedules
 
 
 class ClockSteps:
-    """Detects steps, and adjusts all owners of one worker."""
+    """Detects jumps of the cluster's clock, and adjusts the times of one worker's tasks and schedules."""
 
     def __init__(self, context: OwnerContext) -> None:
         self._context = context
         self._offset_ms = 0.0
-        """The cluster's time minus the monotonic time, at the last tick."""
+        """The cluster's time minus the monotonic time, at the last `follow` or `reset`. A clock jump changes it."""
         self._rewound: WeakSet[Owner] = WeakSet()
         self.reset()
 
@@ -41,7 +41,10 @@ class ClockSteps:
         self._rewound.clear()
 
     def follow(self, owners: list[Owner], *, now_ms: int, monotonic_s: float) -> None:
-        """Account for a step since the last tick, and for any owner that has loaded since a backward one."""
+        """Detect a clock jump since the last call, and adjust the owners' deadlines, due times and schedules.
+
+        An owner that finishes loading after a backward jump is adjusted in the next call.
+        """
         context = self._context
         offset_ms = now_ms - 1000 * monotonic_s
         step_ms = round(offset_ms - self._offset_ms)

@@ -1,4 +1,4 @@
-"""Store a user's connections, and accept the browser that a service sends back. Pure.
+"""Store a user's OAuth connections to other services, and handle the OAuth redirect. Pure.
 
 Each connection is one ConnectionRow. It is a secret under a name that no user can choose, so it is encrypted, erased
 and left out of exports like the others. See worker_agent/connections/README.md.
@@ -25,7 +25,7 @@ _PREFIX = f"{RESERVED}connection/"
 
 
 class Connections:
-    """The connections of one shard's users. Methods that take a name raise like those of `Secrets`."""
+    """Stores the OAuth connections of one shard's users. Methods that take a name raise like those of `Secrets`."""
 
     def __init__(self, clock: Clock, stored: Secrets) -> None:
         self._clock = clock
@@ -39,7 +39,10 @@ class Connections:
             return ConnectionRow()
 
     def write(self, home: Home, change: ConnectionWrite) -> None:
-        """Replace a row. Repeating the write changes nothing. Raises VersionConflict or PayloadTooLarge."""
+        """Replace a connection's row if it still has `change.expected_revision`.
+
+        Repeating the write changes nothing. Raises VersionConflict or PayloadTooLarge.
+        """
         check_user_id(home.user)
         revision = self.read(home, change.name).revision
         if revision and revision == change.row.revision:
@@ -53,25 +56,25 @@ class Connections:
         self._store(home, change.name, change.row)
 
     def delete(self, home: Home, name: str) -> OAuthGrant:
-        """Delete a connection with its links, and return the grant that is left to revoke, which may be empty."""
+        """Delete a connection and its sign-in links. Return its OAuth grant, possibly empty, for revocation."""
         grant = self.read(home, name).grant
         self._store(home, name, ConnectionRow())
         return grant
 
     def grants(self, home: Home) -> list[OAuthGrant]:
-        """Return a user's grants, ordered by name. A user who is being erased has none."""
+        """Return a user's OAuth grants, ordered by connection name. A user who is being erased has none."""
         if home.generation.is_erasing:
             return []
         rows = [self.read(home, name) for name in self._names(home)]
         return [row.grant for row in rows if row.HasField("grant")]
 
     def receive(self, home: Home, turn: Task, request: ReceiveAuthorizationRequest) -> ReceiveAuthorizationResponse:
-        """Store what a browser has brought back for a turn's link, and return the code to show it.
+        """Store the OAuth redirect for a turn's sign-in link, and return the confirmation code for the browser.
 
         Only that browser knows the authorization code, so only it can repeat the request, as a reload does.
 
         Raises:
-            Refused: The state is wrong, used or too old, or its turn no longer waits.
+            Refused: The OAuth `state` is wrong, used or too old, or its turn no longer waits.
         """
         row = self.read(home, request.name)
         link = next((each for each in row.links if _is_equal(each.state, request.state)), None)

@@ -1,4 +1,7 @@
-"""What all owners of a worker share. It refers to no owner, so a part that has it reaches no other part through it."""
+"""The state that all `Owner` objects of a worker share.
+
+It refers to no `Owner`, so an owner's components cannot reach each other through it.
+"""
 
 from __future__ import annotations
 
@@ -30,15 +33,18 @@ class OwnerContext:
     operations: defaultdict[str, int] = field(default_factory=lambda: defaultdict(int))
     """The State API's count of operations by user. Each request and each message of an attempt adds one."""
     catalog: Catalog = field(default_factory=Catalog)
-    """Change it with `TaskNode.set_catalog`."""
+    """The definitions of the deployed tasks, pipelines and pools. Change it with `TaskNode.set_catalog`."""
     delivery_tasks: dict[str, str] = field(default_factory=dict)
-    """By thread id, the name of the task in the catalog that delivers its events."""
+    """By thread id, the name of the task that sends the thread's events to its user through a channel."""
     jobs: list[Job] = field(default_factory=list)
-    """Work that needs I/O."""
+    """The I/O work that the owners have requested. The driver starts these jobs and empties the list."""
     has_state_writes: bool = False
-    """Whether a batch changes a user's state. The batches must then be submitted before any other write."""
+    """Whether an unsubmitted batch changes a user's state. If so, submit the batches before any other write."""
     corrupt: dict[str, CorruptData] = field(default_factory=dict)
-    """The homes with corrupt rows, when the shard has no other replica to take over."""
+    """By user id or system key, the error from reading its corrupt rows, which the owners then skip.
+
+    An entry is added only if the shard has no other replica to take over.
+    """
     time_reached_ms: int = 0
     """The latest time that the cluster's clock has shown before it was set back, or 0."""
 

@@ -15,7 +15,7 @@ from coordinator.api.v1.dispatch_pb2 import TaskStatus
 
 
 def find_cycle(graph: Mapping[str, TaskStatus], waiter: str, awaited: str) -> list[TaskStatus]:
-    """Return a shortest cycle through a wait, starting with the waiter, or [] if there is none."""
+    """Return a shortest cycle in which the task `waiter` waits for `awaited`, starting with `waiter`, or []."""
     if waiter not in graph or awaited not in graph[waiter].waits_for:
         return []
     # A breadth-first search from the awaited task. Each path lists the tasks before its key, starting with the waiter.
@@ -43,7 +43,7 @@ def from_victim(cycle: list[TaskStatus]) -> list[TaskStatus]:
 
 
 def is_confirmed(cycle: list[TaskStatus], graph: Mapping[str, TaskStatus]) -> bool:
-    """Return whether a later reading shows the same cycle."""
+    """Return whether `graph`, the task statuses as read a second time, has the same cycle with the same attempts."""
     successors = cycle[1:] + cycle[:1]
     for earlier, successor in zip(cycle, successors, strict=True):
         later = graph.get(earlier.id)
@@ -53,14 +53,14 @@ def is_confirmed(cycle: list[TaskStatus], graph: Mapping[str, TaskStatus]) -> bo
 
 
 def blocked_task(cycle: list[TaskStatus]) -> TaskStatus | None:
-    """Return the task (or its current pipeline stage) that `cycle[0]` awaits, if that is waiting in a line."""
+    """Return the task (or its current pipeline stage) that `cycle[0]` awaits, if it is queued behind a serial task."""
     # Pass over the forwarded stages, which neither await a result nor stand in a line.
     first = next(each for each in cycle[1:] + cycle if each.attempt or each.is_in_line)
     return first if first.is_in_line else None
 
 
 def describe_cycle(cycle: list[TaskStatus]) -> str:
-    """Name the members of a cycle in order."""
+    """Return the error message for a deadlock, which names the tasks of the cycle in order."""
     links = (f"{each.name} ({each.id}) {'is in line behind' if each.is_in_line else 'waits for'}" for each in cycle)
     return f"{' '.join(links)} {cycle[0].name}; remove one of these waits, for example with ctx.submit"
 

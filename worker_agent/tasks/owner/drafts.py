@@ -15,7 +15,7 @@ import msgspec
 from coordinator.api.v1.task_pb2 import JournalEntry
 
 TEXT_CHARS_MAX = 1 << 20
-"""The rest of a longer message is left out of the transcript."""
+"""The limit on a draft's characters of text and reasoning. Further output is left out of the transcript."""
 
 
 class _Reasoning(msgspec.Struct, forbid_unknown_fields=True):
@@ -26,7 +26,7 @@ _decode = msgspec.json.Decoder(str | _Reasoning).decode
 
 
 class Piece(NamedTuple):
-    """One output of a turn."""
+    """The text or reasoning in one output value of a turn, with the value's index in the task's output."""
 
     output_index: int
     text: str
@@ -42,7 +42,10 @@ class Draft:
         self.end = start
         """The index of the last output that was added."""
         self.pieces: list[Piece] = []
-        """The list only grows. A retraction replaces it, which tells readers to start again."""
+        """The draft's text and reasoning so far, one item per output value.
+
+        The list is append-only. A retraction replaces it with a new list object, which tells readers to start again.
+        """
         self._chars = 0
 
     def add(self, outputs: Iterable[JournalEntry]) -> None:

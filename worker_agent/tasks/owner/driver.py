@@ -30,17 +30,21 @@ T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
 BUSY_COMMITS = 4
+"""The number of commits in flight at which group commit starts."""
 BUSY_S = 0.1
+"""How long group commit stays on after `BUSY_COMMITS` commits were in flight at once."""
 BATCH_S = 0.015
-"""Group commit under load: for `BUSY_S` after `BUSY_COMMITS` commits were in flight at once, each tick collects changes
-for `BATCH_S`. The changes then share disk syncs and messages, which are most of a commit's cost."""
+"""How long the driver collects changes before it submits them, while group commit is on.
+
+The changes then share disk syncs and messages, which are most of a commit's cost.
+"""
 _TIMER_MARGIN_S = 0.001
-"""A timer that fired just before its time would find nothing to do, and be set again."""
+"""Added to the delay of the driver's timer. If it fired slightly early, it would find nothing due and be set again."""
 _REPLACED = "the task's shard has another owner now"
 
 
 class Storage(Protocol):
-    """The shard of one owner. Any failure discards the owner."""
+    """The interface through which the driver writes to an owner's shard. Any failure discards the owner."""
 
     def submit(self, user: str, rows: dict[str, bytes | None], writes: Sequence[PendingWrite]) -> asyncio.Future[Any]:
         """Write rows atomically, after all that were submitted earlier. The future is done once they are durable."""
@@ -55,7 +59,7 @@ class Storage(Protocol):
         """Return the writes to a user's state that are not applied yet."""
 
     def report_corruption(self, error: CorruptData) -> bool:
-        """Return whether another replica takes over."""
+        """Report that this replica has corrupt data, and return whether another replica takes over the shard."""
 
 
 class Timer(Protocol):
@@ -78,7 +82,10 @@ class Tenure:
 
 
 class Driver:
-    """Drives a `TaskNode`. Every call into the node must go through `apply` or `ask`. Set `start_job` first."""
+    """Runs a `TaskNode` on the event loop: submits its writes, sets its timer and starts its I/O jobs.
+
+    Every call into the node must go through `apply` or `ask`. Set `start_job` first.
+    """
 
     def __init__(self, node: TaskNode, call_later: Callable[[float, Callable[[], None]], Timer] | None = None) -> None:
         self.node = node
@@ -95,7 +102,7 @@ class Driver:
         self._timer_at_s = math.inf
 
     def add(self, owner: Owner, storage: Storage, on_discarded: Callable[[], None] = lambda: None) -> Tenure:
-        """Start driving an owner."""
+        """Add an owner to the node, and submit its writes to `storage` until it is discarded."""
 
         def on_error(name: str, error: BaseException) -> None:
             self._fail(error, owner)
@@ -116,7 +123,7 @@ class Driver:
             await asyncio.sleep(0)
 
     def discard(self, owner: Owner, cause: str) -> None:
-        """Forget an owner, and fail its callers so that they ask the next one. Idempotent."""
+        """Close an owner, and fail its pending requests so that callers retry at the next owner. Idempotent."""
         tenure = self.tenures.pop(owner, None)
         if tenure is None:
             return
@@ -144,7 +151,10 @@ class Driver:
             work.close()
 
     def apply(self, event: Callable[..., T], *arguments: Any) -> T:
-        """Call into the node. Raises the call's CoordinatorError. Other errors discard owners and raise NotPrimary."""
+        """Return `event(*arguments)`, a call into the node, and arrange for its writes to be submitted.
+
+        A CoordinatorError propagates. Any other error discards the owners that it may affect, and raises NotPrimary.
+        """
         try:
             return event(*arguments)
         except CoordinatorError:
@@ -175,7 +185,7 @@ class Driver:
         return result
 
     def in_groups(self, homes: Iterator[Home], size: int) -> Iterator[list[Home]]:
-        """Yield the homes of an iterator that reads an owner, `size` at a time. Raises like `apply`."""
+        """Yield `homes` in lists of up to `size`, advancing the iterator within `apply`. Raises like `apply`."""
         while group := self.apply(lambda: list(islice(homes, size))):
             yield group
 
@@ -229,7 +239,7 @@ class Driver:
     # Ticks
 
     def flush(self) -> None:
-        """Submit the changes so far, so that they precede another writer's in the log."""
+        """Submit the buffered writes now, so that they precede another writer's in the replication log."""
         self._end_tick()
 
     def _request_tick(self) -> None:

@@ -19,10 +19,13 @@ class Followers:
 
     def __init__(self) -> None:
         self.by_home: dict[Home, dict[str, dict[Subscriber, None]]] = {}
-        """By home and subject, in the order of their arrival. No dictionary in it is empty."""
+        """The subscribers, by home and then by the task id or thread key that they watch, oldest first.
+
+        No inner dictionary is empty.
+        """
 
     def watch(self, subscriber: Subscriber, subjects: set[str]) -> None:
-        """Replace the subjects that a reader watches."""
+        """Set the task ids and thread keys that a subscriber is notified about. An empty set unsubscribes it."""
         by_subject = self.by_home.setdefault(subscriber.home, {})
         for subject in subscriber.subjects - subjects:
             del by_subject[subject][subscriber]
@@ -52,23 +55,23 @@ class Followers:
         return [subscriber for group in groups for subscriber in group]
 
     def close(self) -> None:
-        """Send all readers to the next owner."""
+        """End all subscriptions with NotPrimary, so that their clients reconnect to the shard's next owner."""
         for home in list(self.by_home):
             for subscriber in self.of(home):
                 subscriber.abandon()
 
 
 class Subscriber(ABC):
-    """One reader. It calls `wake` with itself whenever `pull` may have something new."""
+    """One client's subscription to a task or thread. It calls `wake(self)` whenever `pull` may have new data."""
 
     def __init__(self, followers: Followers, home: Home, wake: Callable[[Subscriber], None]) -> None:
         self.home = home
         self.subjects: set[str] = set()
-        """Change it with `Followers.watch`."""
+        """The task ids and thread keys that this subscriber is notified about. Change it with `Followers.watch`."""
         self._followers = followers
         self._wake = wake
         self._is_ending = False
-        """Whether it has stopped reading. `_end` follows, once that is durable."""
+        """Whether the subscription has stopped reading. `_end` is set once the final record or error is durable."""
         self._end: Task | CoordinatorError | None = None
 
     @abstractmethod
@@ -93,7 +96,7 @@ class Subscriber(ABC):
         return self._end is not None
 
     def wake(self) -> None:
-        """Make its stream pull from it, whether or not anything is new."""
+        """Make the client's stream call `pull`, whether or not there is new data."""
         self._wake(self)
 
     def close(self) -> None:

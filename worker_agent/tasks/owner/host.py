@@ -55,7 +55,7 @@ RESTART_S = 0.5
 """The pause before an owner that has failed is replaced."""
 SWEEP_S_MAX = 60.0
 SWEEP_S_MIN = 1.0
-"""Even a shard that stays over its budget is not swept more often."""
+"""The shortest interval between a shard's retention sweeps while it stays over its storage budget."""
 READY_POLL_S = 0.05
 _log = logging.getLogger(__name__)
 
@@ -85,7 +85,10 @@ class _ShardStorage:
 
 
 class Owners:
-    """The owners of one worker. Register `on_serving` with `Shards`, and call `start`."""
+    """Runs an `Owner` for each shard that this worker serves as primary.
+
+    Register `on_serving` with `Shards`, and call `start`.
+    """
 
     def __init__(
         self,
@@ -126,19 +129,22 @@ class Owners:
         """By shard, the writes that its previous owner has in flight. The next owner waits for them before loading."""
         self._has_loaded = asyncio.Event()
         self._counting = asyncio.Lock()
-        """However many shards a worker takes over at once, a request waits for only one page of their totals."""
+        """Lets only one new owner at a time read a page of its users' task totals.
+
+        However many shards a worker takes over at once, a request is then delayed by only one page.
+        """
         self._tasks = BackgroundTasks(lambda _, error: _log.error("internal error in the owners", exc_info=error))
         core.on_write = self._on_write
         core.on_erasure = self._on_erasure
         catalog.on_change = self._on_catalog
 
     def start(self, cluster: Cluster) -> None:
-        """Give the owners their access to the cluster."""
+        """Create the runner of the owners' I/O jobs and schedules, which reaches other workers through `cluster`."""
         pacer = Pacer(self.node.context.settings.recurring_per_s)
         self._jobs = Jobs(self.driver, cluster, Scheduler(self.driver, cluster, pacer=pacer))
 
     async def search(self, home: Home, search: ThreadSearch, scope: Scope) -> ThreadMatches:
-        """See `Jobs.search`."""
+        """Return a page of the messages in a user's threads that match a search. See `Jobs.search`."""
         return await self._jobs.search(home, search, scope)
 
     async def close(self) -> None:
@@ -170,7 +176,10 @@ class Owners:
                 del corrupt[name]
 
     def _request_own_credit(self, request: CreditRequest, answer: Callable[[], None]) -> None:
-        """Pace a pool by this worker's loop too. Its instances may be idle, but their writes all come here."""
+        """Call `answer`, which lets a pool start more tasks, after several iterations of this worker's event loop.
+
+        A busy worker thus starts tasks more slowly. The pool's instances may be idle, but their writes all come here.
+        """
 
         async def answer_after_round() -> None:
             await make_round(pass_own_loop, is_background=request.is_background)
@@ -306,7 +315,10 @@ class Owners:
                 each.cancel()
 
     def check_writable(self, owner: Owner, *, adds_tasks: bool = False) -> None:
-        """Raise a definite error if an owner should be given no new work now."""
+        """Raise if an owner's shard cannot take writes now or, with `adds_tasks`, lacks disk space.
+
+        The error is definite: the caller knows that nothing was written.
+        """
         shard = locate_primary(self._shards, owner.first_hash)
         self._core.check_writable(shard)
         if adds_tasks:
@@ -356,10 +368,10 @@ class Owners:
 
     @property
     def waiting(self) -> int:
-        """The number of tasks here that only need a slot."""
+        """The number of tasks owned by this worker that are ready to run and wait only for a free slot."""
         return sum(lane.size for pool in self.node.dispatcher.pools.values() for lane in pool.ready.lanes.values())
 
 
 def ranges_of(owners: Collection[Owner]) -> list[HashRange]:
-    """Return the key hashes that some owners cover."""
+    """Return the range of key hashes of each owner's shard."""
     return [HashRange(first=each.first_hash, last=each.last_hash) for each in owners]

@@ -44,9 +44,9 @@ from worker_agent.tasks.owner.store.home import Home, Shard, Unreadable
 from worker_agent.tasks.owner.threads.search import search_threads
 
 CONFIRM_S = 0.1
-"""Time for a wait that has just ended to be reported, before a cycle is read again."""
+"""The delay before a suspected deadlock is checked again, so that a wait that has just ended can be reported."""
 CONNECT_TIMEOUT_S = 3.0
-"""Windows takes 2 s to report a refused connection."""
+"""The timeout of the TCP probe of an instance. Windows takes 2 s to report a refused connection."""
 
 
 class Cluster(RunChecks, Protocol):
@@ -60,7 +60,7 @@ class Cluster(RunChecks, Protocol):
 
 
 class Jobs:
-    """Runs the jobs of one driver's owners."""
+    """Runs the I/O work that a worker's owners request (see requests.py) as background asyncio tasks."""
 
     def __init__(self, driver: Driver, cluster: Cluster, scheduler: Scheduler | None = None) -> None:
         self._driver = driver
@@ -68,10 +68,10 @@ class Jobs:
         self._scheduler = scheduler or Scheduler(driver, cluster)
         self._rechecking: set[str] = set()
         self._measuring = asyncio.Lock()
-        """A worker measures one shard at a time."""
+        """Held while the size of a shard's tasks is measured, so that a worker scans one shard at a time."""
         self._searching: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._search_budget = LoopBudget(pause_s=BUDGET_S)
-        """All searches together get half of the loop's time."""
+        """Limits all thread searches together to half of the event loop's time."""
         self.probes = BackgroundTasks()
         driver.start_job = self.start
 
@@ -99,7 +99,7 @@ class Jobs:
                 assert_never(job)
 
     def _spawn(self, shard: Shard, work: Callable[[Owner], Coroutine[Any, Any, None]]) -> None:
-        """Run some work for as long as its shard's owner lasts, unless that has been discarded already."""
+        """Run `work(owner)` in the background until the shard's owner is discarded. Do nothing if it already is."""
         owner = self._driver.node.owner_of.get(shard)
         if owner:
             self._driver.spawn(owner, work(owner))
@@ -147,7 +147,10 @@ class Jobs:
     # Searches
 
     async def search(self, home: Home, search: ThreadSearch, scope: Scope) -> ThreadMatches:
-        """Return a page of a search of the applied rows. A user's searches run one at a time, whoever has asked."""
+        """Return a page of the messages in a user's threads that match a search.
+
+        It reads a snapshot without the pending writes. A user's searches run one at a time, whoever has asked.
+        """
         async with self._searching.setdefault(home.user, asyncio.Lock()):
             if home.shard not in self._driver.node.owner_of:
                 raise NotPrimary("the user's shard has moved while the search was waiting")
@@ -251,7 +254,7 @@ class Jobs:
     # Retention
 
     async def sweep(self, owner: Owner) -> None:
-        """Delete an owner's tasks that are too old, or over its budget. Then take its idle homes out of memory."""
+        """Delete the finished tasks that are past retention or over the shard's storage budget. Evict idle homes."""
         excess_bytes: dict[str, int] = {}
         if owner.retention.is_over_budget:  # Delete nothing early on an estimate.
             excess_bytes = owner.retention.excess_bytes(await self._measure(owner))
@@ -275,7 +278,7 @@ class Jobs:
         return sizes
 
     async def _find_due_homes(self, owner: Owner) -> set[str]:
-        """Return the names of the homes that have tasks that are too old."""
+        """Return the user ids and system keys that have finished tasks past their retention period."""
         due: set[str] = set()
         throttle = WalkThrottle()
         for index in retention.SWEPT_INDEXES:
@@ -307,7 +310,7 @@ class Jobs:
 
 
 def _give_up_home(home: Home, error: CorruptData) -> None:
-    """Fail like `Home.read`, so that the driver hands the shard to a replica that is intact."""
+    """Raise Unreadable, as `Home.read` does, so that the driver hands the shard to a replica that is intact."""
     raise Unreadable(home, error)
 
 

@@ -45,12 +45,14 @@ TRANSITIONS = {
 }
 ATTEMPTS_KEPT = 10
 SIGNAL_IDS_KEPT = 16
-"""A repeat of one of this many consumed signals is still recognized."""
+"""How many ids of consumed signals a task's row keeps, to recognize a signal that is sent again."""
 ERROR_CODE_CHARS_MAX = 64
 CANCEL_REASON = "a caller cancelled it"
 FREE_LOSSES = 3
-"""This many lost attempts are not counted as failures. Further ones are, because the task may be killing its
-machines."""
+"""How many attempts a task may lose with their instances before further losses count as failures.
+
+There is a limit because the task itself may be crashing its machines.
+"""
 OUTAGE_S_MAX = 3_600.0
 OUTAGE_DELAY_S_MIN = 0.1
 OUTAGE_DELAY_S_MAX = 30.0
@@ -98,7 +100,7 @@ def start_attempt(task: Task, *, instance_id: str, incarnation: str, due_ms: int
 
 
 def note_usage(task: Task, usage: AttemptUsage) -> None:
-    """Record the model calls of the running attempt so far."""
+    """Set the running attempt's cumulative token counts and cost, and update the task's totals to match."""
     attempt = task.attempts[-1]
     task.tokens += usage.tokens - attempt.tokens
     task.output_tokens += usage.output_tokens - attempt.output_tokens
@@ -122,7 +124,10 @@ def note_progress(task: Task) -> None:
 
 
 def accept_difference(task: Task, difference_id: str, *, app_version: str) -> None:
-    """Let a task's next replay by one version of the app keep its model replies despite a difference."""
+    """Let a task's next replay on `app_version` reuse its recorded model replies although a request has changed.
+
+    `difference_id` identifies the mismatch between the journal and the new code.
+    """
     if task.pending_app_version != app_version:
         _end_acceptance(task)
     task.pending_app_version = app_version
@@ -132,7 +137,10 @@ def accept_difference(task: Task, difference_id: str, *, app_version: str) -> No
 
 
 def _end_acceptance(task: Task) -> None:
-    """Keep an acceptance from covering later edits. A replay that has used it has recorded the accepted requests."""
+    """Clear the replay differences that `accept_difference` has allowed, so that later code changes are checked.
+
+    A replay that has used the permission has already recorded the changed requests.
+    """
     task.ClearField("pending_differences")
     task.ClearField("pending_app_version")
 
@@ -358,10 +366,13 @@ def next_stage(task: Task, now_ms: int) -> task_pb2.TaskSubmission:
 
 
 def time_left_s(task: Task, now_ms: int) -> float:
-    """Return the time until a task's deadline, which is never 0."""
+    """Return the seconds until a task's deadline, but at least 0.001, because 0 would mean no deadline."""
     return max(1, task.expires_unix_ms - now_ms) / 1000
 
 
 def child_key(parent: Task, key: str) -> str:
-    """Return the idempotency key of a child. A later parent with the same id gets other children."""
+    """Return the idempotency key of a child task.
+
+    It includes the parent's submission time, so a later task that reuses the parent's id gets new children.
+    """
     return f"{parent.id}.{parent.submitted_unix_ms}/{key}"

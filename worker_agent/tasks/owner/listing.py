@@ -28,7 +28,7 @@ from worker_agent.tasks.owner.store.live import LiveTask
 from worker_agent.tasks.owner.store.rows import INDEX, token_of
 
 SLICE_BYTES = 256 << 10
-"""A listing yields after this much, counting `STEP_BYTES` for each step besides the size of its row."""
+"""How many bytes a listing reads between yields. Each task counts as its row's size plus `STEP_BYTES`."""
 STEP_BYTES = 4096
 _SEQUENCE_MAX = 1 << 55
 _BY_SEQUENCE = attrgetter("sequence")
@@ -46,7 +46,7 @@ class _Candidate(NamedTuple):
 
 
 class _Filter:
-    """The filters of a request, and the limits of its caller."""
+    """Matches tasks against the filters of a list request and the access scope of its caller."""
 
     def __init__(self, request: ListTasksRequest, scope: Scope) -> None:
         check_queue(request.queue)

@@ -37,7 +37,10 @@ class _Running(NamedTuple):
 
 
 class _Placed(NamedTuple):
-    """What the order of a task depends on. Keeping the rows of a whole backlog would take too much memory."""
+    """A loaded task with the fields of its row that restore the queue order.
+
+    Keeping the whole rows of a backlog would take too much memory.
+    """
 
     place: int
     entry: LiveTask
@@ -46,7 +49,7 @@ class _Placed(NamedTuple):
 
 
 class Loader:
-    """Loads one shard, once."""
+    """Reads a shard's queued and running tasks into memory for a new owner. Each loader is used once."""
 
     def __init__(
         self,

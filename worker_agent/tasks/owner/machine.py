@@ -282,7 +282,10 @@ class Owner:
         )
 
     def _connect(self) -> None:
-        """Add the calls from a lower part to a higher one. Each lets one task's change cause another's in one write."""
+        """Set the callbacks from lower components to higher ones.
+
+        Each lets a change of one task cause a change of another task in the same write.
+        """
         self.residents.queues = self.placement
         self.placement.on_finished = self.endings.end
         self.outbox.apply_here = self.inbox.apply
@@ -308,7 +311,7 @@ class Owner:
         return loader.load()
 
     def close(self) -> None:
-        """Forget everything. The instances keep their attempts for the next owner."""
+        """Drop all in-memory state. The instances keep running their attempts, which the next owner adopts."""
         self.is_closed = True
         for attempt in list(self.leases.running):
             self.leases.detach(attempt)
@@ -360,35 +363,38 @@ class Owner:
     # The most common calls of the services. For others, they use the parts.
 
     def home(self, name: str) -> Home:
-        """See `Homes.get`."""
+        """Return the `Home` that holds the task rows of a user id or system key. Raises CorruptData."""
         return self.homes.get(name)
 
     def find(self, task_id: str) -> tuple[Home, TaskRow]:
-        """See `TaskTable.find`."""
+        """Return a task's home and row. Raises TaskNotFound."""
         return self.table.find(task_id)
 
     def accept(self, submission: TaskSubmission, *, is_in_order: bool = True, now_ms: int = 0) -> bool:
-        """See `Acceptance.accept`."""
+        """Store a submission as a new task. Return False if the task already exists. See `Acceptance.accept`."""
         return self.acceptance.accept(submission, is_in_order=is_in_order, now_ms=now_ms)
 
     def signal(self, home: Home, row: TaskRow, signal: TaskSignal) -> None:
-        """See `Control.signal`."""
+        """Store a signal, and notify or wake its task. See `Control.signal` for the errors."""
         self.control.signal(home, row, signal)
 
     def cancel(self, home: Home, row: TaskRow, *, is_descendant: bool = False) -> None:
-        """See `Control.cancel`."""
+        """Cancel a task and its descendants. See `Control.cancel`."""
         self.control.cancel(home, row, is_descendant=is_descendant)
 
     def redrive(self, home: Home, row: TaskRow) -> None:
-        """See `Control.redrive`."""
+        """Queue a dead letter or an expired task again. See `Control.redrive` for the errors."""
         self.control.redrive(home, row)
 
     def keep_replies(self, home: Home, row: TaskRow) -> None:
-        """See `Control.keep_replies`."""
+        """Resume a task that a changed model call has paused, with its recorded replies. See `Control.keep_replies`."""
         self.control.keep_replies(home, row)
 
     def keep_replies_ahead(self, home: Home, row: TaskRow, difference_id: str) -> bool:
-        """See `Control.keep_replies_ahead`."""
+        """Let a waiting task reuse its recorded model replies despite a code change that has not paused it yet.
+
+        Return whether this applies to the task. See `Control.keep_replies_ahead`.
+        """
         return self.control.keep_replies_ahead(home, row, difference_id)
 
     def follow_task(
@@ -426,15 +432,15 @@ class Owner:
     # The dispatcher's `Source`. Every entry that it passes is one of this owner's.
 
     def start(self, entry: QueueEntry, instance_id: str) -> None:
-        """See `Leases.start`."""
+        """Start an attempt of a ready task on an instance. See `Leases.start`."""
         self.leases.start(cast(LiveTask, entry), instance_id)
 
     def expire(self, entry: QueueEntry, error: str = "") -> None:
-        """See `Expiry.expire_queued`."""
+        """End a queued task as expired, or extend its time to live if it was held back on purpose."""
         self.expiry.expire_queued(cast(LiveTask, entry), error)
 
     def resume(self, entry: QueueEntry, version: str = "") -> None:
-        """See `Placement.resume`."""
+        """Retry a paused task now, on an instance with this version of the app if there is one."""
         self.placement.resume(cast(LiveTask, entry), version)
 
     def park(self, entry: QueueEntry) -> None:
@@ -456,7 +462,7 @@ class Owner:
 
     @property
     def wake_at_ms(self) -> float:
-        """When `Wakeups.fire` may next have work."""
+        """The Unix time of this owner's earliest timer, or infinity if none can fire."""
         return first_timer_ms([self])
 
     def end_tick(self) -> list[RowBatch]:
@@ -474,7 +480,7 @@ class Owner:
 
 
 def owners_with_work(owners: list[Owner], now_ms: float) -> list[Owner]:
-    """Return the owners that have changed in this tick, or have a timer that is due by `now_ms`."""
+    """Return the owners that have work for `end_tick`, such as unsubmitted writes, or a timer due by `now_ms`."""
     found = []
     for owner in owners:
         timers = owner.timers
@@ -486,7 +492,7 @@ def owners_with_work(owners: list[Owner], now_ms: float) -> list[Owner]:
 
 
 def first_timer_ms(owners: list[Owner]) -> float:
-    """Return the time of the earliest alarm, or infinity."""
+    """Return the Unix time of the owners' earliest timer, or infinity. Owners that load or are on hold are skipped."""
     first_ms = math.inf
     for owner in owners:
         if owner.timers.heap and owner.shard.is_loaded and not owner.context.hold.is_on:

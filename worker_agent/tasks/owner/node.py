@@ -36,29 +36,36 @@ from worker_agent.tasks.owner.store.home import RowBatch, Shard
 from worker_agent.tasks.owner.store.live import OwnerAttempt
 
 CHECK_S = 0.25
-"""The period of the checks of running attempts."""
+"""The interval at which running attempts are checked for expired leases, unsaved output and long waits."""
 STALLED_S = 2.0
 """An owner starts no tasks while the write that starts one of its attempts has been pending for this long."""
 SUSPECTS_S = 5.0
 """How long the leader's list of suspected workers stays valid without being repeated."""
 CLOCK_CHECK_S = 10.0
-"""Bounds a timer's delay after the cluster's time has jumped."""
+"""The longest that the node sleeps while a timer is set. It bounds how late the timer fires after a clock jump."""
 TIMERS_SLICE_S = 0.01
+"""How long the node fires due timers before it pauses."""
 TIMERS_PAUSE_S = 0.04
-"""Thousands of tasks can be due at the same moment. Waking them in slices, with pauses, leaves time for turns."""
+"""The pause after timers have fired for `TIMERS_SLICE_S`. It leaves time for turns when thousands of tasks are due."""
 TIMERS_LONG_PAUSE_S = 0.2
-"""The pause while turns wait for admission. Committing a slice takes longer than the slice itself."""
+"""Replaces `TIMERS_PAUSE_S` while admission control delays turns.
+
+Committing the writes of fired timers takes longer than firing them.
+"""
 
 
 class TaskNode:
-    """The pure part of a worker's task handling. `suspect_s` is the session setting of that name."""
+    """The state machine of a worker's task handling: its owners, its dispatcher and the connected instances.
+
+    `suspect_s` is the setting session.suspect_s.
+    """
 
     def __init__(self, context: OwnerContext, suspect_s: float) -> None:
         self.context = context
         self.dispatcher = context.dispatcher
         self.owners: list[Owner] = []
         self.owner_of: dict[Shard, Owner] = {}
-        """The same owners. A home, an attempt or a job knows only its shard."""
+        """The owner of each shard, for homes, attempts and jobs, which refer only to their shard."""
         self.wake_at_s = math.inf
         self._clock = context.clock
         self._clock_steps = ClockSteps(context)
@@ -72,7 +79,7 @@ class TaskNode:
     # Owners
 
     def add(self, owner: Owner) -> None:
-        """Include an owner in the ticks, unless it is already."""
+        """Register an owner, so that `end_tick` fires its timers and collects its writes. Idempotent."""
         if not self.owners:  # The worker's clock may have been set since the last tick, which is no step.
             self._clock_steps.reset()
         self.owner_of[owner.shard] = owner
@@ -165,7 +172,7 @@ class TaskNode:
                 self.owner_of[attempt.home.shard].leases.lose(attempt, "is dead: it refused a connection")
 
     def end_probe(self, instance: AttachedInstance) -> None:
-        """Note that a `Probe` has ended."""
+        """Record that the TCP probe of a disconnected instance has ended, so that another may start."""
         self._probed.discard(instance)
 
     def on_frame(self, instance: AttachedInstance, frame: InstanceFrame) -> None:
@@ -198,7 +205,7 @@ class TaskNode:
             self.owner_of[shard].homes.gate.later(instance.confirm, Confirmation(sent_s=sent_s, attempt_ids=ids))
 
     def _on_stray(self, attempt: OwnerAttempt) -> None:
-        """Claim an attempt whose instance does not know its owner, unless the last claim may still be under way."""
+        """Reclaim an attempt whose instance does not know which worker owns it, at most once per `suspect_s`."""
         attempt.heard_at_s = attempt.instance.heard_at_s
         if attempt.heard_at_s >= attempt.reclaimed_at_s + self._suspect_s:
             self.owner_of[attempt.home.shard].leases.reclaim(attempt)

@@ -55,7 +55,7 @@ class Destination:
     """A key hash that a `SendOutbox` job is sending one home's messages to."""
 
     on_reply: dict[str, OnReply] = field(default_factory=dict)
-    """By the key of a message, who waits for its reply."""
+    """By the row key of an outbox message, the callback that receives its reply."""
 
 
 class Outbox:
@@ -71,7 +71,7 @@ class Outbox:
         self.destinations: dict[Home, dict[int, Destination]] = {}
         """By home and key hash. A home is here only while it is sending."""
         self._unborn: dict[Home, dict[str, set[str]]] = {}
-        """By home and sender, the keys of the undelivered messages that create its committed children."""
+        """By home and parent task id, the row keys of the undelivered messages that submit its committed children."""
 
     def post(self, home: Home, message: OutboxMessage, on_reply: OnReply | None = None) -> None:
         """Send a message. `on_reply` is not called if the owner changes first. Raises TaskNotFound for a bad id."""
@@ -91,7 +91,10 @@ class Outbox:
             by_sender.setdefault(message.sender_id, set()).add(key)
 
     def has_unborn_children(self, home: Home, task_id: str) -> bool:
-        """Return whether a task's readers must not see its end yet: its result may name a child that does not exist."""
+        """Return whether a task has committed children whose submissions are not delivered yet.
+
+        Until they are, readers must not see the task's end, because its result may name a child that does not exist.
+        """
         return task_id in self._unborn.get(home, ())
 
     def load(self, home: Home) -> None:
@@ -120,7 +123,7 @@ class Outbox:
     # For the job that sends to one destination
 
     def destination(self, home: Home, key_hash: int) -> Destination | None:
-        """Return what stands for the current job, or None if there should be none."""
+        """Return the state of the job that sends a home's messages to a key hash, or None if no job should run."""
         return self.destinations.get(home, {}).get(key_hash)
 
     def next_page(self, home: Home, key_hash: int) -> dict[str, OutboxMessage]:
@@ -159,7 +162,7 @@ class Outbox:
         self._release_senders(home, list(replies))
 
     def on_unreachable(self, home: Home) -> None:
-        """Show readers the ends of a home's tasks even without their children, because a destination is unavailable."""
+        """Stop hiding the results of a home's tasks that have undelivered children, because a delivery has failed."""
         self._release_senders(home, [key for keys in self._unborn.get(home, {}).values() for key in keys])
 
     def _release_senders(self, home: Home, keys: Sequence[str]) -> None:

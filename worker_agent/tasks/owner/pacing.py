@@ -12,20 +12,23 @@ from collections import defaultdict
 from collections.abc import Hashable
 
 BURST_S = 0.2
-"""After a quiet period, this much of the rate is available at once. A few runs therefore never wait."""
+"""The burst size of a `Pacer`, in seconds of its rate: after an idle period, `BURST_S * per_s` runs start at once."""
 
 
 class Pacer:
-    """Lets callers through at a rate. Those of one lane go in order, and the lanes take turns."""
+    """A rate limiter for `per_s` callers per second.
+
+    Callers with the same `lane` key pass in FIFO order, and different keys are served round-robin.
+    """
 
     def __init__(self, per_s: float) -> None:
         self._interval_s = 1 / per_s
         self._last_s = -math.inf
-        """The latest time that a caller has been given."""
+        """The event-loop time at which the most recently scheduled caller may proceed."""
         self._lanes = defaultdict[Hashable, asyncio.Lock](asyncio.Lock)
 
     async def wait(self, lane: Hashable) -> None:
-        """Return when it is the caller's turn."""
+        """Wait until the rate limit lets the caller proceed, after all earlier callers with the same `lane` key."""
         # Only the first caller of each lane is given a time. So a long lane delays another by one interval at most,
         # and the callers behind it cost nothing if they are cancelled.
         async with self._lanes[lane]:

@@ -13,8 +13,11 @@ from coordinator.features.tasks.model import FINAL_STATES
 
 EVENT_TYPES = ("question", "answer")
 QUESTIONS_BYTES_MAX = 256 << 10
-"""Beyond this total size, the oldest questions lose their prompts, and are then dropped. The limit is needed because an
-abandoned wait never gets an "answer" event."""
+"""The limit on the total size of a task's open questions.
+
+Beyond it, the oldest questions lose their prompts, and are then dropped. The limit is needed because an abandoned wait
+never gets an "answer" event.
+"""
 
 
 def apply_event(task: Task, event: ThreadEvent, now_ms: int) -> None:

@@ -24,7 +24,7 @@ class CheckChild(NamedTuple):
 
 
 class Watch(NamedTuple):
-    """Deliver a `watch` message to another owner, and call `Awaits.on_watched`."""
+    """Ask another owner for an awaited task's outcome (a `watch` message), and call `Awaits.on_watched`."""
 
     attempt: OwnerAttempt
     message: OutboxMessage
@@ -39,14 +39,14 @@ class Search(NamedTuple):
 
 
 class SendOutbox(NamedTuple):
-    """Deliver the pages of `Outbox.next_page` until there is none."""
+    """Deliver a home's stored outbox messages to the owner of `key_hash`, until none is left."""
 
     home: Home
     key_hash: int
 
 
 class Recheck(NamedTuple):
-    """Ask about the tasks that some tasks await. Wake those whose wait is over, and break cycles."""
+    """Poll the tasks that `task_ids` await. Wake each waiter whose awaited task has ended, and break deadlocks."""
 
     shard: Shard
     task_ids: list[str]
@@ -60,7 +60,7 @@ class VisitSchedule(NamedTuple):
 
 
 class RewindSchedules(NamedTuple):
-    """Have every schedule of a shard visited, because the clock was set back."""
+    """Evaluate every schedule of a shard again, because the clock was set back."""
 
     shard: Shard
 

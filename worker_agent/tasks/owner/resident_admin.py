@@ -24,13 +24,13 @@ from worker_agent.tasks.owner.store.rows import RESIDENT
 
 HOMES_PER_SLICE = 50
 ERROR_CHARS_MAX = 500
-"""A page must fit into one message. The log has the rest."""
+"""The length to which a listed resident's error is cut, so that a page fits into one message. The log has the rest."""
 _REPORTED_STATES = get_args(ResidentState)
 _ORDER = attrgetter("user", "name")
 
 
 class _Listed(NamedTuple):
-    """A resident that may exist."""
+    """A candidate for the list of residents. Its row has not been read yet, and may not exist."""
 
     user: str
     name: str
@@ -70,7 +70,10 @@ def _of_user(owner: Owner, user: str) -> list[_Listed]:
 
 
 def _of_shard(owner: Owner, *, name: str, from_user: str) -> list[Iterable[_Listed]]:
-    """Return sources that are each in the order of the list. The key index has the users of each name together."""
+    """Return a shard's residents as several iterables to merge, each sorted by user and name.
+
+    The key index groups users by resident name, so there is one iterable per name, and one for pending writes.
+    """
     unsaved = [_listed(owner, entry) for entry in owner.homes.unsaved_keys(RESIDENT)]
     keys = [RESIDENT + name] if name else _distinct_keys(owner)
     return [sorted(unsaved, key=_ORDER), *(_with_key(owner, key, from_user) for key in keys)]
@@ -120,7 +123,7 @@ def _describe(owner: Owner, home: Home, *, name: str, row: ResidentRow) -> Resid
 
 
 def _add_task(info: ResidentInfo, owner: Owner, entry: LiveTask) -> None:
-    """Add what a resident's unfinished task says of it."""
+    """Fill in a resident's state, instance, memory and usage from its unfinished task."""
     task = owner.table.row_of(entry).task
     last_ended = ended_attempts(task)[-1]
     info.reason = owner.reasons.waiting_reason(task)

@@ -43,7 +43,7 @@ BACKOFF_S_MIN = 30.0
 BACKOFF_S_MAX = 3_600.0
 """Bounds of the time between a failed task of a resident and its next one."""
 UNKNOWN_RETRY_S = 60.0
-"""How often a timer looks for a resident that the catalog lacks. A rollback may bring it back."""
+"""The interval between attempts to wake a resident that is not in the catalog. A rollback may bring it back."""
 QUOTA_RETRY_S = 900.0
 """How long a resident that a quota has stopped stays down, unless a turn needs it. A start can be expensive."""
 _QUEUED_PHASES = (Phase.WAKING, Phase.READY, Phase.THROTTLED, Phase.STALLED)
@@ -61,21 +61,24 @@ class Queues(Protocol):
 
 @dataclass(eq=False)
 class LiveResident:
-    """A resident that has a task."""
+    """The in-memory state of a resident program whose task is queued or running."""
 
     entry: LiveTask
     is_ready: bool = False
     turns: dict[LiveTask, None] = field(default_factory=dict)
-    """The queued tasks that wait for it, or for a slot on its holder."""
+    """The queued tasks that wait for the resident to be ready, or for a slot on its instance. An ordered set."""
     turn_names: set[str] = field(default_factory=set)
-    """The names of the tasks that have needed it since it woke."""
+    """The names of the tasks that have needed the resident since it woke. Later ones go straight to its instance."""
 
 
 class Residents:
     """The residents of one shard's users."""
 
     queues: Queues
-    """`Owner` sets it, because queueing a task can wake a resident, whose own task is then queued."""
+    """The shard's `Placement`, which queues tasks.
+
+    `Owner` sets it after construction, because queueing a task can wake a resident, whose own task is then queued.
+    """
 
     def __init__(
         self, context: OwnerContext, *, homes: Homes, table: TaskTable, timers: Timers, sequences: Sequences
@@ -87,10 +90,10 @@ class Residents:
         self._timers = timers
         self._sequences = sequences
         self.by_home: dict[Home, dict[str, LiveResident]] = {}
-        """By home and name, those that have a task. A home without any is left out."""
+        """The residents with an unfinished task, by home and resident name. A home without any is left out."""
 
     def find(self, home: Home, name: str) -> LiveResident | None:
-        """Return a resident if it has a task."""
+        """Return a resident's in-memory state, or None unless its task is queued or running."""
         return self.by_home.get(home, {}).get(name)
 
     def register(self, entry: LiveTask) -> None:
@@ -114,7 +117,7 @@ class Residents:
     # Rows
 
     def _write(self, home: Home, name: str, row: ResidentRow, *, wake_ms: int = 0) -> None:
-        """Store a row, and replace its timer. Without `wake_ms` it has none."""
+        """Store a resident's row, and set its wake-up timer to the Unix time `wake_ms`. 0 deletes the timer."""
         if row.wake_unix_ms:
             self._timers.delete(home, TimerKey(row.wake_unix_ms, TimerKind.RESIDENT, name))
         if wake_ms:
@@ -136,7 +139,7 @@ class Residents:
     # Starting
 
     def wake(self, home: Home, name: str) -> None:
-        """Give a resident a task, unless it has one."""
+        """Create and queue the task that runs a resident program, unless it has an unfinished one."""
         if self.find(home, name):
             return
         row = _read(home, name)
@@ -204,7 +207,7 @@ class Residents:
     # Running
 
     def on_report(self, entry: LiveTask) -> None:
-        """Route a resident's turns again if it has become ready, or is no longer."""
+        """Route a resident's queued turns again if its program has become ready, or has stopped being ready."""
         resident = self.by_home[entry.home][entry.name]
         turns = [each for each in resident.turns if each.phase in _QUEUED_PHASES]
         resident.turns = dict.fromkeys(turns)
@@ -215,7 +218,10 @@ class Residents:
                 self.queues.release(turn)
 
     def accept_checkpoint(self, home: Home, lease: ResidentLease) -> bool:
-        """Return whether a lease is current. A checkpoint also shows that its program works."""
+        """Return whether a checkpoint may be stored, which requires that `lease` names the resident's running attempt.
+
+        If so, reset the resident's failure counts, because a checkpoint shows that its program works.
+        """
         entry = self._table.entries.get(lease.task_id)
         if entry is None or entry.home is not home or not entry.is_resident:
             return False
@@ -232,7 +238,7 @@ class Residents:
     # Ending
 
     def on_attempt_end(self, entry: LiveTask, task: Task, result: AttemptResult) -> None:
-        """End a lease."""
+        """Record the usage of a resident's ended attempt and whether it stopped cleanly. Reroute its queued turns."""
         row = _read(entry.home, entry.name)
         row.is_released = result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED
         row.tokens += task.attempts[-1].tokens
@@ -249,7 +255,10 @@ class Residents:
             self.restart(entry.home, entry.name)
 
     def on_task_end(self, home: Home, task: Task) -> None:
-        """Set a resident's timer. The turns that wait for it wake it again, unless it has failed."""
+        """Record the outcome of a resident's task, and set the timer for its next start.
+
+        If the task has failed, so do the turns that wait for the resident. Otherwise those turns wake it again.
+        """
         resident = self.by_home[home].pop(task.name)
         if not self.by_home[home]:
             del self.by_home[home]
@@ -276,7 +285,11 @@ class Residents:
     # Turns
 
     def check_wait(self, home: Home, result: AttemptResult, version: str) -> AttemptResult:
-        """Return the result of an attempt that needs a resident. It fails if that is backing off on app `version`."""
+        """Return the result to record for an attempt that has ended in order to wait for a resident.
+
+        This is normally `result`. It is a final failure if the resident is backing off after failing on app `version`,
+        and a retry if this worker does not know the resident.
+        """
         name = result.resident
         if not self.declared_memory_mb(name) or not home.user:  # This worker's catalog is behind.
             return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_RELEASED, error=result.error, retry_after_s=1)
@@ -287,7 +300,10 @@ class Residents:
         return result
 
     def route(self, entry: LiveTask) -> None:
-        """Queue a task for its resident's holder, or park it until there is one. Any other task may run anywhere."""
+        """Queue a task for the instance that runs its resident, or hold it until the resident is ready.
+
+        A task that needs no resident is queued for any instance.
+        """
         self.queues.move(entry, Phase.WAKING)  # Its lane is about to change.
         entry.instance_id = ""
         if entry.resident and self.declared_memory_mb(entry.resident):
@@ -325,9 +341,9 @@ class Residents:
 
 
 def adjust_retry(row: TaskRow, last_state: str) -> None:
-    """Change how a resident's task is tried again after an attempt."""
+    """Adjust the retry of a resident's task: no process isolation if it was idle, and a delay if it was over quota."""
     task = row.task
-    if last_state == "idle":  # Otherwise one crash of a handler process would give hundreds of residents one each.
+    if last_state == "idle":  # Otherwise one crash of a handler process would isolate hundreds of residents.
         task.isolate = False
         row.ClearField("crash_group")
     if task.attempts[-1].is_over_quota:

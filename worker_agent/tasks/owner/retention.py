@@ -29,9 +29,12 @@ from worker_agent.tasks.owner.store.timers import TimerKey, TimerKind, Timers
 
 SWEPT_INDEXES = (Index.DONE, Index.OVER_LIMIT, Index.FAILED)
 TRIMMED_SHARE = 0.9
-"""A shard that is over its budget shrinks to this share of it."""
+"""The fraction of tasks.history_bytes_max to which a shard's tasks are trimmed once they exceed that limit."""
 YOUNG_LEASES = 3
-"""No task is deleted early within this many leases of its end, so that its caller can fetch the result."""
+"""How long a finished task is safe from early deletion, in multiples of tasks.lease_s.
+
+This gives its caller time to fetch the result.
+"""
 MISSING = TASK_STATE_UNSPECIFIED
 """The state in the status of a task that does not exist."""
 SETTLED_STATES = {MISSING} | (FINAL_STATES - REDRIVABLE_STATES)
@@ -44,7 +47,7 @@ class ExpiredTasks:
 
     task_ids: list[str] = field(default_factory=list)
     relatives: set[str] = field(default_factory=set)
-    """The tasks whose states decide whether they are needed."""
+    """The ids of the tasks' callers, children and taken messages, whose states decide whether a task must be kept."""
     size_bytes: int = 0
     after: str = ""
     """Where the next page starts; empty at the end."""
@@ -96,7 +99,10 @@ class Retention:
             yield entry
 
     def is_due(self, index: Index, entry: IndexedKey) -> bool:
-        """Return whether an old entry's task is due for deletion. It may have ended much later than it began."""
+        """Return whether the task of an index entry is past its retention period.
+
+        `old_entries` goes by submission time, but a task may have ended much later.
+        """
         home = self._homes.peek(entry.user)
         value = home.get(entry.key) if home else None
         if not value:
@@ -139,7 +145,10 @@ class Retention:
     # Deleting
 
     def delete_unneeded(self, home: Home, task_ids: Iterable[str], statuses: Mapping[str, TaskStatus]) -> None:
-        """Delete those of some selected tasks that nobody needs. A relative without a status may need its task."""
+        """Delete the tasks in `task_ids` that no caller, child or taken message still needs.
+
+        `statuses` has those related tasks by id. One that is missing from it is assumed to need the task.
+        """
         for task_id in task_ids:
             row = self._table.row(home, task_id)
             if row and row.task.state in FINAL_STATES:  # It may have been dropped or redriven since `select`.
@@ -215,7 +224,7 @@ def _may_run_again(caller_id: str, statuses: Mapping[str, TaskStatus]) -> bool:
 
 
 def _needs_task(relative: Relative, status: TaskStatus | None) -> bool:
-    """Return whether a relative still needs the finished task that lists it."""
+    """Return whether a child or taken message still needs its finished parent or taker to be kept."""
     if status is None:
         return True
     if status.state == MISSING:
@@ -227,7 +236,10 @@ def _needs_task(relative: Relative, status: TaskStatus | None) -> bool:
 async def released_holders(
     statuses: Callable[[Iterable[str]], Awaitable[Mapping[str, TaskStatus]]], holders: Sequence[BlobHolder]
 ) -> list[int]:
-    """Return the indexes of the `holders` that no longer need their blob. One whose owner is silent is left out."""
+    """Return the indexes of the `holders` whose tasks no longer need their blob.
+
+    A task whose owner does not answer is assumed to need it.
+    """
     found = await statuses(holder.task_id for holder in holders)
     released = []
     for position, holder in enumerate(holders):

@@ -1,4 +1,4 @@
-"""Visit schedules: carry out the decisions of coordinator/apps/schedules/status.py.
+"""Evaluate (*visit*) schedules, and carry out the decisions of coordinator/apps/schedules/status.py.
 
 A visit works on a copy of the schedule's rows and may wait several times. It changes nothing until
 `Schedules.end_visit`, which checks that the rows are still the same.
@@ -35,17 +35,17 @@ from worker_agent.tasks.owner.store.home import Home
 
 T = TypeVar("T")
 VISITS_MAX = 128
-"""Concurrent visits on one worker. Many users choose the same time."""
+"""The most schedules that one worker evaluates concurrently. Many users' schedules are due at the same time."""
 RETRY_MS_MIN = 200
 RETRY_MS_MAX = 30_000
-"""A run that was refused for lack of room is tried again when it is twice as late, within these bounds."""
+"""Bounds of the retry delay of a scheduled run that a limit has refused. The delay equals how late the run is."""
 QUOTA_RETRY_MS_MAX = 10 * RETRY_MS_MAX
 _calendar_thread = ThreadPoolExecutor(1, thread_name_prefix="calendar")
 _log = logging.getLogger(__name__)
 
 
 class RunChecks(Protocol):
-    """What a run must pass before it is accepted. Methods raise CoordinatorError."""
+    """The argument and quota checks of a schedule's run before it is accepted. Methods raise CoordinatorError."""
 
     async def check_arguments(self, submission: TaskSubmission) -> None:
         """Validate a submission against the newest catalog, and keep any blob with its arguments from being deleted."""
@@ -55,22 +55,22 @@ class RunChecks(Protocol):
 
 
 class Advanced(NamedTuple):
-    """A schedule as it should be stored now."""
+    """The result of evaluating a schedule: its updated rows, not yet stored, and any run to start."""
 
     rows: Rows
     run: TaskSubmission | None
-    """The run that it has claimed."""
+    """The submission of the run that is due, which `rows.status` already records, or None."""
 
 
 async def calculate(timing: ScheduleTiming, function: Callable[..., T], *args: Any) -> T:
-    """Call a function that evaluates a timing. A cron expression may search decades, so it does so off the loop."""
+    """Return `function(*args)`, computed in a thread if `timing` is a cron expression, which may search decades."""
     if not timing.cron:
         return function(*args)
     return await asyncio.get_running_loop().run_in_executor(_calendar_thread, function, *args)
 
 
 class Scheduler:
-    """Visits the schedules of one driver's owners. Without a `pacer`, every run starts as soon as it is due."""
+    """Evaluates a worker's schedules and starts their runs. Without a `pacer`, a run starts as soon as it is due."""
 
     def __init__(
         self,
@@ -87,7 +87,7 @@ class Scheduler:
         self._visits = asyncio.Semaphore(VISITS_MAX)
 
     async def visit(self, owner: Owner, home: Home, name: str) -> None:
-        """Take all the steps of a schedule that are due."""
+        """Evaluate a schedule: apply edits, record a finished run, start a run that is due, and set the next timer."""
         async with self._visits:
             rows = self._driver.apply(owner.schedules.read_rows, home, name)
             if self._pacer is None or not decide.is_recurrence_due(rows, owner.context.clock.wall_ms()):
@@ -102,14 +102,14 @@ class Scheduler:
             await self._take_steps(owner, home, rows)
 
     async def visit_all(self, owner: Owner) -> None:
-        """Have every schedule of an owner's users visited soon."""
+        """Set an immediate timer for every schedule in an owner's shard, so that each is evaluated again."""
         throttle = WalkThrottle()
         definitions = owner.homes.walk(SCHEDULE_PREFIX)
         while self._driver.apply(_touch_next, owner, definitions):
             await throttle.step()
 
     async def _take_steps(self, owner: Owner, home: Home, rows: Rows) -> None:
-        """Advance a schedule, start any run that it claims, and end the visit."""
+        """Bring a schedule's status up to date, and store it together with any run that is due."""
         rows, run = await self._advance(owner, home, rows)
         if run is None:
             self._driver.apply(owner.schedules.end_visit, home, rows)
@@ -123,7 +123,7 @@ class Scheduler:
             await self._end_refused(owner, home, name=rows.name, refusal=refusal)
 
     async def _advance(self, owner: Owner, home: Home, rows: Rows) -> Advanced:
-        """Take steps until a schedule is idle or has claimed a run."""
+        """Update a copy of a schedule's rows until nothing more is due or a run must start. Store nothing."""
         status = rows.status  # The steps change it in place.
         while True:
             now_ms = owner.context.clock.wall_ms()
@@ -168,7 +168,7 @@ class Scheduler:
         return rows._replace(definition=None)
 
     async def _end_refused(self, owner: Owner, home: Home, *, name: str, refusal: CoordinatorError) -> None:
-        """Fail a run that can never be accepted. Keep any other due."""
+        """Store a schedule whose run was refused. Record an invalid or forbidden run as failed, and retry any other."""
         now_ms = owner.context.clock.wall_ms()
         # The advice of UnknownTask names tasks that the user's token may not know of.
         problem = str(refusal).partition(";")[0] if isinstance(refusal, UnknownTask) else refusal
@@ -190,7 +190,7 @@ class Scheduler:
 
 
 def _touch_next(owner: Owner, definitions: Iterator[IndexedKey]) -> bool:
-    """Have the next schedule visited. Return False at the end."""
+    """Set an immediate timer for the next schedule in `definitions`. Return False if there is none."""
     entry = next(definitions, None)
     if entry is None:
         return False
@@ -227,7 +227,10 @@ def _retry_delay_ms(refusal: CoordinatorError, *, late_ms: int) -> int:
 
 
 async def sync_loop(driver: Driver, owner: Owner, task: str) -> int:
-    """Visit the schedules of a loop whose job has new times, and return how many users the loop runs for."""
+    """Apply the current times of a task's cron job to the users' schedules that follow it (see loops.py).
+
+    Return the number of users in the owner's shard for whom the task runs.
+    """
     if find_loop(owner.context.catalog, task) is None:
         return 0
     users = owner.schedules.users_of_loop(task)

@@ -32,31 +32,34 @@ from worker_agent.tasks.owner.store.table import TaskTable
 from worker_agent.tasks.owner.store.timers import TimerKey, TimerKind, Timers
 
 STATUS_ROWS_MAX = 300
-"""Beyond this many, a user's one-time schedules are forgotten as soon as they have run."""
+"""The number of schedule status rows per user above which a one-time schedule's status is deleted after its run."""
 CONFLICT_MS = 10
-"""The pause before a visit is repeated, because a row changed during it."""
+"""The delay before a schedule is evaluated again, if one of its rows changed during the evaluation."""
 
 
 @dataclass
 class Visit:
-    """A visit in progress."""
+    """An evaluation of one schedule by the `Scheduler` that is in progress."""
 
     fired: list[TimerKey]
-    """The timers that started it. Their rows stay until it ends, so that a new owner would repeat it."""
+    """The timers that started the evaluation. Their rows stay until it ends, so that a new owner would repeat it."""
     is_stale: bool = False
-    """Whether the schedule was touched meanwhile, and needs another visit."""
+    """Whether the schedule got a new timer row during this evaluation, and so must be evaluated again."""
 
 
 @dataclass
 class LoopUsers:
-    """The users of one loop. They are read once for each version of its job, and visits then keep them up to date."""
+    """The users in one shard who have enabled a loop, a task that a cron job runs per user.
+
+    They are read once for each version of the cron job. Each evaluation of a user's schedule then updates the set.
+    """
 
     unread: Iterator[IndexedKey]
     running: set[str] = field(default_factory=set)
-    """Those who have enabled it, and have neither paused it nor been suspended."""
+    """The ids of the users who have enabled the recurring task, and have neither paused it nor been suspended."""
 
     def note(self, home: Home, rows: Rows) -> None:
-        """Count a user according to the loop's schedule."""
+        """Add a user to `running` or remove the user, according to the user's schedule in `rows`."""
         is_enabled = rows.definition is not None and rows.definition.timing.is_loop
         if is_enabled and not rows.status.is_paused and not home.is_suspended:
             self.running.add(home.name)
@@ -74,26 +77,32 @@ class Schedules:
         self._table = table
         self._timers = timers
         self.visits: dict[Home, dict[str, Visit]] = {}
-        """By home and name. A home without any is left out."""
+        """The schedule evaluations in progress, by home and schedule name. A home without any is left out."""
         self.loop_users: dict[str, LoopUsers] = {}
-        """By task. `TaskNode.set_catalog` removes a loop whose job has changed."""
+        """By task name, the users for whom a cron job runs that task.
+
+        `TaskNode.set_catalog` removes an entry when its cron job changes.
+        """
 
     def forget(self, home: Home) -> None:
-        """Make a home's visits end without a write."""
+        """Abandon a user's schedule evaluations without a write, and remove the user from `loop_users`."""
         self.visits.pop(home, None)
         self.leave_loops(home)
 
     # Loops
 
     def users_of_loop(self, task: str) -> LoopUsers:
-        """Return what is known of a loop's users. Call `read_loop_user` until it has read them all."""
+        """Return the users found so far for whom a cron job runs `task`. Call `read_loop_user` to find the rest."""
         if task not in self.loop_users:
             key = SCHEDULE_PREFIX + task
             self.loop_users[task] = LoopUsers(takewhile(lambda entry: entry.key == key, self._homes.walk(key)))
         return self.loop_users[task]
 
     def read_loop_user(self, task: str, users: LoopUsers) -> bool:
-        """Count a loop's next user, and have the schedule visited if its times are old. Return False at the end."""
+        """Read the next user's schedule for `task` into `users`. Return False if no user is left.
+
+        A schedule whose times differ from those of the cron job is evaluated again soon.
+        """
         entry = next(users.unread, None)
         if entry is None:
             return False
@@ -106,14 +115,17 @@ class Schedules:
         return True
 
     def leave_loops(self, home: Home) -> None:
-        """Stop counting a user who is suspended or erased."""
+        """Remove a suspended or erased user from every entry of `loop_users`."""
         for users in self.loop_users.values():
             users.running.discard(home.name)
 
     # Reading
 
     def read_rows(self, home: Home, name: str) -> Rows:
-        """Return a schedule as it is applied. A loop has the present times of its job."""
+        """Return a schedule's stored definition and status, without pending writes.
+
+        A schedule that follows a cron job gets the job's current times.
+        """
         keys = [SCHEDULE_PREFIX + name, SCHEDULE_STATUS_PREFIX + name]
         items = {item.key: item for item in home.read(lambda reader: reader.get(home.name, keys))}
         definition = items.get(SCHEDULE_PREFIX + name)
@@ -128,7 +140,7 @@ class Schedules:
         return follow_job(rows, self._context.catalog, self._clock.wall_ms())
 
     def final_record(self, home: Home, status: ScheduleStatus) -> Task | None:
-        """Return how a schedule's open run has ended, or None if it has not."""
+        """Return the task record of a schedule's latest run if that has ended, or else None."""
         row = self._table.row(home, status.last_run.task_id)
         if row is None:  # It has been dropped.
             return Task(finished_unix_ms=status.last_run.claimed_unix_ms)
@@ -154,18 +166,18 @@ class Schedules:
     # Visits
 
     def visits_of(self, home: Home) -> Mapping[str, Visit]:
-        """Return a home's visits in progress, by name."""
+        """Return the evaluations of a user's schedules that are in progress, by schedule name."""
         return self.visits.get(home, {})
 
     def start_visit(self, home: Home, name: str, fired: list[TimerKey]) -> None:
-        """Ask for a visit. It reads applied rows, so it starts once the home's writes are durable."""
+        """Request a job that evaluates a schedule. It cannot see pending writes, so it starts once they are durable."""
         self.visits.setdefault(home, {})[name] = Visit(fired)
         home.later(self._context.jobs.append, VisitSchedule(home, name))
 
     def end_visit(
         self, home: Home, rows: Rows, *, start_run: Callable[[], object] | None = None, retry_ms: int = 0
     ) -> None:
-        """Store a schedule as a visit has left it, with its next timer.
+        """Store an evaluated schedule and its next timer, or evaluate it again if its rows have changed meanwhile.
 
         Args:
             start_run: Accepts the run that the visit has claimed. If it raises, the visit goes on and nothing changes.
@@ -208,7 +220,7 @@ class Schedules:
             self.touch(home, name)
 
     def claim_redrive(self, home: Home, task: Task) -> None:
-        """Make a dead letter the open run of its schedule again.
+        """Record a dead letter that is being redriven as its schedule's current run, so that no other run overlaps it.
 
         Raises:
             Refused: The schedule has an unfinished run.

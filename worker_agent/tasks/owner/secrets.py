@@ -26,7 +26,7 @@ from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.store.home import Home
 
 RESERVED = "~"
-"""Starts the names of the secrets that the cluster itself keeps for a user. They sort after all names of the user."""
+"""The name prefix of the secrets that the cluster itself keeps for a user. It sorts after all user-chosen names."""
 _ROWS_MAX = 1_000
 _KEY_NUMBER_BYTES = 2
 _TIME_BYTES = 6
@@ -59,7 +59,7 @@ class _SecretRow(NamedTuple):
 
 @dataclass
 class Reencryption:
-    """Counts the secrets that a rotation of the key has met."""
+    """How many secrets a key rotation has re-encrypted, and how many it could not decrypt."""
 
     reencrypted: int = 0
     unreadable: int = 0
@@ -95,14 +95,14 @@ class Secrets:
         home.put(_row_key(home, name), row)
 
     def load(self, home: Home, name: str) -> bytes:
-        """Return what `store` has written, or nothing. Raises like `read`."""
+        """Return the decrypted value under any name, also a reserved one, or empty bytes. Raises like `read`."""
         value = home.get(_row_key(home, name))
         if value is None:
             return b""
         return self._decrypt(home, name, _SecretRow.parse(value))
 
     def names(self, home: Home, prefix: str, limit: int) -> list[str]:
-        """Return the first names with a prefix, without that prefix."""
+        """Return up to `limit` names of a user's secrets that start with `prefix`, with the prefix removed."""
         return [key.removeprefix(SECRET_PREFIX + prefix) for key in home.keys(SECRET_PREFIX + prefix, limit)]
 
     def reencrypt(self, home: Home, counts: Reencryption) -> None:
@@ -125,7 +125,7 @@ class Secrets:
             counts.reencrypted += 1
 
     def newest_key_number(self) -> int:
-        """Return the number of the key that encrypts."""
+        """Return the number of the newest cluster key, with which all new values are encrypted."""
         return len(self._context.grants.keys().secrets_keys)
 
     def delete(self, home: Home, name: str) -> None:

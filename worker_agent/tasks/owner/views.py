@@ -13,9 +13,13 @@ from coordinator.api.v1.task_pb2 import Task, TaskInfo
 from coordinator.features.tasks import model
 
 WAITS_LISTED = 5
-"""A list names this many of the signals and children that a task waits for, so that it fits into one message."""
+"""The most awaited signals, and the most awaited children, per task in a listing, which must fit into one message."""
 _FOR_OPERATORS = re.compile(r"(?s); (?!the next attempt).*|(?<=it awaits the result) of task .*")
-"""What follows a waiting reason's first "; " is a cause, advice, or about other users."""
+"""Matches the part of a waiting reason that is hidden from end users.
+
+That is the id of an awaited task, or the text after "; ", which is a cause, advice, or about other users. The time of
+the next attempt is not hidden.
+"""
 
 
 def publish(task: Task) -> TaskInfo:

@@ -49,10 +49,10 @@ _MONEY = frozenset({"usd", OTHER_USD, MARGINS["usd"]})
 
 
 class Shortage(NamedTuple):
-    """A limit that does not allow an amount."""
+    """A limit that a requested amount would exceed, with the current usage and the time to wait."""
 
     delay_ms: float
-    """Infinite if it never will."""
+    """Milliseconds to wait before trying again, or infinity if the limit can never allow the amount."""
     subject: Subject
     limit_name: str
     limit: float
@@ -76,16 +76,19 @@ def month_end_ms(day: int) -> int:
 
 
 class Account:
-    """A subject's counters under its current limits."""
+    """The quota counters of one subject (a user, an instance or the cluster), with its current limits."""
 
     __slots__ = ("charged", "held", "limits", "subject", "time_ms")
 
     time_ms: int
-    """Decreases only with a step of the clock, so that leaders whose clocks differ do not refill anything twice."""
+    """The Unix time in ms up to which the counters have been drained and reset.
+
+    It decreases only with a step of the clock, so that ledger hosts whose clocks differ refill nothing twice.
+    """
     charged: dict[str, float]
-    """By limit name."""
+    """By limit name, the used amount that still counts against the limit."""
     held: dict[str, float]
-    """By resource. Invariant: the sum over the subject's open reservations, without zeros."""
+    """By resource, the reserved amount. Invariant: the sum over the subject's open reservations, without zeros."""
 
     def __init__(self, subject: Subject, limits: Amounts, row: bytes | None) -> None:
         self.subject = subject
@@ -99,7 +102,10 @@ class Account:
         return json.encode((self.time_ms, self.charged, self.held))
 
     def follow_step_back(self, now_ms: int) -> bool:
-        """Count from `now_ms` if the clock was set back, and return whether it was. Otherwise no rate would drain."""
+        """Reset `time_ms` to `now_ms` if the clock was set back, and return whether it was.
+
+        Without the reset, no rate counter would drain until the clock had caught up.
+        """
         was_set_back = now_ms + CLOCK_STEP_MS_MIN <= self.time_ms
         if was_set_back:
             self.time_ms = now_ms
@@ -153,7 +159,11 @@ class Account:
         return min(self._capacity(name) - self._usage(resource, name) for name in _COUNTERS[resource])
 
     def shortages(self, amounts: Amounts, *, counts_margins: bool) -> Iterator[Shortage]:
-        """Yield each limit that the amounts would exceed. Without margins, open calls hold only their usual cost."""
+        """Yield each limit that the amounts would exceed.
+
+        With `counts_margins`, open calls count against a user's own budgets at their maximum cost. Otherwise they count
+        at their usual cost.
+        """
         for resource, amount in amounts.items():
             for name in _COUNTERS[resource]:
                 if name not in self.limits or not has_counter(self.subject.scope, name):
@@ -199,7 +209,10 @@ class Account:
         return self.limits.get(name, math.inf)
 
     def _delay_ms(self, resource: str, name: str, excess: float, *, held: float) -> float:
-        """Return when to try again. The excess that is only held may be released at any moment."""
+        """Return the milliseconds to wait before retrying a request that exceeds the limit `name` by `excess`.
+
+        Up to `held` of the excess is only reserved, and may be released at any moment.
+        """
         charged_excess = rounded(resource, excess - held)
         if name not in _RATES:
             if charged_excess > 0:

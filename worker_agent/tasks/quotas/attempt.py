@@ -1,4 +1,7 @@
-"""The reservations of one attempt. Unless the instance takes one over, it ends with the attempt, even in a crash."""
+"""The quota reservations of one attempt.
+
+Each reservation is closed when the attempt ends, even by a crash, unless the instance has taken it over.
+"""
 
 from __future__ import annotations
 
@@ -65,13 +68,16 @@ class Ledger(Protocol):
 
 class _OpenCall(NamedTuple):
     usage: Usage
-    """What to charge if the handler never settles it."""
+    """The usage to charge if the handler never settles the call."""
     record: ModelCall | None
     started_unix_ms: int
 
 
 class AttemptQuotas:
-    """Holds an attempt's allocation and its open model calls. It passes the record of each ended call to `on_call`."""
+    """Holds an attempt's quota reservations: one for the task's own resources (its *allocation*), and one per call.
+
+    It passes the journal entry of each ended model call to `on_call`.
+    """
 
     def __init__(
         self,
@@ -84,9 +90,11 @@ class AttemptQuotas:
         report_held_back: Callable[[bool], None],
         may_wait: Callable[[], bool],
     ) -> None:
-        """`on_delay` takes the seconds for which a call was held back. `may_wait` is false while the worker stops.
+        """Start with no reservations.
 
-        `report_held_back` takes whether the attempt waits for the calls of other attempts. A value may be repeated.
+        `on_delay` is called with the seconds for which a call was held back. `may_wait` returns False while the worker
+        stops. `report_held_back` is called with whether the attempt waits for the calls of other attempts, and may get
+        the same value repeatedly.
         """
         self._report_held_back = report_held_back
         self._on_delay = on_delay
@@ -100,7 +108,7 @@ class AttemptQuotas:
         self._calls: dict[str, _OpenCall] = {}
         self._settled = asyncio.Event()
         self._first_in_line = asyncio.Lock()
-        """Of the calls that were refused, only one keeps asking the ledger."""
+        """The lock that lets only one of the attempt's refused calls at a time retry its reservation."""
         self._timeout = SettlementTimeout()
         self._waits = 0
         self.tokens_charged = 0.0
@@ -110,16 +118,17 @@ class AttemptQuotas:
         self.unpriced_calls = 0
 
     def close(self) -> None:
-        """Return the allocation. Charge open calls what they last reported."""
+        """Release the task's allocation, and charge each open call the usage that it last reported."""
         self._release()
         for reservation_id, call in list(self._calls.items()):
             record = replace(call.record, error="the attempt ended first") if call.record else None
             self.settle_tokens(reservation_id, call.usage, record)
 
     async def allocate(self) -> None:
-        """Reserve the task's allocation. See `InstanceQuotas.allocate`.
+        """Reserve the resources that the task holds while it runs. Raises the errors of `InstanceQuotas.allocate`.
 
-        No limit can stop a call that blocks the event loop, so after one has exceeded a limit, the task itself waits.
+        A model call that blocks the event loop is sent before its reservation, so no limit can stop it. Once such a
+        call has exceeded a limit, this method raises for that user and handler until the limit has room again.
         """
         call = self._instance.overdrawn.get(self._overdraft_key)
         if call:
@@ -165,7 +174,7 @@ class AttemptQuotas:
         return await self._reserve_in_turn(call)
 
     async def _reserve_in_turn(self, call: ReserveTokens) -> str:
-        """Reserve a call, after waiting for the open calls that are in its way."""
+        """Reserve a call and return the id. If other open calls hold the quota, wait for them to be settled."""
         had_calls = bool(self._calls)
         try:
             return await self._reserve(call, is_forced=call.is_sent)
@@ -184,7 +193,7 @@ class AttemptQuotas:
         return reservation_id
 
     async def _keep_reserving(self, call: ReserveTokens, *, waits_for_user: bool) -> str:
-        """Ask until the call fits. Raise QuotaExceeded only once the attempt has no other call open.
+        """Retry a reservation until it succeeds. Raise QuotaExceeded only once the attempt has no other call open.
 
         Throttling the task earlier would abandon those calls, and one that fans out beyond a limit would never finish.
         """
@@ -223,7 +232,7 @@ class AttemptQuotas:
             self._instance.report(reservation_id, usage)
 
     def settle_tokens(self, reservation_id: str, usage: Usage, record: ModelCall | None) -> None:
-        """Close one of the attempt's paid calls. Without an id, only record it."""
+        """Close a paid call's reservation and charge `usage`. With an empty id, only pass `record` to `on_call`."""
         call = self._calls.pop(reservation_id, None)
         if reservation_id and call is None:  # It has been settled already.
             return
@@ -232,7 +241,11 @@ class AttemptQuotas:
         self._note_end(call, usage, record)
 
     def detach(self, stop: SettleTokens, read_to_end: Callable[[str], asyncio.Future[Usage]]) -> None:
-        """Record a stopped call with its estimate, and leave its reservation to the instance until it is read."""
+        """Record the estimated usage of a model call that was stopped early.
+
+        The instance takes its reservation over. The reservation is settled once `read_to_end` has read the rest of the
+        response, even if the attempt has ended.
+        """
         reservation_id = stop.reservation_id
         if reservation_id not in self._calls:
             return

@@ -15,24 +15,29 @@ BURST_S = 10.0
 
 
 class Buckets:
-    """The backlog of each resource in `MEASURED`."""
+    """One user's leaky buckets: for each resource in `MEASURED`, the use that has not drained yet."""
 
     def __init__(self) -> None:
         self.added: dict[str, float] = defaultdict(float)
-        """The total use by resource. A waiter passes its value at that time as `place`, so later use does not delay
-        it."""
+        """The cumulative use, by resource.
+
+        A waiter passes the value from the start of its wait to `delay_s` as `place`, so later use does not delay it.
+        """
         self._drained: dict[str, float] = defaultdict(float)
         self._rates_per_s: dict[str, float] = {}
         self._time_s = 0.0
 
     def add(self, amounts: Mapping[str, float], now_s: float) -> None:
-        """Count use."""
+        """Add used amounts, by resource, to the backlogs. Resources without a rate limit are ignored."""
         self._drain(now_s)
         for resource in amounts.keys() & self._rates_per_s.keys():
             self.added[resource] += amounts[resource]
 
     def delay_s(self, resource: str, now_s: float, place: float = math.inf) -> float:
-        """Return how long it takes until the backlog, or its part up to `place`, fits the burst."""
+        """Return the seconds until a resource's backlog has drained to the burst size.
+
+        `place` is an earlier value of `added[resource]`. Use that was added after it is ignored.
+        """
         self._drain(now_s)
         backlog = min(place, self.added[resource]) - self._drained[resource]
         rate = self._rates_per_s.get(resource)
@@ -41,7 +46,7 @@ class Buckets:
         return backlog / rate - BURST_S if rate else math.inf
 
     def set_rates(self, rates_per_s: dict[str, float], now_s: float) -> None:
-        """Adopt new rates. They omit the unlimited resources."""
+        """Set the drain rates per second, by resource. A resource that is omitted is unlimited."""
         self._drain(now_s)
         self._rates_per_s = rates_per_s
 

@@ -14,12 +14,15 @@ from coordinator.features.quotas.policy import CLUSTER, DEFAULT_UNPRICED_PER_DAY
 from worker_agent.tasks.quotas.account import Account, Shortage, rounded
 
 REFUSAL_MS = 300_000
-"""How long a refusal counts. Blocked tasks ask again every 10 s, but refused clients may take longer."""
+"""Milliseconds for which a refusal can keep a shared budget reported as spent.
+
+Blocked tasks ask again every 10 s, but refused clients may take longer.
+"""
 IDLE_MS = 3_600_000
 """An instance that has used nothing for this long may be gone, so its budget is no longer reported."""
 NEARLY_SPENT_SHARE = 0.8
 UNPRICED_TOKEN_USD = DEFAULT_USD_PER_DAY / DEFAULT_UNPRICED_PER_DAY
-"""Assumed in `usd_today`, so that its alert also watches models without a price."""
+"""The price in USD that `usd_today` assumes for a token of an unpriced model, so that its alert includes them."""
 
 
 class _Refusal(NamedTuple):
@@ -28,11 +31,14 @@ class _Refusal(NamedTuple):
 
 
 class SharedBudgets:
-    """Remembers what the shared budgets have refused. After a failover, the next refusal restores that."""
+    """Computes the metrics of the cluster's and the instances' budgets, from their accounts and recent refusals.
+
+    Refusals are kept only in memory. After a failover, a budget counts as spent again from its next refusal.
+    """
 
     def __init__(self) -> None:
         self._refused: dict[tuple[Subject, str], _Refusal] = {}
-        """The latest one, by subject and limit."""
+        """The latest refusal of each shared budget, by subject and limit name."""
 
     @property
     def subjects(self) -> set[Subject]:

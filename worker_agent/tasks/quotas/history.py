@@ -45,12 +45,12 @@ class Counts(NamedTuple):
     estimated_calls: float = 0
 
     def plus(self, other: Sequence[float]) -> Counts:
-        """Return the sum. It is rounded, so that taking a call back leaves zero."""
+        """Return the field-by-field sum. It is rounded, so that adding and then subtracting a call leaves zero."""
         totals = map(add, self, other)
         return Counts._make([round(total, USD_DIGITS) if total % 1 else total for total in totals])
 
     def negated(self) -> Counts:
-        """Return what takes these counts back."""
+        """Return the counts with every sign reversed, for subtracting them with `plus`."""
         return Counts(*[-count for count in self])
 
 
@@ -59,7 +59,7 @@ _get_counters = attrgetter(*COUNTERS)
 
 
 class Labels(NamedTuple):
-    """What a call is counted under, in the order of DIMENSIONS."""
+    """The day, user, handler and model under which a call is counted, in the order of DIMENSIONS."""
 
     day: str
     user: str
@@ -73,12 +73,12 @@ def day_of(unix_ms: int) -> date:
 
 
 def first_kept_day(today: date) -> date:
-    """Return the start of the history."""
+    """Return the oldest day that the history keeps: the first day of this month, one year ago."""
     return date(today.year - 1, today.month, 1)
 
 
 def read_counts(usage: ModelUsage) -> Counts:
-    """Return the fields of a message. Raises InvalidRequest."""
+    """Convert a ModelUsage message to `Counts`. Raises InvalidRequest for an invalid amount."""
     counts = _get_counters(usage)
     for name, count in zip(COUNTERS, counts, strict=True):
         if count:
@@ -87,13 +87,13 @@ def read_counts(usage: ModelUsage) -> Counts:
 
 
 class Changes:
-    """What one tick of the ledger adds to the history."""
+    """The counts that one commit of the ledger adds to the usage history, by row key."""
 
     def __init__(self) -> None:
         self.added: dict[str, Counts] = {}
 
     def add(self, labels: Labels, counts: Counts) -> None:
-        """Count calls."""
+        """Add `counts` to three rows: the day's row for all users, and the user's rows for the day and the month."""
         day, user, task, model = labels
         rounded = NOTHING.plus(counts)
         for key in (
@@ -105,7 +105,7 @@ class Changes:
             self.added[key] = earlier.plus(rounded) if earlier else rounded
 
     def anonymize(self, rows: Iterable[tuple[str, bytes]]) -> None:
-        """Move stored rows from under USERS to ERASED_USER."""
+        """Reassign the usage in some stored USERS rows from their user to ERASED_USER."""
         for key, row in rows:
             labels = _parse_key(key)
             counts = Counts(*json.decode(row))
@@ -113,7 +113,10 @@ class Changes:
             self.add(labels._replace(user=ERASED_USER), counts)
 
     def rows(self, stored: Sequence[bytes | None]) -> dict[str, bytes | None]:
-        """Return the rows to write, given the stored ones for the keys of `added`. None deletes one without calls."""
+        """Return the new value of each changed row, or None to delete a row that has no calls left.
+
+        `stored` has the current values for the keys of `added`, in the same order.
+        """
         rows: dict[str, bytes | None] = {}
         for (key, added), row in zip(self.added.items(), stored, strict=True):
             counts = added.plus(json.decode(row)) if row else added
@@ -169,7 +172,7 @@ class Sums:
             self._sums[group] = self._sums.get(group, NOTHING).plus(json.decode(row))
 
     def groups(self) -> list[UsageGroup]:
-        """Return the sums."""
+        """Return the summed usage for each combination of the labels that the rows are grouped by."""
         groups = []
         for group, counts in self._sums.items():
             labels = dict(zip(self._by, group, strict=True))

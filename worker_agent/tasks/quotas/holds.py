@@ -13,15 +13,24 @@ from coordinator.common.model.errors import QuotaExceeded, QuotaTooSmall
 
 UNSETTLED_S_MAX = 600.0
 UNREPORTED_WAIT_S = 2.0
-"""A shorter wait is not worth a notice, which a chat shows and a phone call speaks at once."""
+"""Seconds that a call waits for quota before the attempt reports that it is held back.
+
+A shorter wait is not worth a notice, which a chat shows and a phone call speaks at once.
+"""
 WAITING_ATTEMPTS_MAX = 8
-"""Of one user on one instance. Each keeps its slot, so further ones go back to their queue."""
+"""The maximum number of one user's attempts on one instance that wait for other calls to release quota.
+
+Each keeps its slot, so further attempts go back to their queue.
+"""
 STOPPED_CALLS_MAX = 16
-"""While an instance reads this many stopped calls of one user, it starts no further call of theirs."""
+"""The number of a user's stopped model calls, still being read to their end, at which an instance delays new ones."""
 
 
 class HeldBack(QuotaExceeded):
-    """Only the user's own open calls are in the way. `usage` changes when one of them is settled."""
+    """A call is refused only because the same user's unsettled calls hold the quota.
+
+    `usage` is the amount in use at the refusal. It changes when one of those calls is settled.
+    """
 
     def __init__(self, message: str, retry_after_s: float, *, usage: float) -> None:
         super().__init__(message, retry_after_s)
@@ -29,14 +38,14 @@ class HeldBack(QuotaExceeded):
 
 
 class SettlementTimeout:
-    """Ends the wait for a hold that is never released, such as that of a parent which awaits this task."""
+    """Times out the wait for a reservation that is never settled, such as that of a parent which awaits this task."""
 
     def __init__(self) -> None:
         self._usage: float | None = None
         self._since_s = 0.0
 
     def check(self, refusal: HeldBack, now_s: float) -> None:
-        """Raise QuotaTooSmall if the refusals have shown no settlement for too long."""
+        """Raise QuotaTooSmall if `refusal.usage` has not changed for UNSETTLED_S_MAX: no call has been settled."""
         if refusal.usage != self._usage:
             self._usage = refusal.usage
             self._since_s = now_s
@@ -47,19 +56,19 @@ class SettlementTimeout:
             ) from None
 
     def reset(self) -> None:
-        """Note that a call has been let through."""
+        """Restart the timeout, because a call has got its reservation."""
         self._usage = None
 
 
 class WaitingAttempts:
-    """Counts the attempts that wait in place on one instance."""
+    """Counts, by user, the attempts on one instance that keep their slots while they wait for quota."""
 
     def __init__(self) -> None:
         self._by_user: Counter[str] = Counter()
 
     @contextmanager
     def place(self, user: str) -> Iterator[bool]:
-        """Take one of a user's places during the block. Yield False if none is free."""
+        """Count an attempt as waiting during the block. Yield False instead if its user has WAITING_ATTEMPTS_MAX."""
         if self._by_user[user] >= WAITING_ATTEMPTS_MAX:
             yield False
             return

@@ -36,9 +36,15 @@ from worker_agent.tasks.quotas.ledger import ACCOUNTS, STATE, Ledger, account_ke
 CALLS_MAX = 2_000
 PAGE_ROWS = 200
 SWEEP_INTERVAL_S = 5.0
-"""One page per interval visits a million accounts in seven hours."""
+"""The least seconds between two sweeps, which delete empty accounts and expired rows of the usage history.
+
+Each sweep reads one page of accounts, so a million accounts take seven hours.
+"""
 PREFIXES_PER_PAUSE = 20
-"""A scan that finds nothing never suspends, and a year has hundreds of them."""
+"""How many key prefixes a history query scans before it yields to the event loop.
+
+A scan that finds nothing never yields by itself, and a query for a year has hundreds of prefixes.
+"""
 
 Request = QuotaOperation | GetQuotaUsageRequest | EraseUsageHistoryRequest
 Page = list[tuple[str, bytes]]
@@ -50,7 +56,10 @@ class _Call(NamedTuple):
 
 
 class LedgerHost:
-    """Does the ledger's I/O. Every shard worker has one, which raises NotPrimary unless it holds that shard."""
+    """Loads the quota ledger, passes requests to it in batches (*ticks*), and commits its changes.
+
+    Every shard worker has one, which raises NotPrimary unless the worker is the primary of the ledger's shard.
+    """
 
     def __init__(self, shards: ShardHost, policies: PolicyCache, clock: Clock) -> None:
         self._shards = shards
@@ -64,7 +73,7 @@ class LedgerHost:
         self._swept_key = ""
 
     async def close(self) -> None:
-        """Stop the ticks."""
+        """Cancel the background task that applies requests, and wait for it to end."""
         if self._ticks is not None:
             self._ticks.cancel()
             await asyncio.wait([self._ticks])
@@ -121,7 +130,7 @@ class LedgerHost:
     # Ticks
 
     async def request(self, requests: Sequence[Request]) -> list[Any]:
-        """Return the response to each request, once their tick is committed. Raises CoordinatorError."""
+        """Apply requests to the ledger, and return their responses after the commit. Raises CoordinatorError."""
         locate_primary(self._shards, key_hash(LEDGER_KEY))
         if len(self._calls) >= CALLS_MAX:
             raise Overloaded(f"the quota ledger has {CALLS_MAX} calls waiting; try again later")
@@ -189,7 +198,7 @@ class LedgerHost:
         return outcomes
 
     async def _sweep(self, ledger: Ledger) -> list[str]:
-        """Let the ledger sweep the next page of accounts. Return some keys of the history that are no longer kept."""
+        """Mark the empty accounts in the next page for deletion. Return the keys of some expired history rows."""
         accounts = await self._store.scan(ACCOUNTS, self._swept_key, PAGE_ROWS)
         ledger.sweep(accounts)
         self._swept_at_s = self._clock.monotonic()

@@ -36,22 +36,28 @@ TTL_S_MIN = 5.0
 RECHECK_S_MAX = 10.0
 """A throttled task tries again after at most this long, so that it notices a raised limit."""
 RENEWAL_S_MAX = 10.0
-"""Even with long leases, the death of an instance leaves only this much of a stream unreported."""
+"""The longest interval, in seconds, between two renewals of a reservation.
+
+Even with long leases, the death of an instance leaves only this much of a streamed reply's usage unreported.
+"""
 ROUNDS_PER_RENEWAL = 4
-"""Renewals are sent in rounds, so that they share a commit. Each reservation is in every fourth one after it opened."""
+"""How many batches of renewals are sent per renewal interval. The renewals of a batch share a commit.
+
+Each reservation is in every fourth batch, counted from when it was opened.
+"""
 CROWDED_S = 5.0
 """After being full, an instance takes one new task at a time for this long."""
 
 
 class InstanceFull(QuotaExceeded):
-    """This instance has no room for an allocation. Another one may have."""
+    """This instance's quota has no room for another task's resources. Another instance's may have."""
 
 
 @dataclass(slots=True)
 class _OpenReservation:
     rounds: int = 0
     usage: Usage | None = None
-    """Every renewal repeats it, because the router drops renewals during an outage."""
+    """The call's usage so far, if reported. Every renewal repeats it, as the router drops renewals in an outage."""
 
 
 class InstanceQuotas:
@@ -71,7 +77,7 @@ class InstanceQuotas:
         self._on_change = on_change
         self._open: dict[str, _OpenReservation] = {}
         self._stopped_users: dict[str, str] = {}
-        """By reservation, the user of each stopped call that is still being read."""
+        """By reservation id, the user of each stopped model call whose response is still being read."""
         self._stopped_counts: Counter[str] = Counter()
         self._full_until_s = -math.inf
 
@@ -82,7 +88,7 @@ class InstanceQuotas:
 
     @property
     def spare_slots(self) -> int | None:
-        """How many slots to offer beyond the tasks that hold allocations, or None for all."""
+        """How many free slots the instance may report after its quota was full (0 or 1), or None for no restriction."""
         since_s = self._clock.monotonic() - self._full_until_s
         if since_s < 0:
             return 0
@@ -135,7 +141,7 @@ class InstanceQuotas:
         self._client.router.apply_soon(QuotaOperation(reservation_id=reservation_id, settle=settle))
 
     async def allocate(self, request: ReserveQuota, priority: str) -> str:
-        """Reserve a task's allocation. Return the id, or "" if no limit applies.
+        """Reserve the resources that a task holds while it runs. Return the reservation id, or "" if no limit applies.
 
         Raises:
             CoordinatorError: InstanceFull, QuotaExceeded or QuotaTooSmall, or the ledger is unavailable.
@@ -159,7 +165,7 @@ class InstanceQuotas:
         return self._accept(decision)
 
     def release(self, allocation_id: str) -> None:
-        """Return a task's allocation."""
+        """Release the resources that `allocate` has reserved for a task."""
         self._open.pop(allocation_id, None)
         self._client.router.settle_soon(allocation_id, {})
         if self.spare_slots is not None:

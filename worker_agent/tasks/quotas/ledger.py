@@ -50,7 +50,7 @@ STATE = "state/"
 RESERVATIONS_MAX = 100_000
 EXPIRY_SCAN_MS = 250
 SLICE_SHARE = 0.25
-"""A client may lease this much of what is left of a limit, so that other clients get some too."""
+"""The fraction of a limit's remainder that one client may lease in advance, so that other clients get some too."""
 LATE_SETTLEMENT_MS = 3_600_000
 
 _DONE = QuotaDecision(allowed=True)
@@ -68,7 +68,7 @@ def read_account(policy: QuotaRules, key: str, row: bytes | None) -> Account:
 
 
 class Ledger:
-    """Counts the usage of the whole cluster."""
+    """Counts the quota usage of the whole cluster, and grants or refuses reservations."""
 
     def __init__(self) -> None:
         self.budgets = SharedBudgets()
@@ -100,7 +100,7 @@ class Ledger:
     def begin(
         self, policy: QuotaRules, now_ms: int, requests: Iterable[QuotaOperation | GetQuotaUsageRequest]
     ) -> list[str]:
-        """Start a tick, and return the keys of the rows that it needs."""
+        """Start a tick (a batch of requests with one commit), and return the keys of the account rows that it needs."""
         self._policy = policy
         self._now_ms = now_ms
         self._day = day_of(now_ms).isoformat()
@@ -184,7 +184,7 @@ class Ledger:
         return rows
 
     def apply(self, operation: QuotaOperation) -> QuotaDecision:
-        """Apply one of the tick's operations. Errors are returned in the decision."""
+        """Apply a reserve, settle or renew operation that was passed to `begin`. The decision carries any error."""
         reservation_id = operation.reservation_id
         try:
             check_key(reservation_id, "reservation id")
@@ -204,7 +204,7 @@ class Ledger:
     # Queries
 
     def describe(self, request: GetQuotaUsageRequest) -> quota_pb2.GetQuotaUsageResponse:
-        """Answer one of the tick's queries."""
+        """Return the limits and usage of the accounts that a query names. First pass the query to `begin`."""
         policy = self._policy
         open_count = sum(not each.has_expired for each in self._open.by_id.values())
         response = quota_pb2.GetQuotaUsageResponse(profile=policy.profile, open_reservations=open_count)
@@ -389,7 +389,7 @@ def _required(reservation: Reservation, spend: Amounts) -> Amounts:
 
 
 def _slice(accounts: Sequence[Account], *, wanted: Amounts, spend: Amounts) -> Amounts:
-    """Return how much of what a client wants to lease it may have."""
+    """Return the amounts that a client may lease: `wanted`, capped at SLICE_SHARE of what is left after `spend`."""
     granted = {}
     for resource, amount in wanted.items():
         left = min(account.available(resource) for account in accounts) - spend.get(resource, 0)

@@ -38,6 +38,9 @@ def limit_process(child: RunProcess, instance_id: str, cpu_cores: float | None, 
 
 
 def _choose_cpus(cpus: list[int], instance_id: str, cpu_cores: float | None) -> list[int]:
-    """Choose by hash, so that instances on one machine do not all use the first CPUs."""
+    """Return `cpu_cores` of `cpus`, rounded up, or all of them if there is no limit.
+
+    They are chosen by a hash of the instance id, so that instances on one machine do not all use the first CPUs.
+    """
     shuffled = sorted(cpus, key=lambda cpu: key_hash(f"{instance_id}/{cpu}"))
     return shuffled[: math.ceil(cpu_cores or len(cpus))]

@@ -14,7 +14,7 @@ class Score(NamedTuple):
     """A user's use on their latest day. Any use today outranks all of yesterday's."""
 
     day: int
-    """Counted from the epoch."""
+    """The UTC day, as the number of days since the Unix epoch."""
     amount: float
 
 

@@ -24,8 +24,10 @@ from worker_agent.tasks.quotas.buckets import Buckets
 
 USERS_MAX = 10_000
 BEHIND_S_MAX = 5.0
-"""No task starts here for a user whose backlog needs longer than this to drain to the burst size. Running work waits as
-it goes, so it rarely gets that far."""
+"""No task starts on this instance for a user whose backlog needs more seconds than this to drain to the burst size.
+
+Running tasks are throttled as they use resources, so a backlog rarely gets that large.
+"""
 
 
 @dataclass
@@ -68,7 +70,10 @@ class UserRates:
                 raise QuotaExceeded(f"user {user!r} is over the limit {MEASURED[resource].limit}", BEHIND_S_MAX)
 
     def add(self, user: str, amounts: Mapping[str, float], grant: bytes) -> None:
-        """Count use. `grant` is that of the attempt."""
+        """Add used amounts to a user's buckets, and report them to the ledger once one reaches a whole unit.
+
+        `grant` is the attempt's signed grant, which authorizes the report.
+        """
         self.buckets(user).add(amounts, self._clock.monotonic())
         known = self._users[user]
         known.unreported.update(amounts)

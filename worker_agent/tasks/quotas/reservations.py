@@ -20,20 +20,26 @@ class Reservation(NamedTuple):
     ttl_ms: int
     hold: Amounts
     subjects: list[Subject]
-    """The first is the user, if there is one."""
+    """The subjects whose accounts the reservation counts against. The first is the user, if there is one."""
     labels: Labels | None = None
-    """Set for a paid call."""
+    """The labels under which a paid call is counted in the usage history, or None for any other reservation."""
     counts: Counts = NOTHING
     """What a paid call has used so far."""
     has_expired: bool = False
-    """It holds nothing, its `counts` are charged, and it only awaits a late settlement."""
+    """Whether the reservation has expired, and is kept only for a late settlement.
+
+    It then holds nothing, and its `counts` have been charged.
+    """
     task_id: str = ""
     claimed_unix_ms: int = 0
-    """Orders the attempts of the task."""
+    """When the attempt that made the reservation was claimed. It tells a task's earlier attempts from later ones."""
 
 
 class OpenReservations:
-    """All of them are in memory. Read `by_id`, and change it with `put` and `remove`."""
+    """All open reservations, in memory, and their unwritten rows.
+
+    Read `by_id`, and change it with `put` and `remove`.
+    """
 
     def __init__(self) -> None:
         self.by_id: dict[str, Reservation] = {}
@@ -58,7 +64,7 @@ class OpenReservations:
         return self.by_id[reservation_id]
 
     def of_earlier_attempts(self, task_id: str, claimed_unix_ms: int) -> list[str]:
-        """Return the ids of what a task still holds for the attempts that began before a time."""
+        """Return the ids of a task's unexpired reservations from attempts claimed before `claimed_unix_ms`."""
         earlier = []
         for reservation_id in sorted(self._ids_by_task.get(task_id, ())):
             reservation = self.by_id[reservation_id]

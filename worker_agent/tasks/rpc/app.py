@@ -40,7 +40,7 @@ class ReloadableApp(Protocol):
 
 
 class AppService(app_pb2_grpc.AppServiceServicer):
-    """Serves one worker's app, which is None if it runs none."""
+    """Implements AppService for one worker. `app` is None if the worker runs no app."""
 
     def __init__(
         self, app: ReloadableApp | None, worker_id: str, *, store: ReleaseStore, storage: ArchiveStorage
@@ -74,7 +74,7 @@ class AppService(app_pb2_grpc.AppServiceServicer):
             raise Refused(RefusalReason.PRECONDITION, str(error)) from None
 
     async def TryRelease(self, request: Deployment, context: Context) -> app_pb2.TrialResult:
-        """Prove that a release starts here."""
+        """Test whether a release starts on this worker, and return the result."""
         try:
             return await self._require_app().try_release(request)
         except ConfigError as error:
@@ -91,7 +91,7 @@ class AppService(app_pb2_grpc.AppServiceServicer):
     async def GetArchive(
         self, request: app_pb2.GetArchiveRequest, context: Context
     ) -> AsyncIterator[app_pb2.ArchivePart]:
-        """Send an archive. The masters tell its hash only to those who may have it."""
+        """Stream a release's archive in parts. The masters reveal its hash only to callers who may download it."""
         content = await self._store.read(request.archive_hash)
         if content is None:
             if not request.reads_shard:

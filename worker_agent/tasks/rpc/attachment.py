@@ -20,9 +20,10 @@ UNSENT_BYTES_MAX = 32 << 20
 
 
 class InstanceStream:
-    """The shard worker's end of a stream. `instance_weight` returns the weight that the masters have for an instance.
+    """The shard worker's end of one instance's Attach stream.
 
-    When the instance attaches again, the new stream replaces its `wake`. That is how this one learns that it is over.
+    `instance_weight` returns the balancing weight that the masters have for an instance. When the instance attaches
+    again, the new stream replaces `AttachedInstance.wake`, which tells the old stream to end.
     """
 
     def __init__(

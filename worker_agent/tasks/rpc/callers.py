@@ -51,15 +51,18 @@ class Caller(NamedTuple):
 
     kind: Literal["shard worker", "certificate", "token", "grant"]
     name: str
-    """For the audit log."""
+    """The caller's name in the audit log, such as "token/NAME"."""
     scope: Scope = Scope()
     task_id: str = ""
     """For a grant, the id of its task."""
     user: str = ""
     generation: int = 0
-    """For a grant, the user of its task and that user's generation."""
+    """For a grant, the generation number of `user`, who is the user of the grant's task."""
     issued_ms: float | None = None
-    """When a user token was issued; infinity for a service token. With None, `check_access` checks nothing."""
+    """The Unix time in ms at which a user token was issued, which `check_access` compares with the user's erasure.
+
+    With infinity, as for a service token, only suspension is checked. With None, `check_access` checks nothing.
+    """
     is_webhook: bool = False
     """Whether it is a gateway that vouches for a webhook or a phone call."""
 
@@ -73,7 +76,10 @@ class Caller(NamedTuple):
             raise UserSuspended(f"user {home.user[:100]!r} is suspended; an operator can resume them")
 
     def check_thread(self, thread: str) -> None:
-        """Raise Forbidden unless the caller may follow a thread, or stop and answer its turns. "" is no thread."""
+        """Raise Forbidden unless the caller may follow a thread, or stop and answer its turns.
+
+        `thread` is "" for a task that belongs to no thread.
+        """
         if self.is_webhook and thread != PHONE_THREAD:
             raise Forbidden(f"without a token, a gateway reaches only the thread {PHONE_THREAD!r} and its turns")
 
@@ -141,7 +147,10 @@ class Caller(NamedTuple):
                 raise Forbidden(f"{option} is {value:g}; a user's token may use at most {limit:g}")
 
     def find(self, owner: Owner, task_id: str) -> tuple[Home, TaskRow]:
-        """Return a task. Raises TaskNotFound, also for one outside the scope, or like `check_access`."""
+        """Return a task's `Home` (its user's stored rows) and its own row.
+
+        Raises TaskNotFound, also for a task outside the caller's scope, and the errors of `check_access`.
+        """
         if self.scope.user and key_hash(self.scope.user) == model.task_hash(task_id):
             self.check_access(owner.home(self.scope.user))  # An erased user has no task to find.
         home, row = owner.find(task_id)
@@ -155,7 +164,7 @@ class Caller(NamedTuple):
         return home, row
 
     def redact(self, task: TaskInfo) -> TaskInfo:
-        """Return what this caller may see of a task that it may know of."""
+        """Return a task's description, without the details that users may not see if the caller is scoped to a user."""
         return task if self.scope.user is None else views.for_user(task)
 
     @property
@@ -273,7 +282,7 @@ class Callers:
 
 
 async def check_user_access(owners: Owners, caller: Caller, user: str) -> None:
-    """Raise like `Caller.check_access`, or NotPrimary for a token if this worker does not own the user."""
+    """Apply `Caller.check_access` to a user. For a token, raise NotPrimary if this worker does not own the user."""
     if user and caller.issued_ms is not None:
         owner = await owners.at(key_hash(user))
         caller.check_access(owners.driver.apply(owner.home, user))

@@ -20,11 +20,13 @@ from coordinator.features.tasks.waits import CONDITION_BYTES_MAX
 
 NAME_CHARS_MAX = 128
 SLOTS_MAX = 1_000_000
-"""The slots of a pool are added up in 32 bits."""
+"""The most slots that a stateless instance may report for a pool, because the pool's total must fit in 32 bits."""
 
 
 def confine_hello(hello: InstanceHello, constraints: WorkerConstraints | None, peer: str) -> None:
-    """Make a stateless instance's address name the host that it calls from, so that it cannot have others probed.
+    """Replace the host in a stateless instance's address with the host that it connects from.
+
+    The worker connects to that address, so the instance could otherwise make it probe other hosts.
 
     `peer` is as gRPC reports it, such as "ipv4:10.0.0.7:41234".
 
@@ -42,7 +44,9 @@ def confine_hello(hello: InstanceHello, constraints: WorkerConstraints | None, p
 def confine_frame(
     frame: InstanceFrame, instance_id: str, constraints: WorkerConstraints | None, weight: float, catalog: Catalog
 ) -> None:
-    """Replace what an instance may not choose. `weight` is the one that the masters have for it.
+    """Validate a stateless instance's frame, and clamp or overwrite in place the fields that it may not choose.
+
+    `weight` is the balancing weight that the masters have for the instance.
 
     Raises:
         Forbidden: It offers a pool that is not its own.

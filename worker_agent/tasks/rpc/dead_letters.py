@@ -30,7 +30,7 @@ def _index_of(request: ResolveDeadLettersRequest) -> Index:
 
 
 class Resolution:
-    """One ResolveDeadLetters request on this worker's owners."""
+    """Carries out one ResolveDeadLetters request on the shards that this worker owns."""
 
     def __init__(self, owners: Owners, request: ResolveDeadLettersRequest) -> None:
         self._owners = owners
@@ -41,7 +41,11 @@ class Resolution:
         self._refusals: list[Refused] = []
 
     def resolve(self, owner: Owner, home: Home, row: TaskRow) -> None:
-        """Resolve one task, or skip it if it is neither a dead letter, expired nor paused. Call it in the driver."""
+        """Redrive, drop or resume one task, or apply `keep_replies` to it, as the request asks.
+
+        Without `keep_replies`, skip a task that is neither a dead letter, expired nor paused. Call this method through
+        the `Driver`.
+        """
         row = owner.table.current(home, row)
         if self._request.keep_replies:
             self._keep_replies(owner, home, row)
@@ -78,7 +82,7 @@ class Resolution:
                 await asyncio.gather(*(self._resolve_home(owner, home) for home in group))
 
     def finish(self) -> ResolveDeadLettersResponse:
-        """Return the response, or raise the first refusal. It has not kept the other tasks from being resolved."""
+        """Return the response, or raise the first task's refusal. The other tasks have been resolved either way."""
         if self._refusals:
             raise self._refusals[0]
         return self._response
@@ -101,7 +105,7 @@ class Resolution:
         return next_after
 
     async def _keep_replies_in_memory(self, owners: Sequence[Owner]) -> None:
-        """Resolve the tasks that no index lists. The paused ones are all among them."""
+        """Apply `keep_replies` to the tasks in memory, which no index lists. They include all paused tasks."""
         tasks = [
             (owner, entry)
             for owner in owners

@@ -28,7 +28,7 @@ DELETED_MAX = 4
 
 
 class Deliveries:
-    """`send` makes a state request."""
+    """Stores which task each webhook event created, to detect redeliveries. `send` makes a State API request."""
 
     def __init__(self, send: Callable[[Any], Awaitable[Any]], clock: Clock) -> None:
         self._send = send
@@ -64,6 +64,9 @@ class Deliveries:
 
 
 def _locate(submission: TaskSubmission) -> tuple[str, str]:
-    """Return one of 256 system keys, and the event's digest. A task can be renamed, so its name is not part of it."""
+    """Return the system key (one of 256) whose rows record a webhook event, and the event's digest.
+
+    The digest is a hash of the user and the idempotency key. It omits the task's name, because a task can be renamed.
+    """
     digest = hashlib.sha256(json.dumps([submission.user, submission.idempotency_key]).encode()).hexdigest()[:32]
     return _PREFIX + digest[:2], digest

@@ -17,7 +17,7 @@ CONCURRENT_VISITS = 50
 
 
 class Tokens(NamedTuple):
-    """Model tokens."""
+    """A count of model tokens: the total, and the output tokens among them."""
 
     total: float = 0
     output: float = 0
@@ -26,7 +26,7 @@ class Tokens(NamedTuple):
 class _Visit(NamedTuple):
     task_id: str
     after_child: str = ""
-    """Set for each further page of a task's children."""
+    """The id of the child after which the next page of children starts, or "" for the first page."""
 
 
 async def total_tokens(owners: Owners, router: TaskRouter, task_id: str) -> Tokens:

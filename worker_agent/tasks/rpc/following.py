@@ -27,7 +27,10 @@ from worker_agent.tasks.rpc.callers import Caller
 
 SUBSCRIPTIONS_MAX = 1_000_000
 RECHECK_S = 1.0
-"""A token that is revoked, or expires, gets no output after this long and no result at all."""
+"""Seconds after which a subscription's token is verified again before more output is sent.
+
+It is always verified before a result is sent, so a revoked or expired token gets no result.
+"""
 Identify = Callable[[Sequence[TaskCredential], str], Awaitable[list[Caller | CoordinatorError]]]
 
 
@@ -37,13 +40,13 @@ class _Subscription:
     caller: Caller
     credential: TaskCredential
     method: str
-    """The call whose rights it needs."""
+    """The name of the TaskService method for which the subscription's credential must be authorized."""
     checked_s: float | None
     """When its token was last verified. None without a token, because a certificate is verified once per stream."""
 
 
 class FollowStream:
-    """The server's end of a stream."""
+    """The server's end of one FollowTasks stream, which sends updates of the tasks and threads subscribed to."""
 
     def __init__(self, owners: Owners, identify: Identify) -> None:
         self._owners = owners
@@ -171,7 +174,7 @@ class FollowStream:
             del self._subscriptions[follower]
 
     async def _collect(self) -> FollowTasksResponse:
-        """Return the next frame: the refusals, and the news of the followers that are due."""
+        """Return the next response: the errors of refused subscriptions, and the updates of those that have changed."""
         due = list(self._due)
         self._due = {}
         now_s = self._loop.time()

@@ -42,7 +42,7 @@ from worker_agent.tasks.rpc.deliveries import Deliveries
 QUOTA_TIMEOUT_S = 2.0
 """The timeout of a quota check. It is short, because the rest of the batch waits for it too."""
 DELIVERY_TIMEOUT_S = 5.0
-"""The timeout for the record of webhook events. It outlasts a failover of the shard that stores the record."""
+"""The timeout, in seconds, for looking up or storing a webhook delivery. It outlasts a failover of their shard."""
 COMMIT_S = 2.0
 """The time kept for the commit, at most a quarter of the caller's timeout. A batch with less time left is refused, so
 that overload does not leave outcomes unknown."""
@@ -56,15 +56,18 @@ class _Item:
     task: TaskSubmission
     outcome: SubmitOutcome | None = None
     is_webhook_event: bool = False
-    """Its idempotency key must be remembered for longer than its task is kept."""
+    """Whether the submission is a webhook event whose idempotency key is remembered for longer than its task."""
     needs_charge: bool = False
     gateway: str = ""
-    """The instance whose submission quota it also counts against, if any."""
+    """The id of the gateway instance whose submission quota is charged in addition to the user's, or ""."""
     refusal_if_new: CoordinatorError | None = None
-    """It becomes the outcome unless the owner finds that the task exists already."""
+    """A refusal by a quota or by admission control.
+
+    It becomes the outcome unless the task exists already or is exempt.
+    """
     is_new_turn: bool = False
     waited_s: float | None = None
-    """How long it has waited, if admission control has admitted it."""
+    """Seconds for which the turn waited for admission control's decision, or None if it needed none."""
 
 
 class Intake:
@@ -87,7 +90,7 @@ class Intake:
         self._deliveries = deliveries
         self._settings = settings
         self.waiting_turns: dict[str, asyncio.Event] = {}
-        """By task id, the turns that have a ticket. The event is set once the turn is stored or given up."""
+        """By task id, an event for each turn in admission control. It is set once the turn is stored or given up."""
         self.arguments = ArgumentChecker(router.blobs)
 
     async def submit(
@@ -193,7 +196,10 @@ class Intake:
     async def _accept_if_admitted(
         self, items: list[_Item], ticket: Ticket, *, owner: Owner, refuse_at_s: float
     ) -> set[Home]:
-        """Wait for the decision on a ticket, apply it to the new turns of its batch, and give the ticket back."""
+        """Wait until admission control admits or refuses a batch's new turns, then charge and store what may be stored.
+
+        Always releases the ticket. Returns the `Home`s whose writes the caller must wait for.
+        """
         has_left = self.waiting_turns.setdefault(ticket.entry.id, asyncio.Event())
         try:
             if not ticket.is_admitted and not ticket.refusal:
@@ -263,7 +269,7 @@ class Intake:
         item.refusal_if_new = await self._charge(item.task, item.gateway)
 
     async def _charge(self, task: TaskSubmission, gateway: str) -> CoordinatorError | None:
-        """Count a submission, or return why it is refused."""
+        """Charge one submission to the quota. Return the error if it is refused, or else None."""
         try:
             async with asyncio.timeout(QUOTA_TIMEOUT_S):
                 decision = await self._quotas.check(task.user, "submissions", instance=gateway)
@@ -298,7 +304,7 @@ class Intake:
         await asyncio.gather(*map(self._driver.settle, {home for home, _ in statuses}))
         return [status for _, status in statuses]
 
-    # What owners need of the cluster
+    # The implementation of `jobs.Cluster`
 
     async def check_arguments(self, submission: TaskSubmission) -> None:
         catalog = await self._router.catalog.get(lambda catalog: model.defines_all(catalog, [submission]))
@@ -323,7 +329,10 @@ class Intake:
 
 
 def _identify(owner: Owner, task: TaskSubmission, caller: Caller) -> None:
-    """Give a submission its id. Raises NotPrimary if it has another owner, or like `Caller.check_access`."""
+    """Set a submission's task id and user generation.
+
+    Raises NotPrimary if the submission has another owner, and the errors of `Caller.check_access`.
+    """
     home_name = model.home_of(task)
     if owner.is_closed or not owner.first_hash <= key_hash(home_name) <= owner.last_hash:
         raise NotPrimary("the task belongs to another shard")
@@ -337,7 +346,10 @@ def _identify(owner: Owner, task: TaskSubmission, caller: Caller) -> None:
 
 
 def _request_admission(owner: Owner, items: Iterable[_Item]) -> Ticket | None:
-    """Mark a batch's new turns, and get a ticket for the first. Any later ones are of the same thread, and share it."""
+    """Set `is_new_turn` on a batch's new turns, and return an admission ticket for the first, if it needs one.
+
+    Any later turns belong to the same thread, and share that ticket.
+    """
     first = None
     for item in items:
         if item.task.is_interactive and not owner.is_closed:
@@ -355,7 +367,10 @@ def _are_stored(owner: Owner, items: Iterable[_Item]) -> bool:
 
 
 def _accept(owner: Owner, items: Iterable[_Item]) -> set[Home]:
-    """Store submissions, each unless its quota has refused it. Set their outcomes, and return their homes."""
+    """Store the submissions that no quota or admission control has refused, and set the outcome of every item.
+
+    Returns the `Home`s (each one user's stored rows) whose writes must be durable before the caller is answered.
+    """
     if owner.is_closed:
         raise NotPrimary("the tasks' shard has another owner now")
     homes: set[Home] = set()

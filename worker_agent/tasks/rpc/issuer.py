@@ -28,22 +28,25 @@ from coordinator.features.auth.tokens.settings import SECURE_URL, SignInSettings
 from coordinator.features.auth.tokens.verifier import VERIFIED_MAX
 
 NAME = "(sign-in)"
-"""Names these callers in the audit log. No stored token can have it."""
+"""The token name under which callers with a sign-in JWT appear in the audit log. No stored token can have it."""
 ALGORITHMS = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA")
 REFRESH_S = 300.0
-"""A key that the issuer has withdrawn works for at most this long."""
+"""Seconds between fetches of the issuer's public keys. A withdrawn key works until the next successful fetch."""
 FETCH_PAUSE_S = 5.0
 FETCH_TIMEOUT_S = 3.0
 DOCUMENT_BYTES_MAX = 256 << 10
 CLOCK_SKEW_S_MAX = 30
 _CHOSEN_BY_USERS = ("email", "phone_number")
-"""OpenID Connect lets users state any value for these claims. Only NAME_verified shows that it is theirs."""
+"""The JWT claims that OpenID Connect lets users set to any value. Only NAME_verified shows that a value is theirs."""
 
 _log = logging.getLogger(__name__)
 
 
 class Issuer:
-    """Pass it to `TokenVerifier`, and call `start_polling` and `close`."""
+    """Verifies the JWTs of the app's sign-in service against a cached copy of its public keys.
+
+    Pass it to `TokenVerifier`, and call `start_polling` and `close`.
+    """
 
     def __init__(self, settings: SignInSettings, clock: Clock) -> None:
         self._settings = settings
@@ -57,7 +60,7 @@ class Issuer:
         self._has_failed = False
 
     def start_polling(self) -> None:
-        """Keep the keys current."""
+        """Start fetching the issuer's public keys periodically in the background."""
         self._tasks.spawn(self._poll())
 
     async def close(self) -> None:
@@ -176,7 +179,7 @@ def _check_audience(claims: dict[str, Any], settings: SignInSettings) -> None:
 
 
 def _check_verified(claims: dict[str, Any], user_claim: str) -> None:
-    """Raise Unauthenticated if the user's id may be somebody else's address."""
+    """Raise Unauthenticated if the claim that identifies the user, such as `email`, needs verification and lacks it."""
     verified = claims.get(f"{user_claim}_verified")
     if verified is None and user_claim not in _CHOSEN_BY_USERS:
         return

@@ -39,7 +39,7 @@ _NO_ROW = f"{JOURNAL_PREFIX}none"
 
 
 class ScheduleService(schedule_pb2_grpc.ScheduleServiceServicer):
-    """The methods are documented in schedule.proto. `send` makes a state request on this worker."""
+    """Implements ScheduleService, which schedule.proto documents. `send` makes a State API request on this worker."""
 
     def __init__(
         self, owners: Owners, send: Callable[[Any], Awaitable[Any]], router: TaskRouter, callers: Callers
@@ -180,7 +180,11 @@ class ScheduleService(schedule_pb2_grpc.ScheduleServiceServicer):
         await self._send(write)
 
     async def _read(self, user: str, name: str) -> list[tuple[Rows, Task | None]]:
-        """Return one schedule by name, or all if that is empty, each with the end of its run if its status lacks it."""
+        """Read a user's schedule by name, or all of their schedules if `name` is empty.
+
+        Each comes with the final record of its run's task if the run has ended but the status still shows it as open,
+        and otherwise with None.
+        """
         owner = await self._owners.at(key_hash(user))
         driver = self._owners.driver
         home = driver.apply(owner.home, user)
@@ -197,7 +201,10 @@ class ScheduleService(schedule_pb2_grpc.ScheduleServiceServicer):
         return await driver.ask(home, read)
 
     async def _find(self, user: str, name: str, scope: Scope) -> list[Rows]:
-        """Return schedules within a scope as their next visit will leave them: one by name, or all if it is empty."""
+        """Return a user's schedules whose tasks `scope` allows: one by name, or all if `name` is empty.
+
+        The results include the changed definitions and ended runs that the scheduler has not processed yet.
+        """
         if name:
             model.check_name(name)
         found = []
@@ -214,7 +221,10 @@ class ScheduleService(schedule_pb2_grpc.ScheduleServiceServicer):
 
 
 def _read_definition(owner: Owner, entry: IndexedKey) -> ScheduleDefinition | None:
-    """Return None if the schedule has been deleted meanwhile, or its user's rows are corrupt so that it cannot run."""
+    """Return the definition of the schedule that an index entry names.
+
+    Return None if the schedule has been deleted meanwhile, or its user's rows are corrupt so that it cannot run.
+    """
     home = owner.homes.peek(entry.user)
     stored = home.get(entry.key) if home else None
     return ScheduleDefinition.FromString(stored) if stored else None

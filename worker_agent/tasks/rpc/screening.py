@@ -25,7 +25,10 @@ def screen_turns(
     callers: Sequence[Caller | CoordinatorError],
     waiting_ids: Container[str],
 ) -> list[float]:
-    """Return each turn's time to retry, or 0 if it passes. Call it through `Driver.apply`."""
+    """Return, for each turn, the seconds after which to retry if it is refused, or 0 if it may be submitted.
+
+    Call this function through `Driver.apply`.
+    """
     positions_by_pool = defaultdict[str, dict[QueueEntry, int]](dict)
     for position, (turn, caller) in enumerate(zip(turns, callers, strict=True)):
         with suppress(CoordinatorError):
@@ -42,7 +45,10 @@ def screen_turns(
 
 
 def _describe_if_new(driver: Driver, turn: TaskSubmission, caller: Caller) -> QueueEntry | None:
-    """Describe a turn that is certain to need admission here. Raises CoordinatorError if it is invalid."""
+    """Return the queue entry that a turn would get, or None unless it is certain to need admission on this worker.
+
+    Raises CoordinatorError if the turn is invalid.
+    """
     context = driver.node.context
     caller.restrict(turn, context.catalog, context.settings)
     home_name = model.home_of(turn)

@@ -53,17 +53,20 @@ from worker_agent.tasks.rpc.screening import screen_turns
 T = TypeVar("T")
 
 _PHONE_CALL_METHODS = ("CancelTask", "SignalTask", "ReadThread", "UpdateThread")
-"""What a gateway needs for a phone call, besides submitting and following. Each is limited to the call's thread."""
+"""The methods that a gateway may call without a token for a phone call, besides submitting and following.
+
+Each is limited to the phone call's thread.
+"""
 
 REENCRYPTED_TOGETHER = 50
-"""The users whose secrets are encrypted again in one event loop iteration."""
+"""The number of users whose secrets are re-encrypted in one event loop iteration."""
 PARSED_HERE_BYTES = 2 << 10
-"""A larger signal is checked off the loop that serves shards."""
+"""The size of the largest signal that is validated on the event loop. A larger one is validated in a thread."""
 
 
 @dataclass(frozen=True)
 class _Search:
-    """What a caller may search."""
+    """An authorized thread search: the stored rows of the user to search, and the caller's scope."""
 
     home: Home
     scope: Scope
@@ -107,7 +110,7 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
     async def _with_task(
         self, caller: Caller, task_id: str, action: Callable[[Owner, Home, TaskRow], T], *, is_change: bool = False
     ) -> T:
-        """Apply a function to a task that the caller may know of, and return once its result is durable."""
+        """Call `action` on a task within the caller's scope, and return its result once the task's state is durable."""
         owner = await self._owners.at(model.task_hash(task_id))
         if is_change:
             self._owners.check_writable(owner)
@@ -266,7 +269,7 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
             return await self._list(owners, request, caller)
 
     async def _owners_of(self, user: str) -> list[Owner]:
-        """Return the owner of a user, or without one, all owners of this worker."""
+        """Return the owner of a user's shard, or all owners on this worker if `user` is empty."""
         if user:
             return [await self._owners.at(key_hash(user))]
         return await self._owners.confirmed()
@@ -283,7 +286,10 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         return page
 
     async def _fill_page(self, owners: list[Owner], steps: Iterator[None], task_ids: Callable[[], list[str]]) -> None:
-        """Run a listing in slices, and return once the homes of the tasks that it has found are durable."""
+        """Run a listing's `steps`, yielding to the event loop between them.
+
+        Return once the listed tasks are durable.
+        """
         while self._driver.apply(lambda: next(steps, True)) is None:
             await asyncio.sleep(0)
             if any(each.is_closed for each in owners):
@@ -330,9 +336,10 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         is_change: bool = False,
         audit_action: str = "",
     ) -> T:
-        """Apply a function to the home of a request's user, and return once its result is durable.
+        """Authorize a request, call `action` on its user's `Home`, and return the result once it is durable.
 
-        With `audit_action`, record the caller, and the request's `user` and `name`.
+        A request without `is_routed` is forwarded to the user's owner instead. With `audit_action`, write the caller
+        and the request's `user` and `name` to the audit log.
         """
         caller = await self._caller(request, context, method)
         check_user(request.user)
@@ -564,9 +571,10 @@ def _check_not_routed(request: Any, credentials: Iterable[task_pb2.TaskCredentia
 
 
 def _check_may_use_secrets(scope: Scope) -> None:
-    """Refuse a token that lists tasks. It could otherwise change the accounts that the user's other tasks use.
+    """Raise Forbidden for a token that is limited to a list of tasks, unless it is a sign-in token.
 
-    A sign-in always has such a list, but there it limits the user, and not a program that was given their token.
+    Such a token could otherwise change the accounts that the user's other tasks use. A sign-in token always has a task
+    list, but there it limits the user, and not a program that was given their token.
     """
     if scope.tasks is not None and not scope.is_sign_in:
         raise Forbidden("a token that is limited to certain tasks may not use secrets; use one without a task list")

@@ -64,14 +64,18 @@ class AttemptBlobs:
     """The blob access of one attempt. Calls are retried through cluster outages until the attempt ends."""
 
     def __init__(self, blobs_of: Callable[[str], UserBlobs], task_id: str, user: str, *, holds: bool) -> None:
-        """Without `holds`, a blob must get another holder soon. A resident's task would keep all its checkpoints."""
+        """Create an attempt's blob access.
+
+        With `holds`, the blobs that it uses are protected from garbage collection for its task. Otherwise something
+        else must refer to them soon. Residents pass False, or their task would retain every old checkpoint.
+        """
         self._holds = holds
         self._blobs_of = blobs_of
         self._task_id = task_id
         self._user = user
 
     async def serve(self, request: BlobRequest) -> Response:
-        """Perform a request. See common/protocol/requests.py."""
+        """Serve a request to open, write, finish, read or list blobs."""
         store = self._blobs_of(self._user if request.user is None else request.user)
         match request:
             case OpenBlob():

@@ -11,8 +11,11 @@ from worker_agent.tasks.executor.attempt.state import AttemptState, Services
 from worker_agent.tasks.executor.owners.link import OwnerLink
 
 RESIDENT_LOG_BYTES_MAX = 16 << 20
-"""Once a resident's task has logged this much, only its last lines are added, up to as much again. A larger journal
-would use up tasks.user_bytes_max, and its user's turns would be refused."""
+"""The journal size at which a resident's log limit is no longer reset, so that only its last lines are added.
+
+At twice this size, all lines are dropped. A larger journal would use up tasks.user_bytes_max, and the user's turns
+would be refused.
+"""
 
 
 class AttemptLog:
@@ -26,7 +29,7 @@ class AttemptLog:
         self.lines = LineLimiter(self._store_line)
 
     def write(self, unix_ms: int, text: str) -> None:
-        """Add a line."""
+        """Add a line to the task's log, and print it in the `clusterctl dev` terminal if there is one."""
         self.lines.write(unix_ms, text)
         if self._terminal:
             self._terminal.show(self._state.assignment, text)

@@ -12,7 +12,7 @@ from typing import NamedTuple
 HEAD_CHARS = 1 << 20
 TAIL_CHARS = 64 << 10
 LINE_OVERHEAD_CHARS = 32
-"""What each line counts besides its text, so that empty lines are limited too."""
+"""The characters charged for each log line in addition to its text, so that empty lines are limited too."""
 
 
 class _Line(NamedTuple):
@@ -31,7 +31,7 @@ class LineLimiter:
         self._omitted = 0
 
     def write(self, unix_ms: int, text: str) -> None:
-        """Add a line."""
+        """Store a line, or buffer it as part of the log's tail once HEAD_CHARS have been stored."""
         if self._room_chars > 0:
             self._room_chars -= len(text) + LINE_OVERHEAD_CHARS
             self._store(unix_ms, text)
@@ -46,14 +46,14 @@ class LineLimiter:
             self._omitted += 1
 
     def renew(self) -> None:
-        """Start again with the whole limit, so that a handler that runs for months keeps its log."""
+        """Store the buffered tail and reset the size limit, so that a handler that runs for months can keep logging."""
         self.close()
         self._room_chars = HEAD_CHARS
         self._tail_chars = 0
         self._omitted = 0
 
     def close(self) -> None:
-        """Pass on the last lines. Idempotent."""
+        """Store the buffered tail of the log, after a note of how many lines were omitted. Idempotent."""
         if self._tail:
             self._store(self._tail[0].unix_ms, f"[{self._omitted} lines omitted]")
         while self._tail:

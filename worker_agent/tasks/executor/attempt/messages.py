@@ -15,9 +15,9 @@ from worker_agent.tasks.quotas.attempt import AttemptQuotas, BudgetSpent
 from worker_agent.tasks.quotas.instance import InstanceFull
 
 PATIENCE_S = 3.0
-"""See `Invocation.patience_s`."""
+"""How long a replay waits for the handler to repeat a recorded call before the task is paused."""
 _LATE_CHILD_ERRORS = ("WouldMissDeadline:", "TaskExpired:", "ExceptionGroup:")
-"""How a handler's error begins if a late child may have caused it."""
+"""The prefixes of handler errors that may be caused by a child task missing its deadline."""
 
 
 def invocation_of(assignment: TaskAssignment, app_version: str) -> Invocation:

@@ -39,7 +39,7 @@ class AttemptPermits:
         self._reporter = reporter
 
     async def take_for_start(self) -> None:
-        """Return once the handler may start in a shared process."""
+        """Acquire a thread permit if the handler is synchronous, and then a memory permit. P0 attempts need neither."""
         if self._claimant.priority == TASK_PRIORITY_P0:  # A caller on the phone cannot wait for other tasks to end.
             return
         # The thread comes first, so that attempts which wait for one keep no memory from the others.
@@ -59,13 +59,13 @@ class AttemptPermits:
             self.is_awaiting_start = False
 
     async def take_sandbox(self) -> None:
-        """Return once a sandbox may start."""
+        """Acquire a sandbox permit, waiting for one if necessary."""
         granted = self._capacity.sandboxes.request(self._claimant)
         if granted:
             await self._wait(granted)
 
     def may_await_provider(self) -> bool:
-        """See `Permits.may_await_provider`."""
+        """Return whether the attempt may keep its thread and sandbox permits while it waits out a provider's outage."""
         capacity = self._capacity
         return all(each.may_await_provider(self._claimant) for each in (capacity.threads, capacity.sandboxes))
 

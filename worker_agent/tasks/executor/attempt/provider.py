@@ -28,11 +28,15 @@ class ProviderWaits:
 
     @property
     def has_calls(self) -> bool:
-        """Whether any call is between its first failure and its last try."""
+        """Whether any model call of the attempt has failed and is still being retried."""
         return bool(self._calls)
 
     async def wait(self, request: AwaitProvider) -> bool:
-        """Return True after the delay, or False as soon as it is known that the call must not wait."""
+        """Wait `request.delay_s` before a failed model call is retried, with the attempt's timeout paused.
+
+        Return True after the delay. Return False early if the attempt must leave the instance, or if too many of the
+        pool's attempts are already waiting for a provider.
+        """
         if self._waiter.must_not_idle or not self._pool.admit_provider_wait(self._held):
             return False
         self._calls.add(request.call)
@@ -42,7 +46,7 @@ class ProviderWaits:
             return await self._waiter.pause(request.delay_s)
 
     def end(self, call: int) -> None:
-        """Note that a call no longer waits."""
+        """Record that the model call with this number is no longer being retried."""
         if call not in self._calls:
             return
         self._calls.remove(call)
@@ -50,6 +54,6 @@ class ProviderWaits:
             self.close()
 
     def close(self) -> None:
-        """Give up the attempt's place."""
+        """Stop counting the attempt among those that wait for a provider, and clear the fault in its report."""
         self._pool.end_provider_wait(self._held)
         self._reporter.send_provider_fault("")

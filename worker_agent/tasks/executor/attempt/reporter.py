@@ -14,7 +14,7 @@ from worker_agent.tasks.executor.attempt.state import AttemptState, Services
 PROGRESS_REPORT_S = 5.0
 """Progress is reported at most this often, so a short task sends no report."""
 PLAUSIBLE_AGE_S_MAX = 1e9
-"""A start time comes from the handler process. One that is older than this would overflow the report."""
+"""The maximum age of a start time reported by a handler process. An older one could overflow, and is ignored."""
 
 
 class Reporter:
@@ -58,7 +58,7 @@ class Reporter:
             self.send()
 
     def send_replayed(self) -> None:
-        """Report that the retry of a paused task has got past its difference."""
+        """Report that a task that was paused for a replay mismatch has now replayed its whole journal."""
         self._report.has_replayed = True
         self.send()
 

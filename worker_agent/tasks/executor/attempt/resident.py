@@ -22,7 +22,7 @@ from worker_agent.tasks.executor.turn_calls import TurnCalls
 from worker_agent.tasks.quotas.attempt import AttemptQuotas
 
 WARM_UP_S = 20.0
-"""A resident's start counts until this long after it is ready, because its first turn loads the rest of its code."""
+"""How long a resident stays exempt from throttling once it is ready, because its first turn loads more code."""
 
 
 class ResidentAttempt:
@@ -73,7 +73,7 @@ class ResidentAttempt:
         self._reporter.send()
 
     def set_state(self, resident_state: str) -> None:
-        """Record and report a state of `ResidentReport`."""
+        """Record the resident's new state, such as "idle" or "busy", and report it to the task's owner."""
         self._residents.set_state(self._reservation, resident_state)
         warm_s = self._clock.monotonic() + WARM_UP_S
         self._usage.exempt_until_s = min(self._usage.exempt_until_s, warm_s)
@@ -90,7 +90,10 @@ class ResidentAttempt:
         self.set_state("stopping")  # The handler may be busy, and no more turns must come here.
 
     def on_wait(self) -> None:
-        """Do what a commit does for other tasks, since a resident never commits."""
+        """Store the model usage and reset the log limit when the handler waits.
+
+        Other tasks do this at a commit, but a resident never commits.
+        """
         self._store_model_usage()
         if self._link.log_bytes < RESIDENT_LOG_BYTES_MAX:
             self._log.lines.renew()

@@ -14,10 +14,10 @@ from worker_agent.common.sandbox.service import Sandboxes
 
 
 class AttemptSandbox:
-    """An attempt has one sandbox at a time, because its blocks take turns."""
+    """Starts, freezes and stops an attempt's sandbox. There is one at a time, since workspace blocks never overlap."""
 
     def __init__(self, sandboxes: Sandboxes, account: Payer, parent: str, assignment: TaskAssignment) -> None:
-        """Take the directory beneath which the handler keeps its workspaces."""
+        """`parent` is the directory that contains the handler's workspaces. `account` is charged for resource use."""
         self._memory_mb = assignment.resident_memory_mb
         self._resident = assignment.name if self._memory_mb else ""
         self._sandboxes = sandboxes
@@ -28,16 +28,16 @@ class AttemptSandbox:
 
     @property
     def memory_bytes(self) -> int:
-        """See `Sandbox`."""
+        """The memory that a resident's processes used at the last sample; 0 without a resident's sandbox."""
         return self._sandbox.memory_bytes if self._sandbox else 0
 
     @property
     def idle_s(self) -> float:
-        """See `Sandbox`."""
+        """How long the sandbox's programs have used almost no CPU time; 0 without a sandbox."""
         return self._sandbox.idle_s if self._sandbox else 0
 
     async def serve(self, request: SandboxRequest) -> Response:
-        """Perform a request. See common/protocol/requests.py."""
+        """Serve a request to start, freeze, unfreeze or stop the sandbox."""
         match request:
             case StartSandbox():
                 return request.respond(await self._start(request))
@@ -51,7 +51,10 @@ class AttemptSandbox:
                 assert_never(request)
 
     def end(self) -> asyncio.Task[None] | None:
-        """Kill the programs, and refuse another sandbox. Return what ends when they are gone."""
+        """Kill the sandbox's programs, and refuse to start another sandbox.
+
+        Return an asyncio task that ends when the programs are gone, or None if there was no sandbox.
+        """
         self._has_ended = True
         return self._sandbox.begin_stop() if self._sandbox else None
 

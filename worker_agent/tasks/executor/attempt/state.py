@@ -54,9 +54,9 @@ class Services:
     recorded: RecordedMetrics
     terminal: Terminal | None = None
     failures: FailureLog | None = None
-    """None if a terminal or a test shows the failures."""
+    """Logs failed attempts in the worker's log; None if a terminal or a test displays them instead."""
     capacity: Capacity | None = None
-    """None if nothing is bounded."""
+    """The instance's limits on memory, threads and sandboxes; None if there are no limits."""
     in_memory_s: Callable[[Wait, int, int], float] = in_memory_s
     last_failed_tasks: set[str] = field(default_factory=set)
     """The handlers whose latest attempt has failed."""
@@ -73,11 +73,11 @@ class AttemptState:
         self.grant = held.assignment.grant
         """The current signed grant, which the owner renews. Send it with every other request made for the task."""
         self.reservation: MemoryReservation | None = None
-        """Set by `ResidentAttempt` if the task runs a resident. It then has memory instead of a slot."""
+        """The memory that a resident holds instead of a slot; None for other tasks. Set by `ResidentAttempt`."""
         self.process: AttemptProcess | None = None
         """Where the handler runs, once it has been called."""
         self.sandbox: AttemptSandbox | None = None
-        """Set by `RequestServer` when the handler first asks for one."""
+        """The attempt's sandbox; None until `RequestServer` gets the handler's first sandbox request."""
         self.stopped: AttemptResult | None = None
         """The result to report if the executor has stopped the handler. The first reason to stop wins."""
         self.has_ended = False

@@ -18,7 +18,10 @@ PAUSE_S_MAX = 0.25
 
 
 class AttemptUsage:
-    """Implements the sandbox's `Payer`."""
+    """Charges an attempt's CPU, disk and network use to its user, and throttles it.
+
+    Implements the sandbox's `Payer`.
+    """
 
     def __init__(
         self,
@@ -42,15 +45,15 @@ class AttemptUsage:
         self._log = log
         self._on_delay = on_delay
         self._slowed_by: set[str] = set()
-        """The resources about which the task's log has a note."""
+        """The resources whose throttling has already been mentioned in the task's log."""
         self._delayed_until_s = 0.0
 
     def log(self, text: str) -> None:
-        """See `Payer`."""
+        """Add a line to the task's log."""
         self._log(text)
 
     def throttle(self, amounts: dict[str, float], pause_s: float) -> bool:
-        """See `Payer`."""
+        """Charge a sandbox's use, given by resource name. Return whether its programs must pause for `pause_s`."""
         if self._clock.monotonic() < self.exempt_until_s:
             return False
         self._add(amounts)

@@ -17,7 +17,7 @@ from worker_agent.tasks.executor.waiting import FULL, TimeLimit, Waiter
 from worker_agent.tasks.quotas.attempt import AttemptQuotas
 
 DOUBLINGS_MAX = 30
-"""Keeps the patience of a task that has been paused very often a finite number."""
+"""The cap on how often `linger` doubles a blocked replay's waiting time, so that the number cannot overflow."""
 
 
 class AttemptWaits:
@@ -110,7 +110,10 @@ class AttemptWaits:
             self.update_slot()
 
     async def linger(self) -> None:
-        """Give a blocked replay more time. Each pause doubles its total, which grows by at most the task's timeout."""
+        """Wait longer for a replaying handler to repeat a recorded call, before its task is paused again.
+
+        The total wait is PATIENCE_S, doubled for each earlier pause. The extra time is at most the task's timeout.
+        """
         if len(self._idle_attempts) >= FULL:
             return
         assignment = self._state.assignment

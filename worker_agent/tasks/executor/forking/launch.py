@@ -22,7 +22,7 @@ def new_run_id() -> str:
 
 
 class Run(Sink, Protocol):
-    """The owner of a process, which receives its output."""
+    """The object that manages a child process and receives its output: a `HandlerProcess` or a `ForkServer`."""
 
     id: str
 
@@ -37,7 +37,10 @@ class Handler(Run, Protocol):
 
 @dataclass(frozen=True)
 class Launch:
-    """What a fork server has in common with its processes. Versions of an app can share one only if this is equal."""
+    """The start parameters that a fork server shares with the processes that it forks.
+
+    Two versions of an app can use the same server only if their parameters are equal.
+    """
 
     app: str
     directory: str

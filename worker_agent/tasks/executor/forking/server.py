@@ -30,11 +30,11 @@ from worker_agent.common.protocol.forking import PACKET_BYTES_MAX, SERVER_MODULE
 from worker_agent.tasks.executor.forking.launch import Handler, Launch, new_run_id
 
 FORK_TIMEOUT_S = 20.0
-"""A fork takes some hundredths of a second. A server that has not answered by now is killed."""
+"""How long a fork server may take to answer a fork request before it is killed. A fork takes tens of milliseconds."""
 EXIT_GRACE_S = 1.0
-"""Time to reap the last process. In a container, nothing else may do that."""
+"""How long a stopping fork server gets to reap its last child and exit. A container may have no other reaper."""
 OUTPUT_PAUSE_S = 0.1
-"""After each read of the server's output, so that a flood cannot occupy the worker's event loop."""
+"""The pause after each read of the server's output, so that a flood cannot occupy the worker's event loop."""
 
 _log = logging.getLogger(__name__)
 
@@ -53,7 +53,7 @@ class _ForkedProcess:
     on_reaped: Callable[[int], None]
 
     def read_wait_status(self) -> int:
-        """Raise ChildProcessError unless the process is the server's child."""
+        """Return the process's wait status from /proc. Raises ChildProcessError unless it is the server's child."""
         with suppress(OSError):
             fields = Path(f"/proc/{self.process_id}/stat").read_bytes().rpartition(b")")[2].split()
             parent_id = int(fields[1])
@@ -86,9 +86,9 @@ class ForkServer:
         self._loop = asyncio.get_running_loop()
         self._child: RunProcess | None = None
         self._failure = ""
-        """Why it will never fork again."""
+        """Why the server can fork no more processes; empty while it can."""
         self._handlers: dict[int, Handler] = {}
-        """By pid."""
+        """The handler processes that the server has forked and not yet reaped, by pid."""
         self._asking = asyncio.Lock()
         self._is_released = False
         self._ending = asyncio.Event()

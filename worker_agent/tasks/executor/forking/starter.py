@@ -47,7 +47,7 @@ class ProcessStarter:
         self._confinement = confinement
         self._watchdog = watchdog
         self._versions: dict[str, _Version] = {}
-        """By `AppEnvironment.id`, oldest first."""
+        """The start parameters and fork server of each app version in use, by `AppEnvironment.id`, oldest first."""
         self._servers: set[ForkServer] = set()
 
     async def start(self, handler: Handler, environment: AppEnvironment, variables: Mapping[str, str]) -> RunProcess:
@@ -80,7 +80,7 @@ class ProcessStarter:
         return await version.launch.execute(HANDLER_MODULE, handler, request.variables)
 
     def keep_only(self, environment_ids: Collection[str]) -> None:
-        """Forget all other versions, and stop the servers that only they have used."""
+        """Forget the app versions not in `environment_ids`, and release the fork servers that only they use."""
         self._versions = {key: version for key, version in self._versions.items() if key in environment_ids}
         self._release_unused()
 

@@ -47,7 +47,7 @@ from worker_agent.tasks.executor.owners.load_news import Urgency, urgency_of
 from worker_agent.tasks.executor.owners.slots import Slots
 
 CHECK_S = 0.25
-"""The period of `check`."""
+"""The interval between calls of `Holder.check`, which expires leases and sends heartbeats and load updates."""
 
 
 class Listener(Protocol):
@@ -63,7 +63,7 @@ class Listener(Protocol):
         """Handle a notice from the owner, such as a signal or a cancellation."""
 
     def on_confirmed(self) -> None:
-        """Handle an increase of `Held.confirmed_s`."""
+        """Handle the owner's confirmation that the attempt is still current, which has advanced `Held.confirmed_s`."""
 
     def on_revoked(self, reason: str) -> None:
         """Stop the handler, and then give up the slot. Nothing more is sent or received."""
@@ -90,20 +90,26 @@ class Stream:
     def __init__(self, wake: Callable[[], None]) -> None:
         self.wake = wake
         self.wake_lazily = wake
-        """Called instead for writes that nothing waits for. It may delay the frame."""
+        """The callback used instead of `wake` for writes that nothing waits for. It may delay the frame."""
         self.held: dict[int, Held] = {}
-        """The attempts that are bound to it."""
+        """The attempts whose messages are sent on this stream, by attempt id."""
         self.messages: deque[Outgoing] = deque()
         self.assignments = Counter[str]()
-        """By pool, how many assignments it has brought. From this the dispatcher knows which ones a load counts."""
+        """The number of assignments received on this stream, by pool.
+
+        Each `PoolLoad` carries it, so that the dispatcher knows which of its assignments the load includes.
+        """
         self.due_offers: set[str] = set()
         self.due_loads: set[str] = set()
         """The pools whose offer or load may have changed since the last frame."""
         self.due_credits: list[CreditRequest] = []
-        """The requests that the next frame answers."""
+        """The dispatcher's requests for credit (permission to start more attempts) that the next frame grants."""
         self.sent_loads: dict[str, PoolLoad] = {}
         self.outdated_since_s: dict[str, float] = {}
-        """The pools whose sent load a check has found to be wrong. Frames about attempts carry their loads along."""
+        """By pool, the monotonic time at which the last `PoolLoad` sent on this stream was found to be stale.
+
+        The current loads of these pools are added to the next frame with messages, credits or a heartbeat.
+        """
         self.is_heartbeat_due = False
         self.heartbeat_s = -math.inf
         """When the last heartbeat was sent."""
@@ -114,7 +120,7 @@ class Stream:
 
 
 class Held:
-    """An attempt that this instance holds."""
+    """The protocol state of an attempt on this instance: its stream, lease, and unanswered writes and requests."""
 
     listener: Listener
 
@@ -149,10 +155,10 @@ class Holder:
     ) -> None:
         self.held: dict[int, Held] = {}
         self.streams: dict[Stream, None] = {}
-        """An ordered set, so that simulations are repeatable."""
+        """The open streams to shard workers. The dict is an ordered set, so that simulations are repeatable."""
         self.pools: dict[str, Slots[Stream]] = {}
         self.on_credit_request: Callable[[CreditRequest, Callable[[], None]], None] = lambda _, answer: answer()
-        """Takes a request for credit, and the function that answers it."""
+        """The callback for a dispatcher's request to start more attempts. Its second argument grants the request."""
         self._offers: dict[str, PoolOffer] = {}
         self._clock = clock
         self._rng = rng
@@ -214,7 +220,10 @@ class Holder:
     # Slots
 
     def offer(self, offer: PoolOffer, slots: int, spare: int | None = None) -> None:
-        """Set what a pool offers, and how many tasks it accepts now. See `Slots` for `slots` and `spare`."""
+        """Set the task names and status that a pool advertises to dispatchers, and its current number of slots.
+
+        `spare` is how many more tasks the instance's quotas allow, or None if they set no limit.
+        """
         pool = self.pools.setdefault(offer.pool, Slots(self._rng))
         if offer != self._offers.get(offer.pool):
             self._offers[offer.pool] = offer
@@ -236,7 +245,10 @@ class Holder:
             self._on_slots_changed(pool, tell=[held.stream] if held.stream else ())
 
     def _on_slots_changed(self, pool: str, tell: Iterable[Stream] = ()) -> None:
-        """Allot the free slots. Their winners and the streams in `tell` get the load now, and the others later."""
+        """Allot a pool's free slots to waiting dispatchers, and send them its load.
+
+        The streams in `tell` also get the load at once. All others get it later.
+        """
         self._has_changed_loads = True
         winners = self.pools[pool].allot(self._clock.monotonic())
         for stream in (*tell, *winners):
@@ -368,7 +380,10 @@ class Holder:
             self.on_credit_request(request, partial(_give_credit, stream, request))
 
     def _on_assignment(self, stream: Stream, message: OwnerMessage, *, heard_s: float, now_s: float) -> None:
-        """Start or decline an attempt. When its owner claimed it, that owner had what was sent until `heard_s`."""
+        """Start an assigned attempt, or decline it if there is no slot.
+
+        When the owner claimed the attempt, it had received all frames that this instance sent up to `heard_s`.
+        """
         assignment = message.assignment
         stream.assignments[assignment.pool] += 1
         slots = self.pools[assignment.pool]
@@ -393,7 +408,10 @@ class Holder:
             self._warn_of_full_pool(assignment.pool, filled_by=stream)
 
     def _warn_of_full_pool(self, pool: str, *, filled_by: Stream) -> None:
-        """Tell the dispatchers that still count on a slot. By the next check, they might have sent tasks in vain."""
+        """Send a full pool's load at once to the dispatchers that were last told that it has free slots.
+
+        Otherwise they might assign tasks before the next `check`, only to have them declined.
+        """
         for stream in self.streams:
             sent = stream.sent_loads.get(pool)
             if stream is not filled_by and sent is not None and sent.free:
@@ -487,7 +505,10 @@ class Holder:
         return held.writes
 
     def request(self, held: Held, request: AttemptRequest) -> None:
-        """Send a request, which has a new number, or withdraw the one with its number."""
+        """Send a request to the owner and keep it until it is answered.
+
+        If `request.is_withdrawn`, cancel the pending request with the same number instead.
+        """
         message = AttemptMessage(attempt_id=held.id, request=request)
         _send(held.stream, message)
         if request.is_withdrawn:
@@ -496,7 +517,7 @@ class Holder:
             held.requests[request.number] = message
 
     def report(self, held: Held, report: AttemptReport) -> None:
-        """Send what an attempt is doing."""
+        """Send an attempt's status report to its owner, and keep it to send again if the owner changes."""
         held.report = AttemptMessage(attempt_id=held.id, report=report)
         _send(held.stream, held.report)
 

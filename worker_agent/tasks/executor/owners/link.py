@@ -73,7 +73,10 @@ LINE_DELAY_S = 0.05
 UNACKED_BYTES_MAX = 512 << 10
 """A handler that emits output blocks while this many bytes of its writes are unacknowledged."""
 DEADLINE_SLACK_MS = 1000
-"""An inherited deadline is sent as a duration, so a child's deadline can differ a little from its parent's."""
+"""The tolerance within which two deadlines count as the same.
+
+An inherited deadline is sent as a duration, so a child's deadline can differ a little from its parent's.
+"""
 LinkRequest: TypeAlias = (
     ReadLog
     | ReadKeys
@@ -117,7 +120,7 @@ class OwnerLink:
         self.assignment = held.assignment
         self.on_notice = on_notice
         self.steps = held.assignment.steps
-        """The length of the step log."""
+        """The number of entries in the journal's step log, including those sent but not yet acknowledged."""
         self.log_bytes = held.assignment.log_bytes
         """The size of the task's journal, with all that has been sent."""
         self.has_late_child = False
@@ -212,7 +215,7 @@ class OwnerLink:
         self._buffer().consumed.extend(ids)
 
     def _buffer(self) -> AttemptWrite:
-        """Return the write that is sent with the next one, or after LINE_DELAY_S."""
+        """Return the buffered write, creating it if needed. It is sent with the next write, or after LINE_DELAY_S."""
         if self._buffered is None:
             self._buffered = AttemptWrite()
             self._flush_timer = self._loop.call_later(LINE_DELAY_S, self._flush)
@@ -248,7 +251,10 @@ class OwnerLink:
         return write
 
     async def transact(self, request: Transact) -> bool:
-        """Answer a `Transact`. The outcome is read from the journal, so a new owner gives the same one."""
+        """Commit a transaction unless something that it read has changed, and return whether it was committed.
+
+        The outcome is read from the journal, so it is the same after a change of owner.
+        """
         reads = self._transaction_reads.pop(request.number, Reads())
         write = write_of_transaction(request, reads, self.assignment.attempt)
         number = self.write(write)
@@ -277,7 +283,7 @@ class OwnerLink:
     # Requests
 
     async def ask(self, request: AttemptRequest) -> AttemptReply:
-        """Return the owner's reply. Raises the error in it, or TaskCancelled."""
+        """Send a request to the task's owner, and return the reply. Raises the reply's error, or TaskCancelled."""
         number = next(self._request_numbers)
         request.number = number
         future = self._new_future()
@@ -296,11 +302,11 @@ class OwnerLink:
 
     @property
     def is_confirmed(self) -> bool:
-        """Whether a step may start at once."""
+        """Whether the owner has confirmed the attempt recently enough for a step to start without asking again."""
         return self._holder.is_confirmed(self._held)
 
     async def confirm(self) -> None:
-        """Return once a step may start. Raises TaskCancelled."""
+        """Wait for a recent confirmation from the owner that the attempt is still current. Raises TaskCancelled."""
         held = self._held
         asked_s = self._clock.monotonic()
         while not self.is_confirmed:
@@ -372,7 +378,10 @@ class OwnerLink:
         return Reads() if request.is_fresh else self._reads
 
     async def read_state(self, request: ReadState) -> str | None:
-        """Answer a `ReadState`."""
+        """Return the value of a key in the user's state, or None if it has none.
+
+        Repeated reads return the same value, unless `request.is_fresh`.
+        """
         item = self._reads_for(request).values.get(request.key)
         if item is None:
             reply = await self.ask(AttemptRequest(read=ReadRequest(keys=[request.key])))
@@ -431,7 +440,7 @@ class OwnerLink:
     # Other tasks
 
     async def take_pending(self, request: TakePending) -> list[tuple[str, str]]:
-        """Answer a `TakePending` with the id and the arguments of each task."""
+        """Reserve queued messages for this attempt, and return the task id and arguments of each."""
         reply = await self.ask(AttemptRequest(take=TakeRequest(**asdict(request))))
         return [(task.id, task.arguments) for task in reply.tasks]
 
@@ -461,7 +470,7 @@ class OwnerLink:
         elif task.state == task_pb2.TASK_STATE_FAILED:
             error_type, _, members = task.error.partition(": ")
             if error_type == WaitCycle.__name__ and self.assignment.task_id in members:
-                # Retrying a task that is part of the cycle would only keep its user's line blocked.
+                # Retrying a task that is part of the cycle would only keep its user's serial tasks blocked.
                 raise WaitCycle(members)
         return task
 

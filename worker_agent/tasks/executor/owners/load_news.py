@@ -11,11 +11,14 @@ import enum
 from coordinator.api.v1.dispatch_pb2 import PoolLoad
 
 MINOR_TASKS_MAX = 2
-"""The default balancer takes instances that differ by this many tasks as equal."""
+"""The largest change of load, in tasks, that is minor and so need not be sent to dispatchers promptly.
+
+The default balancer treats instances that differ by this many tasks as equal.
+"""
 MINOR_SHARE = 0.05
-"""Where slots are few, each task matters. A minor change is less than this share of them."""
+"""The fraction of a pool's slots that a change of load must stay below to be minor, since small pools fill fast."""
 MINOR_S = 10.0
-"""A change that lasts this long is not minor. Most turns have ended by then."""
+"""How long a minor change of load may go unreported to a dispatcher. Most turns have ended by then."""
 
 
 class Urgency(enum.Enum):
@@ -23,12 +26,12 @@ class Urgency(enum.Enum):
 
     NOW = enum.auto()
     IN_TURN = enum.auto()
-    """At each check, one dispatcher gets such news."""
+    """Send to one dispatcher per `Holder.check`, starting with the one whose copy has been stale longest."""
     NOT_YET = enum.auto()
 
 
 def urgency_of(load: PoolLoad, *, sent: PoolLoad, slots: int, outdated_s: float) -> Urgency:
-    """Compare a load with the one that a dispatcher has, which has been wrong for `outdated_s`."""
+    """Return how soon to send `load` to a dispatcher whose last update, `sent`, has been stale for `outdated_s`."""
     # A task that is sent to a full instance is declined, which costs its owner two commits.
     if _open_slots(load) != _open_slots(sent) or load.allotted != sent.allotted:
         return Urgency.NOW

@@ -31,12 +31,12 @@ from coordinator.api.v1.dispatch_pb2 import PoolDemand, TaskAssignment
 from coordinator.features.tasks.model import Priority
 
 DEMAND_S = 2.0
-"""A demand expires after this long, which is twice the longest time between two renewals."""
+"""How long a dispatcher's request for slots lasts unless renewed. It is twice the longest renewal interval."""
 AGEING_ALLOTMENTS = 9
-"""An overdue demand gets a slot after more urgent ones have got this many."""
+"""How many slots go to more urgent classes before one goes to a dispatcher whose tasks are past their SLA."""
 SLOTS_PER_KEPT_SLOT = 5
 WEIGHT_MIN = 0.01
-"""Keeps the random choice possible when a demand counts no users."""
+"""The minimum weight of a dispatcher in the random draw for a slot, in case it reports no waiting users."""
 
 Dispatcher = TypeVar("Dispatcher", bound=Hashable)
 
@@ -46,12 +46,12 @@ class FreeSlots(Struct, frozen=True):
 
     total: int
     unreserved: int
-    """Those that are not reserved for P0."""
+    """The number of free slots that are not reserved for P0."""
     additional: int
-    """Those of the unreserved ones that are not kept for first tasks."""
+    """The number of unreserved free slots that are open to users who already have a task running."""
 
     def for_task(self, priority: int, *, is_additional: bool) -> int:
-        """Return how many a task may use."""
+        """Return how many free slots a task may use. `is_additional` means that its user already has a task running."""
         if priority == P0:
             return self.total
         return self.additional if is_additional else self.unreserved
@@ -79,12 +79,12 @@ class _Request(Struct):
     demand: PoolDemand
     heard_s: float
     allotted: int = 0
-    """For any task."""
+    """The number of slots set aside for this dispatcher that any of its tasks may use."""
     allotted_kept: int = 0
-    """For first tasks only."""
+    """The number of slots set aside for this dispatcher that only users without a running task may use."""
 
     def bid(self, free: FreeSlots) -> _Bid | None:
-        """Return what it asks of the slots that are allotted to nobody, if anything."""
+        """Return this dispatcher's bid for one of the `free` slots, or None if it needs none or may use none."""
         demand = self.demand
         if self.allotted + self.allotted_kept >= max(demand.tasks, demand.first_tasks):
             return None
@@ -101,7 +101,7 @@ class Slots(Generic[Dispatcher]):
 
     def __init__(self, rng: Random) -> None:
         self.slots = 0
-        """0 while the pool takes no tasks."""
+        """The pool's total number of slots; 0 while it takes no tasks."""
         self.spare: int | None = None
         """How many more tasks the instance's quotas allow, if they limit that."""
         self.busy = 0
@@ -112,12 +112,12 @@ class Slots(Generic[Dispatcher]):
         """The slots that only P0 may use. The dispatchers announce this number."""
         self._busy_below_p0 = 0
         self._busy_by_user: dict[str, int] = {}
-        """The slots in use below P0."""
+        """By user, the number of slots in use by classes other than P0."""
         self._heavy_users: set[str] = set()
-        """Those who have had an additional task here since they last held no slot."""
+        """The users who got a slot here while they had another task running. Each stays until they hold no slot."""
         self._busy_for_heavy_users = 0
         self._passed_over = 0
-        """The allotments that have gone past an overdue demand since one last got a slot."""
+        """How many slots have gone to more urgent classes ahead of tasks past their SLA, since those last got one."""
         self._requests: dict[Dispatcher, _Request] = {}
         self._awaiting_provider: set[Hashable] = set()
 
@@ -173,7 +173,7 @@ class Slots(Generic[Dispatcher]):
         return True
 
     def occupy(self, task: TaskAssignment, change: int) -> None:
-        """Count an attempt that takes a slot without asking, or with -1 one that gives its slot up."""
+        """Count a slot as taken by a task (`change` is 1) or as freed (-1), without checking any limit."""
         self.busy += change
         if task.priority == P0:
             return
@@ -202,7 +202,10 @@ class Slots(Generic[Dispatcher]):
         self._awaiting_provider.discard(attempt)
 
     def set_demand(self, dispatcher: Dispatcher, demand: PoolDemand, now_s: float) -> None:
-        """Replace a dispatcher's demand. Its allotments go back if it is less urgent now, or needs fewer."""
+        """Replace a dispatcher's request for slots.
+
+        It loses its allotted slots if the new demand is less urgent, and any that it no longer needs.
+        """
         self._reserved = demand.reserved_slots
         old = self._requests.pop(dispatcher, None)
         if not demand.priority or not demand.tasks:

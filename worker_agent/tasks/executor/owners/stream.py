@@ -30,7 +30,7 @@ _log = logging.getLogger(__name__)
 
 
 class Streams:
-    """Follows the shard map. Call `on_change` whenever the holder may have become busy."""
+    """Keeps a stream open to each worker in the shard map. Call `on_change` when `Holder.is_busy` may have changed."""
 
     def __init__(self, holder: Holder, hello: InstanceHello, calls: StateCalls, clock: Clock, lease_s: float) -> None:
         self._holder = holder
@@ -39,14 +39,17 @@ class Streams:
         self._clock = clock
         self._lease_s = lease_s
         self._connections: dict[str, asyncio.Task[None]] = {}
-        """By address."""
+        """The asyncio task that keeps each shard worker connected, by the worker's address."""
         self._attached: set[Stream] = set()
         """The streams on which a frame has arrived."""
         self._timer: asyncio.TimerHandle | None = None
         self._tasks = BackgroundTasks(lambda _, error: _log.error("internal error in a task stream", exc_info=error))
         self.detached_since_s: float | None = clock.monotonic() - lease_s
-        """Since when it has no stream that a shard worker has answered; None while it has one. It starts a lease in
-        the past, so that an instance that has never attached has a problem at once."""
+        """The monotonic time since which no shard worker has been attached; None while one is.
+
+        A worker is attached once it has answered on a stream. The initial value is one lease in the past, so that an
+        instance that has never attached reports a problem at once.
+        """
         self.problem = "not attached to a shard worker yet"
 
     def start(self) -> None:
@@ -60,7 +63,7 @@ class Streams:
             self._timer.cancel()
 
     def on_change(self) -> None:
-        """Make sure that the holder's checks run."""
+        """Schedule the next `Holder.check`, if the holder is busy and none is scheduled."""
         if self._timer is None and self._holder.is_busy:
             self._timer = asyncio.get_running_loop().call_later(CHECK_S, self._check)
 

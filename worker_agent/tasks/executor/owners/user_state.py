@@ -22,7 +22,7 @@ Send = Callable[[ReadRequest | ScanRequest], Awaitable[Any]]
 
 
 class LogBounds(Struct, frozen=True):
-    """A log as it was first read. See LogPage in state.proto."""
+    """A log's id and range when it was first read. `first` is its oldest position, and `end` is one past its newest."""
 
     id: int
     first: int
@@ -30,19 +30,22 @@ class LogBounds(Struct, frozen=True):
 
 
 class Reads(Struct):
-    """What a handler has read. To read the current state instead, pass a new one."""
+    """A cache of a handler's reads of user state, which makes them repeatable. Pass a new one to read current state."""
 
     values: dict[str, Item] = field(default_factory=dict)
-    """By key. A key that does not exist has version 0."""
+    """The value and version of each key that was read. A key that does not exist has version 0."""
     logs: dict[str, LogBounds] = field(default_factory=dict)
     key_lists: dict[str, str] = field(default_factory=dict)
-    """By prefix, the answer to `ReadKeys`."""
+    """By prefix, the keys that were listed, as a JSON array."""
     schedule_rates: str | None = None
-    """The answer to `ListSchedules`."""
+    """The runs per minute of the user's schedules by name, as a JSON object; None until they are read."""
 
 
 async def read_log(send: Send, request: ReadLog, reads: Reads) -> str | None:
-    """Answer a `ReadLog`. The first read of a log fixes its end in `reads`, so that later ones agree with it."""
+    """Return a page of a log as the JSON array [first, end, page start, entries], or None if the key holds a value.
+
+    The first read of a log fixes its end in `reads`, so that later reads agree with it.
+    """
     key = request.key
     wanted = LogRange(start=request.start, last=request.last, limit=request.limit)
     if key in reads.logs:
@@ -68,7 +71,7 @@ async def read_log(send: Send, request: ReadLog, reads: Reads) -> str | None:
 
 
 async def read_keys(send: Send, prefix: str, reads: Reads) -> str:
-    """Answer a `ReadKeys`."""
+    """Return the user's keys that start with `prefix` as a JSON array, and cache it in `reads`."""
     if prefix in reads.key_lists:
         return reads.key_lists[prefix]
     keys: list[str] = []
@@ -82,7 +85,7 @@ async def read_keys(send: Send, prefix: str, reads: Reads) -> str:
 
 
 async def read_schedule_rates(send: Send, reads: Reads) -> str:
-    """Answer a `ListSchedules`."""
+    """Return the runs per minute of the user's schedules by name as a JSON object, and cache it in `reads`."""
     if reads.schedule_rates is None:
         page = await send(ScanRequest(prefix=SCHEDULE_PREFIX, limit=SCAN_ITEMS_MAX))
         rates = {item.key.removeprefix(SCHEDULE_PREFIX): runs_per_minute(item.value) for item in page.items}

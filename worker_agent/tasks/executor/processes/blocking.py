@@ -32,7 +32,10 @@ class Occupant(Protocol):
 
 
 def has_bystanders(attempts: Collection[Occupant], holders: Collection[Occupant]) -> bool:
-    """Return whether some attempt may be waiting for code that is not its own."""
+    """Return whether a blocked process may be delaying an attempt that did not block it.
+
+    `holders` are the attempts whose code was found blocking the event loop.
+    """
     # A turn always runs beside its user's resident, so a kill could not part the two.
     turn_users = {attempt.user for attempt in attempts if not attempt.is_resident}
     separable = [attempt for attempt in attempts if not (attempt.is_resident and attempt.user in turn_users)]

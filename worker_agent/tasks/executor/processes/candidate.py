@@ -34,7 +34,10 @@ def group_sizes(processes_by_pool: Mapping[str, int]) -> dict[str, int]:
 
 
 class Candidate:
-    """Call `load` and `start` in a `with` block. Leaving it stops the processes that `take_groups` has not taken."""
+    """The handler processes of a new app version that gets no attempts yet.
+
+    Call `load` and `start` in a `with` block. Leaving it stops the processes that `take_groups` has not taken.
+    """
 
     def __init__(self, environment: AppEnvironment, load_process: LoadProcess, *, shared_count: int) -> None:
         self.environment = environment
@@ -53,7 +56,7 @@ class Candidate:
 
     @property
     def first_process(self) -> HandlerProcess:
-        """The process that has read the code."""
+        """The process that imported the app from the disk. The others import from its snapshot."""
         return self._processes[0]
 
     async def load(self) -> LoadedApp:
@@ -89,7 +92,7 @@ class Candidate:
             await asyncio.gather(*starts, return_exceptions=True)
 
     def take_groups(self) -> dict[str, list[HandlerProcess]]:
-        """Hand over the started processes."""
+        """Return the started processes by group name. The caller becomes responsible for stopping them."""
         self._processes = []
         return self._groups
 

@@ -15,26 +15,29 @@ from typing import NamedTuple
 BUSY_SHARE = 0.7
 """The processes are busy while their event loops are in use for more than this share of the time, on average."""
 RESTING_BUSY_SHARE = 0.45
-"""The same while background tasks are held back, which keeps the loops at little more than half."""
+"""The threshold used instead of BUSY_SHARE while admission control delays background tasks.
+
+Those delays keep the utilization of the event loops at little more than half.
+"""
 BUSY_S = 2.0
 CALM_SHARE = 0.4
-"""The processes are calm if one fewer would each use less than this."""
+"""The scale-down threshold: a process may be stopped if the others' event loop utilization would stay below this."""
 CALM_S = 60.0
 MEMORY_FACTOR = 3
 """A new process needs this many times the largest one's memory to be available."""
 
 
 class ProcessLoad(NamedTuple):
-    """What one process is doing now."""
+    """The event loop utilization, number of attempts and memory use of one handler process."""
 
     busy_share: float
-    """Without its waits for a core."""
+    """The fraction of time for which the event loop is busy, excluding time spent waiting for a CPU core."""
     attempts: int
     memory_bytes: int
 
 
 class Growth:
-    """Follows the load of one group of processes. Call `observe` every few seconds."""
+    """Decides from their load when to add or remove a shared handler process. Call `observe` every few seconds."""
 
     def __init__(self, cores: float) -> None:
         self.processes_max = max(1, math.floor(cores))
@@ -42,7 +45,7 @@ class Growth:
         self._calm_since_s = math.inf
 
     def observe(self, loads: Sequence[ProcessLoad], now_s: float, *, has_backlog: bool = False) -> None:
-        """Take the load of each process, and whether background tasks are waiting for them."""
+        """Record a load sample of each process. `has_backlog` means that background tasks are waiting to start."""
         busy_share = RESTING_BUSY_SHARE if has_backlog else BUSY_SHARE
         busy_loops = sum(each.busy_share for each in loads)
         attempts = sum(each.attempts for each in loads)
@@ -62,6 +65,6 @@ class Growth:
         return now_s >= self._calm_since_s + CALM_S
 
     def reset(self) -> None:
-        """Start to observe anew, after a change of size."""
+        """Forget how long the load has been high or low. Call it when the number of processes changes."""
         self._busy_since_s = math.inf
         self._calm_since_s = math.inf

@@ -54,13 +54,13 @@ class IsolatedProcesses:
         self._start_process = start_process
         self._working_max = working_max
         self._group_ids: WeakKeyDictionary[HandlerProcess, str] = WeakKeyDictionary()
-        """The group that each process serves, if any."""
+        """The id of the crash group that each process runs. Processes for a single attempt have no entry."""
         self._has_processes = asyncio.Event()
         self._picking = asyncio.Lock()
         self._user_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        """Only one attempt of each user waits for `_picking`, so that users take turns."""
+        """A lock per user, so that only one of a user's attempts waits for `_picking` and users take turns."""
         self._group_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        """The first attempt of a group gets its process, and the others wait for that."""
+        """A lock per crash group id, so that the group's other attempts wait while the first one gets a process."""
 
     async def pick(self, user: str) -> HandlerProcess:
         """Return a process without attempts. Start the attempt before awaiting anything else. Raises ConfigError."""
@@ -116,5 +116,8 @@ class IsolatedProcesses:
 
 
 def _is_working(process: HandlerProcess) -> bool:
-    """Waiting attempts do not count, or isolated parents could keep their isolated children from ever starting."""
+    """Return whether a process has an attempt that is not waiting.
+
+    Waiting attempts do not count, or isolated parents could keep their isolated children from ever starting.
+    """
     return any(not attempt.is_waiting for attempt in process.attempts.values())

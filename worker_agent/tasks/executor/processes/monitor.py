@@ -18,7 +18,10 @@ import psutil
 MONITOR_INTERVAL_S = 0.5
 UNRESPONSIVE_S = 1.0
 BLOCKED_S_MIN = 2.0
-"""See blocking.py for what happens after these times."""
+"""How long an event loop must be blocked before that is reported and the process is asked for the cause.
+
+After the shorter UNRESPONSIVE_S, the process gets no new attempts. See blocking.py.
+"""
 BLOCKED_S_MAX = 10.0
 """A process is replaced after its event loop has been blocked for this long. Time spent waiting for a CPU or the disk
 does not count, because on a busy machine a new process would be no faster."""
@@ -29,14 +32,19 @@ RETIRE_MEMORY_SHARE = 0.75
 
 
 def ask_for_loop_holder(process_id: int) -> None:
-    """See handler/loop_holder.py. SIGWINCH is harmless by default, and has no other use without a terminal."""
+    """Send SIGWINCH to make a handler process report which attempt is blocking its event loop.
+
+    handler/loop_holder.py answers. The signal is harmless by default, and has no other use without a terminal.
+    """
     if sys.platform != "win32":
         with contextlib.suppress(OSError):
             os.kill(process_id, signal.SIGWINCH)
 
 
 class ProcessMonitor:
-    """Call `check` every MONITOR_INTERVAL_S while the process has work. All methods raise psutil.Error once it is gone.
+    """Measures a handler process's memory and responsiveness, and retires or kills it if necessary.
+
+    Call `check` every MONITOR_INTERVAL_S while the process has work. All methods raise psutil.Error once it is gone.
 
     `ping` makes a round trip through its event loop. `retire` and `kill` take the reason.
     """
@@ -51,7 +59,7 @@ class ProcessMonitor:
         kill: Callable[[str], None],
     ) -> None:
         self.blocked_s = 0.0
-        """For how long the last ping has been unanswered, as far as the process is to blame."""
+        """How long the last ping has been unanswered, excluding time spent waiting for a CPU or the disk."""
         self.used_bytes = 0
         self._process = psutil.Process(process_id)
         self._bytes_max = bytes_max

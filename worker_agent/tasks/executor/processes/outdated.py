@@ -17,9 +17,12 @@ from coordinator.common.runtime.background import BackgroundTasks
 from worker_agent.tasks.executor.processes.process import HandlerProcess, RunningAttempt
 
 VERSIONS_MAX = 4
-"""Each one takes the memory of the whole app, however few attempts it has left."""
+"""The most old app versions that may be in their grace period at once.
+
+Each takes the memory of the whole app, however few attempts it has left.
+"""
 LEAVING_RESIDENTS_MAX = 4
-"""A resident stores its files when it leaves, and may start again at once."""
+"""The most residents of old versions that are stopped at once, since each stores its files and may then restart."""
 
 
 @dataclass(eq=False)
@@ -28,7 +31,7 @@ class _OldVersion:
 
     processes: Sequence[HandlerProcess]
     grace_ends_s: float = math.inf
-    """On the event loop's clock."""
+    """When the grace period for running attempts ends, on the event loop's clock."""
     grace_timer: asyncio.TimerHandle | None = None
 
     def cancel_timer(self) -> None:
@@ -41,12 +44,12 @@ class OutdatedProcesses:
 
     def __init__(self) -> None:
         self._in_grace: list[_OldVersion] = []
-        """Oldest first."""
+        """The replaced app versions that are still in their grace period, oldest first."""
         self._departures = asyncio.Semaphore(LEAVING_RESIDENTS_MAX)
         self._background = BackgroundTasks()
 
     def add(self, processes: Sequence[HandlerProcess], grace_s: float) -> None:
-        """Take the processes of the version that has just been replaced."""
+        """Mark the processes that a reload has just replaced as outdated, and give their attempts `grace_s` to end."""
         for process in processes:
             process.outdate()
             for attempt in list(process.attempts.values()):
@@ -80,7 +83,10 @@ class OutdatedProcesses:
             self._background.spawn(self._empty(process))
 
     async def _empty(self, process: HandlerProcess) -> None:
-        """Send a process's attempts away. Its residents keep getting turns until it is their turn to leave."""
+        """Tell a process's attempts to move to the new version, and then retire the process.
+
+        Residents stop a few at a time, and each keeps serving turns until then.
+        """
         for attempt in list(process.attempts.values()):
             if not attempt.is_resident:
                 attempt.leave()

@@ -34,7 +34,10 @@ from worker_agent.tasks.executor.reloading.source import AppSource
 from worker_agent.tasks.releases.store import ReleaseStore
 
 SHARD_WORKER_PATIENCE_S = 1.0
-"""How long the question for the first release may keep a starting worker from its shards."""
+"""How long a starting worker waits for the masters to name the current release.
+
+It is short, because the worker does not serve its shards meanwhile.
+"""
 RETRY_S_MIN = 2.0
 RETRY_S_MAX = 30.0
 OUTAGE_RETRY_S = 1.0
@@ -48,7 +51,9 @@ class _Goal(NamedTuple):
 
 
 class ReleaseFollower:
-    """Call `choose_first`, and then `run`. Call `note_loaded` for each version that begins to serve.
+    """Reloads the instance's app whenever the catalog names another release.
+
+    Call `choose_first`, and then `run`. Call `note_loaded` for each version that begins to serve.
 
     Args:
         was_connected_at: Returns whether the leader has heard the worker ever since a time, in Unix milliseconds.
@@ -67,15 +72,15 @@ class ReleaseFollower:
         on_change: Callable[[], None],
     ) -> None:
         self.deployment = Deployment(app=settings.app)
-        """What the instance runs, or ran before its restart."""
+        """The deployment that the instance runs. Until one is loaded, it is the one saved before the restart."""
         self.environment: AppEnvironment | None = None
-        """That of the code that it has loaded."""
+        """The directory, variables and settings of the loaded app version; None until one is loaded."""
         self.has_settled = asyncio.Event()
         self.error = ""
         """Why it cannot load the release `failed_number`. It may quote a secret."""
         self.failed_number = 0
         self.hides_disk = False
-        """Whether it started under its present release, with other code on its disk."""
+        """Whether the worker started with its current release while a different copy of the app was on its disk."""
         self._settings = settings
         self._masters = cluster.master_connections
         self._catalog = cluster.task_router.catalog
@@ -89,28 +94,32 @@ class ReleaseFollower:
 
     @property
     def number(self) -> int:
-        """See `InstanceStatus.release`. After a restore, the release that it is stuck on may have a higher number."""
+        """The number of the release that gets new attempts; 0 if there is none or the current one failed to load.
+
+        The old number is not reported after a failure, because after a restore it may be higher than the current one.
+        """
         return 0 if self.error else self.deployment.release.number
 
     @property
     def next_number(self) -> int:
-        """See `InstanceStatus.next_release`."""
+        """The number of the release that this instance is loading along with the others; otherwise `number`."""
         if self._changing_to and not self.error and not self.is_catching_up:
             return self._changing_to.number
         return self.number
 
     @property
     def is_catching_up(self) -> bool:
-        """Whether it was away at a deployment, and has yet to load that release or to fail.
+        """Whether the worker is loading a release, and has not been connected ever since that was deployed.
 
-        The others change at once, so each of them must go on serving. One that returns later is not needed for that.
+        Such an instance takes no tasks until the load succeeds or fails. Connected instances all reload at the same
+        time, so they must keep serving meanwhile.
         """
         if self._changing_to is None or self.error:
             return False
         return not self._was_connected_at(self._changing_to.deployed_unix_ms)
 
     async def choose_first(self) -> Deployment | None:
-        """Return what to load before the worker serves. None leaves a release that needs fetching to `run`."""
+        """Return the deployment to load at startup, or None if its release is new or must be fetched by `run`."""
         saved = await self._store.load_deployment(self._settings.app)
         self.deployment = saved or self.deployment
         timeout_s = None if self._settings.stateless and not saved else SHARD_WORKER_PATIENCE_S
@@ -163,7 +172,10 @@ class ReleaseFollower:
         return _Goal(catalog.releases.get(self._settings.app, 0), catalog.is_on_hold)
 
     def _is_same_release(self, deployment: Deployment) -> bool:
-        """Compare the times, because numbers repeat after a restore."""
+        """Return whether a deployment has the same release as `self.deployment`.
+
+        This compares deployment times, because release numbers repeat after a restore.
+        """
         return deployment.release.deployed_unix_ms == self.deployment.release.deployed_unix_ms
 
     async def _converge(self, goal: _Goal) -> None:

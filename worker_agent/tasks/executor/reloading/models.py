@@ -1,4 +1,4 @@
-"""The part of a trial that calls the changed models. runtime/llm/trial.py is the handler process's side."""
+"""Test the models whose settings a new release changes. runtime/llm/trial.py is the handler process's side."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ from worker_agent.tasks.executor.processes.process import HandlerProcess
 async def call_changed_models(
     process: HandlerProcess, serving: AppEnvironment | None, *, serves_all_pools: bool
 ) -> list[ModelVerdict]:
-    """Have a trial's process call the models that differ from those that serve. Raises ConfigError for a rejection."""
+    """Make a new release's trial process call each model whose settings differ from the `serving` version's.
+
+    Return a verdict for each model. Raises ConfigError if a call is rejected.
+    """
     old = serving.variables if serving else {}
     new = process.environment.variables
     names = {*old, *new} - {RELEASE_VARIABLE}

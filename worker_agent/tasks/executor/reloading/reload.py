@@ -76,7 +76,11 @@ class AppReloader:
     async def reload(
         self, deployment: Deployment, *, grace_s: float, checks_health: bool = True
     ) -> AsyncGenerator[app_pb2.ReloadProgress, None]:
-        """Yield each stage as it begins. Raises CoordinatorError, and then keeps the old version."""
+        """Load a deployment in new processes and switch to them, yielding each stage as it begins.
+
+        Running attempts may stay in the old processes for `grace_s`. Raises CoordinatorError, and then keeps the old
+        version.
+        """
         if self._reloading.locked():
             yield self._progress(app_pb2.RELOAD_STAGE_WAITING)
         async with self._reloading, self._source.open(deployment) as environment:
@@ -122,7 +126,10 @@ class AppReloader:
         )
 
     async def check_models(self, models: list[str], serving: AppEnvironment) -> str:
-        """Run `CheckModels` in a further process of the version that serves. Raises CoordinatorError."""
+        """Test models from a temporary process of the `serving` version, for `clusterctl models check`.
+
+        Return the findings as JSON. Raises CoordinatorError.
+        """
         with self._trial(serving) as candidate:
             # The app's import or its hooks may set a key.
             await candidate.load()

@@ -28,14 +28,17 @@ from worker_agent.tasks.executor.environment import AppEnvironment
 from worker_agent.tasks.releases.store import ReleaseStore
 
 _DAEMON_VARIABLES = re.compile("WORKER_AGENT_.*|OPTIONS")
-"""In an environment file, these are the command line of the worker and of its systemd unit."""
+"""Matches the variables of an environment file that set the command line of the worker or its systemd unit."""
 
 LoadConfig = Callable[[Mapping[str, str]], ClusterConfig]
 """Reads the worker's configuration again, with the overrides in an environment."""
 
 
 class AppSource:
-    """Create it when the worker starts."""
+    """Builds the `AppEnvironment` of each app version from its deployment and this machine's configuration.
+
+    Create it when the worker starts, because it records the initial working directory and configuration overrides.
+    """
 
     def __init__(
         self,
@@ -52,14 +55,17 @@ class AppSource:
         self._env_file = env_file
         self._load_config = load_config
         self._directory = named_working_directory()
-        """A path, because an operator may put another directory there, or point a link in it elsewhere."""
+        """The worker's working directory, with symlinks unresolved.
+
+        It is resolved at each load, because an operator may replace the directory or repoint a symlink.
+        """
         self._first_overrides = _worker_overrides(os.environ)
 
     @asynccontextmanager
     async def open(self, deployment: Deployment, *, is_first: bool = False) -> AsyncIterator[AppEnvironment]:
         """Yield the environment for a deployment, with the machine's files as they are now. Raises CoordinatorError.
 
-        For the first version, the worker has only just read its configuration.
+        With `is_first`, the [llm] settings are not read again, because the worker has only just loaded them.
         """
         async with self._store.use(deployment.release.archive_hash) as files:
             yield await in_thread(self._read, deployment, files, is_first)
@@ -95,7 +101,7 @@ class AppSource:
         )
 
     def _compare(self, machine: AppSettings, deployed: Mapping[str, str], llm: LlmSettings) -> AppReport:
-        """Name the machine's variables that the operator should know about."""
+        """Return a report of the machine's variables that are overridden, are not deployed, or need a restart."""
         own = machine.variables
         shadowed = find_shadowed(machine, variables=deployed, llm=llm)
         configured_key = machine.llm.api_key_file or machine.llm.api_key

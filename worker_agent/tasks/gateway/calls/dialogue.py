@@ -26,7 +26,7 @@ from worker_agent.tasks.gateway.calls.speech import NO_TURN, Utterance
 
 FIRST_SILENCE_S = 2.0
 LATER_SILENCE_S = 10.0
-"""After how long a running turn is announced, and announced again."""
+"""Seconds of silence in a running turn before the first "please wait" phrase, and between the later ones."""
 PAUSE_S = 4.0
 """How long speech waits for the words of an interruption. Twilio sends them only when the caller has finished."""
 
@@ -38,7 +38,10 @@ NEEDS_LINK = "That needs a link, which I cannot give you on the phone. Please as
 HOW_TO_ANSWER = "Press 1 for yes, or 2 for no."
 _ANSWERS = {"1": True, "2": False}
 _MARKDOWN_MARKS = re.compile(r"\*{2,}|#{2,}|`")
-"""Models write these although they are told not to. A single * or # stays: it may mean "times", or a key."""
+"""Markdown marks to remove before text is spoken. Models write them although they are told not to.
+
+A single * or # stays: it may mean "times", or a phone key.
+"""
 _ACKNOWLEDGEMENT = re.compile(
     r"\W*(?:(?:ok|okay|all right|alright|right|sure|fine|good|great|yes|yeah|yep|thanks|thank you|no problem|got it"
     r"|take your time|uh.?huh|m+|m*hm+)\b\W*)+",
@@ -73,7 +76,7 @@ class Stop:
 
 @dataclass(frozen=True)
 class ReportHeard:
-    """Tell the thread all that was heard of the turn at a position."""
+    """Record in the thread that the caller has heard only `text` of the reply to the message at `position`."""
 
     position: int
     text: str
@@ -88,18 +91,18 @@ class Answer:
 
 
 Change: TypeAlias = Post | Stop | ReportHeard | Answer
-"""These must be made in order."""
+"""An action that writes to the thread. Changes must be applied in the order in which `Dialogue` returns them."""
 Action: TypeAlias = Speak | Change
 
 
 @dataclass(frozen=True)
 class _Pause:
-    """An interruption whose words have not arrived."""
+    """The state while speech is paused: Twilio has reported an interruption, but no transcript of it yet."""
 
     until_s: float
     heard_letters: int
     resume_letters: int
-    """Where the speech goes on."""
+    """The offset in the sent text, counted in letters and digits, whose sentence the speech resumes with."""
     rewritten: dict[int, str]
     """What was heard of a turn, by its position, if Twilio has reported other words than it was sent."""
     was_working: bool
@@ -118,13 +121,13 @@ class Dialogue:
         self._turns: dict[str, int] = {}
         """The positions of the running turns that are spoken, by their ids."""
         self._approvals: list[ThreadEvent] = []
-        """The open ones. The first has been asked."""
+        """The unanswered approvals, oldest first. Only the first has been put to the caller."""
         self._drafts = Drafts()
         self._sent: list[Utterance] = []
         """What Twilio has been given since the caller last spoke."""
         self._is_mid_utterance = False
         self._pause: _Pause | None = None
-        """While it is set, new speech is only added to `_sent`."""
+        """The current pause after an interruption, if any. During it, new text is added to `_sent` but not spoken."""
         self._announce_at_s = 0.0
         self._has_announced = False
 
@@ -158,7 +161,7 @@ class Dialogue:
     # The caller
 
     def on_prompt(self, now_s: float, text: str) -> list[Action]:
-        """Take what the caller has said."""
+        """Handle the transcript of the caller's speech, which usually stops the running turns and starts a new one."""
         if not text.strip():
             return []
         is_acknowledgement = bool(_ACKNOWLEDGEMENT.fullmatch(text))
@@ -223,7 +226,7 @@ class Dialogue:
         return [Speak(missed, is_last=not self._is_mid_utterance)] if missed else []
 
     def on_key(self, now_s: float, digit: str) -> list[Action]:
-        """Take a key. One that answers nothing is dropped, because it may be part of a PIN."""
+        """Handle a key press. A key that answers no approval is dropped, because it may be part of a PIN."""
         if not self._approvals or digit not in _ANSWERS:
             return []
         if self._is_question_unheard():
@@ -250,7 +253,7 @@ class Dialogue:
         return self._say(NOT_ACCEPTED)
 
     def on_events(self, now_s: float, events: Sequence[ThreadEvent]) -> list[Action]:
-        """Take the thread's next events and drafts."""
+        """Handle the thread's next events and drafts, and return the resulting actions, such as text to speak."""
         # After a reconnection, the last turn arrives again, with the questions that have been answered.
         answered = {each.approval_id for each in events if each.type == "answer"}
         actions: list[Action] = []

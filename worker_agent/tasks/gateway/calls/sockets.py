@@ -30,7 +30,10 @@ from worker_agent.tasks.gateway.calls.dialogue import Action, Answer, Change, Di
 
 SETUP_TIMEOUT_S = 10.0
 PING_INTERVAL_S = 20.0
-"""Proxies close a connection that has been idle for 60 s, and a caller may be silent for longer."""
+"""The interval between WebSocket pings.
+
+Proxies close a connection that has been idle for 60 s, and a caller may be silent for longer.
+"""
 MESSAGE_BYTES_MAX = 64 << 10
 FINISH_TIMEOUT_S = 5.0
 """How long a caller's last words may take to be stored once the connection has ended."""
@@ -69,7 +72,10 @@ class CallSockets:
         self._is_stopping.set()
 
     async def serve(self, request: web.Request, admit: Admit) -> web.StreamResponse:
-        """Carry the call of a verified handshake. `admit` says whose it is, given the first message."""
+        """Accept a verified WebSocket handshake, and serve its phone call until the connection ends.
+
+        `admit` takes Twilio's setup message, and identifies the call's user.
+        """
         websocket = web.WebSocketResponse(heartbeat=PING_INTERVAL_S, max_msg_size=MESSAGE_BYTES_MAX, compress=False)
         await accept_websocket(request, websocket)
         code = WSCloseCode.GOING_AWAY

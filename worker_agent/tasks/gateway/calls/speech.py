@@ -15,7 +15,7 @@ class Utterance:
     """A text that was sent to be spoken."""
 
     position: int
-    """That of its turn. NO_TURN for the gateway's own words, which are in no history."""
+    """The thread position of the text's turn, or NO_TURN for the gateway's own phrases, which are not stored."""
     message_id: str = ""
     text: str = ""
 
@@ -70,7 +70,7 @@ def _letters(text: str) -> str:
 
 
 def _beginning(text: str, letters: int) -> str:
-    """Return a text up to its first letter or digit after so many."""
+    """Return the longest prefix of `text` that has at most `letters` letters and digits."""
     for index, character in enumerate(text):
         if character.isalnum():
             if not letters:

@@ -20,7 +20,7 @@ _HINT_CHARS_MAX = 100
 
 @dataclass(frozen=True)
 class Reaction:
-    """What a user's message does with a question."""
+    """A user's response to the question with `number`: yes, no, or a message that does not answer it."""
 
     number: str
     is_yes: bool | None
@@ -28,7 +28,10 @@ class Reaction:
 
 
 def number_of(question: TaskQuestion, signal: str) -> str:
-    """Return the number for one of a question's signals. It need not be secret, because the request has a token."""
+    """Return the 8-digit number that a user types after YES or NO to answer one of a question's signals.
+
+    It need not be secret, because the request has a token.
+    """
     hashed = hashlib.sha256(f"{question.id} {signal} {question.prompt}".encode()).digest()
     return f"{int.from_bytes(hashed) % 10**8:08d}"
 
@@ -49,7 +52,10 @@ def ask(question: TaskQuestion) -> str:
 
 
 def find_reaction(text: str, previous_reply: str) -> Reaction | None:
-    """Return what a message does with the question that it names or follows, if any."""
+    """Parse a message as a response to the question whose number it gives, or that ends `previous_reply`.
+
+    Return None if there is no such question.
+    """
     answer = _ANSWER.fullmatch(text) if len(text) <= _ANSWER_CHARS_MAX else None
     is_yes = answer[1].lower() == "yes" if answer else None
     if answer and answer[2]:

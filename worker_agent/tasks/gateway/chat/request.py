@@ -38,7 +38,11 @@ HINTS = frozenset(
         "verbosity",
     }
 )
-"""Chat clients send these unasked, and a reply is usable without them. The response names those that were ignored."""
+"""Request fields that are ignored, not refused, if the task does not take them.
+
+Chat clients send them by default, and a reply is usable without them. The response header X-Ignored-Parameters names
+those that were ignored.
+"""
 _NEUTRAL: dict[str, list[object]] = {
     "n": [1],
     "tool_choice": ["none", "auto"],
@@ -50,7 +54,10 @@ _NEUTRAL: dict[str, list[object]] = {
 }
 """The only accepted values of these fields, because a reply is always a single text."""
 _NEVER_PASSED = ("message", "user", "tools", "functions")
-"""Only the token says who the user is, and an agent runs its own tools."""
+"""Request fields that never become task arguments, even if the task has a parameter of that name.
+
+Only the token says who the user is, and an agent runs its own tools.
+"""
 _DEFAULTS: dict[str, list[object]] = {"stop": [[]], "logit_bias": [{}], "response_format": [{"type": "text"}]}
 
 
@@ -91,12 +98,12 @@ class ChatRequest(BaseModel):
 
 @dataclass(frozen=True)
 class TurnInput:
-    """What a request means for one task."""
+    """A chat request, converted to a task's arguments and, in a thread, the message to post."""
 
     arguments: str
-    """JSON. In a thread, it is without the message."""
+    """The task's arguments as JSON. In a thread they omit the message, which is in `text`."""
     ignored: list[str]
-    """What the task does not receive."""
+    """The names of the request fields that are not passed to the task."""
     digest: str
     """Identifies the whole request, including what is ignored."""
     text: str = ""

@@ -37,7 +37,7 @@ _HEADERS = {
 
 
 class ChatPageRoutes:
-    """The page's addresses are all relative, so it also works below a proxy's prefix."""
+    """Serves the chat page's files and session details. Its URLs are relative, so it works below a proxy's prefix."""
 
     def __init__(self, tasks: TaskRoutes) -> None:
         self._tasks = tasks

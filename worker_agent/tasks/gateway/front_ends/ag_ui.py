@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 Json = dict[str, Any]
 
 POSITION_KEY = "threadPosition"
-"""Where the client's `state` says how much of which thread it has seen."""
+"""The key in the client's AG-UI `state` that holds the thread's identity and the last position that it has seen."""
 _NOTICE_PREFIX = "notice/"
 """Begins the id of a message that says that a turn waits. It is no reply, and the next snapshot removes it."""
 _APPROVAL_SCHEMA = {
@@ -113,7 +113,7 @@ def tool_results(body: RunAgentInput) -> dict[str, str]:
 
 
 def page(body: RunAgentInput) -> Json:
-    """Return what the page says about itself. Raises PayloadTooLarge."""
+    """Return the task's `front_end` argument: the web page's context, state and tools. Raises PayloadTooLarge."""
     context = [{"description": each.description, "value": each.value} for each in body.context or ()]
     texts = [each.content for each in body.messages if each.role == "system" or each.role == "developer"]
     context += map(pages.instructions, texts)
@@ -135,13 +135,13 @@ class Renderer:
     def __init__(self, body: RunAgentInput) -> None:
         self.is_stale = False
         self.position = 0
-        """Up to which the client has the thread."""
+        """The position of the last thread event that the client has received."""
         self._state = body.state
         self._last_asked = next((each for each in reversed(body.messages) if each.role == "user"), None)
         self._run = {"threadId": body.thread_id, "runId": body.run_id}
         own = [each for each in body.messages if each.role not in ("system", "developer", "activity")]
         self._copy = [(each.id, "" if each.role == "user" else each.content or "") for each in own]
-        """The client's messages at the start."""
+        """The id and content of each message in the request, with "" for a user's content. A snapshot clears it."""
         self._reasoning_id = next((each.id for each in reversed(own) if each.role == "reasoning"), "")
         """The client's last reasoning message."""
         self._drafts = Drafts()
@@ -192,7 +192,7 @@ class Renderer:
         return self._close(*self._open) + [{"type": "MESSAGES_SNAPSHOT", "messages": each} for each in versions]
 
     def render(self, events: Iterable[ThreadEvent]) -> list[Json]:
-        """Return what the next events and drafts add, up to one that makes the renderer stale."""
+        """Convert thread events and drafts to AG-UI events. Stop and set `is_stale` at one that needs a snapshot."""
         out: list[Json] = []
         for event in events:
             if event.superseded_by:

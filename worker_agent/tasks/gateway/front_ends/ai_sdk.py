@@ -26,7 +26,7 @@ Json = dict[str, Any]
 
 HEADERS = {"X-Vercel-AI-UI-Message-Stream": "v1"}
 POSITION_HEADER = "X-Thread-Position"
-"""Says how much of the thread a response shows. A client may send it back as `seen`."""
+"""The response header with the last thread position that the client has. A client may send it back as `seen`."""
 _NOTICE_METADATA = {"fleet": {"isNotice": True}}
 """Marks a text that is not part of the reply. The client sends it back with that text."""
 QUESTION_TOOL = "ask_user"
@@ -117,7 +117,7 @@ class ChatBody(BaseModel):
         return Copy(message=subject.posted(), earlier_ids=earlier_ids, seen=self.seen, action=action)
 
     def page(self) -> Json:
-        """Return what the page says about itself. Raises InvalidRequest."""
+        """Return the task's `front_end` argument: the web page's context and tools. Raises InvalidRequest."""
         context = list(self.context) if isinstance(self.context, list) else [self.context]
         texts = [each.posted().text for each in self.messages if each.role == "system"]
         context += [pages.instructions(text) for text in (self.system, *texts) if text]
@@ -165,12 +165,15 @@ def _user_message(thread: str, event: ThreadEvent) -> Json:
 
 
 class ReplyRenderer:
-    """Renders one turn from its beginning. The chunks leave out what a client that continues the message has."""
+    """Converts one turn's events, from its beginning, to the AI SDK's stream chunks.
+
+    `shown` has the parts of the reply that the client already has, which are not sent again.
+    """
 
     def __init__(self, turn: str, shown: Sequence[_Part] = ()) -> None:
         self.turn = turn
         self.message: Json = {"id": turn, "role": "assistant", "parts": []}
-        """What the chunks for stored events add up to."""
+        """The reply so far as one `UIMessage`, equal to what a client assembles from the chunks of stored events."""
         self._out: list[Json] = []
         self._is_started = False
         self._drafts = Drafts()
@@ -184,7 +187,7 @@ class ReplyRenderer:
         self._front_end_calls: dict[str, str] = {}
         """The ids of the calls that the page is to run, by those of their approvals."""
         self._shown_calls: dict[str, list[_Part]] = {}
-        """By id, the latest first. Some models use an id again."""
+        """The tool call parts that the client already has, by call id, latest first. Some models reuse an id."""
         for part in reversed(shown):
             if part.tool_call_id:
                 self._shown_calls.setdefault(part.tool_call_id, []).append(part)

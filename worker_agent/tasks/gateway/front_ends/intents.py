@@ -38,11 +38,11 @@ class Copy:
 
     message: Message
     earlier_ids: Sequence[str] = ()
-    """Of the user's messages before it."""
+    """The ids of the user's messages before `message`."""
     reply_ids: Sequence[str] = ()
-    """Of the assistant's messages after it."""
+    """The ids of the assistant and tool messages after `message`."""
     seen: int | None = None
-    """The thread's position up to which the client has shown it."""
+    """The last thread position that the client has displayed, or None if the request does not say."""
     action: Action | None = None
     """What the user has done, if the protocol says that."""
     has_other_files: bool = False
@@ -70,7 +70,7 @@ class Edit:
 
 @dataclass(frozen=True)
 class Regenerate:
-    """The same, with the stored message."""
+    """Rewind the thread to the user's stored message at `position`, and answer that message again."""
 
     position: int
 

@@ -222,7 +222,7 @@ async def _carry_out(
     copy: intents.Copy | None,
     page: Callable[[], Json],
 ) -> intents.Join | intents.Refuse:
-    """Start the turn that an intent asks for, if any, and return what is left to do."""
+    """Start the turn that an intent asks for, if any. Return the turn to follow, or the refusal to send."""
     if isinstance(intent, intents.Join | intents.Refuse):
         return intent
     assert copy
@@ -276,7 +276,7 @@ async def _read_file(run: FrontEndRun, file: FileSource) -> File:
 
 
 def _ai_sdk_refusal(text: str) -> web.Response:
-    """`useChat` shows the body of an error as it is."""
+    """Return a 409 response in plain text, because `useChat` displays an error's body verbatim."""
     return web.Response(status=409, text=text)
 
 
@@ -290,7 +290,7 @@ async def _ag_ui_refusal(run: FrontEndRun, renderer: ag_ui.Renderer, refusal: in
 
 
 async def _ag_ui_busy(renderer: ag_ui.Renderer, error: TooBusy) -> Batches:
-    """Fail the run in the same way, but without the cost of a snapshot."""
+    """Yield a run that fails at once with the code "not_sent". It has no snapshot, which would add to the overload."""
     yield [renderer.start(), ag_ui.error_event(str(error), "not_sent")]
 
 

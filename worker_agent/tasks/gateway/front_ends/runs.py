@@ -16,7 +16,10 @@ HISTORY_BYTES = 3 << 20
 """`FrontEndRun.load` reads no further page beyond this size. AG-UI's client refuses an event of over 10 MiB, and a
 snapshot of the history is one event."""
 RECENT_EVENTS = 30
-"""Enough to recognize a repeated message, and a client that has missed something."""
+"""How many of a thread's last events a request loads at first.
+
+They are enough to recognize a repeated message, and a client that has missed something.
+"""
 
 
 class FrontEndRun:
@@ -29,13 +32,13 @@ class FrontEndRun:
         self.page = ThreadPage()
         """The thread as last read."""
         self.events: list[ThreadEvent] = []
-        """The result of the last `load`."""
+        """The thread's latest visible events, oldest first, as read by the last `load`."""
         self.has_earlier = False
-        """The thread has visible events before those."""
+        """Whether the thread has visible events before `events`."""
         self._ends: dict[str, ThreadEvent] = {}
         self._answered: set[str] = set()
         self._results: dict[str, str] = {}
-        """Those of the page's tools that no wait has asked for yet, by the call's id."""
+        """The results of tools that the web page has run and the handler has not waited for yet, by call id."""
 
     async def load(self, limit: int) -> None:
         """Read the last visible events, up to about HISTORY_BYTES."""

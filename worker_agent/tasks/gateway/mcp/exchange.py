@@ -53,10 +53,10 @@ from worker_agent.tasks.gateway.routes import TaskRoutes, submitting, trace_cont
 from worker_agent.tasks.gateway.threads import read_limited
 
 MESSAGE_BYTES_MAX = 4 << 20
-"""A request or a result is held and parsed as a whole, on the worker's event loop."""
+"""The largest MCP request or tool result. Each is buffered and parsed whole on the worker's event loop."""
 SERVER = types.Implementation(name="fleet-coordinator", version=__version__)
 _FORMS = ".forms"
-"""Ends the session id of a client that can ask its user."""
+"""The suffix of the session id of a client that supports form elicitation, and so can ask its user questions."""
 _CALL = "mcp-call"
 """The key in a task's trace context by which a cancellation finds it."""
 
@@ -75,9 +75,9 @@ class Exchange:
         self._may_ask = self._session.endswith(_FORMS)
         """Whether the client can ask its user."""
         self._is_modern = False
-        """Whether it speaks a revision without a handshake, and so states its capabilities in each request."""
+        """Whether the client uses an MCP revision without `initialize`, and states its capabilities in each request."""
         self._has_tasks = False
-        """Whether it has the tasks extension."""
+        """Whether the client supports MCP's tasks extension."""
         self._is_answered = False
 
     async def respond(self) -> web.StreamResponse:

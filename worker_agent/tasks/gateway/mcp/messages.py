@@ -24,7 +24,7 @@ from worker_agent.tasks.gateway.chat.text import describe_question
 Json = dict[str, Any]
 TASKS = "io.modelcontextprotocol/tasks"
 HANDSHAKE_VERSIONS = HANDSHAKE_PROTOCOL_VERSIONS[1:]
-"""The first one has no streamable HTTP."""
+"""The supported MCP revisions that begin with `initialize`. The oldest is left out: it has no streamable HTTP."""
 POLL_INTERVAL_MS = 1_000
 _NAME_PARAMETERS = {"tools/call": "name", **dict.fromkeys(("tasks/get", "tasks/update", "tasks/cancel"), "taskId")}
 _HTTP_STATUS = {
@@ -71,13 +71,13 @@ def read_envelope(request: types.JSONRPCRequest, headers: Mapping[str, str]) -> 
 
 
 def has_forms(capabilities: types.ClientCapabilities) -> bool:
-    """Return whether a client can ask its user. Without a mode, the capability stands for forms."""
+    """Return whether a client supports form elicitation, which is implied if its capability names no mode."""
     modes = capabilities.elicitation
     return modes is not None and (modes.form is not None or modes.url is None)
 
 
 def tool(definition: TaskDefinition) -> types.Tool:
-    """Describe a task."""
+    """Return the MCP tool definition for a task."""
     returned = json.loads(definition.result_schema or "{}")
     is_structured = returned.get("type") == "object" and not _returns_content(definition)
     arguments = json.loads(definition.arguments_schema or "{}")
@@ -96,7 +96,7 @@ def _returns_content(definition: TaskDefinition) -> bool:
 
 
 def tool_result(definition: TaskDefinition, result: str) -> Json:
-    """Convert a task's JSON result."""
+    """Convert a task's JSON result to an MCP `CallToolResult`."""
     if _returns_content(definition):
         return dump(types.CallToolResult.model_validate_json(result))
     value = json.loads(result)

@@ -10,11 +10,11 @@ from worker_agent.tasks.owner.store.live import OwnerAttempt
 from worker_agent.tasks.owner.store.rows import OUTPUTS, STEPS
 
 INLINE_JOURNAL_BYTES = 64 << 10
-"""A larger journal is not sent along. The instance reads it page by page."""
+"""The largest journal that is included in an assignment. The instance requests a larger one page by page."""
 
 
 def build_assignment(attempt: OwnerAttempt, context: OwnerContext, now_ms: int) -> OwnerMessage:
-    """Return the assignment of an attempt that has just been claimed."""
+    """Return the message that tells an instance to run a new attempt."""
     task = attempt.task
     row = attempt.row
     generation = attempt.home.generation.number

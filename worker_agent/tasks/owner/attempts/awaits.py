@@ -26,7 +26,7 @@ RECHECK_S_MAX = 3.0
 
 
 class Awaits:
-    """Answers attempts' requests for results."""
+    """Answers the requests of running attempts for the results of other tasks."""
 
     def __init__(self, context: OwnerContext, *, table: TaskTable, inbox: Inbox, permissions: Permissions) -> None:
         self._context = context
@@ -35,7 +35,7 @@ class Awaits:
         self._permissions = permissions
 
     def start(self, attempt: OwnerAttempt, number: int, task_id: str) -> None:
-        """Answer a request once a task has ended. Raises CoordinatorError."""
+        """Register the attempt's request `number`, to be answered when `task_id` ends. Raises CoordinatorError."""
         message = self._watch_message(attempt, task_id)
         if len(attempt.awaited) >= AWAITED_MAX:
             raise QueueFull(f"the task awaits {AWAITED_MAX} results at once; wait for some of them first")

@@ -21,9 +21,9 @@ from worker_agent.tasks.owner.store.live import LiveTask, awaited_ids
 from worker_agent.tasks.owner.store.table import TaskTable
 
 EXAMINED_MAX = 100
-"""How many of the tasks that wait with a throttled one are examined."""
+"""The most tasks that `turns_behind` examines: the throttled task, and those that are blocked with it."""
 DEPTH_MAX = 10
-"""How many levels of callers are examined for each."""
+"""How many levels of a blocked task's chain of callers are searched for a turn that awaits it."""
 
 
 class Budgets:
@@ -43,7 +43,7 @@ class Budgets:
         return is_offered and not task.parent_id and not task.schedule
 
     def result_for(self, task: task_pb2.Task, renews_unix_ms: int) -> AttemptResult:
-        """Return the result that ends a turn."""
+        """Return the attempt result that fails a turn because its user is over budget until `renews_unix_ms`."""
         latest_ms = self._context.clock.wall_ms() + 1000 * WAIT_S_MAX
         plausible_ms = min(max(0, renews_unix_ms), int(latest_ms))  # An instance has sent it.
         text = over_budget_text(self._context.catalog, task.name, plausible_ms)

@@ -33,7 +33,7 @@ class Children:
         self._permissions = permissions
 
     def request(self, attempt: OwnerAttempt, number: int, sent: ChildRequest) -> None:
-        """Start on a request for a child. Its arguments are validated first, which needs I/O. Raises Forbidden."""
+        """Start the job that validates a requested child's arguments. `on_checked` submits it. Raises Forbidden."""
         child = self._permissions.complete_child(attempt, sent)
         self._context.jobs.append(CheckChild(attempt, number, child))
 
@@ -66,7 +66,7 @@ class Children:
         self._table.save(attempt.home, attempt.row)
 
     def submit(self, attempt: OwnerAttempt, child: ChildRequest, on_reply: OnReply | None = None) -> None:
-        """Post a complete and valid child. The caller must store the attempt's row."""
+        """Link a validated child to its parent, and send it to its owner. The caller must store the attempt's row."""
         relation = Relation.DETACHED if child.is_detached else Relation.CHILD
         key = relatives.add(attempt.home, attempt.row, Relative(child.submission.id, relation))
         attempt.row.log_bytes += len(key)

@@ -77,7 +77,11 @@ class Commits:
         return True
 
     def transact(self, attempt: OwnerAttempt, write: AttemptWrite) -> bool:
-        """Like `commit`, for a write's transaction. Unless it must wait, add its outcome to the write's steps."""
+        """Commit a write's state transaction if the values that it has read are unchanged. Raises like `commit`.
+
+        Return False if it must wait for the user's pending writes. Otherwise add a step to `write` that records whether
+        it was accepted.
+        """
         home = attempt.home
         transaction = write.transaction
         read_sets.check_size(transaction)
@@ -94,7 +98,7 @@ class Commits:
         return True
 
     def _checked_children(self, attempt: OwnerAttempt, changes: TurnChanges) -> list[ChildRequest]:
-        """Return a commit's complete children. They cannot be refused later, so every check happens here."""
+        """Build and validate the submissions of a commit's delayed children, which cannot be refused later."""
         if len(changes.children) > DELAYED_CHILDREN_MAX:
             raise PayloadTooLarge(
                 f"the task commits over {DELAYED_CHILDREN_MAX} delayed children at once; submit fewer"
@@ -138,7 +142,10 @@ class Commits:
         return Mutation(key=SCHEDULE_PREFIX + name, put=definition.SerializeToString())
 
     def _note_refusal(self, attempt: OwnerAttempt, verdict: Refuse) -> None:
-        """Let the user's next tasks of this name check for room, before they pay for steps that cannot commit."""
+        """Remember that a commit has exceeded a limit of the user's state.
+
+        The user's next tasks of this name then check for space, before they pay for steps that cannot commit.
+        """
         if isinstance(verdict.error, Refused):
             refusals = self._context.refusals
             refusals.add(attempt.heard_at_s, attempt.home.user, attempt.task.name, is_full=verdict.is_full)

@@ -62,7 +62,7 @@ class Leases:
     # Starting
 
     def start(self, entry: LiveTask, instance_id: str) -> None:
-        """Claim a ready task, and send the assignment once that is durable."""
+        """Store a new attempt of a ready task, and send its assignment to the instance once that write is durable."""
         pool = self._dispatcher.pools[entry.pool]
         is_additional = pool.limits.is_additional(entry)
         offer = pool.routing.offers[instance_id]
@@ -95,7 +95,10 @@ class Leases:
         entry.home.later(self._assign, attempt, message, instance.heard_sent_s)
 
     def _assign(self, attempt: OwnerAttempt, message: OwnerMessage, claimed_s: float) -> None:
-        """Send an assignment whose claim is durable. `claimed_s` dates the claim on the instance's clock."""
+        """Send the assignment of a durable attempt, or undo the attempt if its instance no longer takes tasks.
+
+        `claimed_s` is the time on the instance's clock that was last received before the attempt was created.
+        """
         offer = attempt.offer
         if offer is None or not attempt.is_current:
             return
@@ -267,7 +270,10 @@ class Leases:
             self.tell_of_obstacle(attempt)
 
     def tell_of_obstacle(self, attempt: OwnerAttempt) -> None:
-        """Tell the readers and channels of a task and of its ancestors, and of the tasks in line behind any of them."""
+        """Notify the readers and channels of the tasks that an attempt's outage, pause or quota wait may delay.
+
+        Those are its own task, that task's ancestors, and the serial tasks that are queued behind any of them.
+        """
         home = attempt.home
         since_ms = attempt.task.outage_unix_ms or self._clock.wall_ms()
         task = attempt.task

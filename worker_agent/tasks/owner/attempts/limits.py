@@ -14,12 +14,14 @@ from worker_agent.tasks.owner.store.homes import Homes
 from worker_agent.tasks.owner.store.live import OwnerAttempt
 
 WRITE_BYTES_MAX = 13 << 20
-"""A write must fit, with other data, into a replication message of at most 16 MiB."""
+"""The size limit of one write by an attempt. It must fit, with other data, into a replication message of 16 MiB."""
 OUTPUT_BYTES_MAX = 4 << 20
 """The limit for one output value or retraction, which shares a message with the output of other users."""
 WAITING_SHARE = 4
-"""At each commit point after its first, a task's journal must be within tasks.history_bytes_max divided by this. That
-setting is also the storage budget of the whole shard."""
+"""The divisor of tasks.history_bytes_max that gives a task's journal limit at each commit point after its first.
+
+That setting is also the storage budget of the whole shard.
+"""
 USER_BUDGETS = 4
 """A user's unfinished tasks and dead letters may grow to this many times tasks.history_bytes_max in total.
 tasks.user_bytes_max does not bound them, because it is not applied to journal writes."""
@@ -92,7 +94,7 @@ def history_error(bytes_max: int) -> PayloadTooLarge:
 
 
 def _is_retraction(entry: JournalEntry) -> bool:
-    """Return whether an entry has a list of indexes that every reader will be able to send."""
+    """Return whether an entry is a valid retraction: a JSON list of output indexes that fit into a `TaskOutput`."""
     try:
         indexes = json.loads(entry.value)
         task_pb2.TaskOutput(retracted=indexes)  # Raises unless they are integers.

@@ -26,14 +26,14 @@ def is_own_key(key: str) -> bool:
 
 
 class Permissions:
-    """Checks and completes the outbox messages and children of attempts."""
+    """Authorizes the outbox messages and child submissions of attempts, and fills in their trusted fields."""
 
     def __init__(self, context: OwnerContext, table: TaskTable) -> None:
         self._context = context
         self._table = table
 
     def sign(self, attempt: OwnerAttempt, message: OutboxMessage) -> OutboxMessage:
-        """Add an outbox message's sender and the user that it is limited to, and return it.
+        """Set an outbox message's `sender_id` and, unless the task is cross-user, `only_user`. Return the message.
 
         Raises:
             Forbidden: The instance may not run the task at all.

@@ -39,7 +39,10 @@ from worker_agent.tasks.owner.store.rows import OUTPUTS, STEPS
 from worker_agent.tasks.owner.threads.reader import ThreadReader
 
 BACKLOG_BYTES_MAX = 256 << 20
-"""Requests are refused while this much is waiting to be sent. A ten-byte request can have a reply of megabytes."""
+"""The size of an instance's unsent messages above which its attempts' requests are refused.
+
+A ten-byte request can have a reply of megabytes.
+"""
 
 
 class Requests:

@@ -73,7 +73,7 @@ class Acceptance:
         committed, so the checks of storage, queue size and deadline are skipped. The submissions of one batch pass the
         same `now_ms` as their submission time. `waited_s` is how long a turn has waited for admission.
 
-        A message that is the code which a turn waits for starts no task. The submission then gets that turn's id.
+        A message with the confirmation code that a turn awaits starts no task. The submission gets that turn's id.
 
         Raises:
             InvalidRequest, QueueFull, Overloaded: It is refused.
@@ -131,7 +131,10 @@ class Acceptance:
     def _accept_control(
         self, home: Home, row: TaskRow, submission: TaskSubmission, *, control: ControlMessage, now_ms: int
     ) -> None:
-        """Store a control message with its reply. It needs no place in a queue, and withdraws nothing."""
+        """Store and answer a message that the owner handles itself, such as a request to stop.
+
+        Its task is never queued, and it withdraws no open approval.
+        """
         thread = submission.thread
         if not control.turns_to_stop:  # See `is_exempt_from_limits`.
             self._homes.check_bytes(home, 1)
@@ -146,7 +149,10 @@ class Acceptance:
         self._placement.add(LiveTask(row.task, home, self._table.source), row)
 
     def is_exempt_from_limits(self, home: Home, submission: TaskSubmission) -> bool:
-        """Return whether a submission stops a turn. A user must always be able to, and can do it only once per turn."""
+        """Return whether a submission is a stop message that cancels a turn, and so bypasses the user's limits.
+
+        A user must always be able to stop a turn, and can do so only once per turn.
+        """
         control = self._control_messages.find(home, submission)
         return control is not None and bool(control.turns_to_stop)
 

@@ -1,4 +1,4 @@
-"""Take a message that is only a code as the answer to the approval that asks for one. Pure.
+"""Take a message that is only a confirmation code as the answer to the approval that asks for one. Pure.
 
 Every client can post a message, so this needs nothing from a channel or a front end. The message starts no turn, and
 withdraws nothing. Its sender is told the id of the waiting turn, as if it had sent that turn's message again.
@@ -17,14 +17,17 @@ from worker_agent.tasks.owner.threads import rows
 
 
 class Codes:
-    """Passes codes to the turns of one shard."""
+    """Delivers the confirmation codes that users post in threads, as signals to the turns that wait for them."""
 
     def __init__(self, table: TaskTable, control: Control) -> None:
         self._table = table
         self._control = control
 
     def answer(self, home: Home, submission: TaskSubmission) -> str:
-        """Answer the thread's latest approval that takes a code, if the message is one. Return its turn's id, or ""."""
+        """Send a message that is a confirmation code to the latest open approval in its thread that asks for one.
+
+        Return the task id of that approval's turn, or "" if the message answers no approval.
+        """
         approval = self.find_approval(home, submission)
         if approval is None:
             return ""
@@ -36,7 +39,7 @@ class Codes:
         return approval.turn
 
     def find_approval(self, home: Home, submission: TaskSubmission) -> ThreadEvent | None:
-        """Return the approval that a message would answer, if any."""
+        """Return the thread's latest open approval that asks for a confirmation code, if the message is such a code."""
         if not find_code(submission.message.text) or submission.HasField("rewind"):
             return None
         head = rows.read_head(home, submission.thread)

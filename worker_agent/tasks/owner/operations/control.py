@@ -32,7 +32,7 @@ WATCHERS_MAX = 100
 
 
 class Control:
-    """Applies what callers and other tasks ask of one shard's tasks."""
+    """Signals, cancels, redrives and unpauses one shard's tasks, on behalf of callers and other tasks."""
 
     def __init__(
         self,
@@ -169,7 +169,7 @@ class Control:
         self._placement.place(home, row)
 
     def keep_replies(self, home: Home, row: TaskRow) -> None:
-        """Let a task that a changed model call has paused go on with the recorded replies to its present requests.
+        """Resume a task that a changed model call has paused, answering the changed calls with the recorded replies.
 
         Raises:
             Refused: The task is not paused, or not in a way that a recorded reply can resolve.
@@ -202,9 +202,11 @@ class Control:
             self._table.save(home, row)
 
     def keep_replies_ahead(self, home: Home, row: TaskRow, difference_id: str) -> bool:
-        """Accept a difference for a waiting task that may meet it when it wakes. Return whether this is such a task.
+        """Let a waiting task reuse its recorded model replies despite a code change that has not paused it yet.
 
-        It is replayed at once, and then waits on. So the acceptance is in its journal before the next deployment.
+        Return False if the replay mismatch `difference_id` cannot concern the task, or is already accepted for it.
+
+        The task is replayed at once and then waits again, so its journal has the acceptance before the next deployment.
 
         Raises:
             Refused: Its pool does not run exactly one version of the app.

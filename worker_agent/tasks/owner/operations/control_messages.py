@@ -21,16 +21,16 @@ from worker_agent.tasks.owner.threads import rows
 
 
 class ControlMessage(NamedTuple):
-    """What to do about a message."""
+    """The reply to a message that the owner handles itself, such as a request to stop, and the turns to cancel."""
 
     kind: controls.ControlKind
     reply: str
     turns_to_stop: tuple[str, ...] = ()
-    """Their ids, oldest first. None of them has been cancelled yet."""
+    """The task ids of the turns to cancel, oldest first. None of them has been cancelled yet."""
 
 
 class ControlMessages:
-    """Answers the control messages of one shard's threads."""
+    """Answers the messages that need no handler: a request to stop, or a typed answer to an approval with buttons."""
 
     def __init__(self, table: TaskTable, control: Control) -> None:
         self._table = table

@@ -44,7 +44,7 @@ class Expiry:
         self._table.store(entry.home, row)
 
     def expire_stored(self, home: Home, row: TaskRow) -> None:
-        """Expire a task that has waited on disk, or queue it if its time to live has since started again."""
+        """Expire an on-disk task, or queue it if the dispatcher has since restarted all times to live."""
         task = row.task
         extended_ms = self._dispatcher.ttls_restarted_ms + lifecycle.ttl_ms(task)
         if task.has_deadline or extended_ms <= self._dispatcher.clock.wall_ms():
@@ -67,7 +67,7 @@ class Expiry:
 
 
 def _held_until_ms(entry: LiveTask, now_ms: int) -> int:
-    """Return when a task was last held by its line or its user's suspension, or 0."""
+    """Return until when a task was held back by a waiting serial task or its user's suspension (Unix time), or 0."""
     if entry.home.is_suspended:
         user_held_ms = now_ms
     else:

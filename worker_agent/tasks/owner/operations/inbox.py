@@ -29,7 +29,7 @@ class Applied(NamedTuple):
 
     replies: list[AttemptReply]
     homes: set[Home]
-    """The replies must wait for the writes of these."""
+    """The homes whose pending writes must be durable before the replies are sent."""
 
 
 class Inbox:

@@ -20,11 +20,14 @@ from worker_agent.tasks.owner.threads import rows
 from worker_agent.tasks.owner.threads.transcript import Transcripts
 
 DELAY_MS = 5_000
-"""A message cannot be taken back, so none is sent for a fault that is over by then."""
+"""How long a turn must be blocked before its channel tells the user.
+
+A message cannot be taken back, so none is sent for a shorter fault.
+"""
 
 
 class ChannelNotices:
-    """Sends the notices of one shard's turns."""
+    """Tells users through their messaging channels that a turn is delayed, for example by a provider's outage."""
 
     def __init__(
         self, context: OwnerContext, *, table: TaskTable, timers: Timers, transcripts: Transcripts, reasons: Reasons
@@ -36,14 +39,20 @@ class ChannelNotices:
         self._reasons = reasons
 
     def on_accepted(self, entry: LiveTask, task: Task) -> None:
-        """Arrange for `check` of a new turn if the task ahead of it is held up. That may not be retried for long."""
+        """Schedule a delay notice for a new turn if the serial task ahead of it is blocked.
+
+        The next retry of the blocked task would schedule one too, but may be a long time away.
+        """
         head = entry.line.head if entry.line else entry
         if head is not entry and self._reasons.obstacle(task):
             blocker = self._table.row_of(head).task
             self.check_later(entry.home, task.id, blocker=blocker, since_ms=self._context.clock.wall_ms())
 
     def check_later(self, home: Home, task_id: str, *, blocker: Task, since_ms: int) -> None:
-        """Arrange for `check` of a task that `blocker` may have held up since a time. That can be the task itself."""
+        """Set a timer that calls `check` for a channel's turn, `DELAY_MS` after the Unix time `since_ms`.
+
+        `blocker` is the task that may have delayed the turn since then. It can be the turn itself.
+        """
         row = self._table.row(home, task_id) if self._context.delivery_tasks else None
         if row is None or row.task.thread not in self._context.delivery_tasks:
             return
@@ -55,7 +64,7 @@ class ChannelNotices:
             self._timers.put(home, TimerKey(since_ms + DELAY_MS, TimerKind.NOTICE, task_id))
 
     def check(self, home: Home, task_id: str) -> None:
-        """Send a turn's notice if it still waits."""
+        """Tell a channel's user that a turn is delayed, if it is still blocked and the user has not been told."""
         row = self._table.row(home, task_id)
         found = rows.find_turn(home, row.task) if row else None
         if row is None or found is None or found.turn.has_notice or found.turn.superseded_by:

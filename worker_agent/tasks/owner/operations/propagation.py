@@ -32,7 +32,7 @@ class _Started(NamedTuple):
 
 
 class Propagation:
-    """Tells the relatives of one shard's tasks."""
+    """Cancels the children of cancelled tasks, and ends the messages that finished tasks have taken."""
 
     def __init__(self, clock: Clock, *, table: TaskTable, timers: Timers, placement: Placement, outbox: Outbox) -> None:
         self._clock = clock
@@ -41,16 +41,22 @@ class Propagation:
         self._placement = placement
         self._outbox = outbox
         self.started: deque[_Started] = deque()
-        """The tasks of this tick. Their first pages usually share its write, so that their timers are never stored."""
+        """The tasks that were passed to `start` since the last `tell_started`.
+
+        Their first page of relatives is usually handled in the same write, so that their timers are never stored.
+        """
 
     def start(self, home: Home, row: TaskRow) -> None:
-        """Start from a task's first relative. The caller must store `row`."""
+        """Start passing a task's cancellation or end to children and taken messages. The caller must store `row`."""
         row.told_until = ""
         self._timers.set_for_task(home, row, self._clock.wall_ms())
         self.started.append(_Started(home, row.task.id))
 
     def tell_started(self, rows_max: int) -> int:
-        """Tell the first page of each task of this tick, for about `rows_max` rows. Return how many it took."""
+        """Call `tell_page` for each task in `started`, up to about `rows_max` rows.
+
+        Return the number of rows touched.
+        """
         spent = 0
         while spent < rows_max and self.started:
             home, task_id = self.started.popleft()
@@ -61,7 +67,10 @@ class Propagation:
         return spent
 
     def tell_page(self, home: Home, row: TaskRow) -> int:
-        """Tell a task's next relatives, and return the number of rows that this has touched."""
+        """Pass a task's cancellation or end to the next page of its children and taken messages.
+
+        Return the number of rows touched.
+        """
         task = row.task
         page = relatives.read_page(home, row, after_id=row.told_until)
         for relative in page:

@@ -21,7 +21,7 @@ from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.table import TaskTable
 
 _RELEASED_PHASES = (Phase.READY, Phase.THROTTLED, Phase.STALLED, Phase.WAKING)
-"""A task in one of these could start without passing `Placement.release` again."""
+"""The phases from which a task could start without another check for suspension in `Placement.release`."""
 
 
 class Suspension:

@@ -30,12 +30,12 @@ from worker_agent.tasks.owner.store.timers import TimerKey, TimerKind, Timers
 from worker_agent.tasks.owner.threads.deletion import ThreadDeletion
 
 _ROWS_PER_VISIT = 3
-"""About how many due timer rows a schedule keeps during a visit."""
+"""About how many fired timer rows a schedule keeps while it is being evaluated. A scan reads that many more."""
 
 
 @dataclass
 class _Page:
-    """The work on one page of a home's timer rows."""
+    """The state that accumulates while one page of a home's due timer rows is fired."""
 
     home: Home
     now_ms: int
@@ -43,7 +43,7 @@ class _Page:
     schedules: dict[str, list[TimerKey]] = field(default_factory=dict)
     """The timers that have fired, by the name of their schedule."""
     awaiting_ids: list[str] = field(default_factory=list)
-    """The suspended tasks that should ask about the tasks that they await."""
+    """The ids of the suspended tasks that are due to poll the tasks that they await."""
 
 
 class Wakeups:
@@ -79,7 +79,7 @@ class Wakeups:
         self._notices = notices
 
     def fire(self, *, until_s: float) -> None:
-        """Tell the relatives of the tasks that have just ended, and act on the due timers until a monotonic time."""
+        """Propagate new cancellations and ends to related tasks. Fire due timers until the monotonic time `until_s`."""
         now_ms = self._context.clock.wall_ms()
         room = PAGE_ROWS
         if self._propagation.started:

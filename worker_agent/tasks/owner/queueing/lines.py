@@ -14,18 +14,21 @@ from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.live import Line, LiveTask
 
 SEARCHED_MAX = 1_000
-"""The most tasks of a line that one request examines."""
+"""The most tasks in one queue of serial tasks that a request examines."""
 
 
 class Lines:
-    """The lines of one shard."""
+    """The FIFO queues (lines) in which the serial tasks of one shard's users wait."""
 
     def __init__(self) -> None:
         self.by_home: dict[Home, dict[str, Line]] = {}
-        """By home and name. No line is empty, and a home without lines is left out."""
+        """The queues of serial tasks, by home and queue name. None is empty, and a home without any is left out."""
 
     def name_for(self, entry: LiveTask, row: TaskRow) -> str:
-        """Return the name of the line that a serial task should join. Only a pool's line has no slash in its name."""
+        """Return the name of the queue that a serial task should join: one per thread, task name, stage or pool.
+
+        Only a pool's queue has no slash in its name.
+        """
         task = row.task
         if task.is_serial_in_thread and task.thread:  # A thread has one line for all pools.
             return f"/{task.thread}"
@@ -41,11 +44,11 @@ class Lines:
         return entry.pool
 
     def find(self, entry: LiveTask, row: TaskRow) -> Line | None:
-        """Return the line that a serial task would join, if it exists."""
+        """Return the queue of serial tasks that a task would join, or None if it does not exist yet."""
         return self.by_home.get(entry.home, {}).get(self.name_for(entry, row))
 
     def join(self, entry: LiveTask, name: str) -> Line:
-        """Add a task to the end of a line, and return that."""
+        """Append a serial task to its user's queue `name`, which is created if necessary. Return the queue."""
         lines = self.by_home.setdefault(entry.home, {})
         if name not in lines:
             lines[name] = Line(name)
@@ -68,5 +71,5 @@ class Lines:
                 del self.by_home[entry.home]
 
     def forget(self, home: Home) -> None:
-        """Drop a home's lines."""
+        """Drop all of a user's queues of serial tasks from memory."""
         self.by_home.pop(home, None)

@@ -30,14 +30,14 @@ from worker_agent.tasks.owner.store.table import TaskTable
 PAGE_BYTES = 256 << 10
 """A reply to `take` includes no further messages once their arguments have this total size."""
 PAGE_BLOB_BYTES = 64 << 20
-"""The same limit for arguments that are stored as blobs, which the handler downloads."""
+"""The total size of blob arguments at which a reply to `take` is full. The handler must download these blobs."""
 UNSTORED_OUTPUTS_MAX = 50_000
 """An upper bound for the output values that are not stored yet: a handler blocks at 512 KiB of them, and each takes
 over 11 bytes."""
 
 
 class Messages:
-    """Lets turns take messages, and messages interrupt turns."""
+    """Lets a running serial task take over the tasks queued behind it (messages), and lets new ones interrupt it."""
 
     def __init__(self, dispatcher: Dispatcher, *, table: TaskTable, placement: Placement, followers: Followers) -> None:
         self._dispatcher = dispatcher
@@ -46,7 +46,7 @@ class Messages:
         self._followers = followers
 
     def take(self, attempt: OwnerAttempt, request: TakeRequest) -> list[Task]:
-        """Reserve messages for a running task, and return their ids and arguments in order."""
+        """Reserve queued tasks for a handler's `ctx.take_pending`, and return their ids and arguments in order."""
         taker = attempt.entry
         line = taker.line
         if line is None or taker.stage:  # Each item of a pipeline needs a result of its own for the next stage.

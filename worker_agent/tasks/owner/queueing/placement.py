@@ -1,4 +1,4 @@
-"""Put a task that is not running where its state belongs. Pure.
+"""Queue, finish or evict a task that is not running, according to its state. Pure.
 
 Except when a turn takes it as a message, every change of such a task's state ends in `place`, which stores the row and
 chooses one of three places:
@@ -32,7 +32,7 @@ from worker_agent.tasks.owner.store.table import NEVER_STORED, TaskTable
 from worker_agent.tasks.owner.store.timers import Timers
 
 IN_MEMORY_MS = 300_000
-"""A task stays in memory through a retry's delay, or a wait under a deadline, of up to this length."""
+"""The longest retry delay, or wait under a deadline, during which a task is kept in memory."""
 RECHECK_MS_MIN = 3_000
 RECHECK_MS_MAX = 3_600_000
 """Bounds of the interval at which a suspended task polls the tasks that it awaits. The interval doubles each time."""
@@ -81,7 +81,7 @@ class Placement:
         self.place(entry.home, row)
 
     def place(self, home: Home, row: TaskRow) -> None:
-        """Store a task that has changed state and is not running, and put it where its new state belongs."""
+        """Store a task that has changed state and is not running. Finish it, queue it, or evict it until it is due."""
         task = row.task
         entry = self._table.entries.get(task.id)
         if task.state in model.FINAL_STATES:
@@ -132,7 +132,7 @@ class Placement:
         return entry
 
     def _take_place(self, entry: LiveTask, row: TaskRow) -> None:
-        """Give a task a place behind its user's other tasks, unless it has one. A serial task joins its line."""
+        """Set `row.place`, a task's position in the queue order, unless it has one. A serial task joins its `Line`."""
         if entry.has_wait and not entry.line:  # It gets a new place when it wakes.
             row.place = 0
             row.line = ""
@@ -143,14 +143,14 @@ class Placement:
                 self._lines.join(entry, row.line)
 
     def pool_of(self, task: Task) -> str:
-        """Return the pool that should run a task. A deployment may have moved its name."""
+        """Return the pool that should run a task. A deployment may have moved its handler to another pool."""
         definitions = self._context.catalog.tasks
         return definitions[task.name].pool if task.name in definitions else task.pool
 
     # The phases of a task in memory
 
     def queue(self, entry: LiveTask) -> None:
-        """Release a stored task if it is due, or let it wait for its time."""
+        """Pass a task in memory to `release` if it is due. Otherwise mark it as suspended or delayed."""
         self._timers.unarmed.append(entry)
         if entry.has_wait:  # Even if it is due: its row must change too, and only `place` ends a wait.
             self.move(entry, Phase.SUSPENDED)
@@ -162,7 +162,7 @@ class Placement:
                 entry.line.held_until_ms = entry.due_ms
 
     def release(self, entry: LiveTask) -> None:
-        """Make a due task ready, unless its line, its user's suspension or its resident holds it back."""
+        """Give a due task to the dispatcher, unless an earlier serial task, a suspension or its resident blocks it."""
         line = entry.line
         if line and entry.phase is Phase.SUSPENDED:
             line.held_until_ms = self._clock.wall_ms()
@@ -190,7 +190,10 @@ class Placement:
             self._context.jobs.append(Recheck(shard, [head.id]))
 
     def _promote_ahead(self, entry: LiveTask, line: Line) -> None:
-        """Lend a new task's class to those that it waits for. A message must not wait in the class of a heartbeat."""
+        """Raise the serial tasks ahead of a new task to its priority class (priority inheritance).
+
+        Otherwise a user's message would wait at the priority of a background task, such as a heartbeat.
+        """
         from_last = reversed(line.tasks)
         if next(from_last) is not entry:  # It lent its class when it joined, or in `lend_classes`.
             return
@@ -200,7 +203,10 @@ class Placement:
             self._lend_class(entry, to=ahead)
 
     def lend_classes(self) -> None:
-        """Promote the tasks of all lines after a takeover. A lent class is not stored."""
+        """Raise each serial task to the most urgent priority class behind it, after a takeover.
+
+        Inherited priorities are not stored, so a new owner must compute them again.
+        """
         for lines in self._lines.by_home.values():
             for line in lines.values():
                 most_urgent = next(reversed(line.tasks))
@@ -210,7 +216,10 @@ class Placement:
                         most_urgent = entry
 
     def _borrow_class(self, head: LiveTask, line: Line) -> None:
-        """Promote a task that was running or waiting when others joined its line. They have promoted the next."""
+        """Raise the first serial task of a queue to the priority class of the next one that waits for it.
+
+        It inherited no priority while it was running or waiting. The next task has inherited that of all later ones.
+        """
         for behind in line.tasks:
             if behind.phase is Phase.SERIAL:
                 self._lend_class(behind, to=head)
@@ -278,7 +287,9 @@ class Placement:
             self.leave_line(entry, outputs)
 
     def leave_line(self, entry: LiveTask, outputs: int) -> None:
-        """Remove a task from its line, if any. If it was the head, free its reserved messages and release the next.
+        """Remove a task from its queue of serial tasks, if any.
+
+        If it was the first, requeue the messages that it has taken without committing, and let the next task run.
 
         `outputs` is the number of the task's output entries, which the readers of those messages may have seen.
         """

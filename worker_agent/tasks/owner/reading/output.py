@@ -29,7 +29,10 @@ VOID_MAX = 100_000
 
 
 class OutputCursor:
-    """A reader's place in a task's output, which starts after `after`. `watch` gets the ids of the tasks to watch."""
+    """A reader's position in a task's output, which starts after `after`.
+
+    It calls `watch` with the ids of the tasks whose changes the reader must be notified of.
+    """
 
     def __init__(self, table: TaskTable, home: Home, *, after: TaskOutput, watch: Callable[[set[str]], None]) -> None:
         self._table = table
@@ -37,18 +40,24 @@ class OutputCursor:
         self._after = after
         self._watch = watch
         self.source_id = ""
-        """Empty until the first read of a stage."""
+        """The id of the task whose output is read: the followed task, or the one that has taken it.
+
+        It is empty until the first read of a stage.
+        """
         self._stage = 0
         self._offset = 0
         self._index = 0
         """The index of the last entry that was read."""
         self._unverified_attempt = 0
-        """The attempt in the cursor that the reader resumed from, until its last value is known to have survived."""
+        """The attempt number in the cursor from which the reader has resumed.
+
+        It becomes 0 once `_verify` has checked whether a failover lost output that the reader has seen.
+        """
         self._skipped: set[int] = set()
         """The indexes of values that were retracted before this reader reached them."""
 
     def read(self, row: TaskRow, update: TaskUpdate) -> bool:
-        """Add the next page of a task or stage to an update, and return whether there may be more."""
+        """Add the next page of a task's output to `update`, and return whether there may be more."""
         task = row.task
         self._stage = task.pipeline.stage
         if self._stage < self._after.stage:  # The reader has seen all of this stage.

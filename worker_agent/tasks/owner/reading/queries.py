@@ -36,12 +36,12 @@ class IndexPage(NamedTuple):
 
 
 def covers(scope: Scope, task: Task) -> bool:
-    """Return whether a caller may know of a task."""
+    """Return whether a caller's access scope includes a task's user and its task or pipeline name."""
     return scope.covers(task.user, task.pipeline.definition.name or task.name)
 
 
 class Queries:
-    """Answers questions about one shard's tasks."""
+    """Reads the records, statuses and journals of one shard's tasks."""
 
     def __init__(self, context: OwnerContext, *, table: TaskTable, reasons: Reasons) -> None:
         self._context = context

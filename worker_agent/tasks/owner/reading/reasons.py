@@ -28,7 +28,7 @@ from worker_agent.tasks.owner.store.table import TaskTable
 
 CHILDREN_EXAMINED = 5
 RELATIVES_DEPTH_MAX = 3
-"""A caller learns of the outages and pauses of descendants down to this level."""
+"""How many levels of awaited descendants are searched for an outage or pause to report to a task's caller."""
 SUSPENDED_REASON = "its user is suspended; see `clusterctl users resume`"
 _AWAITS_PROVIDER = "it waits for a provider, and is retried for up to an hour"
 _AWAITS_CALLS = f"waits for its user's other model calls{CAUSE}they hold quota until they end, even after a stop"
@@ -38,9 +38,9 @@ class Obstacle(NamedTuple):
     """Why a task cannot go on."""
 
     kind: NoticeKind
-    """Selects the text for its user."""
+    """The category of the cause, which selects the notice that the task's user gets."""
     reason: str
-    """For an operator."""
+    """The detailed explanation for operators, which becomes the task's `waiting_reason`."""
 
 
 class Reasons:
@@ -54,7 +54,7 @@ class Reasons:
         self._residents = residents
 
     def obstacle(self, task: Task, depth: int = 0) -> Obstacle | None:
-        """Return the obstacle that blocks a task or one that it awaits."""
+        """Return the outage, pause, suspension or quota wait that blocks a task or one that it waits for, or None."""
         home = self._homes.find(task.user) if task.user else None
         if home and home.is_suspended:
             return Obstacle("paused", SUSPENDED_REASON)
@@ -69,7 +69,7 @@ class Reasons:
         return self._queued_obstacle(task, entry, depth)
 
     def notice(self, task: Task, obstacle: Obstacle) -> str:
-        """Return what a task's user is told of its obstacle."""
+        """Return the text that tells a task's user why the task is delayed."""
         return notice_text(self._context.catalog, task.name, obstacle.kind)
 
     def _awaited_obstacle(self, task: Task, entry: LiveTask | None, depth: int) -> Obstacle | None:
@@ -144,7 +144,7 @@ class Reasons:
 
 
 def may_have_obstacle(attempt: OwnerAttempt) -> bool:
-    """Return False for an attempt that simply runs, without reading any row."""
+    """Return whether an attempt reports a blocked model call, awaits tasks or was paused. This reads no row."""
     return bool(_reported_obstacle(attempt) or attempt.awaited or attempt.task.pauses)
 
 

@@ -60,7 +60,7 @@ class TaskFollower(Subscriber):
         self._queries = queries
         self._reasons = reasons
         self._item = Task(id=row.task.id, name=row.task.name, user=row.task.user, priority=row.task.priority)
-        """What the reader has asked for, as far as it is needed if the rows are erased."""
+        """The followed task's id, name, user and priority, from which its final record is built after an erasure."""
         self._stage_id = row.task.id
         """The task that is being read. For a pipeline item, it moves on to the later stages."""
         self._cursor: OutputCursor | None = None
@@ -137,7 +137,7 @@ class TaskFollower(Subscriber):
         self._wake(self)
 
     def _pull_waits(self, task: Task, update: TaskUpdate) -> None:
-        """Watch an unfinished task, and add its new obstacle and questions."""
+        """Subscribe to an unfinished task's changes, and add any new waiting reason and questions to `update`."""
         if task.id not in self.subjects:
             source_id = self._cursor.source_id if self._cursor else ""
             self._followers.watch(self, {task.id, source_id or task.id})

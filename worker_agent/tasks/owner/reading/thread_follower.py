@@ -26,11 +26,11 @@ from worker_agent.tasks.owner.threads.turns import draft_of
 
 
 class _SentDraft(NamedTuple):
-    """What a reader has of a turn's draft."""
+    """How much of a turn's message in progress has been sent to a reader."""
 
     id: str
     pieces: list[Piece]
-    """The draft's own list. If the draft has another one now, something was retracted."""
+    """The list object `Draft.pieces` at the last send. If the draft has another list now, output was retracted."""
     sent_count: int
 
 
@@ -59,12 +59,12 @@ class ThreadFollower(Subscriber):
         self._head = ThreadRow()
         """The latest version of the thread's row that is known to be durable."""
         self._sent: dict[str, _SentDraft] = {}
-        """By turn."""
+        """By a turn's task id, how much of its message in progress has been sent to the reader."""
         self._is_new = True
-        """Until it has first caught up, the reader may have a draft from an earlier connection."""
+        """Whether the reader has yet to catch up for the first time. It may hold a draft from an earlier connection."""
         self._untold: list[ThreadEvent] = []
         self._told: dict[str, set[str]] = {}
-        """The notices so far, by turn."""
+        """By a turn's task id, the texts of the `waiting` events that were already sent or queued for this reader."""
         followers.watch(self, {rows.follower_key(self._thread)})
 
     def on_change(self) -> None:

@@ -1,5 +1,7 @@
 """Read and write the rows of one home, and delay side effects until the writes are durable. Pure.
 
+A *home* is a user, or a system key that holds tasks without a user.
+
 1. Writes collect in batches. Each batch is one atomic write, and a home's batches complete in order.
 2. `get`, `scan` and `keys` see every write so far, durable or not. `read` sees only the applied rows.
 3. Whatever tells the outside of a change goes through `later`, and so waits for all writes before it.
@@ -40,7 +42,7 @@ class UserState(Protocol):
 
 @dataclass(slots=True, eq=False)
 class Shard:
-    """The storage under one owner's homes. The next owner of the same shard gets a new object."""
+    """One owner's handle on its shard: a reader, and the unsubmitted writes. The next owner gets a new object."""
 
     reader: Callable[[], Reader]
     state: UserState
@@ -75,7 +77,7 @@ class RowBatch:
 
     home: Home
     rows: dict[str, bytes | None] = field(default_factory=dict)
-    """None deletes a row."""
+    """The values to write, by row key. None deletes a row."""
     size_bytes: int = 0
     state_writes: list[PendingWrite] = field(default_factory=list)
     """The changes to the user's state that are among the rows."""
@@ -94,7 +96,7 @@ class Home:
         self.hash = key_hash(name)
         self.user = "" if name.startswith(SYSTEM_PREFIX) else name
         self._batches: deque[RowBatch] | None = None
-        """The incomplete batches, in order."""
+        """The write batches that are not complete yet, oldest first, or None if there are none."""
         self._open: RowBatch | None = None
         self._last_batch_of: dict[str, RowBatch] = {}
         """By key, the latest incomplete batch that writes it."""
@@ -106,9 +108,12 @@ class Home:
 
         # Summaries of rows, which save reading them.
         self.live_bytes = 0
-        """What its tasks in memory count towards tasks.user_bytes_max."""
+        """The stored size of this home's tasks that are in memory. It counts towards tasks.user_bytes_max."""
         self.timer_ms: float = math.inf
-        """When its alarm is due. `Timers` finds any earlier timer row through the shard's key index."""
+        """The Unix time at which this home's timer rows are next checked, or infinity.
+
+        `Timers` finds any earlier timer row through the shard's key index.
+        """
 
         self.resumed_ms = 0
         """When this owner last resumed the suspended user. The time to live of the user's tasks counts from then."""
@@ -128,7 +133,7 @@ class Home:
                 self.is_suspended = False
 
     def task_id(self, token: str) -> str:
-        """Return the id of the task that has a token here."""
+        """Return a full task id, which is this home's key hash followed by `token`."""
         return f"{self.hash:016x}-{token}"
 
     def is_home_of(self, task_id: str) -> bool:
@@ -138,7 +143,7 @@ class Home:
     # Reading
 
     def read(self, query: Callable[[Reader], T]) -> T:
-        """Run a query on the applied rows."""
+        """Call `query` with the shard's reader, which does not see pending writes, and return its result."""
         try:
             return query(self.shard.reader())
         except CorruptData as error:
@@ -181,7 +186,7 @@ class Home:
         return [key for key, _ in rows[:limit]]
 
     def unsaved_keys(self, prefix: str) -> list[str]:
-        """Return the keys with a prefix that incomplete batches store."""
+        """Return the keys with a prefix that have a pending write, other than a deletion."""
         return [key for key, value in self._unsaved(prefix).items() if value is not None]
 
     def _unsaved(self, prefix: str) -> dict[str, bytes | None]:
@@ -226,7 +231,7 @@ class Home:
         self.shard.state.has_state_writes = True
 
     def later(self, effect: Callable[..., object], *arguments: object) -> None:
-        """Call a function once all changes so far are durable, and this owner is known to be current."""
+        """Call a function once this home's changes so far are durable, and this worker is confirmed as the primary."""
         batch = self._open or self.batch
         batch.effects.append(partial(effect, *arguments))
 
@@ -255,7 +260,7 @@ class Home:
 
     @property
     def is_writing(self) -> bool:
-        """Whether any batch is incomplete."""
+        """Whether this home has a write or a read barrier that has not completed yet."""
         return bool(self._batches)
 
 

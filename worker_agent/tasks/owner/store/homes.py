@@ -1,4 +1,4 @@
-"""The homes that an owner has in memory, and the totals of all. Pure.
+"""Cache a shard's `Home` objects, and count their tasks that are only on disk. Pure.
 
 1. A home is loaded when it is first used. `release_unused` drops it once nothing refers to it. So a name never has two
    `Home` objects, however long a request or a job keeps one.
@@ -28,19 +28,22 @@ from worker_agent.tasks.owner.store.rows import TOTALS
 
 COUNTED_PER_PAGE = 100
 _SAME_HASH_MAX = 16
-"""The most users with one key hash whose tasks are found by id. Even two occur only on purpose."""
+"""The most users with the same key hash that a lookup by task id examines. Collisions occur only on purpose."""
 
 
 class _Counted(NamedTuple):
-    """What the dispatcher has been given a count of."""
+    """The key under which a count of tasks that are not in memory was reported to the dispatcher."""
 
     counted_as: str
     user: str
-    """Empty except for delayed tasks, which count towards their user's share of a queue, and so are limited."""
+    """The user id for delayed tasks, which count towards their user's share of a queue. Empty for other tasks."""
 
 
 class Homes:
-    """The homes of one shard. `corrupt` has the errors of those that must not be read."""
+    """Loads and caches the `Home` of each user or system key in one shard.
+
+    `corrupt` maps the names of the homes that must not be read to their errors.
+    """
 
     def __init__(self, shard: Shard, dispatcher: Dispatcher, corrupt: Mapping[str, CorruptData]) -> None:
         self._shard = shard
@@ -49,24 +52,27 @@ class Homes:
         self._is_closed = False
         self.by_name: dict[str, Home] = {}
         self.by_hash: dict[int, list[Home]] = {}
-        """A task's id has only the key hash of its home, which two names may share."""
+        """The loaded homes by key hash, for lookups by task id. Two homes may have the same hash."""
         self.gate = Home(JOURNAL_PREFIX, shard)
-        """An empty home. Replies that concern no real home use its `later` to confirm that this owner is current."""
+        """A placeholder `Home` without rows, for reads and replies that concern no single user.
+
+        Its `later` is a read barrier: the callback runs once this worker is confirmed to still be the shard's primary.
+        """
         self.stored_bytes = 0
         """An estimate of the size of the shard's tasks, which errs on the high side. A sweep corrects it."""
         self.on_over_budget: Callable[[], None] = lambda: None
         """Called when a task ends while `stored_bytes` exceeds tasks.history_bytes_max."""
         self.is_counted = False
-        """Whether the dispatcher has the totals of all homes."""
+        """Whether the stored task counts of all homes have been reported to the dispatcher since the takeover."""
         self._counted_through = ""
         self._counted_early: set[str] = set()
-        """The homes after `_counted_through` that have been loaded."""
+        """The names of the homes whose task counts were reported on loading, before `count_page` reached them."""
         self._reported = Counter[_Counted]()
 
     # Homes in memory
 
     def get(self, name: str) -> Home:
-        """Return a home, which must be in this shard. Raises CorruptData."""
+        """Return the home of a user id or system key in this shard, loading it if necessary. Raises CorruptData."""
         home = self.by_name.get(name)
         if home:
             return home
@@ -147,7 +153,7 @@ class Homes:
         return [IndexedKey(key, home.name) for home in writing for key in home.unsaved_keys(prefix)]
 
     def having(self, prefix: str) -> Iterator[Home]:
-        """Load and yield each home that has a key with a prefix, once. Leaves out those that `find` does."""
+        """Load and yield each home that has a key with a prefix, once. Skip those that are corrupt or being erased."""
         seen: set[str] = set()
         for entries in (self.unsaved_keys(prefix), self.walk(prefix)):
             for entry in entries:
@@ -165,7 +171,7 @@ class Homes:
     # Totals
 
     def count_page(self) -> None:
-        """Give the dispatcher the totals of some more homes. Call it until `is_counted`."""
+        """Report the stored task counts of the next page of homes to the dispatcher. Call it until `is_counted`."""
         after = IndexedKey(TOTALS, self._counted_through)
         page = self.gate.read(lambda reader: reader.scan_index(TOTALS, COUNTED_PER_PAGE, after=after))
         for entry in page:
@@ -179,7 +185,10 @@ class Homes:
             self._counted_early = set()
 
     def count(self, home: Home, counted_as: str, size_bytes: int, sign: int) -> None:
-        """Add something that is not in memory to its home's totals (`sign` is 1), or remove it (-1)."""
+        """Add an on-disk task or a failing resident to its home's totals (`sign` is 1), or remove it (-1).
+
+        `counted_as` is the encoded `RestingKey` under which it is counted.
+        """
         totals = home.totals
         totals.bytes += sign * size_bytes
         totals.counts[counted_as] += sign

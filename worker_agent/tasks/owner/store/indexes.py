@@ -22,7 +22,7 @@ from worker_agent.tasks.owner.store.rows import INDEX, index_key
 
 
 class Index(enum.StrEnum):
-    """The KIND in an index key."""
+    """The indexes that list on-disk tasks by state. Each value is the KIND in `index/KIND/SEQUENCE/TOKEN`."""
 
     WAITING = "waiting"
     DONE = "done"
@@ -43,12 +43,12 @@ _COUNTED_KINDS = {
     Index.FAILED: ("failed",),
     Index.OVER_LIMIT: ("expired",),
 }
-"""The kinds under which a home's totals count the tasks of an index."""
+"""By index, the values of `RestingKey.kind` under which `Home.totals` counts the index's tasks."""
 _SCAN_ROWS = 128
 
 
 class IndexEntry(NamedTuple):
-    """What an index key says of a task."""
+    """A task's sequence number and id, parsed from its index key."""
 
     sequence: int
     task_id: str
@@ -68,7 +68,7 @@ class Retained(NamedTuple):
     """The value of a finished task's index entry. It lets a sweep pass over a task without reading its row."""
 
     since_ms: int
-    """When its retention period starts."""
+    """The Unix time at which the task's retention period starts, which is normally when it ended."""
     size_bytes: int
 
     @classmethod

@@ -1,4 +1,4 @@
-"""A task's arguments, and its three logs: steps, output and lines. Pure.
+"""A task's arguments, and its three logs: steps, output and log lines. Pure.
 
 Entries are numbered from 1, and the task's row has the length of each log. A log row has consecutive entries, and its
 key ends with the index of its last one, so a scan after index N starts at the row that has entry N + 1.
@@ -21,17 +21,23 @@ from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.rows import ARGUMENTS, LINES, OUTPUTS, PAGE_BYTES, RETRACTIONS, STEPS, log_prefix
 
 INLINE_CHARS = 512
-"""Longer arguments get a row of their own, because a running task's row is written with each step."""
+"""The longest arguments that are stored within a task's row.
+
+Longer ones get a row of their own, because a running task's row is rewritten with each step.
+"""
 ROW_BYTES = 256 << 10
-"""A JournalBatch ends once it has this size."""
+"""The uncompressed size at which a journal row (a JournalBatch) is full, and further entries start a new row."""
 TAIL_BYTES = 768
-"""A log's last row is rewritten up to this size. A larger row would need an overflow page in SQLite."""
+"""The size up to which new entries are merged into a log's last row. A larger row needs an overflow page in SQLite."""
 TAIL_CONTENT_BYTES = 8 << 10
-"""The same for the last row of the output before compression. Each rewrite compresses all of it again."""
+"""The uncompressed size up to which new output is merged into the output log's last row.
+
+Each merge compresses the whole row again.
+"""
 PAGE_ENTRIES = 1_000
 _SCAN_ROWS = 16
 _ENTRY_OVERHEAD_BYTES = 2
-"""An entry's tag and length. With them, even an empty entry counts towards the limits."""
+"""The size of a journal entry's protobuf tag and length. With it, even an empty entry counts towards the limits."""
 _INDEX_CHARS = 8
 
 
@@ -86,18 +92,18 @@ def read_log(home: Home, row: TaskRow, log: str, *, after: int) -> list[bytes]:
 
 
 def read_outputs(home: Home, row: TaskRow, *, after: int) -> list[JournalEntry]:
-    """Like `read_log`, for the output, which the owner has checked and can decode."""
+    """Return a page of the stored output entries after index `after`, decoded. They were validated on arrival."""
     return list(map(JournalEntry.FromString, read_log(home, row, OUTPUTS, after=after)))
 
 
 def decode_batch(stored: bytes) -> JournalBatch:
-    """Return a row of a log with its entries."""
+    """Parse a stored journal row, decompressing it if necessary."""
     batch = JournalBatch.FromString(stored)
     return JournalBatch.FromString(zlib.decompress(batch.compressed)) if batch.compressed else batch
 
 
 def _compress(plain: bytes) -> bytes:
-    """Return the shorter form of a serialized JournalBatch."""
+    """Return a serialized JournalBatch in compressed form, or unchanged if compression does not shorten it."""
     compressed = JournalBatch(compressed=zlib.compress(plain, level=1)).SerializeToString()
     return min(plain, compressed, key=len)
 
@@ -137,7 +143,7 @@ class _Tail(NamedTuple):
 
     entries: Sequence[bytes]
     saved_bytes: int
-    """By compression."""
+    """The number of bytes that compression has saved in this row."""
 
 
 class UnsavedJournal:
@@ -152,9 +158,9 @@ class UnsavedJournal:
         self.consumed: list[str] = []
         """The ids of the signals that the handler has taken."""
         self.size_bytes = 0
-        """The size of the writes that all this came with."""
+        """The total size of the `AttemptWrite` messages whose entries are not stored yet."""
         self._tails: dict[str, _Tail] = {}
-        """Each log's last row, while that is small. New entries join it, to save rows."""
+        """By log (STEPS, OUTPUTS or LINES), its last stored row, while that is small enough to take new entries."""
 
     def write(self) -> None:
         """Write the logs, and update the task's row to match. The caller must store that row in the same batch."""

@@ -21,8 +21,11 @@ from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.journal import UnsavedJournal
 
 STORE_S = 4.75
-"""How long a lazy write may stay in memory. Adding `node.CHECK_S`, it is stored within five seconds. Most replies end
-sooner, so their output needs no commit of its own."""
+"""How long a write that the handler does not wait for, such as streamed output, may stay only in memory.
+
+Adding `node.CHECK_S`, it is stored within five seconds. Most replies end sooner, so their output needs no commit of its
+own.
+"""
 
 
 class LiveTask(QueueEntry):
@@ -39,7 +42,7 @@ class LiveTask(QueueEntry):
         self.resident = task.awaited_resident
         """The name of the resident that the task needs, if its last attempt said so."""
         self.draft: Draft | None = None
-        """The draft of a thread's turn. It is built on first use."""
+        """For a thread's turn, the text streamed since its last stored message. It is built on first use."""
 
 
 class Line:
@@ -51,14 +54,19 @@ class Line:
         self.names = Counter[str]()
         """How many of the tasks have each name."""
         self.reserved: dict[LiveTask, int] = {}
-        """The messages that the head has taken and not committed. Each has the number of values that an earlier owner
-        may have shown to its readers without storing them."""
+        """The queued tasks that the first task has taken with `ctx.take_pending`, and has not committed yet.
+
+        Each maps to the most output values that an earlier owner may have streamed to its readers without storing them.
+        """
         self.held_until_ms = 0
-        """When the head's last intentional wait ends. The time to live of the tasks behind it counts from then."""
+        """The Unix time at which the first task's latest intentional wait ends, such as a sleep or a retry delay.
+
+        The time to live of the tasks behind it counts from then.
+        """
 
     @property
     def head(self) -> LiveTask:
-        """The task that may run."""
+        """The first task in the queue, which is the only one that may run."""
         return next(iter(self.tasks))
 
 
@@ -78,7 +86,7 @@ class OwnerAttempt(Claim):
         # The lease: attempts/leases.py.
         self.is_current = True
         self.offer: Offer | None = None
-        """Set until the assignment has been sent."""
+        """The instance's advertised capacity in which this attempt reserves a slot, until the assignment is sent."""
         self.granted_at_s = now_s
         self.reclaimed_at_s = now_s
 
@@ -90,7 +98,10 @@ class OwnerAttempt(Claim):
         self.unsaved = UnsavedJournal(entry.home, row)
         self.store_at_s = math.inf
         self.hidden_from: float = math.inf
-        """The index of the first retraction that is not durable. A crash must not undo one that a reader has seen."""
+        """The output index from which readers get nothing yet: that of the first retraction that is not durable.
+
+        It is infinity if there is none. A crash must not undo a retraction that a reader has seen.
+        """
 
         # Requests: attempts/requests.py and attempts/awaits.py.
         self.held_reply_bytes = 0
@@ -108,7 +119,10 @@ class OwnerAttempt(Claim):
 
     @property
     def is_paused(self) -> bool:
-        """Whether it retries a paused task, and has not got past the difference. Callers see such a task as waiting."""
+        """Whether this attempt retries a task that a replay mismatch has paused, and has not got past the mismatch.
+
+        Callers see such a task as waiting.
+        """
         return self.task.pauses > 0 and not self.report.has_replayed
 
     # Messages to the instance. Each is sent once the changes so far are durable.
@@ -119,7 +133,7 @@ class OwnerAttempt(Claim):
         self.home.later(self.instance.send, message)
 
     def notify(self, notice: AttemptNotice) -> None:
-        """Send a notice."""
+        """Send the attempt's instance a notice, such as a new signal or a cancellation."""
         self.send(OwnerMessage(notice=notice))
 
     def revoke(self, reason: str) -> None:
@@ -127,13 +141,16 @@ class OwnerAttempt(Claim):
         self.send(OwnerMessage(revocation=reason))
 
     def ask_to_yield(self) -> None:
-        """Ask the attempt to suspend at a commit point for a task behind it in line. Do nothing if it never waited."""
+        """Ask the attempt to suspend at a commit point, so that the user's next serial task can run.
+
+        Do nothing if the attempt has never waited.
+        """
         if self.has_waited and not self._must_yield:
             self._must_yield = True
             self.notify(AttemptNotice(must_yield=True))
 
     def reply(self, number: int, reply: AttemptReply) -> None:
-        """Answer the request with a number."""
+        """Send the reply to the attempt's request `number`, once the changes so far are durable."""
         reply.number = number
         size_bytes = reply.ByteSize()
         self.held_reply_bytes += size_bytes
@@ -162,7 +179,7 @@ class OwnerAttempt(Claim):
         self.store_at_s = min(self.store_at_s, self.heard_at_s + STORE_S)
 
     def flush(self) -> None:
-        """Write what is only in memory, and ack the writes that it came with. The caller must store the row."""
+        """Write the buffered journal entries, and ack the attempt's writes. The caller must store the task's row."""
         self.unsaved.write()
         self.store_at_s = math.inf
         if self.applied_write > self.row.last_write:

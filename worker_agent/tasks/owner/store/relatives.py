@@ -14,7 +14,7 @@ from worker_agent.tasks.owner.store.rows import RELATIVES, log_prefix
 
 
 class Relation(enum.Enum):
-    """The value of a relative's row."""
+    """How a task is related to the parent or taker that lists it. It is stored as the value of the relative's row."""
 
     CHILD = b"child"
     DETACHED = b"detached"
@@ -24,14 +24,14 @@ class Relation(enum.Enum):
 
 
 class Relative(NamedTuple):
-    """One relative of a task."""
+    """A child of a task, or a queued task (a message) that it has taken with `ctx.take_pending`."""
 
     id: str
     relation: Relation
 
 
 def add(home: Home, row: TaskRow, relative: Relative) -> str:
-    """Record a relative, and return the key of its row. The caller must store `row`."""
+    """Record a child or taken message of the task in `row`, and return the new key. The caller must store `row`."""
     key = log_prefix(row) + RELATIVES + relative.id
     home.put(key, relative.relation.value)
     row.has_relatives = True
@@ -39,12 +39,12 @@ def add(home: Home, row: TaskRow, relative: Relative) -> str:
 
 
 def remove(home: Home, row: TaskRow, relative_id: str) -> None:
-    """Forget a relative."""
+    """Delete the row that links a task to one of its children or taken messages."""
     home.put(log_prefix(row) + RELATIVES + relative_id, None)
 
 
 def read_page(home: Home, row: TaskRow, after_id: str = "") -> list[Relative]:
-    """Return up to `PAGE_ROWS` of a task's relatives, in the order of their ids."""
+    """Return up to `PAGE_ROWS` of a task's children and taken messages after `after_id`, ordered by id."""
     if not row.has_relatives:
         return []
     prefix = log_prefix(row) + RELATIVES

@@ -64,5 +64,5 @@ def log_prefix(row: TaskRow) -> str:
 
 
 def index_key(row: TaskRow) -> str:
-    """Return the key that lists a task."""
+    """Return the key of a task's entry in the index that `row.index` names."""
     return f"{INDEX}{row.index}/{row.task.sequence:014x}/{token_of(row.task.id)}"

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 PER_MS = 1000
-"""A sequence number is at least its time in microseconds, so the numbers of different owners sort by time."""
+"""Sequence numbers per millisecond.
+
+A sequence number is at least its Unix time in microseconds, so the numbers of different owners sort by time.
+"""
 
 
 class Sequences:

@@ -31,7 +31,7 @@ NEVER_STORED = "new"
 
 
 class TaskTable:
-    """The tasks of one shard. `source` is what the dispatcher calls about the tasks in memory."""
+    """Reads and writes the task rows of one shard. `source` is its `Owner`, which the dispatcher calls back."""
 
     def __init__(self, *, homes: Homes, indexes: Indexes, settings: TaskSettings, source: Source) -> None:
         self._homes = homes
@@ -40,7 +40,7 @@ class TaskTable:
         self.source = source
         self.entries: dict[str, LiveTask] = {}
         self.cached_rows: dict[str, TaskRow] = {}
-        """By task id, the rows that were read or written in this tick."""
+        """By task id, the rows that were read or written since the last `Owner.end_tick`."""
 
     # Finding
 
@@ -134,7 +134,7 @@ class TaskTable:
     # Storing
 
     def remember(self, row: TaskRow) -> None:
-        """Make `row` return this object for the rest of the tick, even before it is stored."""
+        """Cache a task's row, so that lookups return this object until `Owner.end_tick`, even before it is stored."""
         self.cached_rows[row.task.id] = row
 
     def save(self, home: Home, row: TaskRow) -> None:

@@ -32,20 +32,23 @@ CURSOR_PAGE_ROWS = 50
 
 
 class TimerKind(enum.StrEnum):
-    """What a timer row is for. The docstrings say what its name is."""
+    """The action that a timer row triggers. It determines the meaning of `TimerKey.name`."""
 
     TASK = "t"
-    """SEQUENCE/TOKEN, so that tasks that are due together wake in the order of their submission."""
+    """Wakes, expires or rechecks a task, or continues to notify its children and taken messages.
+
+    The name is SEQUENCE/TOKEN, so that tasks that are due together wake in the order of their submission.
+    """
     SCHEDULE = "s"
-    """The schedule's name. `schedules.status.timer_key` builds the same keys for other writers."""
+    """Evaluates the schedule with the timer's name. `schedules.status.timer_key` builds such keys for other writers."""
     RESIDENT = "r"
-    """The name of the resident to wake."""
+    """Wakes the resident with the timer's name."""
     THREAD_DELETION = "h"
-    """The id of the thread."""
+    """Continues to delete a thread. The timer's name is the thread's id."""
     NOTICE = "n"
-    """The id of a turn whose channel may have to say that it waits."""
+    """Tells a channel's user that a turn is delayed, if it still is. The timer's name is the turn's task id."""
     LOG_DELETION = "d"
-    """What follows `log/` in the keys of a deleted task."""
+    """Continues to delete a task's journal rows. The timer's name is their key prefix, without `log/`."""
 
 
 class TimerKey(NamedTuple):
@@ -67,21 +70,21 @@ class TimerKey(NamedTuple):
 
     @property
     def task_token(self) -> str:
-        """The token of the task that a TASK timer is for."""
+        """For a TASK timer, the part of its task's id after the key hash."""
         return self.name.rpartition("/")[2]
 
 
 @dataclass(eq=False)
 class Cursor:
-    """A position among the timer rows of all homes."""
+    """The position of the scan that goes through all timer rows of a shard in time order."""
 
     after: IndexedKey
     timer_ms: float = math.inf
-    """When to read on."""
+    """The Unix time at which the scan continues, or infinity if it has no row to wait for."""
 
 
 class Alarm(NamedTuple):
-    """An item of the heap. It is never removed early, so it may be obsolete when it is due."""
+    """An in-memory timer in `Timers.heap`. It is not removed when its target changes, so it may be obsolete."""
 
     at_ms: float
     order: int
@@ -90,7 +93,7 @@ class Alarm(NamedTuple):
 
     @property
     def is_current(self) -> bool:
-        """Whether its target still has this time."""
+        """Whether the target is still due, or still expires, at `at_ms`. Otherwise this alarm is obsolete."""
         target = self.target
         if not isinstance(target, LiveTask):
             return target.timer_ms == self.at_ms
@@ -105,7 +108,10 @@ class Timers:
         self._cursor = Cursor(after=IndexedKey(TIMER_PREFIX, ""))
         self.heap: list[Alarm] = []
         self.unarmed: list[LiveTask] = []
-        """Add a queued task here when its times have changed. Most start within the tick, and then need no alarm."""
+        """The queued tasks with new due or expiry times, for which `end_tick` must set alarms.
+
+        Add a task whenever its times change. Most tasks start before `end_tick`, and then need no alarm.
+        """
         self._orders = itertools.count()
 
     def put(self, home: Home, timer: TimerKey) -> None:
@@ -138,7 +144,7 @@ class Timers:
             self._push(at_ms, target)
 
     def rewind(self, at_ms: int) -> None:
-        """Make the cursor cover all applied timer rows from a time on."""
+        """Move the scan of the shard's timer rows back, so that it finds every stored timer from `at_ms` on."""
         self._cursor.after = min(self._cursor.after, IndexedKey(f"{TIMER_PREFIX}{at_ms:014d}", ""))
         self.arm(self._cursor, at_ms)
 
@@ -161,7 +167,7 @@ class Timers:
         return len(page)
 
     def release_homes(self) -> None:
-        """Leave the homes' timer rows to the cursor, so that no alarm keeps an idle home in memory."""
+        """Drop the alarms of idle homes, which would keep them in memory. The scan of timer rows finds them again."""
         for home in self._homes.by_name.values():
             if home.timer_ms < math.inf and not home.is_writing:  # The cursor sees only applied rows.
                 self.rewind(int(home.timer_ms))

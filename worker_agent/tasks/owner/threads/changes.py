@@ -31,7 +31,10 @@ from worker_agent.tasks.owner.threads.withdrawals import Withdrawals
 
 EVENT_BYTES_MAX = 4 << 20
 ACCEPTED_SHARES = 2
-"""state.user_bytes_max refuses only new messages. The turns that were accepted may grow to so many times that."""
+"""The multiple of state.user_bytes_max up to which running tasks may still add events to a user's threads.
+
+The setting itself refuses only new messages.
+"""
 _SIGNAL_CHARS_MAX = 128
 _OPEN_CALLS_MAX = 100
 _CALL_ID_CHARS_MAX = 256
@@ -61,7 +64,7 @@ _THREAD_FIELDS = {
     "stop": (),
     "title": ("text",),
 }
-"""The same for any of its user's threads."""
+"""The types of events that a task may send to any thread of its user, and the fields that it may set in each."""
 _SETTABLE_FIELDS = _TURN_FIELDS | _THREAD_FIELDS
 
 
@@ -89,7 +92,7 @@ def check_changes(home: Home, task: Task, changes: Iterable[ThreadChange]) -> No
 
 
 class ThreadChanges:
-    """Applies checked changes."""
+    """Applies the thread events and deletions in an attempt's write, once they have passed `check_changes`."""
 
     def __init__(
         self,
@@ -135,7 +138,7 @@ class ThreadChanges:
                 return
 
     def note_resident(self, attempt: OwnerAttempt, usage: TurnUsage) -> None:
-        """See `Transcripts.note_resident`."""
+        """Record that a resident program has answered an attempt's turn, with the tokens and cost that it has used."""
         self._transcripts.note_resident(attempt.home, attempt.task, usage)
 
     def _change_thread(self, attempt: OwnerAttempt, thread: str, event: ThreadEvent) -> None:
@@ -160,7 +163,7 @@ class ThreadChanges:
             self._transcripts.set_title(home, head, model.check_title(event.text))
 
     def _say(self, attempt: OwnerAttempt, thread: str, message: ThreadEvent) -> None:
-        """Add a message that nobody has asked for."""
+        """Append an assistant message or notice that a task posts unprompted. Create the thread if needed."""
         edit = self._transcripts.begin_or_create(attempt.home, thread)
         if edit.head.is_deleting:
             return

@@ -57,7 +57,7 @@ class ThreadDeletion:
         self._continue_at(home, thread, 0)
 
     def delete_page(self, home: Home, thread: str) -> int:
-        """Delete a page of what a thread has left, and return the number of rows that this has touched."""
+        """Cancel a deleted thread's turns, and delete a page of its rows. Return the number of rows touched."""
         head = rows.read_head(home, thread)
         if head is None:
             return 0

@@ -18,7 +18,7 @@ from worker_agent.tasks.owner.threads.transcript import ThreadEdit, Transcripts,
 
 
 class Refusals:
-    """Accepts and refuses turns in the threads of one shard."""
+    """Stores guards' verdicts on users' messages, and marks the refused turns, which no model may then read."""
 
     def __init__(self, *, table: TaskTable, transcripts: Transcripts) -> None:
         self._table = table
@@ -34,7 +34,7 @@ class Refusals:
         self._transcripts.save(edit)
 
     def keep_verdict(self, edit: ThreadEdit, turn: TurnRow, message: ThreadEvent, *, replaces: int, task: str) -> None:
-        """Give a new message the verdict of the one at the position `replaces`, if it only repeats that."""
+        """Copy the guard's verdict from the message at position `replaces` to a new message with the same content."""
         earlier = rows.read_event(edit.home, edit.head.thread.id, replaces)
         is_same = earlier.text == message.text and earlier.attachments == message.attachments
         has_other_guard = turn.is_unchecked and earlier.verdict.task != task
@@ -55,7 +55,7 @@ class Refusals:
             head.thread.title = title_from(verdict.text)
 
     def refuse_for(self, home: Home, head: ThreadRow, task: Task) -> None:
-        """Refuse a handler's messages, because a guard of its framework has."""
+        """Mark a task's turn and the messages that it has taken as refused, for a guard of its agent framework."""
         edit = self._transcripts.begin(home, head)
         for turn in self._turns_of(home, head, task):
             self.refuse(edit, turn)

@@ -23,9 +23,12 @@ from worker_agent.tasks.owner.threads.transcript import Transcripts
 
 EXAMINED_EVENTS_MAX = 1_000
 EXAMINED_BYTES_MAX = 16 << 20
-"""A rewind looks at this much after its message, on the event loop. Whatever follows is superseded unseen."""
+"""The most bytes of events that a rewind reads, on the event loop, to find those that it must keep.
+
+All later events are superseded without being read.
+"""
 INDEX_BYTES_MAX = 1 << 20
-"""Of the row that lists a thread's rewinds, which every read parses. That is room for about 20,000."""
+"""The size limit of the row that lists a thread's rewinds, which every read parses. It allows about 20,000."""
 
 
 class Rewinds:
@@ -37,7 +40,7 @@ class Rewinds:
         self._cancel = cancel
 
     def request(self, home: Home, head: ThreadRow, rewind: ThreadRewind, event_id: str) -> None:
-        """Apply a caller's rewind that starts no turn, unless one with its id has been. Raises like `check_rewind`."""
+        """Validate and apply a rewind that starts no turn, at most once per `event_id`. Raises like `check_rewind`."""
         model.check_id(event_id)
         if event_id and any(each.id == event_id for each in rows.read_rewinds(home, head.thread)):
             return
@@ -79,7 +82,7 @@ class Rewinds:
         self._store(home, head, event, [each for each in head.turns if each.position >= start or each.id == taker_id])
 
     def reset_for(self, home: Home, head: ThreadRow, task: Task) -> None:
-        """Reset a thread for a handler. If that runs a turn of this thread, the conversation starts anew with it."""
+        """Reset a thread at a task's request. If the task is one of its turns, keep that turn and the later ones."""
         if head.thread.has_resident or _is_index_full(home, head.thread.id):
             return
         event = ThreadEvent(type="reset", turn=task.id, covers=ThreadSpan(start=1))
@@ -95,11 +98,11 @@ class Rewinds:
         self._store(home, head, event, turns)
 
     def stop_for(self, home: Home, head: ThreadRow, task: Task) -> None:
-        """Cancel a thread's turns for a handler. If that runs one of them, cancel only the earlier ones."""
+        """Cancel a thread's turns at a task's request. If the task is one of them, cancel only the earlier ones."""
         self._cancel_turns(home, list(takewhile(lambda turn: turn.id != task.id, head.turns)))
 
     def _taker_of(self, home: Home, later: Sequence[ThreadEvent]) -> str | None:
-        """Return the turn that has taken the first event's message. Its reply is that message's too."""
+        """Return the id of the turn that has taken the message `later[0]`, and so has answered it too, or None."""
         turn_id = later[0].turn
         for event in later:
             if event.type == "end" and event.turn == turn_id:
@@ -158,7 +161,7 @@ def check_rewind(home: Home, thread: str, rewind: ThreadRewind) -> None:
 
 
 def _visible_from(home: Home, head: ThreadRow, position: int) -> list[ThreadEvent]:
-    """Return the first visible events from a position on."""
+    """Return the events from a position on that are not superseded, within the `EXAMINED_` limits."""
     positions = Coverage(rows.read_rewinds(home, head.thread)).uncovered(position, head.thread.length + 1)
     events = []
     size_bytes = 0

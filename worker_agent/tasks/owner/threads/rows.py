@@ -13,7 +13,7 @@ from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.rows import PAGE_BYTES
 
 ROWS_PER_THREAD = 2
-"""Besides its events, a thread has its head and its entry in the list of recent threads."""
+"""The number of rows that a thread has besides its events: its `ThreadRow`, and its entry among the recent threads."""
 SCAN_ROWS_MAX = 64
 
 
@@ -25,7 +25,7 @@ class OpenTurn(NamedTuple):
 
 
 def follower_key(thread: str) -> str:
-    """Return the subject that a thread's followers watch. No task has such an id."""
+    """Return the key under which `Followers` registers a thread's subscribers. It never equals a task id."""
     return f"/{thread}"
 
 
@@ -69,7 +69,7 @@ def read_rewinds(home: Home, thread: Thread) -> Sequence[ThreadEvent]:
 
 
 def read_refusals(home: Home, thread: Thread) -> Mapping[int, int]:
-    """Return the positions of a thread's refusals, by those of their turns."""
+    """Return a map from the position of each refused turn in a thread to the position of its `refusal` event."""
     if not thread.last_refusal:
         return {}
     return RewindsRow.FromString(home.get(model.REWINDS + thread.id) or b"").refusals
@@ -89,7 +89,7 @@ def read_events(home: Home, thread: str, positions: Iterable[int]) -> list[Threa
 
 
 def find_turn(home: Home, task: Task) -> OpenTurn | None:
-    """Return what a task's thread keeps about it, unless the task has ended or the thread is gone."""
+    """Return the row of a task's thread and the task's entry in it, or None if the task ended or the thread is gone."""
     head = read_head(home, task.thread)
     if head is None:
         return None
@@ -137,7 +137,7 @@ def draft_id(turn: TurnRow) -> str:
 
 
 def describe_fullness(home: Home, shares: int) -> str:
-    """Explain that a user's threads fill `shares` times their limit, or return ""."""
+    """Return an error message if a user's threads hold at least `shares` times state.user_bytes_max, or else ""."""
     used_bytes = read_totals(home).bytes
     bytes_max = home.shard.state.state_settings.user_bytes_max
     if used_bytes < shares * bytes_max:

@@ -1,8 +1,8 @@
 """Search a user's threads by scanning their events, newest first. Pure.
 
 There is no index to keep, replicate or erase. One call examines a bounded number of events, and returns where the next
-goes on. It pauses after each short step, so that it can run on the loop that serves shards. A thread would not spare
-that loop, which would wait for the GIL after each of its system calls.
+goes on. It pauses after each short step, so that it can run on the event loop that serves shards. An OS thread
+would not spare that loop, which would wait for the GIL after each of its system calls.
 """
 
 from __future__ import annotations
@@ -23,13 +23,14 @@ from worker_agent.tasks.owner.store.rows import AFTER_HEX, PAGE_ROWS
 from worker_agent.tasks.owner.threads.rows import checked_title
 
 BYTES_MAX = 32 << 20
+"""The bytes of scanned events after which a page of a search ends."""
 WORK_MAX = 1 << 30
-"""A page ends with the event that reaches either. This much work of `TextSearch.steps` takes seconds at worst."""
+"""The units of work, as `TextSearch.steps` yields them, after which a page ends. They take seconds at worst."""
 _ROW_COST_BYTES = 256
 _THREAD_COST_BYTES = 2048
-"""What an event and a thread count in addition to their size, because even an empty one takes time."""
+"""The fixed amounts that each event and each thread add towards `BYTES_MAX`. Even an empty one takes time to scan."""
 _SCANNED_ROWS = 8
-"""Each may have megabytes."""
+"""How many events a search reads from storage at once. The number is small, because each may have megabytes."""
 _CURSOR = re.compile("([0-9a-f]{1,14})-([0-9a-f]{1,8})")
 _NEWEST = 0xFFFFFFFF
 
@@ -81,7 +82,7 @@ async def search_threads(
 
 
 class _Scan:
-    """The work on one page."""
+    """Scans a user's threads for one page of matches, within the limits on bytes and work."""
 
     def __init__(
         self, reader: Reader, *, user: str, search: ThreadSearch, pause: Callable[[], Awaitable[None]], bytes_max: int
@@ -147,7 +148,7 @@ class _Scan:
         return 1
 
     async def _search_in(self, event: ThreadEvent) -> TextSearch | None:
-        """Return the search of a message that matches."""
+        """Search an event's text. Return the finished `TextSearch` if the event is a matching message, or else None."""
         if event.type not in ("user", "assistant", "notice"):
             return None
         search = TextSearch(model.checked_text(event), self._words)

@@ -28,7 +28,7 @@ from worker_agent.tasks.owner.threads.transcript import ThreadEdit, Transcripts
 
 RETRY_S_MIN = 60
 RETRY_S_MAX = 6 * 3600
-"""After a task has failed, the next one waits for this long, which doubles with each failure."""
+"""Bounds of the delay between a thread's failed summary task and its next one. It doubles with each failure."""
 
 
 class Summaries:
@@ -41,7 +41,10 @@ class Summaries:
         self._transcripts = transcripts
 
     def add(self, home: Home, head: ThreadRow, summary: ThreadEvent, *, task: Task) -> None:
-        """Store a summary if it still fits. Its `position` is the length of the thread when its task read that."""
+        """Store a summary, unless a change of the thread, such as a rewind or another summary, has invalidated it.
+
+        `summary.position` is the length of the thread at the time when `task` read it.
+        """
         if not _still_fits(home, head, summary, task):
             return
         edit = self._transcripts.begin(home, head)
@@ -95,7 +98,7 @@ def check_arguments(text: str) -> None:
 
 
 def latest_before(home: Home, head: ThreadRow, position: int) -> int:
-    """Return the position of the latest valid summary that covers nothing from a position on, or 0."""
+    """Return the position of the latest valid summary that summarizes only events before `position`, or 0."""
     latest = head.thread.last_summary
     while latest:
         summary = rows.read_event(home, head.thread.id, latest)

@@ -103,7 +103,10 @@ class Transcripts:
         self.save(self.begin(home, head))
 
     def add_heard(self, home: Home, head: ThreadRow, heard: ThreadHeard) -> None:
-        """Store what a caller has heard of a turn, which may have ended. Raises InvalidRequest or QueueFull."""
+        """Store how much of a spoken reply a voice caller has heard. Raises InvalidRequest or QueueFull.
+
+        The reply's turn may have ended already.
+        """
         if heard.ByteSize() > model.MESSAGE_BYTES_MAX:
             raise PayloadTooLarge(f"the text that was heard exceeds {model.MESSAGE_BYTES_MAX} bytes; send less")
         problem = rows.describe_fullness(home, shares=1)
@@ -119,7 +122,7 @@ class Transcripts:
         self.save(edit)
 
     def note_resident(self, home: Home, task: Task, usage: TurnUsage) -> None:
-        """Record that a resident program has answered a turn, and what it has used for that."""
+        """Record that a resident program has answered a turn, and add its tokens and cost to the turn's usage."""
         found = rows.find_turn(home, task)
         if found is None:
             return
@@ -196,7 +199,7 @@ def title_from(text: str) -> str:
 
 
 def _is_for_user(event: ThreadEvent) -> bool:
-    """Return whether a user who does not watch the thread must be sent an event."""
+    """Return whether an event must be delivered to the user through the thread's channel."""
     if event.type in ("assistant", "notice"):
         return bool(event.text.strip() or event.attachments)
     if event.type == "end":  # A taken message fails with its taker, and one report is enough.

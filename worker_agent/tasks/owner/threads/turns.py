@@ -34,7 +34,7 @@ from worker_agent.tasks.owner.threads.summaries import Summaries
 from worker_agent.tasks.owner.threads.transcript import Transcripts
 
 WITHDRAWN_ERROR = ("withdrawn", "a later message has withdrawn its request for approval")
-"""The code and the text of such a turn's end."""
+"""The error code and text in the `end` event of a turn whose approval request a later message has withdrawn."""
 _STEP_NAMES_MAX = 100
 _STEP_NAME_CHARS_MAX = 100
 
@@ -92,7 +92,7 @@ class Turns:
         self._transcripts.save(edit)
 
     def end(self, home: Home, row: TaskRow, entry: LiveTask | None) -> None:
-        """Store what a finished task has left of its draft, the string that it has returned, and its end."""
+        """Close a finished task's turn: store its remaining streamed text, any string result, and the `end` event."""
         task = row.task
         found = rows.find_turn(home, task)
         if found is None:
@@ -167,7 +167,7 @@ def check_post(home: Home, head: ThreadRow | None, submission: TaskSubmission) -
 
 
 def draft_of(home: Home, row: TaskRow, *, turn: TurnRow, entry: LiveTask | None) -> Draft:
-    """Return a turn's draft. It is read from the task's output unless its entry has it."""
+    """Return a turn's message in progress. It is built from the task's output, unless `entry` has it cached."""
     if entry and entry.draft:
         return entry.draft
     draft = Draft(rows.draft_id(turn), turn.stored_outputs)
@@ -192,7 +192,7 @@ def add_to_draft(attempt: OwnerAttempt, outputs: Iterable[JournalEntry]) -> None
 
 
 def _last_message(home: Home, task: Task, *, turn: TurnRow, draft: Draft) -> ThreadEvent:
-    """Return the rest of a finished turn's draft, together with what it has returned and not said yet."""
+    """Return a finished turn's last message: its draft, and any returned text that it has not already streamed."""
     message = ThreadEvent(type="assistant", text=draft.text(), reasoning=draft.reasoning())
     returned = _returned_text(task)
     if returned:
@@ -217,7 +217,7 @@ def _finished_steps(home: Home, row: TaskRow, *, after: int) -> list[str]:
 
 
 def _returned_text(task: Task) -> str:
-    """Return a task's result if it is a string, or a note if it is too large to tell."""
+    """Return a task's result if it is a string, a placeholder if the result is stored as a blob, or else ""."""
     if task.result.startswith('"'):
         try:
             return msgspec.json.decode(task.result, type=str)

@@ -27,13 +27,16 @@ _STOPPED_AT_QUESTION = (
     "The turn stopped at this question to the user: {question}\n"
     "The user sent a new message instead of answering, so that was not approved and did not run."
 )
-"""For a turn's calls without a result, if its approval does not say which one it is for."""
+"""The result given to each unanswered tool call of a turn whose withdrawn approval names no call."""
 _OTHERS_UNKNOWN = " If this call is not what the question was about, its outcome is unknown."
 _ASK_AGAIN = (
     " If their message agrees to it, tell them that only the question's own Yes can approve it, and make the call"
     " again, so that they are asked again."
 )
-"""Only a model can tell "yes, send it" from "yes, but to Bob" in every language."""
+"""Appended to a withdrawn tool call's result, so that the model asks again if the user's message agrees.
+
+Only a model can tell "yes, send it" from "yes, but to Bob" in every language.
+"""
 
 
 class Withdrawals:

@@ -28,13 +28,13 @@ from worker_agent.tasks.rpc.arguments.process import CheckerProcess
 from worker_agent.tasks.rpc.arguments.schema import compile_schema, find_problem
 
 USER_S_MAX = 0.02
-"""The time that one user's checks may add to a shared batch."""
+"""Seconds of validation that one user may add to a shared batch. Their remaining submissions are then deferred."""
 BATCH_S_MAX = 6.0
-"""The time for all checks of a batch. By default, its router gives up after 10 s."""
+"""The time limit, in seconds, for validating a batch's arguments. By default, its router gives up after 10 s."""
 
 
 class ArgumentChecker:
-    """One worker's checks. Users take turns at the checker process."""
+    """Validates submitted arguments against their handlers' schemas. Users share the checker process fairly."""
 
     def __init__(self, blobs_of: Callable[[str], RemoteBlobs]) -> None:
         self._large = LargeArguments(blobs_of)
@@ -77,7 +77,10 @@ class ArgumentChecker:
         return outcomes
 
     async def _check(self, submission: TaskSubmission, catalog: Catalog, deadline_s: float | None) -> bool:
-        """Return True for valid arguments, or False if they are costly and there is no deadline to wait for."""
+        """Validate a submission's arguments and return True, or raise CoordinatorError if they are refused.
+
+        If the validation is expensive and `deadline_s` is None, skip it and return False to defer the submission.
+        """
         definition = submitted_definition(submission, catalog)
         name = definition.name
         schema = definition.arguments_schema

@@ -21,7 +21,7 @@ from worker_agent.tasks.rpc.arguments.schema import CompressedText
 
 
 class LargeArguments:
-    """One worker's checks of large arguments. Users take turns."""
+    """Validates task arguments that were uploaded as blobs, one submission at a time and fairly among users."""
 
     def __init__(self, blobs_of: Callable[[str], RemoteBlobs]) -> None:
         self._blobs_of = blobs_of
@@ -33,7 +33,9 @@ class LargeArguments:
         await self._process.close()
 
     async def find_problem(self, submission: TaskSubmission, schema: str, found: tuple[str, Reference, str]) -> str:
-        """Return why the arguments are refused, or "" once the task holds them. Raises the errors of the blob service.
+        """Return why the arguments are invalid, or "" after making the task a holder of their blob.
+
+        Raises the errors of the blob service.
 
         `found` is the result of `split_reference`. The blob must be the submission's user's, so a caller cannot use
         another's.

@@ -23,7 +23,7 @@ POLL_S = 0.05
 
 
 class CheckerProcess:
-    """Runs one check at a time."""
+    """A child process that validates task arguments against a schema, one request at a time and with a CPU limit."""
 
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="arguments")

@@ -25,11 +25,11 @@ from coordinator.features.tasks.unset_fields import UNSET_FIELDS
 PROBLEM_CHARS_MAX = 300
 NICENESS = 5
 MEMORY_BYTES_MAX = 2 << 30
-"""Parsed JSON can take thirty times the size of its text."""
+"""The memory limit of the checker process. Parsed JSON can take thirty times the size of its text."""
 
 
 class CompressedText(NamedTuple):
-    """Arguments that are stored as a blob. See `split_reference`."""
+    """JSON arguments that are stored as a blob: its compressed `parts`, and the text `before` and `after` it."""
 
     before: str
     reference: Reference
@@ -47,7 +47,10 @@ class CompressedText(NamedTuple):
 
 _HIGH, _LOW = "[dD][89abAB]..", "[dD][c-fC-F].."
 _LONE_SURROGATE = re.compile(rf"\\u(?:{_HIGH}(?!\\u{_LOW})|(?<!\\u{_HIGH}\\u){_LOW})")
-"""Python parses these escapes, but a handler cannot. Escaped backslashes must be removed first."""
+"""Matches the JSON escape of an unpaired UTF-16 surrogate, which Python parses but a handler cannot.
+
+Escaped backslashes must be removed from the text first.
+"""
 
 
 def find_problem(schema: str, text: str, *, may_backtrack: bool) -> str:
