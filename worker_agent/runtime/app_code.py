@@ -20,14 +20,14 @@ from coordinator.common.runtime.sources import FRAMEWORK
 _EXAMPLES = Path(__file__).parents[1] / "examples"
 _OWN = [each for each in _EXAMPLES.parent.iterdir() if each != _EXAMPLES]
 FRAMEWORK_PATHS = ("<", *map(str, _OWN), os.path.join(Path(coordinator.__file__).parent, ""))
-"""How the file names of the framework's code begin, and those of generated code, such as "<string>"."""
+"""The path prefixes of the framework's source files, and of generated code such as "<string>"."""
 
 handler_package = ContextVar("handler_package", default="")
 """The top-level package of the current attempt's handler."""
 
 
 class AppCode:
-    """Classifies files by the import path as it is now.
+    """Tells the app's source files from those of libraries, based on `sys.path` at the time of its creation.
 
     Args:
         package: The name of the app's top-level package or module, or "" if it is unknown.

@@ -1,4 +1,4 @@
-"""Give the events of a thread, with their attachments, the form of chat messages."""
+"""Convert the events of a thread, with their attachments, to chat messages for a model."""
 
 from __future__ import annotations
 
@@ -47,15 +47,24 @@ UNREADABLE_IMAGE = (
 _RECORDED_UNCHANGED = ""
 """What a journal has in place of a reference, if an image needed no conversion."""
 _UNCERTAIN_TYPES = ("application/octet-stream", "application/vnd.ms-excel")
-"""Browsers on Windows declare a HEIC photo as the first, and a CSV file as the second."""
+"""The media types that do not tell whether a file is an image or text, so that it is tried as both.
+
+Browsers on Windows declare a HEIC photo as the first, and a CSV file as the second.
+"""
 _TEXT_BYTES_MAX = 4 * (TEXT_FILE_CHARS_MAX + 2)
-"""Enough for a byte order mark and one character too many, in any encoding."""
+"""The maximum number of bytes of a text attachment that are decoded.
+
+In any encoding, it is enough for a byte order mark and one character more than `TEXT_FILE_CHARS_MAX`.
+"""
 _FILE_NAME_CHARS_MAX = 60
-"""A character takes up to four bytes, and file systems allow 255."""
+"""The maximum length of an attachment's file name in the workspace.
+
+A character takes up to four bytes, and file systems allow 255 bytes.
+"""
 
 
 class ChatMessages:
-    """Builds the messages of one attempt."""
+    """Converts thread histories and attachments to chat messages for a model, for one attempt."""
 
     def __init__(self, runtime: Runtime, replay: Replay, resources: Resources) -> None:
         self._replay = replay
@@ -92,14 +101,17 @@ class ChatMessages:
         return by_turn
 
     async def download(self, attachment: AnyAttachment) -> bytes:
-        """See `Thread.download`."""
+        """Return the content of a stored attachment. Raises InvalidRequest if the attachment is only a URL."""
         reference = parse_reference(attachment.reference)
         if reference is None:
             raise InvalidRequest(f"the attachment is not stored; fetch {attachment.url[:200]!r} yourself")
         return await download_value(TaskBlobs(self._runtime), reference)
 
     async def recorded_version(self) -> int:
-        """Return the VIEW_VERSION with which this task reads files outside a history. An upgrade does not change it."""
+        """Return the version of the conversion rules (`VIEW_VERSION`) for attachments that are read outside a history.
+
+        It is recorded in the journal, so that an upgrade does not change it for this task.
+        """
         label = "view of files"
         version: int | None = await self._replay.recall(label)
         if version is None:
@@ -109,7 +121,10 @@ class ChatMessages:
         return version
 
     async def content_part(self, attachment: AnyAttachment, *, pdf_as_text: bool, version: int) -> Json:
-        """See `Thread.content_part`, and VIEW_VERSION."""
+        """Convert an attachment to a content part of a chat message: an image, a PDF file, text, or only its name.
+
+        This implements `Thread.content_part`. `version` is the `VIEW_VERSION` whose conversion rules apply.
+        """
         kind = attachment.media_type.lower()
         if attachment.url:
             return _image_part(attachment.url) if kind.startswith("image/") else name_part(attachment)
@@ -135,7 +150,7 @@ class ChatMessages:
         return await self._converted_part(attachment, content)
 
     async def _converted_part(self, attachment: AnyAttachment, content: bytes) -> Json:
-        """Return an image or a text. A file of an uncertain type is tried as both."""
+        """Convert a file to an image part or a text part of a message. One of `_UNCERTAIN_TYPES` is tried as both."""
         kind = attachment.media_type.lower()
         if not is_text_file(kind):
             url = await self._recorded_image_url(attachment, content)
@@ -178,7 +193,10 @@ class ChatMessages:
         return f"{note}\n{_within_limit(text)}"
 
     async def _recorded_text(self, attachment: AnyAttachment, content: bytes) -> str:
-        """Return a document's text. Another version of its parser, or a busier machine, could change it in a replay."""
+        """Extract a document's text, and record it in the journal.
+
+        Otherwise another version of the parser, or a busier machine, could change the text in a replay.
+        """
         extract = partial(self._resources.get(DocumentTexts).text_of, content, attachment.media_type.lower())
         return await self._replay.read("the text of a document", extract, attachment.reference) or ""
 
@@ -198,7 +216,10 @@ def name_part(attachment: AnyAttachment) -> Json:
 
 
 def workspace_path(attachment: AnyAttachment) -> str:
-    """Return where an attachment is saved. The user chooses its name, which may be a path or that of another file."""
+    """Return the relative path at which an attachment is saved in the workspace.
+
+    The user chooses the file name, which may be a path or a duplicate, so it is sanitized and gets its own directory.
+    """
     last_part = re.split(r"[/\\]", attachment.filename)[-1]
     name = re.sub(r"[^\w.-]", "_", last_part)[-_FILE_NAME_CHARS_MAX:].strip(".-")
     return f"attachments/{digest(attachment.reference)[:8]}/{name or 'file'}"
@@ -239,12 +260,12 @@ def positions_with_content(history: ThreadHistory) -> set[int]:
 
 
 def file_label(attachment: AnyAttachment) -> str:
-    """Return the line that names an attachment. Its part of a message is either a file, or begins with this."""
+    """Return the label "[Attached file NAME (TYPE)]", with which every text part for an attachment begins."""
     return f"[Attached file {attachment.filename or attachment.url or 'without a name'} ({attachment.media_type})]"
 
 
 def _unconverted_part(attachment: AnyAttachment, content: bytes) -> Json:
-    """Return what a turn has read that began before CONVERTING_VERSION."""
+    """Return an attachment's content part without converting it, for turns that began before `CONVERTING_VERSION`."""
     kind = attachment.media_type.lower()
     if kind in IMAGE_TYPES:
         return _image_part(_data_url(kind, content))

@@ -1,4 +1,4 @@
-"""Collect the items of concurrent tasks into calls of one function, by size and by wait."""
+"""Batch the arguments of concurrent tasks into one function call, up to a maximum batch size and waiting time."""
 
 from __future__ import annotations
 

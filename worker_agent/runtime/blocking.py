@@ -16,7 +16,7 @@ T = TypeVar("T")
 Target = TypeVar("Target")
 
 blocked_thread: ContextVar[int | None] = ContextVar("blocked_thread", default=None)
-"""The id of the thread that waits for the current call, so that a message can name its line."""
+"""The id of the thread that is blocked on the current `ctx` call, so that an error can name the calling source line."""
 
 
 class BlockingView(Generic[Target]):

@@ -48,38 +48,41 @@ class Snapshot(NamedTuple):
 
     @property
     def left_out(self) -> list[str]:
-        """The ids of the turns that a history does not have, unless they are the reader's."""
+        """The ids of the waiting and unchecked turns. A history omits them, except for the reading task's own."""
         return [*self.waiting_turns, *self.unchecked_turns]
 
     def to_json(self) -> str:
-        """Return what the journal records. Without unchecked turns, an earlier version can replay that too."""
+        """Encode the snapshot for the journal. An empty `unchecked_turns` is omitted, so older versions can read it."""
         return json.dumps(self if self.unchecked_turns else self[:-1])
 
 
 @dataclass
 class ThreadHistory:
-    """What a model reads of a thread."""
+    """The part of a thread that is sent to a model: the latest summary, and the recent turns that fit the limits."""
 
     turns: list[Turn]
-    """Oldest first, and the reader's own last."""
+    """The included turns, oldest first. The turn of the task that reads the history comes last."""
     limits: HistoryLimits
     summary: str = ""
     """The latest summary as a message in the user's role, if there is one."""
     is_cut: bool = False
     """Whether turns are left out that the summary does not cover."""
     last_summary: int = 0
-    """The position of that summary, or 0. Likewise below."""
+    """The position in the thread of the latest summary, or 0. The next two fields locate the last rewind and reset."""
     last_rewind: int = 0
     last_reset: int = 0
     open_positions: Collection[int] = ()
-    """Of the turns that have not ended."""
+    """The positions in the thread of the turns that have not ended."""
     version: int = VIEW_VERSION
     latest_position: int = 0
-    """Of the turn before the reader's. The new message is probably about that one, so it may take more room."""
+    """The position of the turn before that of the reading task, or 0.
+
+    The new message is probably about that turn, so `tokens_max` allows it more tokens.
+    """
 
     @property
     def taken_back(self) -> list[Turn]:
-        """The turns of which a framework may keep nothing.
+        """The turns that an agent framework must remove from its own copy of the conversation.
 
         They were refused, or their replies are superseded, because a message that they had taken was edited away.
         """
@@ -95,18 +98,18 @@ class ThreadHistory:
 
     @property
     def tokens(self) -> int:
-        """The estimated size, before anything is shortened."""
+        """The estimated number of tokens in the summary and the turns, before any turn is shortened."""
         return text_tokens(self.summary) + sum(each.tokens for each in self.turns)
 
     @property
     def room_tokens(self) -> int:
-        """The room for the turns other than the reader's."""
+        """The token budget for all turns except that of the reading task."""
         total = self.limits.history_tokens
         own_tokens = self.turns[-1].tokens if self.turns and self.turns[-1].is_own else 0
         return total - min(text_tokens(self.summary) + own_tokens, total // 2)
 
     def tokens_max(self, turn: Turn) -> int:
-        """Return the size that a turn is shortened to. The message that is to be answered may use more."""
+        """Return the number of tokens that a turn is shortened to. The turn being answered may use more than others."""
         if turn.is_own:
             return self.limits.window_tokens // 2 or turn.tokens
         if turn.position == self.latest_position:
@@ -123,11 +126,11 @@ class ThreadReading:
         self._view: View = view
         self._before = 0
         self.snapshot: Snapshot
-        """Set by `begin`."""
+        """The state of the thread at the time of the original read, as of which all pages are read. `begin` sets it."""
         self.summary = ThreadEvent()
         """In the view "history", the latest summary. Its position is 0 if there is none."""
         self.events: list[ThreadEvent] = []
-        """Those read so far, oldest first."""
+        """The thread's events that have been read so far, oldest first."""
         self.has_more = True
 
     async def begin(self, question: object, *, before: int = 0, limit: int = PAGE_EVENTS_MAX) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 
 _patches: dict[str, Callable[[Any], None]] = {}
 unpatched: set[str] = set()
-"""The imported modules that lack a name which their patch needs."""
+"""The names of the imported modules that could not be patched, because they lack an attribute that the patch needs."""
 _log = logging.getLogger(__name__)
 
 

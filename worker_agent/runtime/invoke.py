@@ -52,7 +52,7 @@ def ignore_outcome(future: asyncio.Future[Any]) -> None:
 
 
 async def to_end(work: Coroutine[Any, Any, T]) -> T:
-    """Await a coroutine, and raise a cancellation only after it has ended."""
+    """Run a coroutine to completion even if the caller is cancelled, and raise that cancellation only afterwards."""
     task = asyncio.create_task(work)
     cancellation = None
     while not task.done():

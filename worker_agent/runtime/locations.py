@@ -83,7 +83,7 @@ def _innermost(stack: list[FrameSummary]) -> str:
 
 
 def _format(path: str, line: int | None) -> str:
-    """Leave out the directory from which the file was imported, because it differs between machines."""
+    """Return "FILE:LINE", with the file relative to its `sys.path` directory, which differs between machines."""
     directories = [os.path.join(os.path.abspath(each), "") for each in sys.path]
     directory = max((each for each in directories if path.startswith(each)), key=len, default="")
     return f"{path.removeprefix(directory)}:{line}"

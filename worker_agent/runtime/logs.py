@@ -15,7 +15,10 @@ from worker_agent.common.protocol.log_pipe import LINE_CHARS_MAX
 LOG_FORMAT = "%(levelname)s %(name)s: %(message)s"
 CUT_MARK = " [line cut]"
 FAILURE_LOGGER = "task.failure"
-"""Its records are for error trackers. The attempt's log gets a traceback with a link to the error's explanation."""
+"""The name of the logger that reports task failures to error trackers.
+
+Its records are kept out of the attempt's log, which instead gets a traceback with a link to the error's explanation.
+"""
 
 
 class AttemptLog:
@@ -24,10 +27,10 @@ class AttemptLog:
     def __init__(self, send: Callable[[str], None]) -> None:
         self._send = send
         self._unfinished: dict[int, str] = {}
-        """By thread, because `print` writes a line in several parts."""
+        """The text after the last newline, by thread id, because `print` writes a line in several parts."""
         self.is_used = False
         self.is_muted = False
-        """Set while a replay repeats what the log already has."""
+        """Whether writes are discarded, as they are while a replay repeats code whose output is already logged."""
 
     def write(self, text: str) -> None:
         """Send the lines that this text completes."""
@@ -51,7 +54,10 @@ class AttemptLog:
 
 
 current_logs: ContextVar[tuple[AttemptLog, ...]] = ContextVar("logs", default=())
-"""Empty outside a handler. A batch handler writes to the logs of all its tasks."""
+"""The attempt logs that receive what the current code prints or logs.
+
+It is empty outside a handler. A batch handler writes to the logs of all its tasks.
+"""
 
 
 def warn_in_task_log(message: str) -> None:

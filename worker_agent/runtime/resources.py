@@ -29,14 +29,14 @@ class Resources:
         self._lock = threading.Lock()
 
     def get(self, factory: Callable[[SdkSettings], R]) -> R:
-        """Return this process's one result of `factory(settings)`."""
+        """Return the process's shared resource for a factory, and create it with `factory(settings)` on first use."""
         with self._lock:
             if factory not in self._created:
                 self._created[factory] = factory(self.settings)
             return cast(R, self._created[factory])
 
     def find(self, factory: Callable[[SdkSettings], R]) -> R | None:
-        """Return the result of `get` if that has been called."""
+        """Return the resource that `get` has created with this factory, or None if there is none yet."""
         return cast(R | None, self._created.get(factory))
 
     async def close(self) -> None:

@@ -18,7 +18,7 @@ from worker_agent.runtime.metering.attribution import PROCESS, current_owner
 
 @cache
 def carry_context() -> None:
-    """Replace `Thread.start` and `ThreadPoolExecutor.submit`."""
+    """Patch `Thread.start` and `ThreadPoolExecutor.submit`, once, to pass on the caller's context variables."""
     start = threading.Thread.start
     submit: Callable[..., Future[Any]] = ThreadPoolExecutor.submit
 

@@ -39,13 +39,18 @@ from worker_agent.runtime.values.payloads import ResultType
 PAID_TRIES_MAX = 5
 BACKOFF_S = 0.005
 BACKOFF_S_MAX = 0.5
-"""Without a random delay, n transactions on one key would take n * n / 2 tries."""
+"""The maximum random delay before a transaction is retried after a conflict.
+
+Without such a delay, n transactions on one key would take n * n / 2 tries.
+"""
 
 
 async def make_change(
     replay: Replay, runtime: Runtime, *, call: str, key: str, change: Callable[[], Awaitable[None]]
 ) -> None:
-    """Make a change that rests on no read. Inside a step, which a replay skips, store it at once.
+    """Call `change` to make a change that depends on no read, such as appending to a log or setting a schedule.
+
+    Inside a step, which a replay skips, the change is stored at once, as a transaction of its own.
 
     It is identified by the `call`, the `key` and its order within the step. Its value may hold the time, and so differ
     when the step runs again. It has no entry to match either, because the step may then take another way.
@@ -174,7 +179,7 @@ class Transaction:
         return await replay.writer.transact(number, changes)
 
     def _refuse_uncommitted(self, name: str, attempt: TransactionAttempt) -> None:
-        """Fail the task if the transaction has used something whose latest change it could not see."""
+        """Fail the task if the transaction has used a key or schedule with uncommitted changes by the handler."""
         handler = self._replay.commits.changes
         logs = attempt.changes.logs
         trimmed_keys = [key for key, change in logs.items() if change.trim_before or change.keep is not None]

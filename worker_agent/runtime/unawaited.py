@@ -25,14 +25,16 @@ from coordinator.common.model.errors import InvalidRequest
 Class = TypeVar("Class", bound=type)
 
 made_calls = ContextVar["list[_Call] | None"]("made_calls", default=None)
-"""The protected calls of the current attempt, if it collects them."""
+"""The coroutines that `must_be_awaited` methods have returned in this attempt, or None if they are not collected."""
 
 
 def must_be_awaited(owner: str) -> Callable[[Class], Class]:
-    """Protect the calls of a class's public async methods. Type checkers see the class unchanged.
+    """Return a class decorator that turns a forgotten `await` on a public async method into an error.
+
+    Type checkers see the class unchanged.
 
     Args:
-        owner: What an author calls an instance, such as "ctx.state".
+        owner: The name of an instance in error messages, such as "ctx.state".
     """
 
     def decorate(kind: Class) -> Class:
@@ -45,7 +47,7 @@ def must_be_awaited(owner: str) -> Callable[[Class], Class]:
 
 
 def label_of(coroutine: object) -> str:
-    """Return the name of the protected method that has returned a coroutine, such as "ctx.step", if there is one."""
+    """Return the name of the `must_be_awaited` method that has returned a coroutine, such as "ctx.step", or ""."""
     return coroutine._label if isinstance(coroutine, _Call) else ""
 
 
@@ -72,7 +74,10 @@ def _is_in_thread() -> bool:
 
 
 def _advice(label: str, *, is_in_thread: bool) -> str:
-    """Say how to make a call. A plain function runs in a thread, and cannot await."""
+    """Return an error's advice on how to call the method `label`.
+
+    A plain function runs in a thread, and cannot await.
+    """
     if not is_in_thread:
         return f"write `await {label}(...)`"
     if label.startswith("ctx."):
@@ -106,11 +111,11 @@ class _Method:
 
 
 class _Call(Coroutine[Any, Any, Any]):
-    """A coroutine that cannot be mistaken for its result."""
+    """A proxy for a coroutine, which raises InvalidRequest if it is tested for truth or compared with a value."""
 
     __class__ = CoroutineType  # type: ignore[assignment]
     is_from_thread = False
-    """Set only for one of `made_calls`."""
+    """Whether the method was called in a thread without an event loop. It is set only for calls in `made_calls`."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, Any], label: str) -> None:
         self._coroutine = coroutine

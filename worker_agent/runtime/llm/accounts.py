@@ -26,11 +26,11 @@ from coordinator.common.model.providers import (
 )
 
 NO_KEY = "no-key"
-"""Sent to a private server for which no key is set, because the providers' clients insist on one."""
+"""The placeholder API key of an account without one, as at a private server. The providers' clients require a key."""
 
 
 class Api(Enum):
-    """A protocol for chat. The value is the prefix that selects it at its maker."""
+    """A chat protocol. The value is the model name prefix that selects it at the provider that defined it."""
 
     RESPONSES = "openai"
     CHAT_COMPLETIONS = "openai-chat"
@@ -38,11 +38,11 @@ class Api(Enum):
     GEMINI = "google"
     CONVERSE = "bedrock"
     OTHER = "other"
-    """Pydantic AI chooses the protocol, and finds the address and the key."""
+    """Any other provider's API. Pydantic AI chooses the protocol, and finds the address and the key."""
 
     @property
     def maker(self) -> Provider | None:
-        """Who has defined it. Other providers may serve it too."""
+        """The provider that defined this API, or None for OTHER. Other providers may serve the API too."""
         return None if self is Api.OTHER else PREFIXES[self.value][0]
 
 
@@ -59,10 +59,16 @@ PREFIXES = {
     "openrouter": (OPENROUTER, Api.CHAT_COMPLETIONS),
     "ollama": (OLLAMA, Api.CHAT_COMPLETIONS),
 }
-"""Pydantic AI's names for the providers whose accounts we look up. No local model has one of these names."""
+"""Maps a model name's prefix to its provider and API, for the providers whose accounts we look up.
+
+The prefixes are Pydantic AI's provider names. No local model has one of these names.
+"""
 _FINE_TUNED_PREFIX = "ft"
 _API_PATHS = {AZURE: "/openai/v1", OLLAMA: "/v1"}
-"""These providers have no default address, and show their users one without this path."""
+"""The path to append to a provider's configured URL, unless that already ends in "/v1".
+
+These providers have no default URL, and show their users one without this path.
+"""
 _AZURE_DOMAINS = (
     ".cognitiveservices.azure.com",
     ".services.ai.azure.com",
@@ -70,17 +76,17 @@ _AZURE_DOMAINS = (
     ".azure.us",
     ".azure.cn",
 )
-"""Further addresses of Azure OpenAI. At other paths they serve APIs that lack Responses."""
+"""Host suffixes of Azure OpenAI besides ".openai.azure.com". They have the Responses API only at "/openai/v1"."""
 
 
 @dataclass(frozen=True)
 class ModelName:
-    """A name such as "anthropic:NAME", taken apart."""
+    """A parsed model name, such as "anthropic:NAME"."""
 
     provider: Provider
     api: Api
     name: str
-    """Without the prefix, as the provider knows it."""
+    """The model's name as the provider knows it, without the prefix."""
 
 
 @dataclass(frozen=True)
@@ -89,17 +95,22 @@ class Account:
 
     provider: Provider
     url: str
-    """Without a slash at its end, and with the version only for OpenAI's APIs. Empty if the client finds it."""
+    """The API's base URL without a trailing slash, or "" if the provider's client chooses it.
+
+    It includes the version, such as "/v1", only for OpenAI's APIs.
+    """
     key: str = field(repr=False)
 
     @property
     def host(self) -> str:
-        """The host's name, for messages."""
+        """The URL's host name, or else the provider's name, for error messages."""
         return urlsplit(self.url).hostname or self.provider.name
 
 
 class Accounts:
-    """The operator's accounts. Nothing is cached, so that a key can be replaced while the process runs.
+    """Looks up the operator's base URL and API key for each model provider.
+
+    Nothing is cached, so that a key can be replaced while the process runs.
 
     `llm.base_url`, `llm.api_key` and `llm.api_key_file` belong to OPENAI only. Otherwise a change of `llm.model`
     would send one provider's key to another.
@@ -117,7 +128,10 @@ class Accounts:
             self._settings = replace(settings, base_url="", api_key="", api_key_file="")
 
     def parse(self, model: str) -> ModelName:
-        """Take a model's name apart. A prefix that even Pydantic AI does not know is refused when it is loaded."""
+        """Split a model name into its provider, API and bare name.
+
+        A prefix that even Pydantic AI does not know is refused only later, when the model is created.
+        """
         prefix, colon, name = model.partition(":")
         if colon and prefix in self._prefixes:
             provider, api = self._prefixes[prefix]

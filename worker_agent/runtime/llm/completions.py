@@ -39,7 +39,7 @@ class _Call:
 
 
 class Completions:
-    """The batches of one process."""
+    """Batches the `ctx.llm.complete` calls of one process into shared HTTP requests."""
 
     def __init__(self, settings: SdkSettings) -> None:
         self._batchers: WeakValueDictionary[str, TaskBatcher] = WeakValueDictionary()
@@ -79,7 +79,10 @@ class Completions:
         )
 
     async def _send_batch(self, calls: list[_Call]) -> list[BaseException | None]:
-        """Return each call's error or None. One bad prompt must not fail the tasks of other users."""
+        """Send a batch of prompts, and return each call's error or None.
+
+        After a failure other than an outage, each prompt is sent alone, so that a bad one fails no other user's task.
+        """
         if len(calls) > 1:
             try:
                 await _send(calls)
@@ -114,7 +117,10 @@ async def _send(calls: list[_Call]) -> None:
 
 
 async def _post(calls: list[_Call]) -> Any:
-    """Return a successful response. Errors lose their causes, which may quote the key."""
+    """POST the calls' prompts in one request, and return the successful response.
+
+    Errors are raised without their `__cause__`, which may quote the API key.
+    """
     first = calls[0]
     account = first.account
     prompts = [call.body["prompt"] for call in calls]

@@ -20,9 +20,9 @@ from worker_agent.runtime.llm.documents import CACHED_S
 from worker_agent.runtime.parsing.process import in_turn, run_program
 
 IMAGE_TYPES = ("image/png", "image/jpeg", "image/gif", "image/webp")
-"""Those that providers take."""
+"""The image media types that model providers accept."""
 IMAGE_BYTES_MAX = 3_750_000
-"""Anthropic takes 5 MB of Base64."""
+"""The maximum size of an image sent to a model. In base64 it is 5 MB, which is Anthropic's limit."""
 CACHED_BYTES_MAX = 32 << 20
 
 _ENTRY_BYTES = 500
@@ -44,7 +44,7 @@ class Outcome(enum.Enum):
     """Providers take the file as it is."""
     UNREADABLE = enum.auto()
     INTERRUPTED = enum.auto()
-    """That says nothing about the file, so it is not cached."""
+    """The conversion timed out or was killed. The file may still be valid, so this outcome is not cached."""
 
 
 class Conversion(NamedTuple):
@@ -56,7 +56,7 @@ class Conversion(NamedTuple):
 
 
 class Conversions:
-    """Runs the libraries in a limited process, and caches their results for one handler process."""
+    """Converts images and detects text encodings in a resource-limited subprocess. Caches per handler process."""
 
     def __init__(self, settings: SdkSettings) -> None:
         self._results: TTLCache[object, Conversion] = TTLCache(CACHED_BYTES_MAX, CACHED_S, getsizeof=_entry_bytes)

@@ -23,7 +23,7 @@ Role = Literal["system", "user", "assistant", "tool"]
 
 FILE_LEFT_OUT = "[A file is left out here.]"
 NO_MESSAGE = "(no message)"
-"""Stands for the side that has not spoken, if a model wants the two to take turns."""
+"""The text of a placeholder message, inserted for models that require user and assistant messages to alternate."""
 _PDF_URL = "data:application/pdf;base64,"
 
 
@@ -32,7 +32,7 @@ class Dialect(Generic[M]):
     """How to read and make the messages of one framework."""
 
     from_chat: Callable[[Sequence[Json]], list[M]]
-    """Converts messages of Chat Completions. Only those of the user have lists as their content."""
+    """Converts Chat Completions messages to the framework's. Only user messages have a list as their content."""
     text_part: Callable[[str], Any]
     role: Callable[[M], Role]
     contents: Callable[[M], list[Any]]
@@ -48,14 +48,17 @@ class Dialect(Generic[M]):
     """Returns only the text and the tool calls of an assistant's message, or None if it has neither. The provider's ids
     of its items go too, because OpenAI refuses one without the reasoning before it."""
     shorten_reply: Callable[[M, int], M] | None = None
-    """Shortens an assistant's message. A framework's must stay as it is, because the provider has signed it."""
+    """Shortens each text of an assistant message to a number of tokens.
+
+    It is None for frameworks, whose assistant messages must stay unchanged because the provider has signed them.
+    """
 
     def message(self, role: Role, text: str) -> M:
         """Return a text as a message of the user or the assistant."""
         return self.from_chat([{"role": role, "content": text}])[0]
 
     def tokens(self, messages: Sequence[M]) -> int:
-        """Estimate the size of some messages, without the texts of the system's."""
+        """Estimate the tokens of some messages, excluding the content of system messages."""
         return MESSAGE_TOKENS * len(messages) + sum(self._sizes(messages))
 
     def _sizes(self, messages: Sequence[M]) -> list[int]:
@@ -71,7 +74,7 @@ class Dialect(Generic[M]):
         return [self.shorten_reply(each, share) if self.role(each) == "assistant" else each for each in edited]
 
     def without_files(self, messages: Sequence[M], is_left_out: Callable[[Any], bool] = lambda _: True) -> list[M]:
-        """Return messages in which a note replaces each file, or those of `files` that a function selects."""
+        """Return messages in which a note replaces each file that `is_left_out` selects, by default every file."""
 
         def edit(content: Any) -> Any:
             if not isinstance(content, list):
@@ -132,7 +135,10 @@ class Dialect(Generic[M]):
         return not any(part.strip() if isinstance(part, str) else is_file(part) for part in parts)
 
     def turn_starts(self, messages: Sequence[M]) -> list[int]:
-        """Return 0 and the indexes of the user's messages. One directly after a result may hold that tool's images."""
+        """Return the indexes at which turns start: 0, and that of each user message.
+
+        A user message directly after a tool result starts no turn, because it may hold that tool's images.
+        """
         roles = enumerate(pairwise(map(self.role, messages)), start=1)
         return [0, *(index for index, (previous, role) in roles if role == "user" and previous != "tool")]
 
@@ -169,7 +175,7 @@ class Dialect(Generic[M]):
         """
         runs: list[list[M]] = []
         last: list[M] = []
-        """The latest run that is not the system's."""
+        """The latest group in `runs` whose role is not "system"."""
         for message in messages:
             role = self.role(message)
             last_role = self.role(last[0]) if last else None

@@ -19,7 +19,7 @@ PDF_TYPE = "application/pdf"
 WORD_TYPE = "application/vnd.openxmlformats-officedocument.wordprocessingml.document"
 CACHED_CHARS_MAX = 8 << 20
 CACHED_S = 3600
-"""Every turn sends the files of its history again."""
+"""How long the result of reading or converting a file is cached. Every turn sends its history's files again."""
 
 NO_TEXT = "[This document has no text that can be read. It may be scanned, encrypted or damaged.]"
 NO_READER = "[The text of this PDF is left out, because this assistant is not set up to read PDFs.]"
@@ -29,7 +29,7 @@ _log = logging.getLogger("task")
 
 
 class DocumentTexts:
-    """Extracts and caches the texts for one handler process."""
+    """Extracts and caches the text of PDF and Word files for one handler process."""
 
     def __init__(self, settings: SdkSettings) -> None:
         self._texts: TTLCache[bytes, str] = TTLCache(CACHED_CHARS_MAX, CACHED_S, getsizeof=len)

@@ -23,7 +23,7 @@ IDLE_CONNECTIONS_MAX = 100
 
 
 class ModelEndpoint:
-    """The configured providers."""
+    """The `[llm]` settings, provider accounts and HTTP client that the model calls of one process share."""
 
     def __init__(self, settings: SdkSettings) -> None:
         self.settings = settings.llm
@@ -33,7 +33,7 @@ class ModelEndpoint:
         self._creating = asyncio.Lock()
 
     def account_of(self, request: Any) -> KeyOwner:
-        """Return the account of any client's HTTP request. It is shared if the worker was given its keys."""
+        """Return the API keys of any client's HTTP request, and whether all of them are configured on the worker."""
         keys = keys_of(request) or frozenset([NO_KEY])
         unknown = keys - environment_keys()
         if unknown and str(request.url).startswith(f"{self.accounts.url(OPENAI)}/"):

@@ -33,16 +33,16 @@ T = TypeVar("T")
 
 BUDGET_TOKENS_MIN = 256
 _NOT_FOUND_STATUS = 404
-"""OpenAI's answer to the id of reasoning that it has stored for another key."""
+"""The HTTP status that OpenAI returns if a prompt has the id of reasoning stored under another API key."""
 _log = logging.getLogger("task")
 
 
 @dataclass
 class Capacity:
-    """How much of one conversation a model takes."""
+    """The known limits of one model for one conversation: its token budget, and whether it accepts PDFs."""
 
     budget_tokens: int = 0
-    """The room for the messages other than the system's, or 0 if it is unknown."""
+    """The maximum tokens of the prompt, excluding system messages, or 0 if the limit is unknown."""
     takes_documents: bool = True
 
 
@@ -51,12 +51,12 @@ class ConversationSource:
     """The thread or the chat client whose conversation a prompt continues. Such a prompt may lose turns and files."""
 
     on_too_long: Callable[[int], None] | None = None
-    """Is told the estimated tokens of each prompt that was too long."""
+    """Called with the estimated tokens of each prompt that a model has refused as too long."""
     capacities: dict[str, Capacity] = field(default_factory=lambda: defaultdict(Capacity))
-    """By model. The later calls of a tool loop start from what the earlier ones have found out."""
+    """The known limits of each model, by name. Later calls of a tool loop reuse what earlier ones have learned."""
 
     def add_configured_model(self, model: str, endpoint: ModelEndpoint) -> None:
-        """Start from what `[llm]` and a model's prefix say that it takes."""
+        """Initialize a model's entry in `capacities` from `[llm]` and the model's API, unless it has one."""
         if model in self.capacities:
             return
         settings = endpoint.settings
@@ -67,10 +67,11 @@ class ConversationSource:
 
 
 class Fitting(Generic[M]):
-    """Corrects the prompt of one model call.
+    """Shortens or simplifies the prompt of one model call until the model accepts it.
 
     Args:
-        source: Without it, a prompt only loses reasoning. The call might be a check that must see all its input.
+        source: The conversation that the prompt continues. If it is None, only reasoning is ever removed, because the
+            call might be a check that must see all its input.
     """
 
     def __init__(
@@ -85,7 +86,7 @@ class Fitting(Generic[M]):
         self._refusals = resources.get(Refusals)
         self._known = self._refusals.get(user=user, model=model)
         self._suspected = self._known
-        """What is known, and what this call's remedies have added."""
+        """The prompt parts to change: those that the model is known to refuse, and those that this call suspects."""
         self._has_dropped_reasoning = False
 
     @property
@@ -108,7 +109,7 @@ class Fitting(Generic[M]):
                 return result
 
     async def fit(self, prompt: Sequence[M]) -> list[M]:
-        """Return a prompt with the remedies so far."""
+        """Return the prompt with all changes chosen so far applied, such as PDFs as text or old turns dropped."""
         dialect = self._dialect
         suspected = self._suspected
         if self._has_dropped_reasoning:
@@ -143,12 +144,12 @@ class Fitting(Generic[M]):
         return []
 
     def after_success(self) -> None:
-        """Remember the remedies for later calls, now that they have helped."""
+        """Cache the changes that made the model accept the prompt, for the same user's later calls."""
         if self._suspected is not self._known:
             self._refusals.add(self._suspected, user=self._user, model=self._model)
 
     def _shorten(self, refused: list[M]) -> Iterator[str]:
-        """Apply one more remedy for a prompt that is too long with each item that is taken, and describe it."""
+        """Enable one more way to shorten a too long prompt on each iteration, and yield its description for the log."""
         if not self._source:
             return
         capacity = self._capacity
@@ -168,7 +169,7 @@ class Fitting(Generic[M]):
             budget_tokens //= 2
 
     def _simplify(self, prompt: Sequence[M], error: Exception) -> Iterator[str]:
-        """Like `_shorten`, for any other error."""
+        """Enable the next fix for an error unrelated to length on each iteration, and yield its description."""
         dialect = self._dialect
         status = getattr(error, "status_code", None)
         is_bad_request = error.is_bad_request if isinstance(error, ModelRefusal) else status in BAD_REQUEST_STATUSES

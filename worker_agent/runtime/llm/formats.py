@@ -26,10 +26,13 @@ OPERATIONS = {
     "audio/transcriptions": "transcription",
     "audio/translations": "transcription",
 }
-"""By the end of the path. The first match counts."""
+"""Maps the URL path suffix of each metered API to its `ModelRequest.operation`. The first match is used."""
 LIMIT_NAMES = ("max_tokens", "max_completion_tokens", "max_output_tokens")
 RESERVED_REPLY_TOKENS = 4_096
-"""Few replies are longer. Limits are often 32,768 or more, and holding that much would block other users' calls."""
+"""The most output tokens that one text reply reserves against rate limits and shared limits.
+
+Few replies are longer. Requests often allow 32,768 or more, and reserving that much would block other users' calls.
+"""
 
 _COUNTS = (*LIMIT_NAMES, "n", "best_of")
 _CONTENT = ("system", "instructions", "messages", "input", "prompt")
@@ -37,7 +40,7 @@ _DEFINITIONS = ("tools", "functions", "response_format", "text", "output_config"
 
 # For media whose tokens the provider does not count.
 IMAGE_TOKENS = 4_160
-"""A square image of high quality."""
+"""The estimated output tokens of one generated image, assuming a square image of high quality."""
 AUDIO_BYTES_PER_S = 16_000
 AUDIO_TOKENS_PER_S = 10
 TRANSCRIPT_TOKENS_PER_S = 4

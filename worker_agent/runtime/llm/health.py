@@ -35,7 +35,7 @@ _open: set[OpenRequest] = set()
 
 @contextmanager
 def watch_request(host: str) -> Iterator[OpenRequest]:
-    """Record how the request in the block ends. Rate limits are measured by the dispatcher."""
+    """Record provider health metrics for the request that the block sends. The dispatcher measures rate limits."""
     request = OpenRequest(current_pool.get(), time.monotonic())
     _open.add(request)
     for rate in ("gpt_replies_per_min", "gpt_errors_per_min", "gpt_throttled_per_min"):

@@ -7,7 +7,10 @@ from collections.abc import Mapping
 from typing import Any
 
 _REASONS_ONLY_IF_ASKED = re.compile(r"gpt-[34]|claude-(?:[a-z]+-)?[34]|gemini-(?:1\.|2\.0)")
-"""Past generations, so the list needs no updates. Any other model may reason by default."""
+"""Matches the names of models that do not reason unless the request asks for it.
+
+They are past generations, so the pattern needs no updates. Any other model may reason by default.
+"""
 _REASONING_FIELDS = ("reasoning_effort", "reasoning", "thinking")
 _CALLERS_TOOLS = (
     "function",
@@ -20,7 +23,7 @@ _CALLERS_TOOLS = (
     "text_editor_",
     "memory_",
 )
-"""How the types of the tools begin that the caller runs."""
+"""The `type` prefixes of the tools that the caller runs, as opposed to those that the provider runs."""
 
 
 def may_reason(body: Mapping[str, Any]) -> bool:

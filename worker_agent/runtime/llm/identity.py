@@ -19,7 +19,10 @@ _SYSTEM_ROLES = ("system", "developer")
 _PART_NAMES = {"user": "user messages", "assistant": "assistant messages", "tool": "tool results"}
 _NOT_OPTIONS = ("messages", "prompt", "response_format")
 _DIGEST_CHARS = 16
-"""These digests are compared only within one task, and every model call stores them."""
+"""The length to which the digests of a request's conversation, system prompt and options are truncated.
+
+They are short because they are compared only within one task, and every model call stores them.
+"""
 
 
 def identify_model_call(

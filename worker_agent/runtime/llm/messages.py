@@ -34,8 +34,10 @@ class Reply:
     """The part of `prompt_tokens` that the provider read from its prompt cache."""
     completion_tokens: int = 0
     is_cached: bool = False
-    """Whether it comes from `cache_ttl_s`. The token counts are then those of the original call, and nothing was
-    charged."""
+    """Whether the reply comes from the cache that the call's `cache_ttl_s` enables.
+
+    The token counts are then those of the original call, and nothing was charged.
+    """
     id: str = ""
     """The provider's id of the response."""
     reasoning: str = ""

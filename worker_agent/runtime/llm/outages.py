@@ -5,7 +5,7 @@ handled when another was raised does not.
 
 An error is a provider's only if it carries a request that the meter takes for a model call. Who raised it does not
 matter, nor does its text: a tool's 503 is not an outage, and its 404 does not fail the task at once. Where a client
-would raise without the request, llm/exchange.py makes the request itself fail.
+would raise without the request, metered_http/exchange.py makes the request itself fail.
 """
 
 from __future__ import annotations
@@ -82,7 +82,10 @@ def _meaning(error: BaseException, seen: tuple[BaseException, ...]) -> Meaning:
 
 
 def _of_group(members: list[Meaning]) -> Meaning:
-    """Return the meaning of a group. One outage is enough, but it is a refusal only if every member is."""
+    """Classify an exception group from the classifications of its members.
+
+    The group is an outage if any member is one, and a refusal only if every member is one.
+    """
     for kind in (StepOutage, Outage):
         for member in members:
             if isinstance(member, kind):
@@ -98,7 +101,7 @@ def _is_model_call(request: Any) -> bool:
 
 
 def _translate(error: BaseException, request: Any) -> ModelError | None:
-    """Return what the exception of a provider's client means."""
+    """Convert an exception of a provider's client to a ModelError, or return None if it is not recognized."""
     host = request.url.host
     class_names = {kind.__name__ for kind in type(error).__mro__}
     if class_names & _TRANSPORT_CLASSES:

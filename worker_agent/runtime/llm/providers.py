@@ -1,4 +1,4 @@
-"""The path of every model call, from `ctx.llm`, its proxy or another client: the meter and metrics."""
+"""Meter every model call and record its metrics, whether it comes from `ctx.llm`, its proxy or another client."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ _log = logging.getLogger("task")
 
 KEYS_MAX = 4_096
 HEALTHY_TOKENS_PER_S = 30
-"""The slow end of what hosted models write."""
+"""The output speed assumed when estimating the latency of a non-streamed call. It is slow for a hosted model."""
 
 
 @dataclass(frozen=True)
 class KeyOwner:
-    """Whose keys a request carries."""
+    """The API keys that a request carries, and whether they belong to the operator."""
 
     keys: frozenset[str] = field(repr=False)
     is_shared: bool = True
@@ -36,7 +36,10 @@ class KeyOwner:
 
 @dataclass(frozen=True)
 class RequestShape:
-    """What decides whether a server accepts an option. Azure refuses some only beside certain other fields."""
+    """The cache key for requests in which a server refuses `include_usage`.
+
+    It has the request's field names, because Azure refuses some options only together with certain other fields.
+    """
 
     url: str
     model: str
@@ -44,11 +47,11 @@ class RequestShape:
 
 
 class Providers:
-    """What a process knows about model providers. Use it on the event loop."""
+    """Meters and times a process's model calls, and tracks who uses each API key. Use it on the event loop."""
 
     def __init__(self) -> None:
         self._sole_users: LRUCache[int, str] = LRUCache(KEYS_MAX)
-        """The only user of each host and key, by their hash, or "" if there are several."""
+        """Maps the hash of a host and its API keys to their only user, or to "" if the keys are shared."""
         self.refusing_usage: set[RequestShape] = set()
         """The requests in which `include_usage` is refused. Any thread may look one up, or add one."""
 
@@ -93,7 +96,10 @@ class Providers:
 
 
 def _latency_s(reading: PartialReply, started_s: float, ended_s: float) -> float:
-    """Return how long the model took to begin. Without a stream, that is the time that its output does not explain."""
+    """Return the seconds until the model's first output.
+
+    Without a stream, this is the call's duration less the time to write its output at `HEALTHY_TOKENS_PER_S`.
+    """
     if reading.began_at_s:
         return reading.began_at_s - started_s
     written_tokens = reading.usage().output_tokens if reading.is_counted else 0

@@ -19,7 +19,7 @@ from worker_agent.runtime.metering.call import ModelRequest, ModelResponse
 from worker_agent.runtime.metering.counts import ProviderCounts
 
 MALFORMED = (LookupError, TypeError, AttributeError, ValueError)
-"""What reading JSON of an unexpected shape raises."""
+"""The exception types that reading JSON of an unexpected shape can raise."""
 _REASONING_FIELDS = ("reasoning_content", "reasoning", "reasoning_details", "thinking_blocks", "extra_content")
 _ENDS = ("response.completed", "response.incomplete", "response.failed")
 _TEXT_DELTAS = ("response.output_text.delta", "response.refusal.delta", "transcript.text.delta")
@@ -67,7 +67,7 @@ class PartialReply:
         self.is_billable = False
         """Whether the provider may have worked on the request."""
         self.assumed_output_tokens = 0
-        """The least to charge without a count, because the provider may have done work that it never reports."""
+        """The minimum output tokens to charge if no final count arrives. The provider may have done unreported work."""
         self.began_at_s: float | None = None
         """The `perf_counter` time at which a stream first had or announced any output, which may be reasoning."""
         self.answered_at_s: float | None = None
@@ -77,7 +77,7 @@ class PartialReply:
         self.error = ""
         """A failure that the provider has reported in spite of the status 200."""
         self.has_error_event = False
-        """Whether that came as an event of the form `{"error": ...}`."""
+        """Whether `error` came from a stream event of the form `{"error": ...}`."""
         self.counted: Usage | None = None
         """The provider's latest token counts."""
         self.calls_tool = False
@@ -86,7 +86,7 @@ class PartialReply:
         self._is_stream = False
         self._has_announced_output = False
         self._other_bytes = 0
-        """Output that `reply` does not hold, such as further choices."""
+        """The size of the output that `reply` does not hold, such as further choices. It adds to the token estimate."""
         self._counts = ProviderCounts(has_output=request.operation != "embeddings")
         self._labels: dict[str, str] = {}
         """The "id" and the "model" that the provider has named."""
@@ -133,7 +133,10 @@ class PartialReply:
         self.assumed_output_tokens = self.request.output_tokens_reserved
 
     def read(self, response: Any) -> None:
-        """Take a whole response. Raises one of MALFORMED, after it has taken the usage."""
+        """Parse a complete JSON response into the reply and its usage.
+
+        Raises one of MALFORMED for an unexpected shape, but only after the usage has been stored.
+        """
         self._read_usage(response)
         if response.get("error") and not response.get("choices"):
             self.error = str(response["error"])
@@ -149,7 +152,7 @@ class PartialReply:
             self._read_choices(response["choices"])
 
     def read_event(self, event: Any) -> None:
-        """Take an event of a stream. Raises one of MALFORMED."""
+        """Add one parsed stream event to the reply and its usage. Raises one of MALFORMED."""
         self._is_stream = True
         self._read_usage(event)
         match event:

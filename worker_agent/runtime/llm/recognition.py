@@ -25,7 +25,10 @@ _UNMETERED = re.compile(
     r"/(?P<api>batches|videos|realtime|live|fine_tuning|runs?|sessions|decisions|invocations|dreams|interactions"
     r"|batchPredictionJobs|async-invoke|model-invocation-job)(?!.*/(?:cancel|hangup|reject|pause|archive)$)(?:/|$)"
 )
-"""What else makes a provider run a model. Stopping that work is always allowed."""
+"""Matches the URL paths of provider APIs that run a model but cannot be metered, such as batches.
+
+Paths that stop such work do not match, so they are always allowed.
+"""
 _HOSTS = re.compile(
     r"(?:^|[.-])(?:api\.(?:openai|anthropic)|(?:openai|services\.ai)\.azure|bedrock[\w.-]+\.amazonaws"
     r"|(?:aiplatform|generativelanguage)\.googleapis)\.com(?::\d+)?$"
@@ -33,7 +36,7 @@ _HOSTS = re.compile(
 _CLIENTS = re.compile(r"\w*(?:OpenAI|Anthropic)\w*/Python")
 _KEY_HEADERS = ("authorization", "x-api-key", "api-key", "x-goog-api-key")
 _SECRET_CHARS_MIN = 17
-"""A shorter value in the environment is not hidden, because it may well be an ordinary word."""
+"""The minimum length of an environment credential to redact from errors. A shorter one may be an ordinary word."""
 _AWS_KEY = re.compile(r"Credential=(\w+)/")
 
 
@@ -90,7 +93,7 @@ def environment_keys() -> set[str]:
 
 
 def environment_secrets() -> set[str]:
-    """Return the values to remove from a provider's message."""
+    """Return the credentials in the environment that must be redacted from a provider's error message."""
     return {key for key in environment_keys() if len(key) >= _SECRET_CHARS_MIN}
 
 

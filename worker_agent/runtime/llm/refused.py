@@ -27,16 +27,16 @@ class RefusedParts:
     pdfs_as_text: set[bytes] = field(default_factory=set)
     files_left_out: set[bytes] = field(default_factory=set)
     has_earlier_reasoning: bool = False
-    """Whether it has refused the reasoning of earlier turns, which is signed for one key and one model."""
+    """Whether the model has refused the reasoning of earlier turns, which is signed for one key and one model."""
     has_repeated_roles: bool = False
-    """Whether it has refused a conversation in which the user and the assistant do not take turns."""
+    """Whether the model has refused a conversation in which user and assistant messages do not alternate."""
 
     def __bool__(self) -> bool:
         return bool(self.pdfs_as_text or self.files_left_out or self.has_earlier_reasoning or self.has_repeated_roles)
 
 
 class Refusals:
-    """What the models have refused in one handler process."""
+    """One handler process's cache of the conversation parts that models have refused, by user and model."""
 
     def __init__(self, settings: SdkSettings) -> None:
         self._parts: LRUCache[tuple[str, str], RefusedParts] = LRUCache(ENTRIES_MAX)
@@ -51,7 +51,7 @@ class Refusals:
             return self._parts.get((user, model)) or RefusedParts()
 
     def add(self, parts: RefusedParts, *, user: str, model: str) -> None:
-        """Remember what a refused request had, and the accepted one after it did not."""
+        """Add `parts` to those that a model is known to refuse for a user, after a request succeeded without them."""
         with self._lock:
             known = self.get(user=user, model=model)
             self._parts[user, model] = RefusedParts(
@@ -63,5 +63,5 @@ class Refusals:
 
 
 def file_digest(file: Any) -> bytes:
-    """Return a name for a file, given as any JSON value that holds it."""
+    """Return the SHA-256 digest that identifies a file, given as any JSON value that holds it."""
     return hashlib.sha256(compact_json(file).encode()).digest()

@@ -12,7 +12,10 @@ from worker_agent.errors import UserFacingError
 
 NO_REPLY = "Sorry, I could not come up with a reply. Please try again."
 ONLY_TOOLS = "I have used my tools ({names}), but could not come up with a reply. You can ask me how it went."
-"""It does not say "done", because a tool's result may be a refusal."""
+"""The reply to the user if the model has called tools but written no text.
+
+It does not say "done", because a tool's result may be a refusal.
+"""
 
 
 def reply_for_silence(tool_names: Iterable[str]) -> str:

@@ -1,4 +1,4 @@
-"""For a release's trial: call each model of [llm] once if its name, its key or its address has changed.
+"""Test a release before deployment: call each model of [llm] once if its name, key or address has changed.
 
 Only a rejected key or name stops a deployment. A fix must be deployable while a provider is down or busy.
 """
@@ -18,7 +18,7 @@ from worker_agent.runtime.llm.library.catalog import import_factory
 
 
 async def call_changed_models(llm: LlmSettings, command: CallChangedModels) -> list[ModelVerdict]:
-    """Return a verdict for each changed model."""
+    """Send a test request to each model whose configuration has changed, and return the result for each."""
     changed = find_changed_models(llm, command, os.environ)
     # One at a time, because two threads that import the providers' clients could deadlock.
     return [await _call(model, llm, command) for model in changed]

@@ -9,7 +9,7 @@ from worker_agent.runtime.resources import Resources
 
 
 async def history_limits(resources: Resources) -> HistoryLimits:
-    """Return the limits that `[llm]` implies."""
+    """Return the token limits of a thread's history, from `[llm]` and the context window of `llm.model`."""
     settings = resources.settings.llm
     window_tokens = settings.window_tokens
     if not window_tokens:

@@ -25,11 +25,11 @@ class ChargedAttempt:
     context: object = None
     meter: Meter | None = None
     has_ended: bool = False
-    """Whether it was a task's attempt, which is over."""
+    """Whether the attempt has ended. It stays false for code outside a task, such as a hook."""
 
 
 PROCESS = ChargedAttempt()
-"""The owner of code that has inherited no other, such as the app's import."""
+"""The default of `current_owner`, for code that belongs to no attempt, such as the import of the app."""
 current_owner = ContextVar("owner", default=PROCESS)
 is_metered = ContextVar("is_metered", default=False)
 
@@ -49,7 +49,7 @@ def already_metered() -> Iterator[None]:
 
 @contextmanager
 def owned_by(owner: ChargedAttempt) -> Iterator[None]:
-    """Attribute the block to an owner. Work that the block leaves running belongs to no task afterwards."""
+    """Charge the block's model calls to `owner`. Work that the block leaves running belongs to no task afterwards."""
     token = current_owner.set(owner)
     try:
         yield

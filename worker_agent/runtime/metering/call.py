@@ -16,26 +16,33 @@ class CallRefused(InvalidRequest):
 
 @dataclass(frozen=True)
 class ModelRequest:
-    """What is known before a call is sent."""
+    """The description of a model call before it is sent, from which the meter reserves quota."""
 
     operation: str
-    """As in the GenAI conventions of OpenTelemetry: "chat", "text_completion" and so on."""
+    """The kind of call, named as in OpenTelemetry's GenAI conventions: "chat", "text_completion" and so on."""
     url: str
     model: str
     messages: Sequence[Mapping[str, Any]]
-    """In the format of the Chat Completions API."""
+    """The prompt, as messages in the format of the Chat Completions API."""
     parameters: Mapping[str, Any]
     input_tokens: int
-    """The best estimate, which must fit the limits."""
+    """The best estimate of the prompt's tokens. This amount must fit the quota's limits."""
     input_tokens_max: int
-    """Regardless of the model's window."""
+    """An upper bound on the prompt's tokens, not capped by the model's context window."""
     output_tokens_max: int
     output_tokens_reserved: int
-    """What rates and shared limits hold for the reply. The user's budget holds `output_tokens_max`."""
+    """The output tokens to reserve against rate limits and shared limits.
+
+    The user's budget reserves `output_tokens_max` instead.
+    """
     units: Mapping[str, float] = field(default_factory=dict)
     """Estimates of other priced amounts, by their names in genai-prices, such as "audio_seconds"."""
     needs_final_count: bool = False
-    """Whether only the provider can count it, and it is safe to let it finish after a stop."""
+    """Whether a stopped call should still be read to its end, to get the provider's token count.
+
+    This is true if the usage cannot be estimated, as with files or hidden reasoning, and the provider runs no tools
+    that would go on acting.
+    """
     quota_wait_s: float = 0
     """How long to wait in place for a reservation, before the task is throttled."""
     priced_as: str = ""
@@ -44,17 +51,17 @@ class ModelRequest:
 
 @dataclass(frozen=True)
 class ModelResponse:
-    """What has arrived so far. The default stands for a call that the provider has not worked on."""
+    """The reply and the usage of a model call so far. The defaults describe a call that used nothing."""
 
     usage: Usage = Usage()  # noqa: RUF009  # Immutable.
-    """The meter fills in the cost."""
+    """The tokens used so far. The meter adds their cost."""
     message: Mapping[str, Any] | None = None
     finish_reason: str = ""
     id: str = ""
     model: str = ""
     units: Mapping[str, float] = field(default_factory=dict)
-    """Other priced amounts that the provider has counted."""
+    """The provider's counts of priced amounts beyond `usage`, by genai-prices name, such as "web_searches"."""
     price_context: Mapping[str, str] = field(default_factory=dict)
     """The `service_tier` and `speed` that the provider has used."""
     billed_usd: float | None = None
-    """What the response says that the call has cost."""
+    """The call's cost in US dollars as the provider reports it, or None if the response has no cost."""

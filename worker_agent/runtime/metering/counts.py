@@ -15,7 +15,7 @@ from typing import Any
 from coordinator.common.model.usage import Usage
 
 COUNT_MAX = 1_000_000_000
-"""A larger number is a fault of the server."""
+"""The upper bound on a plausible count, such as of tokens. A larger one in a response is ignored as a fault."""
 
 _FIELDS = {
     "cache_read_tokens": (
@@ -43,7 +43,10 @@ _FIELDS = {
     "web_searches": ("server_tool_use.web_search_requests",),
     "audio_seconds": ("seconds",),
 }
-"""Where each unit can be in a `usage` object. A gateway may repeat a number under two names, so the first counts."""
+"""The dotted paths at which a provider's `usage` object may report each genai-prices unit.
+
+A gateway may repeat a number under two names, so only the first positive value is used.
+"""
 
 _COST_UNITS_PER_USD = {
     "cost": 1,  # OpenRouter, LiteLLM
@@ -53,7 +56,7 @@ _COST_UNITS_PER_USD = {
 }
 
 _SEPARATE_ITERATIONS = ("compaction", "advisor_message")
-"""The kinds of Anthropic's `iterations` that its totals leave out."""
+"""The types of entries in Anthropic's `usage.iterations` whose tokens are missing from its totals."""
 
 _GEMINI_MODALITIES = {"AUDIO": "audio", "IMAGE": "image", "DOCUMENT": "image", "VIDEO": "video"}
 _GEMINI_DETAILS = {
@@ -66,17 +69,17 @@ _VERTEX_TIERS = {"ON_DEMAND_PRIORITY": "priority", "ON_DEMAND_FLEX": "flex"}
 
 
 class ProviderCounts:
-    """The latest counts of one call."""
+    """The token counts and other billing details that the provider has reported so far for one call."""
 
     def __init__(self, has_output: bool = True) -> None:
         self.usage: Usage | None = None
-        """None until both the input and the output have been counted."""
+        """The reported token counts, or None until both the input and the output have been counted."""
         self.units: dict[str, float] = {}
-        """The other priced amounts, without zeros."""
+        """The nonzero priced amounts beyond `usage`, by genai-prices name, such as "web_searches"."""
         self.price_context: dict[str, str] = {}
         """What selects one of a model's price lists: `service_tier` and `speed`."""
         self.billed_usd: float | None = None
-        """What the response says that the call has cost."""
+        """The call's cost in US dollars as the provider reports it, or None if the response has no cost."""
         self.has_reasoning = False
         """Whether some of the output tokens were reasoning."""
         self._has_output = has_output

@@ -18,11 +18,14 @@ _REASONS = {
     **dict.fromkeys(("length", "max_tokens", "model_context_window_exceeded"), "length"),
     **dict.fromkeys(("content_filter", "refusal", "safety", "recitation", "prohibited_content"), "content_filter"),
 }
-"""The providers' reasons, in OpenAI's terms."""
+"""Maps each provider's finish reason for a truncated reply to OpenAI's "length" or "content_filter"."""
 
 
 def note_response(replay: Replay, response: ModelResponse) -> None:
-    """Remember a response that was cut off. The write of its step, if any, also stores this."""
+    """If a response was truncated, put the reason and the end of its text in the journal.
+
+    Inside a step, they are stored in the same write as the step.
+    """
     reason = _REASONS.get(response.finish_reason)
     if reason:
         text = str((response.message or {}).get("content") or "")
@@ -31,7 +34,10 @@ def note_response(replay: Replay, response: ModelResponse) -> None:
 
 
 async def finish_reason(replay: Replay, result: str) -> str:
-    """Return "length", "content_filter" or "" for a JSON result. For one without text, the emitted text counts."""
+    """Return why a task's reply was truncated: "length", "content_filter", or "" if it was not.
+
+    The reply is `result`, the task's result as JSON, if that is a nonempty string. Otherwise it is the emitted text.
+    """
     names = [name for name in replay.journal.values if name.startswith(_PREFIX)]
     if not names:
         return ""

@@ -13,23 +13,26 @@ from worker_agent.common.conversation.budget import FILE_TOKENS, TOKEN_BYTES
 
 
 class FileTokens(NamedTuple):
-    """The two estimates."""
+    """The estimated tokens of one or more files: a typical value and a generous upper estimate."""
 
     typical: int
     generous: int
 
 
 IMAGE = FileTokens(FILE_TOKENS, 6_000)
-"""Providers scale a large image down, so its size hardly matters."""
+"""The token estimates for any image. Providers scale a large image down, so its size hardly matters."""
 WINDOW_TOKENS = 1_000_000
-"""Providers refuse a longer prompt, and do not bill for it."""
+"""The assumed largest context window, which caps the estimates. Providers refuse a longer prompt without billing."""
 DOCUMENT = FileTokens(2_000, WINDOW_TOKENS)
-"""One page, or all that a model can read. Its sender chooses the bytes, so only the provider knows its pages."""
+"""The token estimates for a document, such as a PDF: typically one page, and at most a whole context window.
+
+The sender controls the file's bytes, so only the provider can count its pages reliably.
+"""
 _IMAGE_TYPES = ("image", "image_url", "input_image")
 
 
 def estimate_files(parts: Iterable[Mapping[str, Any]]) -> FileTokens:
-    """Return the sum for the attachments of a prompt, in the form of any API."""
+    """Return the total estimated tokens of a prompt's file parts, which may be in the format of any API."""
     typical = 0
     generous = 0
     for part in parts:

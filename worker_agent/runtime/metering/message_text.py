@@ -14,7 +14,7 @@ class CallPart(NamedTuple):
 
     name: str
     arguments: str
-    """JSON, unless the model has made a mistake."""
+    """The call's arguments as JSON text, which is invalid if the model has made a mistake."""
 
 
 def is_file(part: object) -> bool:
@@ -54,7 +54,7 @@ def tool_call_of(part: object) -> CallPart | None:
 
 
 def part_text(part: object) -> str:
-    """Return one part as text. A file is only named."""
+    """Return one part of a message as text. A file becomes a placeholder with its type, such as "[image]"."""
     match part:
         case str(text) | {"text": str(text)}:
             return text

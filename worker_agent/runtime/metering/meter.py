@@ -47,24 +47,36 @@ from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.resources import Resources
 
 REPORT_INTERVAL_S = 2.0
-"""A report matters only if this process dies. Until the call is settled, its reservation protects the budget."""
+"""The interval at which a running call's usage so far is reported to the executor.
+
+A report matters only if this process dies. Until the call is settled, its reservation protects the budget.
+"""
 BLOCKED_S = 1.0
-"""A thread stops waiting for an event loop that runs no callback for this long. The loop may be waiting for it."""
+"""How long the attempt's event loop may run no callback before a waiting thread considers it blocked.
+
+The thread then stops waiting, because the event loop may be waiting for that thread.
+"""
 REPLY_CHARS_MAX = 40_000
-"""With the longest prompt, and six bytes of JSON for each character, a record still fits one row of 1 MiB."""
+"""The maximum number of characters of a reply that are kept in a call's journal record.
+
+With the longest prompt, and six bytes of JSON for each character, a record still fits one row of 1 MiB.
+"""
 
 
 @dataclass(eq=False)
 class OpenCall:
-    """A call in progress."""
+    """A model call in progress, which `Meter.call` yields to its `async with` block."""
 
     task: asyncio.Task[Any] | None
     interrupter: asyncio.Timeout
     """A timeout without a deadline. Expiring it cancels the call's block, and not the rest of its asyncio task."""
     is_read_to_end: bool
-    """Whether the block should leave its transfer running if it is stopped, and set `rest`."""
+    """Whether the reply must be read to its end even after a stop, to get the provider's token count.
+
+    If so, a stopped `Meter.call` block should leave its HTTP transfer running, and set `rest`.
+    """
     rest: asyncio.Future[TransferEnd] | None = None
-    """The transfer that goes on after the block. Cancelling it cuts that off."""
+    """Resolves when an HTTP transfer that outlives the `Meter.call` block ends. Cancelling it aborts the transfer."""
     settled: asyncio.Event = field(default_factory=asyncio.Event)
 
 
@@ -81,11 +93,17 @@ class Meter:
         self._is_closed = False
         self._open: set[OpenCall] = set()
         self.event_for_next_call: JournalEntry | None = None
-        """An event of the task's thread that is sent only if a model is called. It must be safe to repeat."""
+        """A thread event, such as a request for a summary, to append to the journal before the next model call.
+
+        It is never sent if no model is called. It must be idempotent.
+        """
         self.sent_first: list[Future[Any]] = []
-        """The settlements of the calls that did not wait for a reservation."""
+        """A future for each call that was sent without a reservation. It resolves once the call is charged."""
         self._pinged_at_s = 0.0
-        """When a waiting thread gave the loop a callback that has not run yet, or 0."""
+        """The monotonic time at which a thread scheduled a callback to test whether the event loop is blocked.
+
+        It is 0 if no such callback is pending.
+        """
 
     @property
     def is_cancelled(self) -> bool:

@@ -1,6 +1,6 @@
 """Price model calls. Nothing is downloaded.
 
-The first of these that knows a call decides: `[[llm.prices]]`, the cost in its response, the table in genai-prices.
+The sources of a price, in order of precedence: `[[llm.prices]]`, the cost in the response, the genai-prices table.
 """
 
 from __future__ import annotations
@@ -32,7 +32,10 @@ _CORE_UNITS = (
     "cache_write_1h_tokens",
     *_SEARCH_UNITS,
 )
-"""The units that never contradict each other."""
+"""The units that are still priced if genai-prices rejects a call's detailed amounts as inconsistent.
+
+These units never contradict each other.
+"""
 
 
 @cache
@@ -45,7 +48,7 @@ def _table() -> DataSnapshot:
 
 @lru_cache
 def listed_window_tokens(model: str) -> int:
-    """Return a model's context window according to the table, or 0. Call `Prices.load` first."""
+    """Return a model's context window in tokens from genai-prices, or 0 if unknown. Call `Prices.load` first."""
     try:
         _, listed = _table().find_provider_model(model, provider=None, provider_id=None, provider_api_url=None)
     except LookupError:
@@ -54,13 +57,13 @@ def listed_window_tokens(model: str) -> int:
 
 
 class Prices:
-    """The prices of one process. Call `load` before the other methods."""
+    """Computes the cost of model calls in US dollars, for one process. Call `load` before the other methods."""
 
     def __init__(self, settings: SdkSettings) -> None:
         self._overrides = {price.model: price for price in settings.llm.prices}
 
     async def load(self) -> None:
-        """Import the table in a thread, because that can take a second."""
+        """Import the genai-prices table in a thread, because that can take a second."""
         if not _table.cache_info().currsize:
             await asyncio.to_thread(_table)
 
@@ -75,7 +78,10 @@ class Prices:
             return ""
 
     def price(self, request: ModelRequest, response: ModelResponse) -> Usage:
-        """Return a response's usage with its cost. The name in the response counts if the requested one is unknown."""
+        """Return a response's usage with its cost.
+
+        If the requested model has no known price, the model that the response names is looked up instead.
+        """
         if not response.usage.tokens:
             return response.usage
         return replace(response.usage, cost_usd=self._cost_usd(request, response))

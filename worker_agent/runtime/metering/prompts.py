@@ -20,22 +20,25 @@ from worker_agent.runtime.metering.thread_ranges import ThreadParts
 MESSAGES_MAX = 20
 LABEL_CHARS_MAX = 500
 WORD_CHARS_MAX = 40
-"""For a role or a finish reason, which a caller or a provider could make any length."""
+"""The maximum characters recorded of a role or a finish reason, which a caller or provider could make any length."""
 
 
 class PromptRecorder:
-    """The prompts of one attempt."""
+    """Builds the journal records of one attempt's model calls, with deduplicated and truncated prompts."""
 
     def __init__(self, prompt_chars_max: int) -> None:
         self._chars_max = prompt_chars_max
         self._count = 0
         self._first_calls: dict[int, int] = {}
-        """By the hash of some messages, the number of the first call whose prompt started with them."""
+        """Maps the hash of a prompt's leading messages to the number of the first call that started with them."""
         self.thread_parts: ThreadParts | None = None
-        """The history that the attempt has read last."""
+        """The thread history that the attempt read last, if any. Messages found in it are recorded by position."""
 
     def describe(self, request: ModelRequest) -> tuple[ModelCall, list[int]]:
-        """Return the record of a new call without its outcome, and what to `remember` once that is stored."""
+        """Return a new call's record without its outcome, and the hashes of its prompt's new prefixes.
+
+        Pass the hashes to `remember` once the record is stored.
+        """
         self._count += 1
         collapsed = self.thread_parts.collapse(request.messages) if self.thread_parts else request.messages
         messages = [each if isinstance(each, ModelMessage) else _recorded(each) for each in collapsed]
@@ -53,12 +56,12 @@ class PromptRecorder:
         return record, prefixes[repeated + 1 :]
 
     def remember(self, number: int, prefixes: list[int]) -> None:
-        """Let later records refer to a call."""
+        """Register the prompt prefix hashes of call `number`, so that later records can refer to its messages."""
         for prefix in prefixes:
             self._first_calls.setdefault(prefix, number)
 
     def _repeated_count(self, prefixes: list[int]) -> int:
-        """Return how many messages an earlier call started with too."""
+        """Return the number of leading messages that a prompt shares with an earlier call's prompt."""
         message_count = len(prefixes) - 1
         # The last message is always stored, so that every record shows what was asked.
         for count in range(message_count - 1, 0, -1):
@@ -107,7 +110,10 @@ def _omission(count: int) -> ModelMessage:
 
 
 def cut(text: str, chars_max: int) -> str:
-    """Return valid Unicode that has the start and the end of a text, and says how much is missing between them."""
+    """Keep `chars_max` characters of a text, replacing its middle with a note of how many are missing.
+
+    Invalid Unicode is replaced too.
+    """
     excess = len(text) - chars_max
     if excess > 0:
         middle = chars_max // 2

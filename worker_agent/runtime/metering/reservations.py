@@ -21,11 +21,17 @@ POLL_S_MIN = 0.5
 """The shortest time between two requests of a call that waits for its quota."""
 
 _held: ContextVar[tuple[Reservation, ...]] = ContextVar("reservations", default=())
-"""What the current branch of a handler has reserved by hand. The branches that it starts inherit them."""
+"""The reservations that the current asyncio task or thread has made with `ctx.quota.reserve`.
+
+The asyncio tasks and threads that it starts inherit them.
+"""
 
 
 def holds_reservation(replay: Replay | None = None) -> bool:
-    """Return whether the current code has an unsettled `ctx.quota.reserve` of this attempt, or of any that runs."""
+    """Return whether the current code has an unsettled reservation from `ctx.quota.reserve`.
+
+    With `replay`, only that attempt's reservations are considered. Without it, those of any running attempt are.
+    """
     attempts = [reservation._replay for reservation in _unsettled()]
     if replay:
         return any(attempt is replay for attempt in attempts)
@@ -33,7 +39,7 @@ def holds_reservation(replay: Replay | None = None) -> bool:
 
 
 def hold(reservation: Reservation) -> Reservation:
-    """Make a reservation cover the model calls that the current code makes next, and return it."""
+    """Add a manual reservation to the current context, where `holds_reservation` finds it, and return it."""
     _held.set((reservation, *_unsettled()))
     return reservation
 
@@ -80,7 +86,7 @@ async def _reserve_once(runtime: Runtime, request: ReserveTokens) -> tuple[str, 
 
 
 def _release(runtime: Runtime, reply: asyncio.Future[tuple[str, float, str, int]]) -> None:
-    """Close the reservation of a reply that nobody awaits, if it has one."""
+    """Close, without a charge, any reservation that was granted after its requester was cancelled."""
     if reply.cancelled() or reply.exception():
         return
     reservation_id = ReserveOutcome(*reply.result()).reservation_id
@@ -90,7 +96,10 @@ def _release(runtime: Runtime, reply: asyncio.Future[tuple[str, float, str, int]
 
 
 def _ignore_failure(settling: asyncio.Future[None]) -> None:
-    """Keep asyncio from logging it. The end of the attempt closes the reservation anyway."""
+    """Retrieve a settlement's exception, so that asyncio does not log it.
+
+    The end of the attempt closes the reservation anyway.
+    """
     if not settling.cancelled():
         settling.exception()
 

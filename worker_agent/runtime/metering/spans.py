@@ -19,7 +19,10 @@ _PROVIDERS = {
     "mistral": "mistral_ai",
     "x-ai": "x_ai",
 }
-"""Where the conventions differ from the price table. An unknown server is named after the API that it imitates."""
+"""Maps a provider's id in genai-prices to its OpenTelemetry name, where the two differ.
+
+An unknown server, whose id is "", is named after the API that it imitates.
+"""
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""Read a stopped call to its end, if only the provider can count it.
+"""Keep reading the reply of a stopped model call whose tokens only the provider can count.
 
 Its count comes last, and nothing before it shows a document's pages or hidden reasoning. So the caller is released at
 once, while this process keeps the connection and the instance keeps the reservation.
@@ -27,29 +27,33 @@ class TransferEnd(Enum):
     PROVIDER = auto()
     """The reply is complete, or has failed."""
     APP = auto()
-    """It has closed a transport of its own, or its event loop, so the count is lost."""
+    """The app has closed its own HTTP transport or event loop, so the provider's token count is lost."""
 
 
 class StoppedCalls:
-    """The calls of one process that nobody but the meter still reads."""
+    """The stopped model calls of one process, whose replies are still read to get the provider's token count."""
 
     def __init__(self, settings: SdkSettings) -> None:
         self._timeout_s = settings.llm.timeout_s
         self._transfers: dict[asyncio.Task[Usage], asyncio.Future[TransferEnd]] = {}
         self._unclaimed: dict[str, asyncio.Task[Usage]] = {}
-        """By reservation id."""
+        """The asyncio tasks that return each call's final usage, by reservation id, until `claim` takes them."""
 
     def add(
         self, reservation_id: str, transfer: asyncio.Future[TransferEnd], *, usage: Callable[[], Usage], most: Usage
     ) -> None:
-        """Take over a call. Cancelling `transfer` must cut it off. `usage` prices what has arrived."""
+        """Start waiting in the background for a stopped call's final usage.
+
+        Cancelling `transfer` must abort the call. `usage` returns the priced usage so far. `most` is charged if the
+        transfer stalls or is interrupted before the provider's count arrives.
+        """
         reading = asyncio.create_task(self._read(transfer, usage, most), context=Context())
         self._transfers[reading] = transfer
         reading.add_done_callback(self._transfers.pop)
         self._unclaimed[reservation_id] = reading
 
     def claim(self, reservation_id: str) -> asyncio.Future[Usage]:
-        """Return what a call is to be charged. Call it once for each."""
+        """Return a future of the final usage to charge for a stopped call. Call it once per reservation."""
         return self._unclaimed.pop(reservation_id)
 
     def drop_if_unclaimed(self, reservation_id: str) -> None:

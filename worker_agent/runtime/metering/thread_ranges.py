@@ -20,14 +20,17 @@ from worker_agent.runtime.metering.message_text import content_parts, part_text,
 
 @dataclass
 class Span:
-    """Consecutive parts of a history, by their indexes."""
+    """An inclusive range of indexes into the texts and tool calls of a `ThreadParts`."""
 
     first: int
     last: int
 
 
 class ThreadParts:
-    """The texts and tool calls of a history before the reader's own turn, in the order in which a model gets them."""
+    """Finds the messages of a prompt that repeat a thread's history.
+
+    It holds the texts and tool calls before the current task's turn, in the order in which a model gets them.
+    """
 
     def __init__(self, thread: str, turns: Sequence[Turn], *, summary: str, summary_position: int) -> None:
         self._thread = thread
@@ -66,7 +69,7 @@ class ThreadParts:
         return [self._describe(each) if isinstance(each, Span) else each for each in collapsed]
 
     def _find(self, message: Mapping[str, Any], *, start: int) -> Span | None:
-        """Return where the history has all parts of a message, from an index on."""
+        """Return the first range of the history, at or after `start`, that equals a message's parts, or None."""
         contents = [_content(part) for part in content_parts(message)]
         if not contents:
             return None
@@ -96,7 +99,10 @@ def _content(part: object) -> str:
 
 
 def _call_content(name: str, arguments: str) -> str:
-    """Return the same text for a call in every API. Some take its arguments as an object, which loses their layout."""
+    """Return a tool call's name and normalized JSON arguments as one string, for comparison across APIs.
+
+    Some APIs take the arguments as an object, which loses their formatting.
+    """
     try:
         return name + json.dumps(json.loads(arguments), sort_keys=True)
     except (ValueError, RecursionError):

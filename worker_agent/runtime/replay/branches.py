@@ -19,7 +19,7 @@ T = TypeVar("T")
 started_tasks: ContextVar[set[asyncio.Task[Any]] | None] = ContextVar("started_tasks", default=None)
 """Collects the asyncio tasks that a handler starts. It is None in a step, where a client may start a shared one."""
 attempt_tasks: ContextVar[set[asyncio.Task[Any]] | None] = ContextVar("attempt_tasks", default=None)
-"""Collects them in steps too."""
+"""Collects the asyncio tasks that an attempt starts. Unlike `started_tasks`, it includes those started in steps."""
 
 
 def create_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
@@ -34,7 +34,7 @@ def create_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any)
 
 
 class _Blocked(msgspec.Struct):
-    """Who waits in a `ctx` call."""
+    """The asyncio task that is blocked in a `ctx` call, and the caller for which it runs that call."""
 
     task: object
     """The asyncio task that runs the call."""
@@ -43,7 +43,10 @@ class _Blocked(msgspec.Struct):
 
 
 class Branches:
-    """The branches of one attempt. Create it in the handler's asyncio task."""
+    """Tracks the asyncio tasks and threads of one attempt, and can interrupt their blocked `ctx` calls.
+
+    Create it in the handler's asyncio task.
+    """
 
     def __init__(self) -> None:
         self.root: Any = asyncio.current_task()
@@ -84,19 +87,22 @@ class Branches:
             self.root.cancel()
 
     def raise_if_unwound(self) -> None:
-        """Raise the error of `unwind`, if any. Call it in the handler's task."""
+        """Raise the error that was passed to `unwind`, if that was called. Call this in the handler's asyncio task."""
         if self._unwound_by:
             if self._has_cancelled_root:
                 self.root.uncancel()
             raise self._unwound_by
 
     def release(self) -> None:
-        """Cancel the blocked calls."""
+        """Cancel every future that is being awaited in `block`."""
         for future in self._blocked:
             future.cancel()
 
     def close(self) -> None:
-        """Cancel the tasks that an unwound handler has left behind. Its next attempt starts them again."""
+        """Cancel the handler's unfinished asyncio tasks if `unwind` has stopped it.
+
+        The next attempt starts them again.
+        """
         if self._unwound_by:
             for task in self.tasks:
                 task.cancel()

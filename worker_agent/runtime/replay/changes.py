@@ -6,7 +6,7 @@ from worker_agent.common.protocol.requests import Changes
 
 WRITE_KEYS_MAX = 900
 WRITE_BYTES_MAX = 6 << 20
-"""A task's state changes must fit one atomic write."""
+"""The maximum total size of a task's uncommitted changes, which must fit into one atomic write."""
 
 
 def add_write(changes: Changes, key: str, text: str | None) -> None:

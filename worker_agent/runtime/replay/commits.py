@@ -36,7 +36,11 @@ from worker_agent.runtime.values.blobs import store_changes
 
 
 class Commits:
-    """The commit points of one attempt. `verifies_reads` is false for a replay that is only inspected."""
+    """Holds one attempt's uncommitted changes, and makes or replays its commits.
+
+    `verifies_reads` enables conflict checks and early commits. It is false for a replay that is only inspected, and for
+    one with `Invocation.is_same_code`.
+    """
 
     def __init__(
         self,
@@ -63,7 +67,7 @@ class Commits:
         self.has_open_take = False
         """Whether `ctx.take_pending` has been called since the last commit point."""
         self.in_flight: asyncio.Event | None = None
-        """Exists while a commit waits for its reply, and is set when that arrives."""
+        """An event that is set when the commit in flight gets its reply, or None if no commit is in flight."""
         self.transaction_numbers = itertools.count(1)
         self._outlines = OutlineChecker()
         self._runtime = runtime
@@ -85,13 +89,16 @@ class Commits:
 
     @property
     def is_behind_full_commit(self) -> bool:
-        """Like `is_behind`, but early commits do not count. The action after one may not have run yet."""
+        """Whether the handler is repeating code that precedes the commit of its last recorded wait or `ctx.commit`.
+
+        Unlike in `is_behind`, early commits do not count, because the action after one may not have run yet.
+        """
         return self.passed < self._journal.last_full_commit
 
     # Making a commit point
 
     async def commit_now(self) -> None:
-        """See `Context.commit`."""
+        """Commit the handler's changes, or replay that commit if it is recorded. This implements `Context.commit`."""
         self._scopes.refuse_in_step("calls ctx.commit", "call it after the step")
         self._scopes.refuse_in_other_branch("ctx.commit")
         path = self._scopes.root.next_path("commit")
@@ -102,7 +109,9 @@ class Commits:
         await self._prepare_and_commit(path, name="ctx.commit")
 
     async def commit_before_action(self, *, has_effect: bool, run_digest: str = "") -> None:
-        """Commit early, if the handler has read and written a key.
+        """Commit before an irreversible call (an *action*), if the handler has read and then written a key.
+
+        A conflict that is found by this *early* commit only makes the handler run again.
 
         Args:
             has_effect: Whether an interruption can no longer restart the turn after this action.
@@ -151,7 +160,9 @@ class Commits:
         await self._commit(path, name, transaction)
 
     async def prepare(self, transaction: int = 0) -> bool:
-        """Do the next thing that must precede a commit. Return False, without suspending, if nothing is left.
+        """Do one piece of the work that precedes a commit, such as uploading a large value or checking for conflicts.
+
+        Return True if there was such work, and False, without suspending, if the commit can be sent.
 
         Other branches may make further changes whenever this suspends, so the caller has to ask again.
         """
@@ -169,7 +180,11 @@ class Commits:
         )
 
     async def verify_reads(self, transaction: int = 0) -> bool:
-        """See `Conflicts.verify`."""
+        """Check that the keys to be written still have the values that were read.
+
+        Return whether any was fetched. `Conflicts.verify` does the comparison. The check is skipped if `verifies_reads`
+        is false.
+        """
         if not self._verifies_reads:
             return False
         self._outlines.refuse_moved(self.changes, read_keys=self.seen.own_reads)
@@ -230,7 +245,7 @@ class Commits:
         self._values.remember_copies()
         await self._writer.flush()
 
-    # Replaying one
+    # Replaying a commit point
 
     def replay(self, record: CallRecord) -> None:
         """Replay a commit point: discard the changes that it committed, and keep any that a deployment has added."""

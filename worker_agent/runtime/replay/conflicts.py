@@ -28,14 +28,17 @@ ADVICE = "read and write it inside ctx.transaction"
 
 
 class FileMerger(Protocol):
-    """The task's changes to its workspace."""
+    """Merges a task's uncommitted workspace changes with those that other tasks have committed."""
 
     async def merge(self, reads: Sequence[OwnRead], current: str) -> str | None:
-        """Move the uncommitted changes onto the current version, or return a file that has changed since a read."""
+        """Rebase the uncommitted file changes onto the workspace version `current`.
+
+        Return None on success, or the path of a conflicting file, which has changed since one of `reads`.
+        """
 
 
 def describe_key(key: str) -> str:
-    """Name a key as an app's author knows it."""
+    """Describe a key for an error message: as the workspace, a blob or a state key."""
     if key == WORKSPACE_KEY:
         return "the workspace"
     if key.startswith(NAME_PREFIX):
@@ -44,18 +47,18 @@ def describe_key(key: str) -> str:
 
 
 def stale_read(subject: str, action: str) -> StaleRead:
-    """Return the error of a task that cannot run again with the new value of a key or file."""
+    """Return the StaleRead for a key or file (`subject`) that changed after the task had read it and acted on it."""
     return StaleRead(f"{subject} has changed since this task read it, and {action} has followed that read; {ADVICE}")
 
 
 def overwritten_by_branch(subject: str) -> StaleRead:
-    """Return the error of a task in which one branch would undo the update of another."""
+    """Return the StaleRead for a lost update of a key or file between two asyncio tasks or threads of one handler."""
     problem = f"{subject} was read by one asyncio task or thread, and then changed by another"
     return StaleRead(f"{problem}; in each of them, {ADVICE}")
 
 
 class Conflicts:
-    """The conflicts of one attempt.
+    """Detects writes that are based on outdated reads in one attempt, and reruns the handler or fails the task.
 
     Args:
         running_action: Returns the name of an action in flight, or "".
@@ -78,7 +81,7 @@ class Conflicts:
         warn: Callable[[str], None] | None,
     ) -> None:
         self.files: FileMerger | None = None
-        """Set once the workspace has been opened."""
+        """Merges the task's workspace changes before a commit. None until the workspace has been opened."""
         self.verified: set[str] = set()
         """The keys that need no further check before the next commit."""
         self.running_action = running_action
@@ -164,7 +167,7 @@ class Conflicts:
         await self._fail(error)
 
     def action_after(self, read_number: int) -> str:
-        """Describe an action that has followed the read with this entry, or return ""."""
+        """Describe an irreversible call that is running or has followed journal entry `read_number`, or return ""."""
         running = self.running_action()
         if running:
             return f"step {running!r}"

@@ -14,13 +14,16 @@ from worker_agent.runtime.replay.scopes import Scopes
 from worker_agent.runtime.replay.writer import JournalWriter
 
 LAZY_CHARS_MAX = 64 << 10
-"""Output is sent without waiting for a reply, until it adds up to this, so that a handler cannot outrun storage."""
+"""The number of output characters after which `emit` waits for the worker's reply, and starts counting again.
+
+This backpressure keeps a handler from emitting faster than its output is stored.
+"""
 ENTRY_OVERHEAD_CHARS = 256
-"""What each value counts for, in addition to its length."""
+"""The number of characters that each emitted value counts towards `LAZY_CHARS_MAX`, in addition to its length."""
 
 
 class Emitter:
-    """The output calls of one attempt."""
+    """Emits and retracts the output of one attempt, and tracks which steps each value belongs to."""
 
     def __init__(self, *, output: Output, scopes: Scopes, order: Order, writer: JournalWriter) -> None:
         self.before_emit: Callable[[], Awaitable[None]] | None = None
@@ -67,7 +70,7 @@ class Emitter:
             scope.output = [each for each in scope.output if each not in indexes]
 
     def _add_to_steps(self, indexes: Sequence[int]) -> None:
-        """List output in every step around the current code, because a replay may skip any of them."""
+        """Add output indexes to the `output` of every enclosing step, because a replay may skip any of those steps."""
         for scope in self._scopes.current().chain():
             if scope.step:
                 scope.output += indexes

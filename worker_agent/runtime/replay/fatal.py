@@ -36,18 +36,21 @@ class Fatal:
         self._mute_logs(isinstance(error, Suspended))
 
     def fail(self, error: BaseException) -> NoReturn:
-        """Like `abort`, and raise the error."""
+        """Record an error as fatal for the attempt, and raise it."""
         self.abort(error)
         raise error from None
 
     def unwind(self, error: BaseException) -> None:
-        """Like `abort`, and stop the handler, wherever it is waiting."""
+        """Record an error as fatal for the attempt, and interrupt the handler wherever it is waiting."""
         self.abort(error)
         self._branches.unwind(error)
 
 
 class RequiredRequests:
-    """Requests whose failure is fatal. It is not recorded, so a replay could not repeat the handler's reaction."""
+    """Makes requests to the worker, and ends the attempt if one fails.
+
+    Such a failure is not in the journal, so a replay could not repeat the handler's reaction to it.
+    """
 
     def __init__(self, runtime: Runtime, fatal: Fatal) -> None:
         self._runtime = runtime
@@ -68,7 +71,7 @@ class RequiredRequests:
         return await self._transfer(load_value(TaskBlobs(self._runtime), record.value))
 
     async def store(self, text: str) -> str:
-        """Return the value of an entry for JSON text: the text itself, or a reference if it had to be uploaded."""
+        """Return JSON text in the form for a journal entry: unchanged, or if large, uploaded as a blob's reference."""
         if not is_large(text, ROW_INLINE_BYTES_MAX):
             return text
         return await self._transfer(store_value(TaskBlobs(self._runtime), text))

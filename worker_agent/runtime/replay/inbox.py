@@ -1,6 +1,6 @@
 """Messages that arrive during a turn: `ctx.take_pending`, and stopping for `on_busy="interrupt"`.
 
-The invariant: a message leaves the line only with the commit of an attempt that has seen it, and an interruption never
+The invariant: a message leaves the queue only with the commit of an attempt that has seen it, and an interruption never
 makes an effect happen twice.
 
 A *take* is one call of `ctx.take_pending`, recorded as a step whose result is the messages. Their ids go into
@@ -37,7 +37,10 @@ from worker_agent.runtime.values.payloads import ResultType
 
 POLL_S = 0.02
 KNOWN_IDS_MAX = 500
-"""A take names this many messages that it must not get again. Older ones are committed, and have left the line."""
+"""The maximum number of ids of already taken messages that a `TakePending` request tells the worker to skip.
+
+Older messages are committed, and have left the user's queue.
+"""
 
 Function = Callable[[], Any]
 
@@ -50,27 +53,30 @@ class PendingMessage:
 
     id: str
     arguments: dict[str, Any]
-    """As its handler would have got them: validated, converted, and with defaults."""
+    """The task's arguments by name, as its handler would have got them: validated, converted, and with defaults."""
 
 
 class _Take(TypedDict):
-    """The result of a take, as the journal has it."""
+    """The result of one call of `ctx.take_pending`, as stored in the journal."""
 
     messages: dict[str, str]
     """The stored arguments of each message, by its id."""
     restarts: int
-    """The `Invocation.restarts` of the attempt that made it."""
+    """The `Invocation.restarts` of the attempt that took the messages."""
     is_guarded: NotRequired[bool]
-    """Whether that attempt had a guard. One that is added later must not change what a replay takes."""
+    """Whether the task had a guard (a check of incoming messages) when it took the messages.
+
+    A guard that a later deployment adds must not change which messages a replay gets.
+    """
 
 
 class TakenGuard(Protocol):
-    """The task's guard, as far as a take needs it."""
+    """The interface through which `ctx.take_pending` has the task's guard check incoming messages."""
 
     is_declared: bool
 
     async def check_taken(self, task_id: str, arguments_json: str) -> str | None:
-        """Return a message's arguments with the text that has passed, or None if the turn must leave it."""
+        """Check a message, and return its JSON arguments with the approved text, or None if it must stay queued."""
 
 
 class _Interruption(NamedTuple):
@@ -80,7 +86,10 @@ class _Interruption(NamedTuple):
 
 
 class Inbox:
-    """The messages of one attempt. `decode` converts JSON arguments for a user."""
+    """Takes queued messages into one attempt, and stops the attempt when a newer message interrupts it.
+
+    `decode` gets a message's JSON arguments and the user's id, and returns the validated arguments.
+    """
 
     def __init__(
         self,
@@ -101,13 +110,19 @@ class Inbox:
         self.known_ids: list[str] = []
         """The ids of all messages that this attempt has taken."""
         self.readable_ids: list[str] = []
-        """The same, without those that the guard has kept from it."""
+        """The ids in `known_ids`, except those of messages that the guard has withheld from the handler."""
         self.guard: TakenGuard | None = None
-        """Set if the task has a guard, or an earlier attempt may have had one."""
+        """Checks the messages that are taken.
+
+        None unless the task has a guard, or an earlier attempt may have had one.
+        """
         self._holds: set[object] = set()
-        """The calls that must end before the attempt may stop."""
+        """One token for each running call that must end before an interruption may stop the attempt."""
         self._may_restart = True
-        """Whether no step has had an effect since the last take. A restart with another message could repeat one."""
+        """Whether an interruption may restart the turn: no step has had an effect since the last `take`.
+
+        Otherwise a restart with another message could repeat that effect.
+        """
         self._has_graph = False
         self._interruption: _Interruption | None = None
         """The interruption that waits for a safe moment."""
@@ -119,7 +134,7 @@ class Inbox:
         return asyncio.Lock()
 
     async def take(self, name: str) -> list[PendingMessage]:
-        """See `Context.take_pending`."""
+        """Take the user's queued messages into this turn, and return them. This implements `Context.take_pending`."""
         if not self.is_serial:
             raise InvalidRequest(f"task {self._invocation.name!r} has no line to take from; declare it serial=True")
         self._replay.refuse_in_step("calls ctx.take_pending", "call it outside")
@@ -164,7 +179,11 @@ class Inbox:
         return taken
 
     async def _renew_recorded(self, identity: CallIdentity, room: int) -> _Take | None:
-        """Reserve the messages of a recorded take again. If they differ now, drop its entry and return the new take."""
+        """Reserve the messages of a recorded `ctx.take_pending` call again, and return the new result.
+
+        The journal entry is dropped if the messages differ now, or if the turn was restarted to take more. Return None
+        if there is nothing to reserve.
+        """
         entry = self._replay.peek(identity)
         if entry is None or self._replay.is_behind:  # A later commit point has made the messages this task's.
             return None
@@ -248,7 +267,10 @@ class Inbox:
             self._holds.discard(hold)
 
     async def begin_graph(self) -> None:
-        """See `Adapter.refuse_interruptions`."""
+        """Act on a pending interruption if that is safe, and ignore later ones, because a graph cannot be interrupted.
+
+        This implements `Adapter.refuse_interruptions`.
+        """
         await self._stop_if_due()
         self._has_graph = True
 

@@ -17,9 +17,9 @@ from dataclasses import dataclass
 from worker_agent.common.protocol.requests import JournalEntry
 
 RETRACTION_INDEXES_MAX = 50_000
-"""In one entry."""
+"""The maximum number of output indexes in one retraction entry. A larger retraction is split."""
 _COPY_PREFIX = "="
-"""The key of a copy is this, followed by the index of the original."""
+"""The key prefix of an output entry that repeats a retracted value. The index of the original value follows it."""
 
 
 @dataclass
@@ -32,7 +32,10 @@ class Position:
 
 
 class Output:
-    """The output of one attempt. Methods add to `unsent`, which the caller must append in order."""
+    """Reconciles an attempt's output with that of earlier attempts, by keeping, appending or retracting values.
+
+    Its methods add entries to `unsent`, which the caller must append to the journal in order.
+    """
 
     def __init__(self) -> None:
         self.unsent: list[JournalEntry] = []
@@ -108,7 +111,7 @@ class Output:
             self._retract(self._unmatched)
 
     def _can_match(self, position: Position, index: int) -> bool:
-        """Return whether an earlier attempt's value is still there, and follows all that must precede it."""
+        """Return whether an earlier attempt's value can be reused: it is unmatched, not retracted and in order."""
         last_preceding = max(position.index, self._newest) if position.is_main else position.index
         return index in self._unmatched and index > last_preceding
 

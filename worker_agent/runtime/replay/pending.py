@@ -17,48 +17,54 @@ from worker_agent.common.protocol.requests import Activity, Signal, Wait, Wakeup
 from worker_agent.runtime.replay.work import Work
 
 WaitOutcome = Signal | str | None
-"""A signal, the id of a task that has ended, or None at the end time."""
+"""What has ended a wait: a signal, the id of a task that has ended, or None if the wait has timed out."""
 
 
 @dataclass(eq=False, slots=True)
 class Pending:
-    """A call that waits."""
+    """A `ctx` call that is waiting for a signal, a child task or a time."""
 
     work: Work | None
-    """The innermost step that it blocks."""
+    """The innermost running step around the call, or None outside steps."""
     until_ms: int = 0
-    """Its end time. It is 0 only if the call awaits a child's result, or is a step that may not start."""
+    """The Unix time at which the wait times out.
+
+    It is 0 only if the call awaits a child's result, or is a step that may not start.
+    """
     _: KW_ONLY
     started_ms: int = 0
     signals: Sequence[str] = ()
     children: Sequence[str] = ()
     senders: Sequence[str] = ()
-    """See WakeCondition in task.proto."""
+    """The allowed senders of the signals, as "SIGNAL SENDER" items. See WakeCondition in task.proto."""
     is_leaving: bool = False
     """Whether it is a step that may not start, because the attempt must leave this process."""
 
     future: asyncio.Future[WaitOutcome] = field(default_factory=asyncio.Future)
     signal_id: str = ""
-    """The signal that has ended it."""
+    """The id of the signal that has ended the wait, or ""."""
     ended_ms: int = 0
 
     @property
     def is_held(self) -> bool:
-        """Whether it is inside a step, and so must stay in memory."""
+        """Whether the wait is inside a step, so that the attempt must stay in memory and cannot be suspended."""
         if self.work is None:
             return False
         # Awaiting a child is a step itself. That one has nothing to lose, so only a step around it counts.
         return bool(self.until_ms) or self.work.parent is not None
 
     def takes(self, signal: Signal) -> bool:
-        """Return whether a signal may end it. One that answers a certain question ends only that question's wait."""
+        """Return whether a signal's name and sender allow it to end this wait.
+
+        A signal that answers a specific question (`asked_unix_ms`) ends only the wait that asked that question.
+        """
         if signal.asked_unix_ms and signal.asked_unix_ms != self.started_ms:
             return False
         return admits(self.signals, self.senders, signal.name, signal.sender)
 
 
 class Due(NamedTuple):
-    """A reason to end a wait: a signal, or else its end time."""
+    """A wait that can end now, with the Unix time of the cause and the signal, which is None for a timeout."""
 
     at_ms: int
     pending: Pending

@@ -18,12 +18,15 @@ from typing import Any
 Blocks = dict[asyncio.Timeout, object]
 
 open_timeouts: ContextVar[Blocks | None] = ContextVar("open_timeouts", default=None)
-"""The open blocks of the current attempt, each with the asyncio task that is in it. None outside attempts."""
+"""The current attempt's active `asyncio.timeout` blocks, each mapped to its asyncio task. None outside attempts."""
 
 
 @cache
 def track_timeouts() -> None:
-    """Wrap `asyncio.Timeout`, once. It behaves as before."""
+    """Patch `asyncio.Timeout`, once, to list active timeouts in `open_timeouts`.
+
+    Its behavior is otherwise unchanged.
+    """
     enter = asyncio.Timeout.__aenter__
     leave = asyncio.Timeout.__aexit__
 
@@ -50,7 +53,10 @@ def track_timeouts() -> None:
 
 
 def _track_wait_for() -> None:
-    """Count `asyncio.wait_for` as a block, and keep it from losing a cancellation. Python 3.12 does both itself."""
+    """Patch `asyncio.wait_for` to list its timeout in `open_timeouts`, and never to lose a cancellation.
+
+    From Python 3.12 on, neither needs this patch.
+    """
     wait_for = asyncio.wait_for
 
     @wraps(wait_for)
@@ -79,10 +85,10 @@ def _track_wait_for() -> None:
 
 
 def has_deadline(blocks: Blocks, tasks: Collection[object]) -> bool:
-    """Return whether one of these asyncio tasks is in a block with a deadline."""
+    """Return whether one of these asyncio tasks is inside an `asyncio.timeout` block that has a deadline."""
     return any(task in tasks and block.when() is not None for block, task in list(blocks.items()))
 
 
 def is_inside_timeout(handler_task: object) -> bool:
-    """Return whether the current asyncio task, or the handler's for which it acts, is in a block with a deadline."""
+    """Return whether the current asyncio task or `handler_task` is inside an `asyncio.timeout` that has a deadline."""
     return has_deadline(open_timeouts.get() or {}, (asyncio.current_task(), handler_task))

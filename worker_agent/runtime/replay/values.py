@@ -19,18 +19,20 @@ from worker_agent.runtime.replay.work import current_work
 from worker_agent.runtime.replay.writer import JournalWriter
 
 CACHE_DELAY_S = 0.05
-"""A cached model reply is written after this delay, unless its step has finished by then and no longer needs it."""
+"""The delay before a cached model reply is written to the journal. It is not written if its step finishes first."""
 
 
 class RecordedValues:
-    """The named values of one attempt."""
+    """Stores JSON values in the journal by name, and looks up those of this and earlier attempts."""
 
     def __init__(
         self, *, journal: Journal, order: Order, scopes: Scopes, requests: RequiredRequests, writer: JournalWriter
     ) -> None:
         self.copies: dict[str, Any] = {}
-        """Values to `remember` before a commit point or suspension, because other tasks may then delete the
-        originals. Most tasks never get to one, and so never store these."""
+        """Copies of data that a replay will need, by name, to be recorded before the next commit point or suspension.
+
+        Other tasks may delete the originals after that. Most tasks reach neither, and so never store the copies.
+        """
         self.is_closed = False
         self._journal = journal
         self._order = order
@@ -39,7 +41,7 @@ class RecordedValues:
         self._writer = writer
 
     async def recall(self, name: str) -> Any:
-        """Return what was given to `remember`, or None."""
+        """Return the value that this or an earlier attempt has recorded under `name` with `remember`, or None."""
         record = self._journal.values.get(name)
         if record is None:
             return None
@@ -54,7 +56,7 @@ class RecordedValues:
         return record
 
     def remember_copies(self) -> None:
-        """Record the `copies`."""
+        """Move all values from `copies` into the journal, to be sent with the next write."""
         while self.copies:
             name, value = self.copies.popitem()
             self.remember(name, value)

@@ -29,11 +29,11 @@ from worker_agent.runtime.replay.work import Work
 from worker_agent.runtime.replay.writer import JournalWriter
 
 CHILD_DELAY_S = 0.05
-"""A shorter wait for a child never starts the monitor."""
+"""How long a wait for a child's result lasts before it starts the monitor task, which can suspend the attempt."""
 
 
 class Waits:
-    """Runs the waits of one attempt."""
+    """Ends one attempt's waits for signals, children and times, and commits or suspends the attempt while it waits."""
 
     def __init__(
         self,
@@ -69,10 +69,13 @@ class Waits:
         """Whether a wait has begun since the last commit point."""
         self._monitor: asyncio.Task[None] | None = None
         self._changed: asyncio.Future[None] | None = None
-        """Done once the monitor's view of the attempt is out of date."""
+        """The future with which `note_change` wakes the monitor or `drain` when steps, reads or waits change."""
         self._open_request: Wait | None = None
         self._open_reply: asyncio.Future[Wakeup] | None = None
-        """The monitor's request to the worker, and its reply. It stays open for as long as it is still accurate."""
+        """The future of the worker's reply to `_open_request`.
+
+        It is reused while the monitor's request is unchanged.
+        """
 
     # What the attempt is doing
 
@@ -111,7 +114,7 @@ class Waits:
     # Waiting
 
     async def wait(self, pending: Pending) -> WaitOutcome:
-        """Return a signal, the id of a task that has ended, or None at the end time."""
+        """Block until a wait ends. Return the signal, the id of the task that has ended, or None on timeout."""
         replies = [self._watch_child(pending, task_id) for task_id in pending.children]
         self._has_new_wait = True
         try:
@@ -121,7 +124,7 @@ class Waits:
                 _discard(reply)
 
     async def wait_for_child(self, work: Work | None, task_id: str) -> tuple[str, str]:
-        """Return the answer to a `Result`."""
+        """Wait for a child task to end, and return the worker's reply to the `Result` request for it."""
         pending = Pending(work, children=[task_id])
         reply = self._watch_child(pending, task_id)
         try:
@@ -178,7 +181,7 @@ class Waits:
             await asyncio.wait([self._changed])
 
     def close(self) -> None:
-        """Stop ending waits, because the handler has ended."""
+        """Forget the pending waits and cancel the monitor task, because the handler has ended."""
         self._pending.clear()
         if self._monitor:
             self._monitor.cancel()
@@ -202,7 +205,10 @@ class Waits:
             self._open_reply = None
 
     async def _evaluate(self) -> None:
-        """Do the next thing that the waits need. Raises Suspended or Released to end the attempt."""
+        """Run one round of the monitor: commit, store a wait's start, end a due wait, or suspend the attempt.
+
+        Raises Suspended or Released to end the attempt.
+        """
         changed = asyncio.get_running_loop().create_future()
         self._changed = changed
         await settle()
@@ -240,7 +246,7 @@ class Waits:
         return to_request(self._unended(), is_running=is_running, is_held=self._holds > 0, has_timer=has_timer)
 
     async def _ask_worker(self, request: Wait, changed: asyncio.Future[None]) -> Wakeup | None:
-        """Return the reply to a request, or None as soon as the attempt has changed."""
+        """Return the worker's reply to a `Wait` request, or None as soon as the future `changed` is done."""
         if self._open_reply is None or request != self._open_request:
             _discard(self._open_reply)
             self._open_request = request
@@ -286,7 +292,7 @@ class Waits:
 
 
 def _discard(reply: asyncio.Future[Any] | None) -> None:
-    """Give up on a request."""
+    """Cancel the future of a reply, or mark its exception as retrieved if it is already done."""
     if reply is None:
         return
     if not reply.done():

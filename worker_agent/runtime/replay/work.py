@@ -15,7 +15,7 @@ from worker_agent.runtime.replay.entries.records import Role
 
 @dataclass(eq=False, slots=True, kw_only=True)
 class Work:
-    """A step in flight."""
+    """A step that has asked to start, and whose outcome has not been recorded yet."""
 
     name: str
     parent: Work | None
@@ -27,7 +27,7 @@ class Work:
     provider_waits: int = 0
     """How many model calls inside it are waiting for their provider."""
     is_action: bool = True
-    """See state/actions.py."""
+    """Whether the step is irreversible, so that the reads before it cannot be redone. See state/actions.py."""
     is_node: bool = False
     """Whether it is a framework's graph node, which may start again once it has called a model."""
     is_queued: bool = False
@@ -35,13 +35,16 @@ class Work:
     has_effects: bool = False
     """Whether a step with the role "effect" has finished inside it."""
     until_s: float = 0
-    """The end of its own timeout, on the loop's clock."""
+    """The event-loop time at which the step's own timeout expires, or 0 if it has none."""
     waits_for_provider: bool = True
-    """See `Step`. This and the next two fields belong to operations/resending.py."""
+    """Whether model calls inside the step may wait out a provider's outage (`Step.wait_for_provider`).
+
+    operations/resending.py uses this and the next two fields.
+    """
     outage_since_ms: int = 0
-    """Since when the model calls directly inside it have failed, or 0."""
+    """The Unix time since which an outage has failed the model calls directly inside the step, or 0."""
     excused_until_s: float = 0
-    """`until_s` already allows for the waits for a provider up to this time."""
+    """The event-loop time up to which waits for a provider have been added to `until_s`, so overlaps count once."""
 
     @property
     def may_have_effects(self) -> bool:
@@ -56,4 +59,4 @@ class Work:
 current_work: ContextVar[Work | None] = ContextVar("work", default=None)
 """The innermost step in flight around the current code."""
 before_effect: ContextVar[Callable[[str], None] | None] = ContextVar("before_effect", default=None)
-"""Set by an adapter. It gets the name of each step that the current code starts and that may have an effect."""
+"""An adapter's callback, which is called with a step's name before each step with the role "effect" starts."""

@@ -25,21 +25,26 @@ from worker_agent.runtime.replay.output import Output
 from worker_agent.runtime.values.blobs import TaskBlobs
 
 LEASE_CHECK_S = 0.005
-"""The reply to an append also permits the next step to start, which saves a `StartStep` request. The permission lasts
-until the handler yields to the event loop, or has computed for this long."""
+"""How long after the reply to an `Append` a step may start without a `StartStep` request of its own.
+
+This permission ends earlier if the handler yields to the event loop.
+"""
 APPEND_REPLY_S_MAX = 0.25
-"""A slower reply gives no such permission, because it may have waited while this process was frozen or blocked."""
+"""The longest round trip of an `Append` whose reply still lets a step start without a `StartStep` request.
+
+A slower reply may be outdated, because it may have waited while this process was frozen or blocked.
+"""
 APPEND_BYTES = 2 << 20
-"""Entries beyond this size go into another request."""
+"""The maximum size of the entries in one `Append` request. A single larger entry gets a request of its own."""
 ENTRY_OVERHEAD_BYTES = 64
 INLINE_CHARS_MAX = 256 << 10
-"""A longer read or value is stored as a blob."""
+"""The maximum length of a recorded read or named value inside a journal entry. A longer one is stored as a blob."""
 
 
 class _Unsent(msgspec.Struct):
     entry: JournalEntry
     record: CallRecord | None = None
-    """Output has none."""
+    """The record from which `entry` was encoded, or None for an output or retraction entry."""
 
 
 class JournalWriter:
@@ -57,7 +62,7 @@ class JournalWriter:
         self.now_ms = 0
         """The cluster's time when a step was last allowed to start."""
         self.may_start_until_s = 0.0
-        """Until when a step may start without asking, on the loop's clock. See `LEASE_CHECK_S`."""
+        """The event-loop time until which a step may start without a `StartStep` request. See `LEASE_CHECK_S`."""
         self.held_count = 0
         """How many of the unsent outputs `stream_output` is holding back."""
         self._runtime = runtime
@@ -66,21 +71,24 @@ class JournalWriter:
         self._on_error = on_error
         self._loop = asyncio.get_running_loop()
         self._last_write: asyncio.Future[Any] | None = None
-        """The reply to the last write that was not lazy."""
+        """The future of the reply to the last write that is acknowledged only once it is durable (not `is_lazy`)."""
         self._is_awaited = False
-        """Whether anybody waits for an unsent entry to be durable. Whoever sends it must then not do so lazily."""
+        """Whether a `flush` is waiting for the unsent entries to be durable, so that `send` must not set `is_lazy`."""
         self._task_class = task_class
         self._replies: set[tuple[str, bool]] = set()
-        """The arguments of `stream_output` since the last entry."""
+        """The (step path, `is_text`) pairs streamed since the last `send`. The first value of each is not delayed."""
         self._awaits_tick = False
 
     @cached_property
     def pace(self) -> Pace | None:
-        """The pace of the attempt's streams, or None if they never wait."""
+        """The state for batching the attempt's streamed output (../pacing.py), or None if it is never delayed."""
         return create_pace(self._loop, self._task_class)
 
     async def flush(self, *, is_lazy: bool = False) -> None:
-        """Write everything. Unless it is lazy, wait until it is durable. It always waits for earlier writes."""
+        """Send all unsent entries and output, and unless `is_lazy`, wait until they are durable.
+
+        Even a lazy flush waits for the earlier writes that were not lazy.
+        """
         if not is_lazy:
             self._is_awaited = True
         while await self.store_large():
@@ -104,14 +112,14 @@ class JournalWriter:
         self.may_start_until_s = 0.0
 
     async def flush_output(self) -> None:
-        """Write only the output, and wait while too much of it is unstored."""
+        """Send the unsent output without other entries. Wait while the worker has too much output left to store."""
         entries = self._take_output()
         if entries:
             appends = _split([_Unsent(each) for each in entries], is_lazy=False)
             await shield(self._call(appends))
 
     def stream_output(self, step: str, *, is_text: bool) -> None:
-        """Write a new value soon, without waiting.
+        """Send a newly emitted value now, or with the next periodic batch (../pacing.py). Do not wait for a reply.
 
         A step's first text leaves at once, and so does its first other value, such as reasoning.
         """
@@ -163,7 +171,10 @@ class JournalWriter:
         return False
 
     def send(self, changes: Changes | None = None, *, is_early: bool = False) -> None:
-        """Send everything at once. With changes, the last entry is their commit point."""
+        """Send all unsent output and entries, without waiting for a reply.
+
+        If `changes` are given, they are committed with the last entry, which must be their commit point.
+        """
         # Output goes first, because the entry of a step refers to it.
         unsent = [_Unsent(each) for each in self._take_output()]
         unsent += [_Unsent(self._journal.to_entry(each), each) for each in self._journal.unsent]
@@ -178,7 +189,10 @@ class JournalWriter:
             self._last_write = reply
 
     def transact(self, number: int, changes: Changes) -> asyncio.Future[bool]:
-        """Send everything, the last entry as a `Transact`. The reply says whether that and the changes were stored."""
+        """Send all unsent output and entries, the last entry in a `Transact` request together with `changes`.
+
+        The returned future tells whether that entry and the changes were stored.
+        """
         record = self._journal.unsent.pop()
         if self._journal.unsent or self._output.unsent:
             self.send()

@@ -1,4 +1,4 @@
-"""Use the files of a workspace without leaving it. Everything here blocks, and raises OSError.
+"""Access a workspace's files without letting a path escape its directory. All calls block, and can raise OSError.
 
 A program may change the tree at any moment, and can reach less than this process. So every call names one entry of an
 open directory, and the kernel follows no link.
@@ -32,10 +32,10 @@ class FileInfo:
     """An entry of a directory."""
 
     name: str
-    """Bytes that are not UTF-8 become U+FFFD, so that a step can return it."""
+    """The entry's name. Bytes that are not UTF-8 become U+FFFD, so that a step can return the name."""
     kind: Literal["file", "directory", "link", "other"]
     size_bytes: int
-    """0 unless it is a file."""
+    """The size of a regular file, and 0 for any other kind of entry."""
 
 
 @dataclass(frozen=True)
@@ -44,16 +44,16 @@ class Directory:
 
     path: str
     descriptor: int | None = None
-    """For `dir_fd`, with the result of `entry`."""
+    """The directory's file descriptor, to pass as `dir_fd` together with the result of `entry`. None on Windows."""
 
     def entry(self, name: str) -> str:
-        """Return how to refer to one of its entries."""
+        """Return the path of an entry for an `os` call: its name if there is a `descriptor`, or else its full path."""
         if not IS_POSIX and _NOT_ON_WINDOWS.fullmatch(name):
             raise OSError(errno.EINVAL, "Windows does not allow this name", name)
         return name if self.descriptor is not None else os.path.join(self.path, name)
 
     def status(self, name: str) -> os.stat_result:
-        """Return the status of an entry itself."""
+        """Return the `lstat` result of an entry, which does not follow a symbolic link."""
         return os.lstat(self.entry(name), dir_fd=self.descriptor)
 
     def statuses(self) -> Iterator[tuple[str, os.stat_result]]:
@@ -66,7 +66,7 @@ class Directory:
                     continue
 
     def child(self, name: str) -> Directory:
-        """Open a directory in it."""
+        """Open a subdirectory without following a symbolic link, and give its owner full permissions on it."""
         path = os.path.join(self.path, name)
         if sys.platform == "win32":
             status = self.status(name)
@@ -81,7 +81,7 @@ class Directory:
 
     @contextmanager
     def file(self, name: str, flags: int) -> Iterator[int]:
-        """Open a regular file in it."""
+        """Open a regular file in this directory with the `os.open` flags, and yield its file descriptor."""
         descriptor = self._open(name, flags, 0o600 if flags & (os.O_RDWR | os.O_WRONLY) else 0o400)
         try:
             mode = os.fstat(descriptor).st_mode
@@ -94,7 +94,7 @@ class Directory:
             os.close(descriptor)
 
     def close(self) -> None:
-        """Release it."""
+        """Close the directory's file descriptor, if it has one."""
         if self.descriptor is not None:
             os.close(self.descriptor)
 
@@ -111,7 +111,7 @@ class Directory:
 
 
 def open_root(root: str) -> Directory:
-    """Open a workspace. Programs cannot change the path that leads to it."""
+    """Open a workspace's root directory. Its path is trusted, because sandboxed programs cannot change it."""
     return Directory(os.path.dirname(root)).child(os.path.basename(root))
 
 
@@ -160,7 +160,10 @@ def delete_entry(root: str, path: str) -> None:
 
 @contextmanager
 def _resolve(root: str, path: str, *, creates: bool = False, follows: bool = True) -> Iterator[tuple[Directory, str]]:
-    """Yield the directory and the name that a path leads to, as a program would see it. Errors name `path`."""
+    """Resolve a path inside the workspace as a sandboxed program would, and yield the open parent and the last name.
+
+    `creates` creates missing parents. `follows` follows a symbolic link in the last name. Errors name `path`.
+    """
     trail = [open_root(root)]
     try:
         names = _names(path)

@@ -1,4 +1,4 @@
-"""The local copies of one handler process. Each is `TMPDIR/workspaces-RANDOM/RANDOM/workspace`."""
+"""Cache users' workspaces on disk for one handler process, each in `TMPDIR/workspaces-RANDOM/RANDOM/workspace`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from worker_agent.runtime.workspace.threads import in_own_thread
 from worker_agent.runtime.workspace.tree import Listing, Tree
 
 FILE_COST_BYTES = 16 << 10
-"""Charged to the cache for each entry, so that it also limits inodes and this process's memory."""
+"""The overhead that each file, link or directory counts towards the cache's size, to limit inodes and memory too."""
 
 
 @dataclass(eq=False)
@@ -27,13 +27,13 @@ class Copy:
     user: str
     tree: Tree
     manifest: Manifest = field(default_factory=Manifest)
-    """The version that it probably holds."""
+    """The workspace version last restored to or saved from the directory. The files may have changed since."""
     cost_bytes: int = 0
     is_erased: bool = False
 
 
 class Copies:
-    """Lends each task a copy of its own, and keeps the most recently used ones."""
+    """An LRU cache of local workspace directories, each of which is lent to one task at a time."""
 
     def __init__(self, settings: SdkSettings) -> None:
         self._bytes_max = settings.workspace.cache_bytes_max
@@ -42,7 +42,7 @@ class Copies:
         self._remove_all = weakref.finalize(self, remove_tree, self.directory)
         self._remove_all.atexit = False  # A fork would run it too.
         self._idle: dict[str, Copy] = {}
-        """By user, least recently used first."""
+        """The cached copies that no task is using, by user, least recently used first."""
         self._lent: set[Copy] = set()
         self._removals: dict[asyncio.Task[None], str] = {}
 
@@ -58,7 +58,10 @@ class Copies:
         return copy
 
     def take_back(self, copy: Copy, listing: Listing | None) -> None:
-        """Keep a copy that has this listing. Delete it if the listing is unknown or empty."""
+        """Return a lent copy to the cache, and evict the least recently used copies if the cache is too large.
+
+        `listing` lists the copy's files. The copy is deleted instead if that is None or empty, or its user was erased.
+        """
         self._lent.remove(copy)
         if not listing or copy.is_erased:
             self._remove(copy)
@@ -74,7 +77,7 @@ class Copies:
             cost_bytes -= oldest.cost_bytes
 
     async def forget(self, user: str) -> None:
-        """Delete an erased user's copies. One that is lent goes when its task stops."""
+        """Delete an erased user's local copies. A copy that is in use is deleted when its task returns it."""
         for copy in self._lent:
             if copy.user == user:
                 copy.is_erased = True

@@ -27,7 +27,7 @@ from coordinator.features.blobs.reference import PART_BYTES, Reference, parse_re
 CHUNK_BYTES = 64 << 10
 PACK_BYTES = 8 << 20
 SMALL_PACKS_MAX = 32
-"""With more packs that are under a quarter full, the smallest are merged."""
+"""The maximum number of packs (blobs of chunks) that are under a quarter full. Beyond it, the smallest are merged."""
 PAGE_LINES_MIN = 16
 PAGE_LINES_MEAN = 128
 PAGE_LINES_MAX = 1024
@@ -54,14 +54,14 @@ class Place(NamedTuple):
 
 @dataclass(frozen=True)
 class Manifest:
-    """One version of a workspace. The default is that of a new user."""
+    """The file list and storage locations of one version of a workspace. The default is the empty workspace."""
 
     root: str = ""
-    """The reference of its root."""
+    """The reference of the root blob, which identifies this version. It is "" for a new user's workspace."""
     entries: dict[str, FileEntry] = field(default_factory=dict)
-    """By relative path."""
+    """The files, directories and symbolic links, by relative path."""
     places: dict[str, Place] = field(default_factory=dict)
-    """By the hash of a chunk or page."""
+    """The pack, offset and size at which each chunk or page is stored, by its hash."""
     packs: dict[str, Reference] = field(default_factory=dict)
     pages: dict[str, bytes] = field(default_factory=dict)
 
@@ -72,7 +72,7 @@ class Manifest:
 
 
 def chunk_hash(data: bytes) -> str:
-    """Return the name of a chunk or page."""
+    """Return the hash that identifies a chunk or page: the first 32 hex digits of its SHA-256."""
     return hashlib.sha256(data).hexdigest()[:32]
 
 
@@ -85,7 +85,7 @@ def ancestors(path: str) -> Iterator[str]:
 
 
 def stays_inside(path: str, target: str) -> bool:
-    """Return whether a link leads to the workspace, provided that all other links do.
+    """Return whether a symbolic link at `path` points inside the workspace, provided that all other links do.
 
     `..` may only come first. After a name, which could itself be a link, its meaning is unknown.
     """
@@ -146,12 +146,12 @@ def encode_pages(entries: Mapping[str, FileEntry], places: Mapping[str, Place]) 
 
 
 def encode_root(packs: Mapping[str, Reference], pages: Iterable[tuple[str, Place]]) -> bytes:
-    """Return the content of a root."""
+    """Encode a version's root blob: JSON with the references of its packs, and the hashes and places of its pages."""
     return _dump({"format": 1, "packs": {name: str(each) for name, each in packs.items()}, "pages": list(pages)})
 
 
 def decode_root(data: bytes) -> tuple[dict[str, Reference], list[tuple[str, Place]]]:
-    """Return the arguments of `encode_root`. Raises CorruptData."""
+    """Decode a root blob into the packs' references by name, and each page's hash and place. Raises CorruptData."""
     with _decoding():
         root = json.loads(data)
         _require(root["format"] == 1, "unknown format")
@@ -164,7 +164,7 @@ def decode_root(data: bytes) -> tuple[dict[str, Reference], list[tuple[str, Plac
 def decode_pages(
     pages: Iterable[bytes], packs: Mapping[str, Reference]
 ) -> tuple[dict[str, FileEntry], dict[str, Place]]:
-    """Return the arguments of `encode_pages`. Raises CorruptData."""
+    """Decode pages into the file entries by path, and the chunks' places by hash. Raises CorruptData."""
     entries: dict[str, FileEntry] = {}
     places: dict[str, Place] = {}
     lines = (line for page in pages for line in json.loads(page))

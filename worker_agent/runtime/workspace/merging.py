@@ -26,11 +26,11 @@ from worker_agent.runtime.workspace.threads import in_own_thread
 
 _Files = dict[str, FileEntry]
 _Difference = dict[str, FileEntry | None]
-"""None stands for a removal."""
+"""The new entry of each changed path, or None if the path was removed."""
 
 
 class _Edit(NamedTuple):
-    """The versions before and after a block."""
+    """The workspace's versions before and after one `ctx.workspace()` block that has changed files."""
 
     before: str
     after: str
@@ -38,7 +38,10 @@ class _Edit(NamedTuple):
 
 
 class Edits:
-    """What the handler's own blocks have changed. It implements `FileMerger`."""
+    """Tracks the handler's workspace changes outside transactions, and merges them with other tasks' commits.
+
+    It implements `FileMerger`.
+    """
 
     def __init__(self, replay: Replay, store: TaskBlobs) -> None:
         self._replay = replay
@@ -50,17 +53,17 @@ class Edits:
 
     @property
     def uncommitted_version(self) -> str | None:
-        """The version that the last block has left, unless that has been committed."""
+        """The workspace version with the handler's latest changes, or None if they have all been committed."""
         return self._edits[-1].after if WORKSPACE_KEY in self._commits.changes.writes else None
 
     def add_read(self) -> None:
-        """Take note of a block that has changed nothing."""
+        """Register that the current asyncio task or thread has only read the workspace, to detect lost updates."""
         branch = current_caller()
         if branch is not self._replay.scope.owner:  # The handler itself awaits its branches, and may then tidy up.
             self._edits_seen.setdefault(branch, len(self._edits))
 
     async def add(self, before: str, after: str) -> None:
-        """Add a block's changes to those of the handler."""
+        """Add the workspace's change from version `before` to version `after` to the handler's uncommitted changes."""
         missed = self._edits[self._edits_seen.pop(current_caller(), len(self._edits)) :]
         if missed and not self._commits.is_behind:
             await self._refuse_overwrite(_Edit(before, after, self._commits.passed), missed)
@@ -69,7 +72,7 @@ class Edits:
         self._replay.conflicts.verified.discard(WORKSPACE_KEY)
 
     async def merge(self, reads: Sequence[OwnRead], current: str) -> str | None:
-        """See `FileMerger`."""
+        """Rebase the uncommitted file changes onto version `current`. Return a conflicting file's path, or None."""
         last_commit = self._commits.seen.last_commits.get(WORKSPACE_KEY, 0)
         committed = [each for each in self._edits if each.commits_passed < last_commit]
         origin = self._edits[len(committed)].before

@@ -25,13 +25,13 @@ from worker_agent.runtime.workspace.tree import Limits
 DISK_FACTOR = 2
 """While they run, programs may fill the workspace to this many times its limits."""
 LOGGED_BYTES_MAX = 64 << 10
-"""Of one program's standard error."""
+"""The maximum amount of one program's standard error that is copied to the task's log."""
 
 _log = logging.getLogger("task")
 
 
 class Programs:
-    """Starts the programs of one block."""
+    """Starts and stops the programs of one `ctx.workspace()` block, and their sandbox."""
 
     def __init__(
         self, runtime: Runtime, settings: SandboxSettings, path: str, limits: Limits, hosts: list[HostRule] | None
@@ -39,7 +39,10 @@ class Programs:
         self.path = path
         self.hosts = hosts
         self.gate: Gate | None = None
-        """Awaited before the proxies forward anything. Set it before the first program."""
+        """A callback that the sandbox's network proxies await before they forward anything.
+
+        Set it before the first program starts.
+        """
         self._runtime = runtime
         self._settings = settings
         self._limits = limits
@@ -55,7 +58,10 @@ class Programs:
             raise InvalidRequest("the workspace's block has ended; use it only inside `ctx.workspace()`")
 
     async def client(self) -> SandboxClient | DirectClient:
-        """Start the sandbox, unless it has been started. Raises ConfigError if this machine cannot."""
+        """Return the client that runs programs, and start the sandbox on first use if sandboxing is enabled.
+
+        Raises ConfigError if this machine cannot run a sandbox.
+        """
         self.check_open()
         if self._client is None and self._settings.enabled:
             policy = EgressPolicy(self._settings.allowed_hosts, only=self.hosts)
@@ -151,5 +157,5 @@ class Programs:
 
 
 async def charge_network(runtime: Runtime, size_bytes: int) -> None:
-    """Implement the proxy's `Charge` for an attempt."""
+    """Report a sandbox's network traffic to the worker as the attempt's usage. This implements the proxy's `Charge`."""
     await runtime.call(UseNetwork(size_bytes))

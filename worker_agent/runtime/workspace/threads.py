@@ -1,4 +1,4 @@
-"""Run file work so that it has ended before its copy is given back, however often the caller is cancelled.
+"""Run file operations in threads that end before the workspace's local copy is released, even after a cancellation.
 
 Otherwise a thread could use a descriptor whose number now belongs to another user's directory.
 """

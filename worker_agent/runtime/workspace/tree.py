@@ -26,23 +26,23 @@ from worker_agent.runtime.workspace.manifest import CHUNK_BYTES, FileEntry, ance
 PATH_BYTES_MAX = 1024
 TICK_S_MAX = 0.02
 _GONE = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENXIO, errno.EISDIR, errno.EINVAL)
-"""An entry was removed, or replaced by another kind, since it was listed."""
+"""The `errno` values that mean that a directory entry was removed, or changed its type, since it was listed."""
 
 Listing = dict[str, os.stat_result]
-"""By relative path. A directory comes before its entries."""
+"""The `lstat` result of everything in a tree, by relative path. A directory comes before its entries."""
 Missing = dict[str, list[tuple[str, int]]]
-"""For each chunk, the files and offsets that need it."""
+"""The chunks that must be downloaded: for each chunk's hash, the (file path, offset) pairs to write it to."""
 
 
 class Limits(NamedTuple):
-    """See `WorkspaceSettings`."""
+    """A workspace's maximum total file size, and its maximum number of files and directories (`WorkspaceSettings`)."""
 
     bytes_max: int
     files_max: int
 
 
 class _Content(NamedTuple):
-    """The chunks that a file had when it had this signature."""
+    """A file's cached chunk hashes, which are valid while its `signature` (inode, size, mtime, ctime) is unchanged."""
 
     signature: tuple[int, int, int, int]
     chunks: tuple[str, ...]
@@ -55,24 +55,30 @@ class _OpenDirectory(NamedTuple):
 
 
 class Tree:
-    """A directory in a parent of its own. One thread at a time may use it. Methods raise OSError."""
+    """Scans, reads and updates the directory of a local workspace copy, which has a parent directory to itself.
+
+    One thread at a time may use it. Methods raise OSError.
+    """
 
     def __init__(self, path: str) -> None:
         self.path = path
         self.is_exposed = False
-        """Whether the handler has the path. Its own code would follow links, so those that lead outside are omitted."""
+        """Whether the handler accesses the directory directly, through `ctx.workspace_path`.
+
+        Its code would follow symbolic links, so those that lead outside the workspace are then not created on disk.
+        """
         self.special: list[str] = []
         """The sockets and pipes that the last `read` did not store."""
         self._omitted: dict[str, FileEntry] = {}
-        """Links that are stored, but are not on the disk."""
+        """The symbolic links that belong to the stored version but were not created on disk, by path."""
         self._known: dict[str, _Content] = {}
         self._recent: set[str] = set()
-        """The known files that were last seen while the task ran."""
+        """The paths in `_known` that were cached while the task ran, and so may have changed unnoticed."""
         self._open: _OpenDirectory | None = None
         """The directory that was used last. The next path is usually in it, or beneath it."""
 
     def begin(self, *, is_exposed: bool) -> None:
-        """Get ready for a new block."""
+        """Set `is_exposed` and forget the omitted links, when the workspace is opened."""
         self.is_exposed = is_exposed
         self._omitted = {}
 
@@ -129,17 +135,23 @@ class Tree:
         return b""
 
     def doubt_recent(self) -> None:
-        """Read the files again that were last seen while the task ran. A write to mapped memory may change no time."""
+        """Drop the chunk hashes that were cached while the task ran, so that those files are read again.
+
+        A write through `mmap` may change neither mtime nor ctime.
+        """
         for path in self._recent:
             self._known.pop(path, None)
         self.trust_recent()
 
     def trust_recent(self) -> None:
-        """Note that nothing was running when the files were last seen."""
+        """Mark all cached chunk hashes as reliable, because nothing could write to the files when they were cached."""
         self._recent.clear()
 
     def prepare(self, listing: Listing, wanted: Mapping[str, FileEntry | None]) -> tuple[Missing, list[str]]:
-        """Begin to make these paths as wanted, or remove them. Return what to `write`, and the files to `finish`."""
+        """Create, resize or remove paths to match `wanted`, in which None means removal.
+
+        No content is written yet. Return the missing chunks for `write`, and the paths of the files for `finish`.
+        """
         omitted = {path: entry for path, entry in wanted.items() if entry and self._is_omitted(path, entry)}
         self._omitted = {path: entry for path, entry in self._omitted.items() if path not in wanted} | omitted
         wanted = {**wanted, **dict.fromkeys(omitted)}  # They must not be on the disk.
@@ -160,7 +172,7 @@ class Tree:
         return missing, files
 
     def _remove_obstacles(self, listing: Listing, wanted: Mapping[str, FileEntry | None]) -> Listing:
-        """Remove what cannot become as wanted, with all that is beneath it. Return the rest."""
+        """Recursively remove the paths that `wanted` deletes or that cannot be updated in place. Return the rest."""
         doomed = Listing()
         remaining = Listing()
         for path, status in listing.items():
@@ -204,7 +216,7 @@ class Tree:
                             written += os.write(file, data[written:])
 
     def finish(self, files: Mapping[str, FileEntry]) -> None:
-        """Give written files their modes and times."""
+        """Set the mode and mtime of restored files, and cache their chunk hashes."""
         written = {}
         with self.operation():
             for path, entry in files.items():
@@ -221,7 +233,7 @@ class Tree:
 
     @contextmanager
     def operation(self) -> Iterator[None]:
-        """Close the directory that the block used last. `read` and `read_chunk` need this."""
+        """Close the cached directory descriptor when the block ends. Call `read` and `read_chunk` inside this block."""
         try:
             yield
         finally:
@@ -316,7 +328,7 @@ class Tree:
         return self._open_directory(directory), name
 
     def _open_directory(self, path: str) -> Directory:
-        """Return a directory that lasts until the next call."""
+        """Open a directory by its relative path. It stays open until the next call, or the end of `operation`."""
         if self._open and self._open.path == path:
             return self._open.directory
         if not self._open or self._open.path not in ("", *ancestors(path)):

@@ -61,19 +61,19 @@ _RESOURCES = {
     Api.MESSAGES: "client.beta.messages",
     Api.GEMINI: "client.aio.models",
 }
-"""The attribute of a model through which its requests go."""
+"""For each API, the attribute path from a Pydantic AI model to the client object that sends its requests."""
 
 
 @dataclass
 class _Call:
-    """What the HTTP client learns about the request that the library makes."""
+    """The state of one Pydantic AI request, which `ChatClient.ask` shares with the metering HTTP client."""
 
     meter: Meter
     account: Account
     exchange: Exchange | None = None
     response: httpx2.Response | None = None
     refusal: CoordinatorError | None = None
-    """Why the meter did not let it through. The providers' clients would report that as a failed connection."""
+    """The error with which the meter refused the request. A provider's client would report a failed connection."""
 
 
 _current_call: ContextVar[_Call] = ContextVar("llm_call")
@@ -102,7 +102,7 @@ class _MeteredClient(httpx2.AsyncClient):
 
 
 class ChatClient:
-    """The models of one process, which share their connections."""
+    """Sends the `ctx.llm.chat` requests of one process, over one connection pool for all models."""
 
     def __init__(self, settings: SdkSettings) -> None:
         self._settings: LlmSettings = settings.llm

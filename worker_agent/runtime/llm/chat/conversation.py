@@ -40,17 +40,20 @@ from worker_agent.runtime.llm.library.reported import call_as_dict
 from worker_agent.runtime.llm.messages import Message, Reply, is_json_result
 
 OPENING = "(The conversation begins here.)"
-"""Precedes an assistant that speaks first. Anthropic, Bedrock and Gemini want the user to."""
+"""The user message inserted if the assistant speaks first. Anthropic, Bedrock and Gemini want the user to begin."""
 _AUDIO_TYPES = {"mp3": "audio/mpeg"}
 
 
 @dataclass(frozen=True)
 class Conversation:
-    """The messages for one model."""
+    """A conversation converted to Pydantic AI's messages for one model."""
 
     messages: list[ModelMessage]
     has_unsigned_calls: bool
-    """Whether the tool loop that is under way has a reply without this model's private parts."""
+    """Whether an assistant message in the current tool loop lacks valid `Reply.private_parts` for this model.
+
+    Such a message is sent without the provider's signatures and encrypted reasoning.
+    """
 
 
 def convert(messages: Sequence[Message], name: ModelName, private_parts: PrivateParts) -> Conversation:
@@ -65,7 +68,7 @@ def convert(messages: Sequence[Message], name: ModelName, private_parts: Private
     for index, message in enumerate(messages):
         try:
             if message["role"] == "assistant":
-                # Those of earlier turns gain nothing, and are refused once anything before them has changed.
+                # Private parts of earlier turns gain nothing, and are refused once anything before them has changed.
                 original = private_parts.open(message) if index >= loop_start else None
                 has_unsigned_calls |= index >= loop_start and original is None
                 builder.add_reply(message, original)
@@ -84,7 +87,7 @@ def convert(messages: Sequence[Message], name: ModelName, private_parts: Private
 
 
 def to_reply(response: ModelResponse, private_parts: PrivateParts) -> Reply:
-    """Return a response as the author sees it, without its counts of tokens."""
+    """Convert a Pydantic AI response to a `Reply`, leaving the token counts at 0."""
     texts = [part for part in response.parts if isinstance(part, TextPart)]
     reply = Reply(
         # As the pieces of a stream add up. `response.text` would put blank lines between some.
@@ -101,7 +104,7 @@ def to_reply(response: ModelResponse, private_parts: PrivateParts) -> Reply:
 
 
 def refusal_text(response: ModelResponse) -> str:
-    """Return the words with which one of OpenAI's models has declined to answer. They are in no part."""
+    """Return the refusal message of an OpenAI model, or "". Pydantic AI keeps it outside `response.parts`."""
     return str((response.provider_details or {}).get("refusal") or "")
 
 
@@ -124,7 +127,7 @@ class _OpenCall:
     """A tool call that has no result yet."""
 
     given_id: str
-    """As in the author's messages. `part` may have another."""
+    """The tool call's id in the handler's messages. `part` may have a different id, rewritten for the provider."""
     part: ToolCallPart
 
 
@@ -136,7 +139,7 @@ class _Builder:
         self._messages: list[ModelMessage] = []
         self._results: list[ModelRequestPart] = []
         self._prompts: list[ModelRequestPart] = []
-        """With `_results`, what has been added since the last reply."""
+        """The user and system prompts since the last assistant message. They follow `_results` in the next request."""
         self._open_calls: list[_OpenCall] = []
         self._used_ids: set[str] = set()
         self._has_begun = False
@@ -153,7 +156,7 @@ class _Builder:
         self._has_begun = True
 
     def add_reply(self, message: Message, original: ModelResponse | None) -> None:
-        """Add a message of the assistant. `original` is the same with its private parts."""
+        """Add an assistant message. If `original`, the response with its signatures, is given, use that instead."""
         response = original or self._portable_response(message)
         if not response.parts:
             return

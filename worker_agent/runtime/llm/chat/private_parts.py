@@ -21,14 +21,14 @@ from worker_agent.runtime.llm.messages import PRIVATE_FIELD
 
 
 class PrivateParts:
-    """Seals and opens the private parts of one model on one account."""
+    """Signs and verifies `Reply.private_parts` with an HMAC, for one model on one account."""
 
     def __init__(self, account: Account, model: ModelName) -> None:
         self._account = account
         self._model = model
 
     def seal(self, response: ModelResponse, message: Mapping[str, Any]) -> str:
-        """Return the value of PRIVATE_FIELD for the message that shows a response."""
+        """Return `response` as signed JSON, to store under PRIVATE_FIELD in `message`, its Chat Completions form."""
         # Without its id, which the library would pass on to features that assume a stored response.
         kept = ModelResponse(
             parts=response.parts,
@@ -42,7 +42,7 @@ class PrivateParts:
         return f"{self._signature(message, content)}.{content}"
 
     def open(self, message: Mapping[str, Any]) -> ModelResponse | None:
-        """Return the response behind a message, or None if it has no seal that fits."""
+        """Return the response stored in a message's PRIVATE_FIELD, or None if it is missing or its HMAC is invalid."""
         signature, _, content = str(message.get(PRIVATE_FIELD, "")).partition(".")
         if not content or not hmac.compare_digest(signature.encode(), self._signature(message, content).encode()):
             return None

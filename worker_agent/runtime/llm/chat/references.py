@@ -47,7 +47,7 @@ def _parts(message: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def with_notes(message: dict[str, Any]) -> dict[str, Any]:
-    """Return a message in which a note replaces each reference."""
+    """Return a message in which a note replaces each part that has a file id or a URL other than `data:`."""
     if not any(map(find_reference, _parts(message))):
         return message
     note = {"type": "text", "text": LEFT_OUT}

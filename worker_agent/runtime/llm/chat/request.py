@@ -1,4 +1,4 @@
-"""Check the arguments of `ctx.llm.chat`, and give them a form that no provider's API has shaped. Pure."""
+"""Validate the arguments of `ctx.llm.chat`, and convert them to a provider-neutral form. Pure."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from worker_agent.runtime.values.payloads import encode
 ROLES = ("system", "developer", "user", "assistant", "tool")
 NO_THINKING = "none"
 PROVIDERS_EFFORT = ""
-"""No effort is sent, so the provider chooses."""
+"""The reasoning effort that stands for the provider's default: the request then specifies none."""
 EFFORTS = (NO_THINKING, "minimal", "low", "medium", "high", "xhigh", "max")
 _PORTABLE_SETTINGS = (
     "temperature",
@@ -52,17 +52,17 @@ class Tool:
     name: str
     description: str | None
     parameters: dict[str, Any]
-    """A JSON schema."""
+    """The JSON schema of the function's arguments."""
     strict: bool | None
 
 
 @dataclass(frozen=True)
 class JsonFormat:
-    """The JSON that a reply must be."""
+    """The JSON format that a call's `response_format` requires of the reply."""
 
     name: str
     schema: dict[str, Any] | None
-    """None for any object."""
+    """The JSON schema of the reply, or None to allow any JSON object."""
     strict: bool | None = None
 
 
@@ -76,22 +76,22 @@ class Listener:
 
 @dataclass(frozen=True)
 class ChatRequest:
-    """One call, for any model."""
+    """The arguments of one `ctx.llm.chat` call, in a provider-neutral form."""
 
     messages: list[dict[str, Any]]
     model: str
-    """Empty for `llm.model`."""
+    """The name of the model to call, or "" to use `llm.model`."""
     tools: list[Tool]
     json_format: JsonFormat | None
     reply_tokens_max: int | None
     effort: str | None
-    """One of EFFORTS, or PROVIDERS_EFFORT. None if the call leaves it to `llm.effort`."""
+    """The reasoning effort: one of EFFORTS, PROVIDERS_EFFORT, or None to use `llm.effort`."""
     settings: dict[str, Any]
     """Items of Pydantic AI's `ModelSettings`."""
     extra_body: dict[str, Any]
-    """Fields that only one API has."""
+    """The remaining, provider-specific fields, which are added to the request body unchanged."""
     is_for_caller: bool = False
-    """Whether somebody on the phone waits for the reply."""
+    """Whether the reply is for a phone call. Reasoning is then minimized, unless `effort` is set."""
     reply_class: type[BaseModel] | None = None
     """The class that `json_format` comes from, if any."""
 

@@ -21,7 +21,7 @@ from worker_agent.runtime.llm.chat.request import NO_THINKING, PROVIDERS_EFFORT,
 from worker_agent.runtime.llm.defaults import PLAIN_TOKENS, THINKING_TOKENS
 
 _SAMPLING = frozenset({"temperature", "top_p"})
-"""OpenAI's models accept these only without thinking."""
+"""The sampling settings that OpenAI's models accept only with reasoning turned off."""
 
 _log = logging.getLogger(__name__)
 
@@ -51,7 +51,7 @@ def request_parameters(request: ChatRequest, name: ModelName, profile: ModelProf
 
 
 def _has_free_keys(schema: object) -> bool:
-    """Return whether a schema has a dict anywhere. In strict mode, that could only be empty."""
+    """Return whether a JSON schema has an object with arbitrary keys. Strict mode would force it to be empty."""
     if isinstance(schema, list):
         return any(map(_has_free_keys, schema))
     if not isinstance(schema, dict):
@@ -129,7 +129,10 @@ def _effort(request: ChatRequest, *, name: ModelName, profile: ModelProfile, def
 
 @lru_cache(64)
 def _warn_of_chat_tools(model: str) -> None:
-    """Warn once for each model. Nobody can tell from a proxy's address whether it has the Responses API."""
+    """Warn, once per model, that calls with tools do not reason because they use Chat Completions.
+
+    The Responses API is not chosen automatically, because a proxy's URL does not show whether it has that API.
+    """
     _log.warning(
         "%s does not reason in calls with tools, because they use Chat Completions; if its server has the Responses "
         'API, begin its name with "openai:" or "azure-responses:"',

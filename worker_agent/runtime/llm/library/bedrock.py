@@ -24,7 +24,10 @@ from worker_agent.runtime.llm.endpoint import IDLE_CONNECTIONS_MAX
 from worker_agent.runtime.llm.library.reported import ReportedModel
 
 _THREADS_MAX = 10_000
-"""Each call waits in one of AnyIO's threads. The pool's slots should limit the calls, and not its default of 40."""
+"""The size to which AnyIO's thread limit is raised, because each Bedrock call occupies one thread.
+
+The task pool's slots should limit concurrent calls, and not AnyIO's default of 40 threads.
+"""
 
 
 def create_model(name: ModelName, account: Account, http: httpx2.AsyncClient) -> Model:

@@ -35,7 +35,7 @@ def import_factory(api: Api) -> CreateModel:
 
 
 class Catalog:
-    """The models that send their requests through one HTTP client. A new key gets a new model."""
+    """A cache of Pydantic AI models that share one HTTP client. A changed API key gets a new model object."""
 
     def __init__(self, http: httpx2.AsyncClient) -> None:
         self._http = http
@@ -43,7 +43,7 @@ class Catalog:
         self._creating: defaultdict[Provider, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def get(self, name: ModelName, account: Account) -> Model:
-        """Return a model.
+        """Return the Pydantic AI model for a name and an account, creating it on first use.
 
         Raises:
             ConfigError: Its library or its credentials are missing.

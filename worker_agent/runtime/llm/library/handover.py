@@ -11,7 +11,11 @@ from pydantic_ai.models import StreamedResponse
 
 
 class Handover:
-    """Reads an event only when the caller asks for it, because the stream's `get` must not be ahead of its events."""
+    """Passes the events of a stream from a background asyncio task to the caller, one at a time.
+
+    An event is read only when the caller asks for it, so that the stream's `get` never returns content that the caller
+    has not received as events.
+    """
 
     def __init__(self) -> None:
         self._opened: asyncio.Future[StreamedResponse] = asyncio.Future()
@@ -30,7 +34,10 @@ class Handover:
                 await self._wanted.wait()
 
     async def open(self, reader: asyncio.Task[ModelResponse]) -> StreamedResponse:
-        """Return the caller's stream. This and its iteration raise the errors of the task that calls `read`."""
+        """Wait until the stream has opened, and return a proxy of it for the caller to iterate.
+
+        `reader` is the asyncio task that calls `read`. Its errors are raised here, or during the iteration.
+        """
         reader.add_done_callback(lambda _: self._events.put_nowait(None))
         outcomes: list[asyncio.Future[Any]] = [self._opened, reader]
         await asyncio.wait(outcomes, return_when=asyncio.FIRST_COMPLETED)
@@ -54,7 +61,7 @@ class Handover:
 
 
 class _WithEvents:
-    """Stands for a stream in everything but its iteration."""
+    """A proxy that forwards attribute access to `stream`, but yields `events` when iterated."""
 
     def __init__(self, stream: StreamedResponse, events: AsyncIterator[ModelResponseStreamEvent]) -> None:
         vars(self).update(stream=stream, events=events)

@@ -17,7 +17,7 @@ from worker_agent.runtime.llm.library.reported import ReportedModel
 
 
 def create_model(name: ModelName, account: Account, http: httpx2.AsyncClient) -> Model:
-    """Return a model. Raises ConfigError or InvalidRequest."""
+    """Return the model that Pydantic AI infers from a name, with metering. Raises ConfigError or InvalidRequest."""
     full_name = f"{name.provider.name}:{name.name}"
     try:
         provider_class = _provider_class(name.provider.name)

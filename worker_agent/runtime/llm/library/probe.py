@@ -20,7 +20,10 @@ from worker_agent.runtime.metering.attribution import already_metered
 
 TIMEOUT_S = 20.0
 REPLY_TOKENS = 16
-"""The fewest that OpenAI accepts. A reply that is cut off has still proved the key and the name."""
+"""The output token limit of the test request, which is the lowest that OpenAI accepts.
+
+A truncated reply still proves that the API key and the model name are valid.
+"""
 
 
 @dataclass(frozen=True)
@@ -34,7 +37,10 @@ class ProbeFailure:
 
 
 async def probe(name: ModelName, account: Account, settings: LlmSettings) -> ProbeFailure | None:
-    """Return None if a model answers. No user is charged. Raises as `Catalog.get`."""
+    """Send a model a test request, and return the failure, or None if it answers.
+
+    No user is charged. Raises the same errors as `Catalog.get`.
+    """
     async with httpx2.AsyncClient(**http_options(settings)) as http:
         model = await Catalog(http).get(name, account)
         if isinstance(model, ReportedModel):  # The wrapper needs a task.

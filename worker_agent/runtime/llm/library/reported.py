@@ -114,7 +114,7 @@ class ReportedModel(WrapperModel):
 
 
 class _Reading(PartialReply):
-    """Looks at the library's stream whenever the meter asks what has been used."""
+    """A `PartialReply` that is filled from Pydantic AI's response, or from its stream on each call of `usage`."""
 
     def __init__(self, request: ModelRequest) -> None:
         super().__init__(request)
@@ -130,7 +130,7 @@ class _Reading(PartialReply):
         return super().usage()
 
     def take(self, response: parts.ModelResponse) -> None:
-        """Replace what has been read so far."""
+        """Replace the reply and the usage read so far with those of a Pydantic AI response."""
         [message] = _as_chat(response)
         finish_reason = "tool_calls" if response.finish_reason == "tool_call" else response.finish_reason
         completion: Json = {
@@ -195,7 +195,7 @@ async def _end_of(transfer: _Transfer) -> TransferEnd:
 
 
 def _check_whole(response: parts.ModelResponse, request: ModelRequest) -> None:
-    """Raise ModelError for half an answer, by the rules of metered_http/ending.py."""
+    """Raise ModelError for a truncated stream or tool call, by the rules of metered_http/ending.py."""
     has_final_event = response.finish_reason or response.usage.output_tokens
     if response.state == "complete" and not has_final_event:
         raise early_end_error(host_of(request))

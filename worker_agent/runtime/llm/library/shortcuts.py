@@ -40,7 +40,7 @@ def skip_type_walk(resource: Any) -> None:
 
 class _Schema(NamedTuple):
     json: bytes
-    """Encoded, so that no request can change it for the next."""
+    """A tool's parameter schema as encoded JSON, so that no request can mutate the cached value."""
     is_strict: bool | None
 
 

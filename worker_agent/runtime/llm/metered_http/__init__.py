@@ -7,7 +7,7 @@
 | `receiver`, `framing`, `ending` | Reading a response, and deciding whether it is whole |
 | `stream_usage` | Asking for a stream's usage on the caller's behalf, and hiding it |
 | `closing` | Keeping a closed client's connections while a stopped call is read |
-| `merging` | Joining the text events that have arrived in one tick |
-| `recording` | Replies inside a step that did not finish, for the next attempt |
+| `merging` | Merging consecutive text events of a stream, to save CPU time |
+| `recording` | Storing the replies inside a step, so that a retry of the step can reuse them |
 | `libraries`, `requests_adapter` | The differences between the HTTP libraries |
 """

@@ -9,8 +9,9 @@ reservation. The two talk through three futures, in this order:
 
 If the caller blocks the attempt's loop, it admits itself. The request is then *sent first*, and reserved afterwards.
 
-A call that `is_read_to_end` is *detached* if its caller or its attempt goes first. `settled` then resolves as usual,
-while the transfer goes on until `end` or `abandon` (../../metering/stopped.py). That takes two more futures:
+A call that `is_read_to_end` is *detached* if its caller stops reading, or its attempt ends, before the provider has
+reported the usage. `settled` then resolves as usual, while the HTTP transfer goes on until `end` or `abandon`
+(../../metering/stopped.py). That takes two more futures:
 
 4. `_transfer`: the reply has ended, or the meter has given it up.
 5. `released`: the same for other threads, which may now close the connection (closing.py).
@@ -40,11 +41,14 @@ Failure = BaseException | None
 
 _log = logging.getLogger("task")
 _holders: set[asyncio.Task[Failure]] = set()
-"""The event loop keeps only weak references to its tasks."""
+"""Strong references to the asyncio tasks that hold reservations. The event loop keeps only weak ones."""
 
 
 class Charge:
-    """The accounting of one request. Call `admit` or `admit_blocking`, and in any case `end` or `leave`."""
+    """Reserves quota for one HTTP request to a model, and settles the reservation when the request ends.
+
+    Call `admit` or `admit_blocking` before sending the request, and always call `end` or `leave` afterwards.
+    """
 
     def __init__(self, meter: Meter, receiver: Receiver, recording: Recording, *, is_trusted: bool) -> None:
         self._meter = meter
@@ -58,14 +62,18 @@ class Charge:
         self.settled: Future[Failure] = _uncancellable()
         self._is_reserved = False
         self._sent_first_at_s = 0.0
-        """When the request was sent without waiting for a reservation, or 0."""
+        """The `perf_counter` time at which the request was sent without waiting for a reservation, or 0."""
         self.on_attempt_end: Callable[[], object] = lambda: None
         """Called on the attempt's loop if the attempt ends during the call."""
         self.cut_off: Callable[[], object] = lambda: None
         """Stops the asyncio task that transfers the reply, from any thread."""
         self.is_client_closed: Callable[[], bool] = lambda: False
         self.is_read_to_end = False
-        """Known once the request is admitted. If set, the caller must leave it to the holder to call `cut_off`."""
+        """Whether the reply is read to its end even if the caller stops, to get the provider's token count.
+
+        The value is known once the request is admitted. If it is true, the caller must not call `cut_off`; only the
+        asyncio task that holds the reservation may.
+        """
         self.is_detached = False
         self.released: Future[None] = _uncancellable()
         """Resolves when a call that `is_read_to_end` no longer needs its connection."""
@@ -80,7 +88,7 @@ class Charge:
 
     @property
     def may_block(self) -> bool:
-        """Whether the current thread can wait for the attempt's loop."""
+        """Whether the current thread can wait for the attempt's event loop without a deadlock."""
         return not self.is_sent_first and asyncio._get_running_loop() is not self._meter.loop
 
     @property
@@ -89,7 +97,11 @@ class Charge:
         return self._transfer.done() if self.is_detached else self.settled.done()
 
     async def admit(self) -> Any:
-        """Return the recorded response, or None if the request is to be sent. Raises the error if it is refused."""
+        """Wait until quota is reserved for the request, or an earlier attempt's response to it is found.
+
+        Return the recorded response, or None if the request is to be sent. If the request is refused, raise the reason,
+        such as Throttled.
+        """
         call_soon(self._meter.loop, self._start_holder)
         if asyncio.get_running_loop() is self._meter.loop:
             await asyncio.wrap_future(self._admitted)
@@ -136,7 +148,7 @@ class Charge:
         self._end_with(lambda: failure)
 
     def abandon(self, *, is_cancelled: bool = False) -> None:
-        """Do what `leave` does, for a transfer that has been interrupted too."""
+        """Mark the HTTP transfer as interrupted by the app, and end the call as `leave` does."""
         self._end_transfer(TransferEnd.APP)
         self.leave(is_cancelled=is_cancelled)
 
@@ -160,7 +172,11 @@ class Charge:
         self._end_with(conclude)
 
     def _end_with(self, conclude: Callable[[], Failure]) -> None:
-        """`conclude` runs on the attempt's loop, and only if this is the first end."""
+        """End the call, unless it has ended already. If it is not admitted yet, cancel the wait for quota.
+
+        `conclude` returns the call's failure or None. It runs on the attempt's event loop, and only if this is the
+        first time that the call is ended.
+        """
 
         def resolve() -> None:
             if not self._admitted.done():
@@ -258,7 +274,10 @@ class Charge:
             self._recording.save(self._receiver.content_type, self._receiver.chunks)
 
     def _release_transfer(self, call: OpenCall) -> None:
-        """Pass a detached transfer on to the meter, or cut off one that its caller has left running in vain."""
+        """Hand a detached call's HTTP transfer to the meter, which awaits its usage, or else cancel the transfer.
+
+        This does nothing unless `is_read_to_end` is true.
+        """
         if not self.is_read_to_end:
             return
         self._transfer.add_done_callback(self._on_transfer_end)
@@ -273,7 +292,12 @@ class Charge:
         self.released.set_result(None)
 
     def _charge_unfinished(self, *, is_cancelled: bool) -> None:
-        """Wait for the count. Otherwise charge for unreported output, unless a trusted caller was cancelled."""
+        """Decide how to charge a call that is stopped before its reply is complete.
+
+        A call that `is_read_to_end` is detached, to wait for the provider's token count. Otherwise an untrusted caller
+        is charged the request's output limit. A trusted caller is charged the reserved output, or only the output
+        received so far if it was cancelled.
+        """
         if self.is_read_to_end:
             self.is_detached = self._reading.is_billable and not self._reading.is_counted
         elif not self._is_trusted:

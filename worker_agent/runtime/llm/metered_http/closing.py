@@ -17,15 +17,15 @@ from typing import Any
 from worker_agent.runtime.llm.metered_http.charge import Charge
 
 current_charge: ContextVar[Charge | None] = ContextVar("charge", default=None)
-"""Set in the asyncio task or thread that sends a call which is read to its end."""
+"""The `Charge` of the request that this asyncio task or thread sends, if it `is_read_to_end`; otherwise None."""
 
 _transports: dict[Future[None], object] = {}
-"""The transport of each such call in progress, by its `Charge.released`."""
+"""The httpx transport of each running call that `is_read_to_end`, keyed by the call's `Charge.released`."""
 _closings: set[asyncio.Task[None]] = set()
 
 
 def defer_closing(library: Any) -> None:
-    """Patch the standard transports of httpx or httpx2."""
+    """Patch the standard transports of httpx or httpx2 to close only after the meter has read their replies."""
     transport = library.AsyncHTTPTransport
     transport.handle_async_request = _noting(transport.handle_async_request)
     transport.aclose = _deferred(transport.aclose)
@@ -41,7 +41,7 @@ def _note_use(transport: object) -> None:
     charge = current_charge.get()
     if charge is None:
         return
-    charge.is_client_closed = lambda: False  # That can no longer be why the call fails.
+    charge.is_client_closed = lambda: False  # Closing the client can no longer make the call fail.
     _transports[charge.released] = transport  # A redirect replaces it.
     charge.released.add_done_callback(lambda released: _transports.pop(released, None))
 

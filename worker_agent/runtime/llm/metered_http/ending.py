@@ -24,7 +24,7 @@ _TYPE_PREFIXES = ("response.", "message_", "content_block_")
 
 
 class Ending:
-    """Follows how one reply ends.
+    """Tracks the events of one reply, to detect a truncated stream or tool call.
 
     Compatible servers differ, so any of the usual final events counts: a finish reason, the last event of Responses or
     of Anthropic's Messages, and in Chat Completions also `[DONE]` or the usage in an event of its own.
@@ -38,10 +38,13 @@ class Ending:
         self._has_known_event = False
         self._has_unknown_event = False
         self._has_typed_event = False
-        """Whether it is a stream of Responses or Messages. A gateway may add `[DONE]` to one that has broken off."""
+        """Whether an event of OpenAI's Responses API or Anthropic's Messages API has arrived.
+
+        `[DONE]` does not prove such a stream complete, because a gateway may append it to a truncated one.
+        """
 
     def read_event(self, event: Any) -> None:
-        """Take an event of a stream."""
+        """Note whether a parsed stream event belongs to a known API, and whether it is a final event."""
         match event:
             case {"choices": [_, *_]}:
                 self._has_final_event = False  # Some servers send usage before the content, too.

@@ -2,9 +2,10 @@
 
 The caller gets the provider's response unchanged, with six exceptions:
 
-- A stream is decompressed. While the attempt emits an async client's, the text events of each tick are joined.
+- A stream is decompressed. While the attempt emits the text of an async client's stream, consecutive text events are
+  batched and merged (relay.py).
 - A stream's usage is left out if only the meter has asked for it (stream_usage.py).
-- Inside a step that an earlier attempt left unfinished, the reply may be recorded. Nothing is sent then.
+- Inside a step that an earlier attempt left unfinished, that attempt's reply may be reused. Nothing is sent then.
 - Half an answer is an error (ending.py). A stream without its final event raises the library's connection error. A tool
   call that is cut off becomes the status 400, which no client retries, or in a stream raises ModelRefusal.
 - So is an error after the status 200, if an app's client would report it without the request. Frameworks keep only the
@@ -52,13 +53,19 @@ from worker_agent.runtime.pacing import Pace
 from worker_agent.runtime.replay.operations.resending import DELAY_S_MAX, WAIT_S_MAX
 
 SIGNED_WAIT_S_MAX = 240.0
-"""AWS refuses a signature that is five minutes old. The client's own retry signs the request anew."""
+"""The longest time to keep resending an AWS-signed request during an outage.
+
+AWS refuses a signature that is five minutes old. The client's own retry signs the request anew.
+"""
 STALL_S_MAX = 30.0
-"""A thread gives up if the attempt's loop is this late in ending its wait. That loop may be waiting for the thread."""
+"""How much longer than the longest retry delay a blocking client waits for the attempt's event loop.
+
+The client then stops retrying, because the event loop may itself be waiting for the client's thread.
+"""
 
 
 class Exchange:
-    """One request and its response. Call `send` or `send_blocking` once."""
+    """Sends and meters one HTTP request to a model, with retries in an outage. Call `send` or `send_blocking` once."""
 
     def __init__(
         self,
@@ -88,7 +95,11 @@ class Exchange:
         self._recording = Recording(meter.replay, http, is_enabled=is_recorded)
         self._wait = meter.replay.provider_wait(SIGNED_WAIT_S_MAX if is_signed_for_aws(http) else WAIT_S_MAX)
         self.is_wanted: Callable[[], bool] = lambda: True
-        """Asked before each try. Replace it if the caller can go away without cancelling `send`."""
+        """Returns whether the caller still wants the response.
+
+        It is called before each retry, and `send` also calls it before the first try. Replace it if the caller can go
+        away without cancelling `send`.
+        """
         self._is_streamed = False
         """Whether a stream of events has begun. After that, the request is never sent again."""
         self._is_relayed = False
@@ -160,7 +171,7 @@ class Exchange:
         return failure if isinstance(failure, ModelOutage) else None
 
     async def _await_next_try(self) -> bool:
-        """Return whether to send the request again, after waiting for that."""
+        """Wait for the retry delay if the last try met an outage. Return whether to send the request again."""
         outage = self._outage()
         if self._wait is None or outage is None:
             return False
@@ -273,7 +284,10 @@ class Exchange:
         return await asyncio.wrap_future(outcome.future)
 
     def _transfer_in_thread(self, send: Callable[[], Any]) -> Any:
-        """Do the same for a blocking client. A handler that went on waiting would get its process replaced."""
+        """Run `_transfer_blocking` in its own thread, so that it can continue after the attempt has ended.
+
+        The caller then gets TaskCancelled at once. A handler that went on waiting would get its process replaced.
+        """
         outcome = _Outcome(self._charge)
 
         def transfer() -> None:
@@ -290,7 +304,10 @@ class Exchange:
         return Relay(self._http, response, self._receiver, self._charge, hides_usage=self._usage_option is not None)
 
     def _pace(self) -> Pace | None:
-        """Return the attempt's pace, unless the caller is on another event loop than its tick."""
+        """Return the attempt's `Pace`, which batches streamed text, or None if this stream must not be batched.
+
+        Batching works only on the attempt's own event loop.
+        """
         if asyncio.get_running_loop() is not self._meter.loop:
             return None
         return self._meter.replay.writer.pace
@@ -303,7 +320,10 @@ class Exchange:
         self._is_relayed = self._is_streamed and not response.is_closed
 
     def _needs_body(self, response: Any) -> bool:
-        """Return False for audio, which has no usage and which the caller may want to play as it arrives."""
+        """Return whether to read the whole body before returning the response.
+
+        Only generated speech is left unread. It reports no usage, and the caller may want to play it as it arrives.
+        """
         return response.is_closed or not response.is_success or self._request.operation != "speech"
 
     def _finish(self, response: Any, body: bytes) -> Any:

@@ -34,7 +34,7 @@ _log = logging.getLogger(__name__)
 
 @cache
 def meter_clients() -> None:
-    """Patch the libraries that are imported now or later."""
+    """Patch the HTTP libraries, whether imported now or later, so that model calls through them are metered."""
     patch_on_import(_PATCHES)
 
 
@@ -101,7 +101,7 @@ def _patch_google_genai(module: Any) -> None:
         try:
             options = self._http_options
             is_configured = getattr(options, "aiohttp_client", None) or options.async_client_args
-            has_no_httpx = self._async_httpx_client is None  # So it is with a client certificate.
+            has_no_httpx = self._async_httpx_client is None  # True if a client certificate is used.
         except AttributeError:  # These are private too.
             return bool(prefers_aiohttp(self))
         return bool((is_configured or has_no_httpx) and prefers_aiohttp(self))
@@ -144,7 +144,7 @@ _PATCHES: dict[str, Callable[[Any], None]] = {
 
 
 def _exchange(request: Any, is_client_closed: Callable[[], bool] = lambda: False) -> Exchange | None:
-    """Return what meters an HTTP request, or None if it is to pass. Raises CallRefused."""
+    """Return the `Exchange` that meters an HTTP request, or None to send it unmetered. Raises CallRefused."""
     url = request.url
     if not _may_be_call(request.method, url.host, url.port):
         return None

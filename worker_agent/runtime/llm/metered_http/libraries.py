@@ -19,7 +19,7 @@ def library_of(value: object) -> Any:
 
 
 def make_response(request: Any, *, status: int, content_type: str, body: bytes) -> Any:
-    """Return a response that no server has sent."""
+    """Build a synthetic response to `request`, of the type that the request's HTTP library uses."""
     headers = {"content-type": content_type}
     if isinstance(request, requests_adapter.Request):
         return request.respond(status, headers, body)

@@ -15,7 +15,7 @@ import msgspec
 
 _EVENT_ENDS = (b"\n\n", b"\r\n\r\n")
 _SEQUENCE_FIELDS = ("created", "obfuscation", "sequence_number")
-"""These differ from event to event, and say nothing about the reply."""
+"""The JSON fields that are ignored when comparing events. They vary between events and hold no reply content."""
 _RESPONSES_DELTAS = (
     "response.output_text.delta",
     "response.reasoning_text.delta",
@@ -36,7 +36,7 @@ class _TextEvent:
     """The data, without the text and the sequence fields."""
     sequence: dict[str, Any]
     holder: dict[str, Any]
-    """The part of `body` in which the text belongs."""
+    """The dict within `body` from which the text was removed. `encode` puts the joined text back under `field`."""
     field: str
     texts: list[str]
 

@@ -22,11 +22,14 @@ from worker_agent.runtime.metering.call import ModelRequest
 
 _TEXT_OPERATIONS = ("chat", "text_completion")
 _STRICT_CLIENTS = ("pydantic-ai/",)
-"""The User-Agent of each client that never completes half-written JSON, and sends it back to the model."""
+"""User-Agent prefixes of clients that ask the model to correct truncated JSON, instead of completing it."""
 
 
 class Receiver:
-    """Takes the body of a successful response. Call `begin`, then `take_whole`, or `feed` and `complete`."""
+    """Parses the body of a successful HTTP response, and detects a failed or truncated reply.
+
+    Call `begin`, and then either `take_whole`, or `feed` for each chunk followed by `complete`.
+    """
 
     def __init__(
         self, request: ModelRequest, account: KeyOwner, *, hides_errors: bool = False, user_agent: str = ""
@@ -48,7 +51,7 @@ class Receiver:
         self._is_complete = False
 
     def begin(self, content_type: str) -> None:
-        """Take the type of the body."""
+        """Store the response's Content-Type, which decides how the body is parsed."""
         self.content_type = content_type
         self._framing.is_binary = "amazon.eventstream" in content_type
 
@@ -64,7 +67,7 @@ class Receiver:
         return self._is_complete or self._ending.has_done_marker
 
     def take_whole(self, body: bytes) -> None:
-        """Take a body that has arrived in one piece."""
+        """Store and parse a complete response body."""
         if self.has_events:
             self.feed(body)
         else:
@@ -76,7 +79,7 @@ class Receiver:
         self.complete()
 
     def feed(self, data: bytes) -> None:
-        """Take the next decoded bytes of a stream."""
+        """Store the next decompressed bytes of a stream, and parse the events that they complete."""
         self.chunks.append(data)
         self._read_events(data)
 
@@ -102,7 +105,11 @@ class Receiver:
             self.on_content()
 
     def hides_error(self) -> bool:
-        """Return whether the provider has reported an error that the caller is to get as a failure of its request."""
+        """Return whether an error in the body of a 200 response must be replaced with a failure of the request.
+
+        Otherwise the app's client would report the error without the request, and outages.py could not recognize it as
+        the provider's.
+        """
         if not self._hides_errors or not self.reading.error:
             return False
         # For such an event, the clients of OpenAI and Anthropic raise an error that has the request. Gemini's has none.
@@ -110,7 +117,10 @@ class Receiver:
         return is_gemini or not self.reading.has_error_event
 
     def hides_end(self) -> bool:
-        """Return whether the end of a reply that is not whole has arrived. A client that saw it would act on it."""
+        """Return whether to withhold the latest bytes from the caller, because they end a failed or truncated reply.
+
+        A client that saw the final event would act on the reply.
+        """
         if self.reading.error:
             return self.hides_error()
         return self._ending.has_end and self.failure() is not None

@@ -11,11 +11,16 @@ from worker_agent.runtime.llm.metered_http.libraries import make_response
 from worker_agent.runtime.replay.calls import Replay
 
 STORED_CHARS_MAX = 512 << 10
-"""A record is one row. A stream shrinks to about a twentieth, but images and many embeddings do not fit."""
+"""The maximum length of a recorded reply, compressed and in base64. A longer reply is not recorded.
+
+A record must fit one row. A stream shrinks to about a twentieth, but images and many embeddings do not fit.
+"""
 
 
 class Recording:
-    """The record of one HTTP request. Call `find` and `save` on the attempt's loop, in the caller's context.
+    """Looks up and stores the reply to one HTTP request, so that a retried step does not pay for it again.
+
+    Call `find` and `save` on the attempt's event loop, with the caller's context variables.
 
     A record is the content type, a newline, and the compressed body in base64.
     """

@@ -35,7 +35,10 @@ DRAIN_S = 5.0
 
 
 class Relay:
-    """Replaces the body of one streamed response. Call `start` or `start_blocking` once."""
+    """Replaces the body of a streamed response with a buffer, which it fills and meters in the background.
+
+    Call `start` or `start_blocking` once.
+    """
 
     def __init__(
         self, request: Any, response: Any, receiver: Receiver, charge: Charge, *, hides_usage: bool = False
@@ -47,12 +50,12 @@ class Relay:
         self._buffer = _Buffer()
         self._usage_filter = UsageFilter() if hides_usage else None
         self._unsent: list[bytes] = []
-        """What has arrived but is not in the buffer yet."""
+        """Chunks that have been metered, but are not yet in the buffer that the caller reads."""
         self._pace: Pace | None = None
         self._texts_before = 0
-        """How many texts the attempt had emitted before this reply had any."""
+        """The number of text pieces that the attempt had emitted before this reply's first text arrived."""
         self._held: list[bytes] = []
-        """What waits for the end of a tick. The meter has not seen it yet."""
+        """Chunks held back until the output batching timer (`Ticker`) next fires. They are not metered yet."""
         charge.on_attempt_end = self._on_attempt_end
 
     def _on_attempt_end(self) -> None:
@@ -60,7 +63,7 @@ class Relay:
         self._buffer.put(TaskCancelled("the attempt has ended"))
 
     def _pass_on(self, decoded: bytes) -> None:
-        """Meter some bytes before the caller sees them."""
+        """Meter decompressed bytes, and pass them to the caller unless they end a failed or truncated reply."""
         self._receiver.feed(decoded)
         self._unsent.append(decoded)
         if not self._receiver.hides_end():
@@ -90,7 +93,7 @@ class Relay:
         self._charge.end(transport_error(self._receiver.host, error))
 
     def _decoder(self, chunks: Iterable[bytes] | AsyncIterator[bytes]) -> Any:
-        """Return a response of httpx that decompresses these chunks, and make the caller's expect plain ones."""
+        """Return an httpx response that decompresses `chunks`, and mark the caller's response as uncompressed."""
         headers = self._response.headers
         decoder = type(self._response)(200, headers=headers, content=chunks)
         if headers.pop("content-encoding", None):
@@ -260,7 +263,7 @@ class _Buffer:
 
 
 class _BufferedStream:
-    """The body of a response."""
+    """A replacement response body that yields the chunks of a `_Buffer`, to a blocking or an async reader."""
 
     def __init__(self, source: Any, buffer: _Buffer, close: Callable[[], Any]) -> None:
         self._source = source

@@ -9,7 +9,10 @@ from typing import Any
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 CHUNK_BYTES = 512
-"""As in `iter_lines`. A stream without chunked encoding is passed on only when this much has arrived."""
+"""The read size for a streamed body, the same as in `requests.Response.iter_lines`.
+
+A stream without chunked encoding is passed on only when this much has arrived.
+"""
 
 
 class Url:
@@ -30,7 +33,7 @@ class Url:
 
 
 class Request:
-    """A `PreparedRequest`."""
+    """Wraps a `requests.PreparedRequest` in the interface of `httpx.Request`."""
 
     stream = None
 
@@ -53,7 +56,7 @@ class Request:
         return Request(prepared)
 
     def respond(self, status: int, headers: dict[str, str], body: bytes) -> Response:
-        """Return a response that no server has sent."""
+        """Build a synthetic response to this request, without sending it."""
         from requests.adapters import HTTPAdapter
         from urllib3 import HTTPResponse
 
@@ -68,7 +71,7 @@ class Request:
 
 
 class Response:
-    """A `requests.Response` whose body is unread."""
+    """Wraps a `requests.Response`, whose body is still unread, in the interface of `httpx.Response`."""
 
     is_closed = False
 
@@ -80,7 +83,7 @@ class Response:
         self.is_success = 200 <= original.status_code < 300
 
     def read(self) -> bytes:
-        """Return the body, which the original keeps."""
+        """Read and return the whole body. The wrapped response caches it, so the caller can still read it."""
         with self._naming_request():
             return bytes(self.original.content)
 
@@ -93,7 +96,7 @@ class Response:
 
     @contextmanager
     def _naming_request(self) -> Iterator[None]:
-        """Let an error in the body say that it belongs to a model call, like those before it."""
+        """Set `request` on an OSError from reading the body, so that it is recognized as a model call's failure."""
         try:
             yield
         except OSError as error:
@@ -101,7 +104,7 @@ class Response:
             raise
 
     def redirect(self, body: Any) -> None:
-        """Make the original read from an iterable of bytes that has a `close` method."""
+        """Replace the wrapped response's body with an iterable of bytes that has a `close` method."""
         self.original.raw = _Raw(self._raw, body)
 
     def close(self) -> None:
@@ -111,7 +114,7 @@ class Response:
 
 
 class _Raw(io.RawIOBase):
-    """Stands for urllib3's response."""
+    """A replacement for `requests.Response.raw`, normally a urllib3 response, that reads from an iterable of bytes."""
 
     def __init__(self, source: Any, body: Any) -> None:
         self._body = body

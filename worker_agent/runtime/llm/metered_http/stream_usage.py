@@ -20,12 +20,15 @@ from worker_agent.runtime.llm.recognition import is_signed_for_aws
 from worker_agent.runtime.metering.call import ModelRequest
 
 _REFUSAL_STATUSES = (400, 401, 403, 422)
-"""For an unknown field, or for a signature that no longer matches the body."""
+"""The HTTP statuses with which a server may reject the added `include_usage` option.
+
+The server may not know the field, or the request's signature may no longer match the body.
+"""
 _OPTION_NAMES = (b"stream_options", b"include_usage")
 
 
 def needs_usage_option(http: Any, request: ModelRequest) -> bool:
-    """Return whether a request is for a stream without usage, and can be changed."""
+    """Return whether to add `include_usage`: a streaming Chat Completions request lacks it, and is not AWS-signed."""
     is_chat_stream = request.parameters.get("stream") and request.url.rstrip("/").endswith("/chat/completions")
     if not is_chat_stream or is_signed_for_aws(http):
         return False
@@ -43,7 +46,7 @@ class UsageOption:
         self._is_named_in_error = False
 
     async def send(self, send: Callable[[Any], Awaitable[Any]]) -> Any:
-        """Return the response of `send`, which takes the library's request."""
+        """Call `send` with `include_usage` added to the request, or without it if the server refuses the option."""
         if self._shape not in self._refused_shapes:
             try:
                 response = await send(self._changed_request())
@@ -73,12 +76,16 @@ class UsageOption:
         return with_body(self._http, text.encode(errors="backslashreplace"))  # Half a surrogate pair stays escaped.
 
     def _note_error(self, status: int, body: bytes) -> bool:
-        """Take the error for the changed request, and return whether the change may be its cause."""
+        """Note whether an error response names the added usage option. Return whether the option may be its cause."""
         self._is_named_in_error = any(name in body for name in _OPTION_NAMES)
         return self._is_named_in_error or status in _REFUSAL_STATUSES
 
     def _note_unchanged(self, response: Any) -> Any:
-        """Remember a refusal only with proof, or one bad request would end the counting for every user."""
+        """Return the response to the unmodified request, and remember if it proves that `include_usage` is refused.
+
+        The proof is that the error named the option, and the request succeeded without it. With less, one bad request
+        would disable usage reports for every user.
+        """
         if self._is_named_in_error and response.is_success:
             self._refused_shapes.add(self._shape)
         return response
@@ -98,7 +105,7 @@ class UsageFilter:
         self._is_in_usage = False
 
     def feed(self, data: bytes, *, is_last: bool = False) -> bytes:
-        """Return the lines that these bytes complete, without those of that event."""
+        """Return the stream's lines that `data` completes, except those of the usage event."""
         lines = (self._unfinished_line + data).splitlines(keepends=True)
         self._unfinished_line = b""
         if lines and not is_last and not lines[-1].endswith((b"\n", b"\r")):

@@ -1,4 +1,4 @@
-"""What the rules of all APIs use. Pure."""
+"""Helpers for validating proxied requests, shared by all APIs. Pure."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ SEND_INLINE = "send the content itself, with images and files as base64"
 
 
 def objects(value: object, what: str) -> list[Json]:
-    """Return a value that is a list of objects. Raises CallRefused."""
+    """Return `value` if it is a list of JSON objects. Otherwise raise CallRefused, naming it as `what`."""
     if not isinstance(value, list) or not all(isinstance(each, dict) for each in value):
         raise CallRefused(f"{what} must be a list of objects")
     return value

@@ -20,10 +20,10 @@ class Route:
     api: str
     """The path after "/v1/"."""
     providers: tuple[Provider, ...]
-    """Who serves it. The first has defined it."""
+    """The providers whose models may be called at this path. The first is the one that defined the API."""
     fields: frozenset[str]
     check: Callable[[Json], None] | None = None
-    """Raises CallRefused for what the values of the fields must not contain."""
+    """Validates the values in the request body, and raises CallRefused if one is not allowed."""
     is_metered: bool = True
 
     @property
@@ -98,7 +98,7 @@ class Models:
         self._models: list[ModelName] = [accounts.parse(model) for model in models]
 
     def names(self, *providers: Provider) -> list[str]:
-        """Return the program's names for the models of some providers, or of all."""
+        """Return the allowed model names without prefixes. With `providers`, only of models that use their APIs."""
         return [model.name for model in self._models if not providers or model.api.maker in providers]
 
     def check_accounts(self) -> None:

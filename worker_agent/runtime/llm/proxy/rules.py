@@ -10,11 +10,14 @@ from worker_agent.runtime.llm.proxy.routes import Route
 from worker_agent.runtime.metering.call import CallRefused, ModelRequest
 
 OUTPUT_TOKENS_MAX = 400_000
-"""For all replies to one request, and so the most by which a program can overdraw. Models allow up to 384,000."""
+"""The maximum output tokens that one request may ask for, summed over its `n` replies.
+
+It bounds how far a program can exceed its quota. Models allow up to 384,000.
+"""
 
 
 def check(route: Route, body: object, extra_fields: Collection[str]) -> Json:
-    """Return a request's fields without those that are null. Raises CallRefused."""
+    """Validate a request body against its route, and return its non-null fields. Raises CallRefused."""
     if not isinstance(body, dict):
         raise CallRefused("the request is not a JSON object")
     fields = {name: value for name, value in body.items() if value is not None}
@@ -29,7 +32,7 @@ def check(route: Route, body: object, extra_fields: Collection[str]) -> Json:
 
 
 def complete(route: Route, fields: Json, *, reply_tokens: int, is_openai_model: bool) -> Json:
-    """Return the request to send: its reply is bounded, counted, and not stored by the provider."""
+    """Return the body to send, with an output token limit, usage reporting on, and storage at the provider off."""
     body = dict(fields)
     match route.api:
         case "chat/completions":

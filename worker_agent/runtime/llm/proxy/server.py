@@ -38,9 +38,12 @@ SANDBOX_PORT = 3129
 CONNECTIONS_MAX = 256
 REQUEST_BYTES_MAX = 32 << 20
 REQUEST_ITEMS_MAX = 400_000
-"""JSON values. A request for embeddings can have 300,000 tokens as numbers."""
+"""The maximum number of JSON values in a request. A request for embeddings can have 300,000 tokens as numbers."""
 REQUESTS_MAX = 8
-"""Further requests wait unread, because the handler process is shared and would hold their bodies."""
+"""The maximum number of requests that one proxy handles at once.
+
+Further requests wait unread, because their bodies would take memory in the shared handler process.
+"""
 LARGE_BYTES = 1 << 20
 LARGE_REQUESTS_MAX = 2
 """How many requests of over `LARGE_BYTES` are handled at once for one user, across tasks."""
@@ -63,15 +66,15 @@ class Proxy:
     ) -> None:
         self._models = Models(endpoint.accounts, models)
         self.base_url = ""
-        """For OpenAI's clients, such as "http://127.0.0.1:40123/v1". Anthropic's take it without "/v1"."""
+        """The proxy's URL for OpenAI's clients, such as "http://127.0.0.1:40123/v1". Omit "/v1" for Anthropic's."""
         self.api_key = f"sk-proxy-{secrets.token_hex(24)}"
-        """Valid only for this proxy."""
+        """The API key that the program must send. It is valid only for this proxy."""
         self.models = tuple(self._models.names())
-        """The names that the program may send. They have no provider's prefix."""
+        """The model names that the program may request, without provider prefixes."""
         self.api = endpoint.accounts.parse(models[0]).api.value
         """The API to use for the first model: "openai" for Responses, "openai-chat" or "anthropic"."""
         self.failure: BaseException | None = None
-        """The quota's first refusal. No call is sent after it."""
+        """The first error, such as Throttled, with which the quota refused a call. No call is sent after it."""
         self.upstream = Upstream(meter, endpoint, models=self._models, extra_fields=extra_fields, programs=programs)
 
         self._meter = meter
@@ -82,12 +85,12 @@ class Proxy:
         self._slots = asyncio.Semaphore(REQUESTS_MAX)
         self._large_slots = _large_slots_by_user.setdefault(meter.user, asyncio.Semaphore(LARGE_REQUESTS_MAX))
         self._block: asyncio.Task[Any] | None = None
-        """The task to interrupt when the user must wait."""
+        """The asyncio task that runs the `async with` block. It is cancelled when the quota refuses a call."""
         self._has_interrupted = False
         self._is_closing = False
         self._warnings = 0
         self._port = 0
-        """On the machine's own loopback; 0 in a sandbox."""
+        """The port on which the proxy listens on the host's loopback interface, or 0 if it listens in a sandbox."""
 
     @property
     def environment(self) -> dict[str, str]:
@@ -240,7 +243,10 @@ class Proxy:
             return await self.upstream.forward(request, route, text)
 
     def _interrupt(self, error: BaseException) -> None:
-        """Cancel the block. Otherwise the program would keep retrying while its task holds a slot."""
+        """Store the error in `failure`, unless one is set, and cancel the handler's `async with` block.
+
+        Otherwise the program would keep retrying while its task holds a slot.
+        """
         self.failure = self.failure or error
         if self._block and not self._has_interrupted:
             self._has_interrupted = self._block.cancel()

@@ -28,7 +28,10 @@ if TYPE_CHECKING:
     from aiohttp import web
 
 QUOTA_WAIT_S = 60.0
-"""How long a call waits for its quota once the program has made others, which a throttled task would pay for again."""
+"""How long each call after a program's first may wait for quota before the task is throttled.
+
+A throttled task would run the program again, and pay again for its earlier calls.
+"""
 ANTHROPIC_VERSION = "2023-06-01"
 
 _RELAYED_HEADERS = ("Content-Type", "Retry-After", "X-Should-Retry")
@@ -37,19 +40,19 @@ _NAME_LIST = re.compile(r"[\w.,\- ]*", re.ASCII)
 
 @dataclass(frozen=True, kw_only=True)
 class _Call:
-    """A request that has passed the rules."""
+    """A program's request, validated and ready to send to the provider."""
 
     account: Account
     content: bytes
     metered: ModelRequest | None
-    """None if it is free."""
+    """The request's description for the meter, or None if the request is free."""
     is_streamed: bool
     hides_usage: bool
     """Whether the stream's usage is only for the meter. Clients that did not ask for it fail on its empty choices."""
 
 
 class Upstream:
-    """The calls of one program."""
+    """Validates one program's requests, forwards them to the provider through the meter, and relays the replies."""
 
     def __init__(
         self,
@@ -62,7 +65,10 @@ class Upstream:
     ) -> None:
         self.quota_wait_s = 0.0
         self.outage: ModelOutage | None = None
-        """Why the latest call failed. The program gets the provider's error first, and may retry or do without."""
+        """The outage that failed the latest metered call, or None. `Proxy.close` raises it.
+
+        The program gets the provider's error first, and may retry or do without.
+        """
         self._meter = meter
         self._endpoint = endpoint
         self._models = models
@@ -153,7 +159,11 @@ def _url(account: Account, route: Route, *, is_beta: bool) -> str:
 
 
 def _headers(account: Account, route: Route, request: web.BaseRequest) -> dict[str, str]:
-    """Return the headers to send. The program's others could select another workspace or project of the operator."""
+    """Return the headers for the provider, with the operator's API key.
+
+    Of the program's headers, only Anthropic's version and beta headers are forwarded. Others could select another
+    workspace or project of the operator.
+    """
     headers = {"Content-Type": "application/json"}
     if not route.is_anthropic:
         return headers | {"Authorization": f"Bearer {account.key}"}

@@ -13,11 +13,11 @@ from types import FunctionType
 
 
 def describe_capture(values: Iterable[object], context_name: str) -> str:
-    """Return the message about the first function among some values that captures a variable, or "".
+    """Return a message that names the captured variables of the first closure in `values`, or "" if there is none.
 
     Args:
         values: A step's function and its arguments.
-        context_name: What the handler calls its `ctx`.
+        context_name: The name of the handler's `ctx` parameter, which a function may capture.
     """
     for value in values:
         function = value

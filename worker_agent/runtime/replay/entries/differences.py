@@ -24,7 +24,7 @@ _PROGRAMMING_ERRORS = (
     TypeError,
     ValueError,
 )
-"""A client library reports a broken connection with none of these."""
+"""The exception types that suggest a bug and not an I/O error. Clients use none of them for a broken connection."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -32,18 +32,18 @@ class Action:
     """Something new that a handler wants to do, and that has to wait for the end of the replay."""
 
     text: str
-    """As in "calls step 'send'". It has no user's values."""
+    """What the handler does, as a phrase for a message, such as "calls step 'send'". It contains no user data."""
     location: str = ""
     """"FILE:LINE" in the app's code."""
     identity: CallIdentity | None = None
-    """Set if it is a step."""
+    """The identity of the step that the handler calls, or None if it does something else."""
     error: str = ""
-    """Set if it raises: the exception with its message, which may quote a user's values."""
+    """The exception that the handler raises, with its message, or "". It may quote a user's data."""
     error_type: type[Exception] | None = None
 
 
 def closest_action(missing: CallRecord, actions: Sequence[Action]) -> Action:
-    """Return the action that was most likely meant to match an entry. Each blocked branch has one."""
+    """Return the action that most resembles the unmatched entry `missing`, given one action for each blocked call."""
     namesakes = [each for each in actions if _changed_inputs(missing, each)]
     if namesakes:
         return min(namesakes, key=lambda each: len(_changed_inputs(missing, each)))

@@ -27,21 +27,24 @@ from worker_agent.runtime.values.stored_classes import class_name
 
 PART_CHARS_MAX = 8_000
 PARTS_MAX = 32
-"""Limits the attributes of an exception, and the members of a group and its subgroups together."""
+"""The maximum number of stored attributes of an exception, and of stored members of a group and its subgroups."""
 _REPLAYED = "_is_replayed"
 """The attribute that marks a restored exception. Its value is the name of the step that failed, or ""."""
 _RESTARTS = "_restarts_step"
 _ORIGINAL = "_original_error"
-"""The attribute of a first attempt's copy that holds the exception itself."""
+"""The name of the attribute in which a copy from `copy_failure` holds the original exception."""
 _NOT_STORED = (_REPLAYED, _RESTARTS, _ORIGINAL)
 _CONTROL_FLOW = "langgraph.errors:GraphBubbleUp"
-"""The base of the exceptions that carry LangGraph's interrupts and commands. Our own are not an `Exception`."""
+"""The name of the base class of LangGraph's interrupts and commands, which `copy_failure` does not copy.
+
+Our own control-flow exceptions need no such rule, because they do not derive from `Exception`.
+"""
 
 _Classes = Mapping[str, type[Exception]]
 
 
 def store_failure(error: BaseException) -> str:
-    """Return an exception's class and message, and those of its arguments and attributes that are small data."""
+    """Encode an exception as JSON: its classes, its message, and those arguments and attributes that are small data."""
     return json.dumps(_describe(error, PARTS_MAX, classes={}), ensure_ascii=False)
 
 
@@ -78,7 +81,7 @@ def raise_copy(error: Exception) -> NoReturn:
 
 
 def _context_for_logs(copy: Exception, original: Exception) -> BaseException | None:
-    """Return the original if it shows more than its copy, and otherwise what has led to it."""
+    """Return the `__context__` for a copy: the original if its traceback shows more, or else the original's cause."""
     has_members = isinstance(original, BaseExceptionGroup)  # Their copies have no tracebacks.
     reads_differently = traceback.format_exception_only(copy) != traceback.format_exception_only(original)
     if has_members or reads_differently:
@@ -111,7 +114,7 @@ def mark_restart(error: BaseException) -> None:
 
 
 def restarts_step(error: BaseException) -> bool:
-    """Return whether `mark_restart` was called for an exception."""
+    """Return whether an exception has ended a step whose effects a retry could repeat, as set by `mark_restart`."""
     return _RESTARTS in vars(error)
 
 
@@ -128,7 +131,7 @@ def explain_replayed(error: BaseException) -> None:
 
 
 def _with_causes(error: BaseException) -> list[BaseException]:
-    """Return an exception and all that it is linked to, nearest first."""
+    """Return an exception and, recursively, its causes, contexts and group members, nearest first."""
     found = [error]
     for each in found:  # The list grows meanwhile.
         linked = [each.__cause__, each.__context__]
@@ -209,7 +212,7 @@ def _pack(value: Any, *, message: str, parts_max: int, classes: dict[str, type[E
 
 
 def _unpack(packed: dict[str, Any], classes: _Classes) -> Any:
-    """Undo `_pack`. Raises LookupError or ValueError if a class is gone."""
+    """Decode an exception's argument or attribute from `_pack`. Raises LookupError or ValueError if a class is gone."""
     if "error" in packed:
         return _restore(packed["error"], classes)
     if "http" in packed:
@@ -255,7 +258,10 @@ def _restore(fields: dict[str, Any], classes: _Classes) -> Exception | None:
 
 
 def _validation_detail(**error: Any) -> dict[str, Any]:
-    """Keep a built-in error type where possible, so that the message, which a prompt may quote, stays the same."""
+    """Convert one stored error of a ValidationError to the form that `from_exception_data` takes.
+
+    A built-in error type is kept where possible, so that the message, which a prompt may quote, stays the same.
+    """
     detail = {"type": error["type"], "loc": tuple(error["loc"]), "input": error["input"]}
     context = error.get("ctx", {})
     is_built_in = "url" in error

@@ -21,7 +21,7 @@ from worker_agent.runtime.replay.entries.records import FileChanges
 
 
 class Recorder(Protocol):
-    """An open workspace."""
+    """The interface of an open workspace, through which the file changes of steps are stored and replayed."""
 
     origin: str
 
@@ -33,19 +33,22 @@ class Recorder(Protocol):
 
 
 class StepFiles:
-    """The file changes of one attempt's steps. `fail` raises an error that ends the attempt even if it is caught."""
+    """Records and replays the changes that one attempt's steps make in the workspace.
+
+    `fail` raises an error that ends the attempt even if it is caught.
+    """
 
     def __init__(self, fail: Callable[[BaseException], NoReturn]) -> None:
         self.paths: list[str] = []
-        """The paths that the workspace has had in this attempt, as they appear in JSON."""
+        """The local directories in which this attempt has opened the workspace, JSON-escaped, oldest first."""
         self._fail = fail
         self._recorder: Recorder | None = None
         self._running: list[Recorder] = []
         """The workspace of each step that is running."""
         self._mark = ""
-        """The version from which the next step to end records its changes."""
+        """The workspace version of the latest snapshot. The next step to end records its changes relative to it."""
         self._number = 0
-        """That of the latest `FileChanges`."""
+        """The highest `FileChanges.number` that has been recorded or replayed."""
 
     @cached_property
     def _lock(self) -> asyncio.Lock:
@@ -58,7 +61,7 @@ class StepFiles:
 
     @contextmanager
     def recording(self, recorder: Recorder, path: str) -> Iterator[None]:
-        """Record the steps that begin within the block."""
+        """Record the file changes of the steps that begin within the block. `path` is the workspace's directory."""
         self._recorder = recorder
         self.paths.append(json.dumps(path).removeprefix('"').removesuffix('"'))
         try:
@@ -91,7 +94,7 @@ class StepFiles:
             self._running.remove(recorder)
 
     async def replay(self, step: str, recorded: list[FileChanges]) -> None:
-        """Repeat the changes that `step` has added to `recorded`, if any."""
+        """Apply the `recorded` file changes of the step named `step` to the open workspace, if there is one."""
         changes = recorded[0] if recorded else None
         if changes:
             self._number = max(self._number, changes.number)
@@ -102,7 +105,7 @@ class StepFiles:
                 self._fail(error)
 
     def with_path(self, text: str) -> str:
-        """Undo `without_paths` for the workspace's current path."""
+        """Return JSON text with the workspace's current directory in place of `PATH_STAND_IN`."""
         return text.replace(PATH_STAND_IN, self.paths[-1]) if self.paths else text
 
     async def _record(self, recorder: Recorder, before: str, recorded: list[FileChanges]) -> None:

@@ -25,41 +25,50 @@ from worker_agent.runtime.values.default_fields import find_default_fields, has_
 
 _ENCODER = json.JSONEncoder(sort_keys=True)
 _MODEL_MODULES = re.compile(r"(openai|anthropic)\.resources\..*(completions|responses|embeddings|messages\.messages)")
-"""A step whose function is one of these clients' methods is a model call, like one of `ctx.llm`."""
+"""Matches the modules of the `openai` and `anthropic` methods that call a model.
+
+A step whose function is such a method counts as a model call, like a call of `ctx.llm`.
+"""
 _LOCAL_MARK = "<"
 """The qualified name of a lambda or a local function contains this, as in "handler.<locals>.send"."""
 FUNCTION_INPUT = "its function"
 """How `differing_inputs` names a step's function, or the source of a closure."""
 OBJECT_INPUT = "its object"
 DECLARED_INPUT = "its declared inputs"
-"""Likewise, the object of a method, and `Step.inputs`."""
+"""The name of `Step.inputs` in `CallIdentity.inputs` and in messages. `OBJECT_INPUT` names a method's `self`."""
 OPTIONAL_INPUTS = "?"
 """The key in `CallIdentity.inputs` that lists the inputs which an older entry may lack (operations/added_inputs.py)."""
 _OBJECT_ITEMS_MAX = 100_000
-"""A larger object, such as a search index, is not an input of its methods. Every step would have to convert it."""
+"""The maximum number of items in a method's `self` for it to count as an input of the step.
+
+A larger object, such as a search index, is ignored, because every step would have to convert it.
+"""
 _FUNCTION = "()"
 """The key of a step's function in `CallIdentity.inputs`."""
 _POSITIONS = [f"#{number}" for number in range(1, 13)]
-"""The keys of its positional arguments. Later ones get no fingerprint, so that an entry stays small."""
+"""The keys of a step's first 12 positional arguments in `CallIdentity.inputs`.
+
+Later arguments get no fingerprint, so that an entry stays small.
+"""
 _KEYWORDS_MAX = 12
 _KEYWORD_CHARS_MAX = 30
 PATH_STAND_IN = "/workspace-5f0c7e1ab94d"
 """Replaces the path of the workspace in digests and recorded results, because it differs in every attempt."""
 NOT_DECLARED: Any = ...
-"""The default of `Step.inputs`. None could be an input."""
+"""The sentinel that means that `Step.inputs` was not given. None cannot serve, because it is a valid input."""
 
 current_paths: ContextVar[Sequence[str]] = ContextVar("workspace_paths", default=())
-"""The paths that the workspace has had in the current attempt."""
+"""The local directories in which the current attempt has opened the workspace, JSON-escaped."""
 
 
 class ModelRequest(NamedTuple):
     """The digests of a request of `ctx.llm`, which let it match an edited one (operations/model_calls.py)."""
 
     conversation: str
-    """Its messages other than system messages, its `response_format`, and `is_shown`."""
+    """The digest of the non-system messages, the `response_format`, and whether the reply is streamed (`is_shown`)."""
     system: str
     options: str
-    """All the rest, such as the model and the tools."""
+    """The digest of the request's other fields, such as the model and the tools."""
     is_shown: bool
 
 
@@ -78,13 +87,16 @@ class CallIdentity(NamedTuple):
     inputs: Mapping[str, str] = {}
     """The `fingerprint` of each input, by its name. They only serve to say which input has changed."""
     function: Callable[..., Any] | None = None
-    """Its signature has the names of the positional arguments."""
+    """The step's function. Its signature supplies the names of positional arguments for messages."""
     digest_without: Callable[[Collection[str]], str] | None = None
-    """Returns the digest that it had without some of its optional inputs. It is None if there are none."""
+    """Computes the call's digest without the named optional inputs, or None if the call has no optional inputs.
+
+    See operations/added_inputs.py.
+    """
     request: ModelRequest | None = None
-    """Set for a call of `ctx.llm`."""
+    """The digests of the model request for a call of `ctx.llm`, and None for other calls."""
     fits_format: Callable[[str], bool] | None = None
-    """Likewise. It tells whether the value of an entry is a valid reply for its `response_format`."""
+    """For a call of `ctx.llm`, tells whether a journal entry's value is a valid reply for its `response_format`."""
 
 
 def digest(value: object) -> str:
@@ -213,7 +225,7 @@ def _is_data(value: object) -> bool:
 
 
 class _Inputs:
-    """Describes a call's arguments as JSON, and notes what `CallIdentity` has to say about them."""
+    """Converts a call's arguments to JSON for hashing, and tracks whether any is opaque, mutable or optional."""
 
     def __init__(self, omitted: Collection[str]) -> None:
         self.is_opaque = False

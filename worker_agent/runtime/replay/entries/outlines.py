@@ -20,13 +20,16 @@ from worker_agent.runtime.replay.entries.identity import digest
 
 T = TypeVar("T")
 Outline = dict[str, int]
-"""By the label of each change: the number of appended entries for a log, and otherwise 1."""
+"""A summary of a commit, keyed by a hash of the kind and name of each changed key, log, schedule or child.
+
+The value is the number of appended entries for a log, and otherwise 1.
+"""
 
 _ADVICE = "roll back, or use ctx.patched"
 
 
 def outline(changes: Changes) -> Outline:
-    """Return the outline of some changes."""
+    """Summarize which keys, logs, schedules and children are changed, without their values."""
     counts = {}
     for key in changes.writes:
         counts[_label("key", key)] = 1
@@ -89,7 +92,7 @@ class OutlineChecker:
         )
 
     def refuse_moved(self, changes: Changes, read_keys: Container[str]) -> None:
-        """Raise NonDeterministic for an append or update that may have moved from before a commit point."""
+        """Raise NonDeterministic if an append or update may be committed twice, because it has moved past a commit."""
         if not self._omitted:
             return
         for key, change in changes.logs.items():

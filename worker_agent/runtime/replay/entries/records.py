@@ -28,7 +28,7 @@ HANDLER_PATH = ""
 NOTES = "/notes/"
 """The path prefix of notes, the entries with which an adapter records the progress of a running step."""
 PART = "/+"
-"""Precedes the name of a part in a path. See `Adapter.divide`."""
+"""The separator in a path between a step and one of the parts into which `Adapter.divide` has split it."""
 
 EARLY_COMMIT = "commit before an action"
 """The name of a commit point that is neither a wait nor a call of `ctx.commit`."""
@@ -57,13 +57,13 @@ class WakeCause(NamedTuple):
 
 
 class RecordedRequest(NamedTuple):
-    """What the entry of a call of `ctx.llm` keeps of its `ModelRequest`."""
+    """The digests of a `ctx.llm` request and its position among such calls, as stored in its journal entry."""
 
     position: int
-    """Among the calls of `ctx.llm` in its scope, from 1, in the order in which they began."""
+    """The call's position, from 1, among the calls of `ctx.llm` in its scope, in the order in which they began."""
     conversation: str
     occurrence: int
-    """Likewise, among those with the same conversation."""
+    """The call's position, from 1, among the calls in its scope that have the same `conversation` digest."""
     system: str
     options: str
     has_twin: bool
@@ -71,10 +71,10 @@ class RecordedRequest(NamedTuple):
 
 
 class AcceptedRequest(NamedTuple):
-    """A changed request of `ctx.llm` that an operator has let an earlier entry answer."""
+    """A changed request of `ctx.llm` for which an operator has allowed the recorded reply to be reused."""
 
     number: int
-    """That of the entry."""
+    """The number of the journal entry that holds the reply."""
     path: str
     """The path that an entry of this request would have."""
     request: RecordedRequest
@@ -82,7 +82,7 @@ class AcceptedRequest(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class CallRecord:
-    """A call and, once it has ended, its outcome."""
+    """A journal entry in memory: a `ctx` call and, once the call has ended, its outcome."""
 
     kind: EntryKind
     _: KW_ONLY
@@ -96,7 +96,7 @@ class CallRecord:
     is_ordered: bool = False
     """Whether a replay must match it, in the recorded order. Otherwise it is used only if the same call is made."""
     value: str = ""
-    """JSON, or a reference to a blob with JSON."""
+    """The call's result or stored exception as JSON, or the reference of a blob with that JSON."""
     started_ms: int = 0
     finished_ms: int = 0
     output: Sequence[int] = ()
@@ -104,33 +104,36 @@ class CallRecord:
     file_changes: list[FileChanges] = field(default_factory=list)
     """What a step has changed in the open workspace. It has at most one item."""
     woken_by: WakeCause | None = None
-    """For the end of a wait, unless its time had come."""
+    """In a "wake" entry, the signal or task that has ended the wait. None if the wait has timed out."""
     inputs: Mapping[str, str] | None = None
-    """For a step: `CallIdentity.inputs`."""
+    """For a step, a short hash of each input by its name (`CallIdentity.inputs`), to report which one has changed."""
     request: RecordedRequest | None = None
-    """For a call of `ctx.llm`."""
+    """For a call of `ctx.llm`, the digests and position of its request. None for other calls."""
     is_released: bool = False
-    """Whether a revision has put it in doubt, and no identical call has confirmed it since. Only revisions store it."""
+    """Whether a revision has marked the entry as possibly outdated, and no identical call has confirmed it since.
+
+    This is stored in `revision` entries, and not in the entry itself.
+    """
     accepted: Sequence[AcceptedRequest] = ()
-    """The other requests that it answers. Likewise."""
+    """The changed model requests for which an operator has let this reply be reused. Only revisions store them."""
 
     # The rest is written together with the entry but is not part of it, so a loaded record does not have it.
     logs: Logs = field(default_factory=dict)
     events: Sequence[JournalEntry] = ()
-    """What to add to threads."""
+    """The events to append to threads in the same write as this entry."""
     checkpoint: Checkpoint | None = None
-    """A resident's files."""
+    """The version of a resident's files to store in the same write as this entry."""
     is_progress: bool = False
-    """Whether it is a note that counts as a finished step."""
+    """Whether this is an `Adapter.note` that counts as a finished step for `timeout_s` and `attempts_max`."""
 
     @property
     def is_cancellation(self) -> bool:
-        """Whether the call was cancelled. A stored failure lists its `Exception` classes, and that has none."""
+        """Whether the call was cancelled. That is stored as a failure whose list of `Exception` classes is empty."""
         return self.kind == "failure" and not json.loads(self.value)["classes"]
 
     @property
     def is_success(self) -> bool:
-        """Whether it did something that may have compensated for a failure."""
+        """Whether this is an effect or model call that did not fail, and so may have compensated for a failure."""
         return self.kind != "failure" and self.role in ("effect", "model")
 
     @property
@@ -183,7 +186,7 @@ def to_entry(record: CallRecord, stored_value: str) -> JournalEntry:
 
 
 def from_entry(entry: JournalEntry) -> CallRecord:
-    """Undo `to_entry`."""
+    """Decode a stored journal entry into a `CallRecord`. This is the inverse of `to_entry`."""
     path, role, began_after, number, is_ordered, output_ranges, details, *optional = json.loads(entry.key)
     record = CallRecord(
         entry.kind,

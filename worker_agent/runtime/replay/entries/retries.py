@@ -25,9 +25,9 @@ class Revision(NamedTuple):
 
     dropped: list[int]
     released: list[int]
-    """A replay may still use these, but does not have to match them."""
+    """The numbers of the entries that a replay no longer has to match. It uses them if it makes the same calls."""
     confirmed: Sequence[int] = ()
-    """Released model calls that a replay has made again with an identical request, so their replies still hold."""
+    """The numbers of released model calls that a replay has repeated unchanged, so that their replies are valid."""
     accepted: Sequence[AcceptedRequest] = ()
 
 

@@ -5,7 +5,7 @@ entry that has other inputs. The invariant: the handler never acts on the reply 
 
 1. An identical request gets its own entry, like any step.
 2. Otherwise the call is the recorded one with the same *conversation* and the same occurrence among such calls. Its
-   reply stands if it was shown, or if the task has acted on it. If not, the call is made again.
+   reply stands if it was streamed, or if the task has acted on it. If not, the call is made again.
 3. That does not hold for an entry that a revision has released, as after a conflict: its system prompt may have the
    value that has changed since.
 4. Calls with the same conversation differ only in what may be edited, so an insertion or a swap can look like an edit.
@@ -50,22 +50,25 @@ ADVICE_FOR_DOUBT = (
 
 
 class Outcome(Enum):
-    """What becomes of a call."""
+    """The result of looking for the recorded reply to a call of `ctx.llm`."""
 
     IDENTICAL = auto()
-    """The entry at its own path answers it."""
+    """An identical request is recorded, and the call gets its outcome."""
     REUSED = auto()
-    """The entry of another request answers it, so the call must take that entry's path."""
+    """The request has changed but the recorded reply is kept, so the call must take that entry's path."""
     OUTDATED = auto()
-    """Its entry must be dropped, so that the model is asked again."""
+    """The request has changed and its reply was not used, so the entry must be dropped and the model asked again."""
     NEW = auto()
-    """No entry is known to be its own. Like any new step, it waits for the end of the replay."""
+    """No entry corresponds to the call. Like any new step, the call waits for the end of the replay."""
     DIFFERENT = auto()
-    """It waits too, and pauses the task unless another branch matches the entry. `ModelCalls.explain` says why."""
+    """The corresponding entry cannot be used for this request, so the call waits for the end of the replay.
+
+    The task is paused unless another asyncio task or thread matches the entry. `ModelCalls.explain` says why.
+    """
 
 
 class Match(NamedTuple):
-    """The outcome for a call, and the entry that it is about. Only `NEW` has none."""
+    """The result of `ModelCalls.match`: an `Outcome`, and the journal entry concerned, which is None only for `NEW`."""
 
     outcome: Outcome
     entry: CallRecord | None = None
@@ -86,7 +89,7 @@ class _Edited(NamedTuple):
 
 
 class ModelCalls:
-    """The calls of `ctx.llm` in one attempt."""
+    """Matches one attempt's calls of `ctx.llm` with recorded replies, even if their requests have been edited."""
 
     def __init__(self, journal: Journal, invocation: Invocation) -> None:
         self._journal = journal
@@ -94,23 +97,26 @@ class ModelCalls:
         self._by_conversation: dict[tuple[str, str, int], _Known] = {}
         """The entries of earlier attempts, by the path of their scope, their conversation and their occurrence."""
         self._by_position: dict[tuple[str, int], CallRecord] = {}
-        """The same entries, by the path of their scope and their position."""
+        """The recorded model calls, by the path of their scope and their `RecordedRequest.position`."""
         self._by_accepted_path: dict[str, CallRecord] = {}
-        """The same entries, by the paths of the requests that an operator has accepted for them."""
+        """The recorded model calls, by the paths of the changed requests that an operator has accepted for them."""
         self._lost_systems: set[tuple[str, str]] = set()
-        """The system messages that edited calls no longer have, each with the path of the call's scope."""
+        """The (scope path, digest) pairs of the old system messages of edited calls that keep their replies."""
         self._gained_systems: set[tuple[str, str]] = set()
-        """Those that they have instead."""
+        """The (scope path, digest) pairs of edited calls' new system messages.
+
+        One in `_lost_systems` suggests a swap.
+        """
         self._last_action = 0
         """The number of the last recorded step, child or wait."""
         self._returned_before_action = 0
-        """The number of the last entry that had been returned to the handler when one of those began."""
+        """The number of the last entry that the handler had received when a recorded step, child or wait began."""
         self._taken_paths: set[str] = set()
         """The paths of the entries that have answered a changed request, and of their accepted requests."""
         self._edited: defaultdict[tuple[str, str], list[_Edited]] = defaultdict(list)
-        """By the path of their scope and their conversation."""
+        """The calls whose system messages have changed, by the path of their scope and their conversation digest."""
         self._differences: dict[CallRecord, Difference] = {}
-        """For an entry, why it does not answer the call in its position."""
+        """For each entry that could not be reused, how the corresponding call of this attempt differs from it."""
 
     def load(self) -> None:
         """Index the entries of earlier attempts, once the journal has them."""
@@ -184,7 +190,7 @@ class ModelCalls:
         return Match(Outcome.NEW)
 
     def note_twins(self, call: CallRecord, scope: CallScope) -> None:
-        """Complete the entry of a call that is about to end."""
+        """Set `has_twin` in an ending call's request: whether another call in its scope has the same conversation."""
         assert call.request
         call.request = call.request._replace(has_twin=scope.occurrences[call.request.conversation] > 1)
 
@@ -194,7 +200,10 @@ class ModelCalls:
         return replace(difference, location=location) if difference else None
 
     def _may_belong_to_twin(self, known: _Known) -> bool:
-        """Return whether to leave an entry for another branch. The task is paused only if none matches it."""
+        """Return whether an entry may belong to a concurrent call with the same conversation, and is left for it.
+
+        The task is paused only if no call matches the entry.
+        """
         if not known.request.has_twin:
             return False
         summary = "one of several concurrent model calls with the same messages has changed"
@@ -203,7 +212,10 @@ class ModelCalls:
         return not self._is_accepted(difference)
 
     def _match_edited(self, call: CallRecord, scope: CallScope, request: ModelRequest, known: _Known) -> Match:
-        """Apply rules 2, 4 and 7."""
+        """Decide whether a call with edited system messages, options or format keeps its recorded reply.
+
+        See rules 2, 4 and 7 in the module's docstring.
+        """
         is_same_code = self._invocation.is_same_code
         if is_same_code and known.request.options != request.options:
             self._differences[known.entry] = _difference_in(("options",), step=call.name, can_keep_reply=False)
@@ -237,7 +249,10 @@ class ModelCalls:
             raise NonDeterministic(difference)
 
     def _match_by_position(self, call: CallRecord, identity: CallIdentity, recorded: CallRecord) -> Match:
-        """Apply rule 5."""
+        """Match a call whose conversation has changed with the entry at the same position, if an operator accepts that.
+
+        See rule 5 in the module's docstring.
+        """
         assert call.request
         assert recorded.request
         if recorded.request.conversation == call.request.conversation:
@@ -270,7 +285,7 @@ class ModelCalls:
         return difference_id(self._invocation.name, difference.summary) in self._invocation.accepted_differences
 
     def _reuse(self, call: CallRecord, recorded: CallRecord) -> Match:
-        """Let an entry answer a changed request, and apply rule 6."""
+        """Reuse a recorded reply for a changed request, and record any operator's acceptance for later replays."""
         assert call.request
         accepted_paths = [each.path for each in recorded.accepted]
         self._taken_paths.update([recorded.path, *accepted_paths])

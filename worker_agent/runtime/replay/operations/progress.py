@@ -21,7 +21,7 @@ from worker_agent.runtime.replay.writer import JournalWriter
 
 
 class Progress:
-    """The notes and parts of one attempt."""
+    """Stores an adapter's checkpoints (*notes*) in the journal, and splits running steps into named parts."""
 
     def __init__(
         self,
@@ -52,7 +52,7 @@ class Progress:
         events: Sequence[JournalEntry],
         work_started_ms: int,
     ) -> None:
-        """See `Adapter.note`."""
+        """Durably record a running step's progress as note `number` of a topic. `Adapter.note` has the arguments."""
         record = CallRecord(
             "step",
             path=_note_path(topic, number),
@@ -67,7 +67,7 @@ class Progress:
         await self._matcher.end(record, write=self._writer.flush)
 
     async def notes(self, topic: str) -> list[str]:
-        """See `Adapter.notes`."""
+        """Return the JSON texts that earlier attempts have recorded on a topic with `note`, oldest first."""
         texts: list[str] = []
         while True:
             record = self._journal.unmatched.pop(_note_path(topic, len(texts)), None)
@@ -76,7 +76,11 @@ class Progress:
             texts.append(await self._requests.load(record))
 
     def divide(self, name_part: Callable[[], str], kept_output: list[int]) -> Callable[[str], list[int]]:
-        """See `Adapter.divide`."""
+        """Split the running step into named parts, each with its own call counters.
+
+        See `Adapter.divide`. Return a function that ends the parts whose names have a given prefix, and returns their
+        output indexes.
+        """
         step = self._scopes.current()
         self._emitter.keep(kept_output)
         step.name_part = name_part

@@ -27,13 +27,16 @@ from worker_agent.runtime.replay.values import RecordedValues
 
 STORED_CHARS_MAX = 2_000
 QUOTED_CHARS_MAX = 120
-"""Two quotations and the advice must fit into a task's error."""
+"""The maximum length of a prompt's excerpt in an error. Two excerpts and the advice must fit into a task's error."""
 ADVICE = (
     "restore the old code, or cancel the task; `clusterctl tasks keep-replies` applies the answer to the new question, "
     "so use it only if just the wording differs"
 )
 UNANSWERED_MAX = 2
-"""For each signal name. Of two questions, at least one differs from any later one."""
+"""The number of distinct unanswered prompts that are remembered for each signal name.
+
+Two are enough, because at least one of them differs from any later prompt.
+"""
 _LATE_ANSWER = Difference(
     summary="a signal may be the late answer to an earlier question",
     advice=(
@@ -53,19 +56,19 @@ class _Shown(TypedDict):
 
 @dataclass
 class Question:
-    """What one wait asks."""
+    """The recorded prompt of one wait, and the state that decides whether an answer may be applied to it."""
 
     path: str
     shown: _Shown | None
-    """None if the wait has no prompt."""
+    """The prompt that was recorded when the wait began, or None if the wait has no prompt."""
     unanswered: dict[str, list[_Shown]] = field(default_factory=dict)
-    """For each of its signals, the earlier questions whose waits have timed out since its last answer."""
+    """By signal name, the prompts of the earlier waits that have timed out since that signal last answered one."""
     refusal: NonDeterministic | None = None
     """The error that must pause the task if the wait gets an answer."""
 
 
 class Questions:
-    """The questions of one attempt's waits. Each is known by the path of its wait."""
+    """Records the prompt of each wait by the wait's path, and detects answers that were meant for another prompt."""
 
     def __init__(self, *, journal: Journal, values: RecordedValues, fatal: Fatal, invocation: Invocation) -> None:
         self._journal = journal
@@ -81,7 +84,8 @@ class Questions:
         """Return a wait's question, and compare it with the recorded one. Call it before the wait's end.
 
         Raises:
-            NonDeterministic: In a rehearsal, which never gets as far as an open wait's answer.
+            NonDeterministic: An answer would pause the task, and this is a dry run (`Invocation.is_rehearsal`), which
+                never gets as far as the answer.
         """
         shown = await self._values.recall(_value_name(path))
         question = Question(path, shown)
@@ -104,7 +108,10 @@ class Questions:
                 self._values.remember(_unanswered_name(name), [*earlier, shown][-UNANSWERED_MAX:])
 
     def note_answer(self, question: Question, answer: Signal) -> None:
-        """Set a wait's `refusal` if its answer may be a late one. What this records goes with the next write."""
+        """Set `question.refusal` if the signal may be a late answer to an earlier, different prompt.
+
+        The finding is recorded with the next journal write.
+        """
         shown = question.shown
         earlier = question.unanswered.get(answer.name)
         if shown is None or not earlier:

@@ -24,7 +24,7 @@ from worker_agent.runtime.replay.waits import Waits
 
 
 class Reads:
-    """The reads of one attempt."""
+    """Replays or records one attempt's reads, and tracks them for conflict detection."""
 
     def __init__(
         self,
@@ -101,7 +101,7 @@ class Reads:
     # The branches of one handler; see ../state/branch_writes.py
 
     def note_get(self, key: str) -> None:
-        """Take note that the current branch reads a value, whether it is committed or not."""
+        """Register a read of a key, committed or not, by the current asyncio task or thread, to detect lost updates."""
         scope = self._scopes.current()
         if scope.transaction:
             inside = scope.transaction.branch_writes
@@ -109,7 +109,10 @@ class Reads:
         self._add_read(scope, key, self._commits.branch_writes.counts.get(key, 0))
 
     def note_put(self, key: str) -> StaleRead | None:
-        """Take note that the current branch writes a value. Return an error if that loses another branch's update."""
+        """Register a write of a key by the current asyncio task or thread.
+
+        Return an error if it overwrites an update that another one has made since this one read the key.
+        """
         transaction = self._scopes.current().transaction
         is_lost = (transaction or self._commits).branch_writes.add_write(key, current_caller())
         if not is_lost or (self._commits.is_behind and not transaction):  # What has been committed must stand.

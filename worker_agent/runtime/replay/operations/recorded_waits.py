@@ -39,7 +39,7 @@ class WaitEnd(NamedTuple):
 
 
 class Approvals(Protocol):
-    """The events that show a wait in the task's thread."""
+    """Builds the events that are added to the task's thread when a wait for an answer begins and ends."""
 
     def opened(self, started_ms: int) -> Sequence[JournalEntry]: ...
 
@@ -52,7 +52,7 @@ class _Period(NamedTuple):
 
 
 class RecordedWaits:
-    """The waits of one attempt, as calls in its journal."""
+    """Replays or records the start and the end of each wait of one attempt."""
 
     def __init__(
         self,
@@ -89,7 +89,7 @@ class RecordedWaits:
         prompt: str = "",
         needs_prompt: bool = False,
     ) -> WaitEnd | None:
-        """Wait for a signal, for one of `children` to end, or for a time. Return what ended the wait, or None on time.
+        """Wait for a signal, for one of `children` to end, or for a time. Return the cause, or None on timeout.
 
         `until_ms` computes the end time from the current time. A replay uses the recorded end time. It must have the
         same `prompt`; see questions.py. With `needs_prompt`, a new wait without one fails the task.

@@ -1,4 +1,4 @@
-"""Wait in place for a model provider, where ending the attempt would repeat other work.
+"""Retry a model call inside its step during a provider's outage, where ending the attempt would repeat other work.
 
 A step starts again from its top. That is harmless if the step is the model call itself, so its task waits without a
 slot. But a whole agent or a graph's node may have run a tool before it called the model. There the *call* waits, and is
@@ -31,13 +31,15 @@ _numbers = itertools.count()
 
 
 def _may_wait_in(work: Work) -> bool:
-    """Return whether a model call that is a part of this step waits in place."""
+    """Return whether a model call inside this step should wait out an outage, instead of raising its error."""
     steps = work.chain()
     return any(each.may_have_effects for each in steps) and all(each.waits_for_provider for each in steps)
 
 
 class ProviderWait:
-    """The waits of one model call inside `work`. Create it before the first try, and `close` it after the last.
+    """Handles the backoff between the tries of one model call inside the step `work`, during a provider's outage.
+
+    Create it before the first try, and `close` it after the last.
 
     Use `wait` and `close` on the attempt's loop.
     """
@@ -49,7 +51,7 @@ class ProviderWait:
         self._number = next(_numbers)
         self._tried_at_s = time.monotonic()
         self._since_ms = 0
-        """When its first try failed, or 0."""
+        """The Unix time at which the call's first try failed, or 0."""
 
     async def wait(self, outage: ProviderOutage) -> bool:
         """Return True when it is time to send the call again, or False if its error is to be raised.
@@ -62,7 +64,7 @@ class ProviderWait:
         now_ms = await self._runtime.call(Now())
         is_first = not self._since_ms
         self._since_ms = self._since_ms or now_ms
-        # The hour is counted for the step, or each of the client's own retries would wait for another.
+        # `WAIT_S_MAX` applies to the whole step. Otherwise each of the client's own retries would wait that long.
         self._work.outage_since_ms = self._work.outage_since_ms or now_ms
         lasted_s = (now_ms - self._work.outage_since_ms) / 1000
         delay_s = _delay_s(lasted_s, asked_s=outage.delay_s)
@@ -95,7 +97,7 @@ class ProviderWait:
                 step.excused_until_s = end_s
 
     def note_answer(self) -> None:
-        """Note that the provider has answered, so that a later outage gets a new hour."""
+        """Reset the step's outage timer after a successful call, so that a later outage gets the full `WAIT_S_MAX`."""
         self._work.outage_since_ms = 0
 
     @property
@@ -104,7 +106,10 @@ class ProviderWait:
         return bool(self._since_ms)
 
     def close(self) -> None:
-        """Give up the attempt's place among those that wait. It does not suspend, so a cancelled call can do it too."""
+        """Tell the worker that this call no longer waits for the provider.
+
+        It awaits nothing, so a cancelled call can use it too.
+        """
         if self.has_begun:
             ending = asyncio.ensure_future(self._runtime.call(EndProviderWait(self._number)))
             # If the attempt has ended, so has the wait.

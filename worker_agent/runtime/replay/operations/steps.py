@@ -49,7 +49,7 @@ StepFunction = Callable[[], Awaitable[Any]]
 
 
 class Steps:
-    """The steps of one attempt."""
+    """Runs and records the steps of one attempt, or replays their recorded outcomes."""
 
     def __init__(
         self,
@@ -114,8 +114,8 @@ class Steps:
             result_type: Encodes and decodes the result.
             may_change_files: Whether the function runs the app's code, which may write to an open workspace.
             appends: Turns the result into log entries, which are stored in the same write.
-            events: Likewise, turns the result into events of threads.
-            checkpoint: Likewise, returns a version of a resident's files.
+            events: Turns the result into thread events, which are stored in the same write.
+            checkpoint: Returns a version of a resident's files, which is stored in the same write.
         """
         outer = self._scopes.current()
         caller = current_caller()
@@ -194,7 +194,10 @@ class Steps:
             self.reopen(entry)
 
     def _refuse_second_caller(self, scope: CallScope, identity: CallIdentity, caller: object) -> None:
-        """Fail the task if two branches make equal opaque calls. Only their order tells them apart, and it may vary."""
+        """Fail the task if two asyncio tasks or threads call the same step with inputs that cannot be compared.
+
+        Only their order would tell the calls apart, and it may vary between attempts.
+        """
         first_caller = scope.opaque_callers.setdefault(identity.digest, caller)
         if first_caller is not caller:
             self._fatal.fail(
@@ -309,7 +312,10 @@ class Steps:
     # Waiting for a model provider; see resending.py
 
     def provider_wait(self, wait_s_max: float = WAIT_S_MAX) -> ProviderWait | None:
-        """Return the waits of a model request, or None outside steps and in a model step. Any thread may ask."""
+        """Return a `ProviderWait` with which a model request in the current step can wait out an outage.
+
+        Return None outside steps, and in a step that is itself a model call. Any thread may call this.
+        """
         work = current_work.get()
         is_in_flight = work in self._waits.steps  # A task or thread may outlive the step that started it.
         if work and is_in_flight and (work.role != "model" or work.is_node):
@@ -317,7 +323,10 @@ class Steps:
         return None
 
     def _waiting_in_place(self, function: StepFunction) -> StepFunction:
-        """Make a model step that is a part of another step wait as a whole, after it has tried its own fallbacks."""
+        """Wrap the function of a model step that is nested in another step, so that it is retried during an outage.
+
+        The whole function is retried, so it tries its own fallbacks first. A top-level step's function is not wrapped.
+        """
         work = current_work.get()
         if work and work.parent:
             return partial(call_patiently, function, ProviderWait(self._runtime, work), self._is_outage)

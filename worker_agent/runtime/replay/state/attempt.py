@@ -11,15 +11,15 @@ from worker_agent.runtime.replay.state.branch_writes import BranchWrites
 
 @dataclass(eq=False, slots=True)
 class TransactionAttempt:
-    """What the function has read and changed so far."""
+    """What one run of a transaction's function has read and changed so far."""
 
     number: int
-    """See `Transact`."""
+    """The id of this run within the task's attempt, by which the worker links its reads to its `Transact` request."""
     changes: Changes = field(default_factory=Changes)
     texts: dict[str, str | None] = field(default_factory=dict)
     """The values that it has read, by key."""
     log_keys: set[str] = field(default_factory=set)
-    """The logs that it has read."""
+    """The keys of the logs that the function has read."""
     calls: list[CallRecord] = field(default_factory=list)
-    """The times that it has drawn, and the model calls that it has paid for."""
+    """The entries of the function's calls for times, random values and model replies, which its next run reuses."""
     branch_writes: BranchWrites = field(default_factory=BranchWrites)

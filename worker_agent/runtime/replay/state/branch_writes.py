@@ -1,4 +1,4 @@
-"""Find a branch that overwrites what another branch of the same handler wrote after its read. Pure.
+"""Detect lost updates between the asyncio tasks and threads (*branches*) of one handler. Pure.
 
 Branches share their uncommitted changes, so no commit could notice that.
 """
@@ -12,14 +12,14 @@ class BranchWrites:
     def __init__(self) -> None:
         self.counts: dict[str, int] = {}
         self.readers: dict[str, dict[object, int]] = {}
-        """By key and branch, the count at that branch's last read or write."""
+        """By key and by asyncio task or thread: the key's write count when that reader last read or wrote it."""
 
     def add_read(self, key: str, branch: object, count: int) -> None:
         """Take note that a branch has read a key after `count` writes."""
         self.readers.setdefault(key, {})[branch] = count
 
     def add_write(self, key: str, branch: object) -> bool:
-        """Count a write, and return whether it overwrites one that the branch has missed."""
+        """Count a write of a key, and return whether another asyncio task or thread wrote it since `branch` saw it."""
         count = self.counts.get(key, 0)
         self.counts[key] = count + 1
         readers = self.readers.get(key, {})

@@ -1,4 +1,4 @@
-"""Keep the reads on which a handler's later writes may rest. Pure.
+"""Track the reads from which a handler may have computed its later writes, for conflict detection. Pure.
 
 Nothing shows from which read a handler has computed a value. So a write of a key conflicts unless the key still has the
 value of every read that *counts*. ../conflicts.py compares them. A key has up to three, one for each kind of reader:
@@ -55,16 +55,16 @@ from worker_agent.runtime.replay.entries.records import EARLY_COMMIT, CallRecord
 from worker_agent.runtime.replay.state.versions import FetchedVersions
 
 JOURNAL_START = 0
-"""Precedes the number of every entry."""
+"""The entry number that stands for the start of the journal. Real entries are numbered from 1."""
 
 
 class OwnRead(msgspec.Struct):
     """A value that the handler has read outside steps, or has committed since."""
 
     text: str | None
-    """None if the key does not exist."""
+    """The key's value in its stored form, or None if the key does not exist."""
     entry_number: int
-    """That of the read's journal entry, or of the commit's."""
+    """The number of the journal entry of the read, or of the commit that wrote the value."""
     commits_passed: int
     is_committed: bool = False
     """Whether the handler has written the value, and not read it."""
@@ -78,11 +78,11 @@ class OwnRead(msgspec.Struct):
 
 
 class InnerRead(NamedTuple):
-    """A value that a step or a transaction has seen. Journals have these fields, in this order."""
+    """A value that a step or a transaction has seen. It is stored as a JSON array, so keep the order of the fields."""
 
     step_name: str
     value_digest: str
-    """For the workspace, this is the version itself."""
+    """The digest of the value. For the workspace, it is the version's root reference itself."""
     commits_passed: int
 
 
@@ -91,13 +91,16 @@ class _Transactions:
     """The stored transactions that have used one key."""
 
     entry_numbers: list[int] = field(default_factory=list)
-    """In ascending order."""
+    """The numbers of the transactions' journal entries, in ascending order."""
     read: InnerRead | None = None
-    """None if the key has become a log."""
+    """The value that the transactions saw, against which a later write is checked. None if the key has become a log."""
 
 
 class SeenValues:
-    """What one task has seen of its user's keys. `recorded` is `Journal.values`, to which `remember` adds."""
+    """Tracks the values that a task has read of its user's keys, against which its writes are checked for conflicts.
+
+    `recorded` is `Journal.values`, to which `remember` adds.
+    """
 
     def __init__(self, recorded: Mapping[str, CallRecord], remember: Callable[[str, InnerRead], object]) -> None:
         self.own_reads: dict[str, OwnRead] = {}
@@ -106,7 +109,7 @@ class SeenValues:
         """For each key that the handler has written, `commits_passed` just after the last commit that did."""
         self._commits_passed = 0
         self._last_full_commit = 0
-        """`commits_passed` just after it."""
+        """The value of `_commits_passed` just after the last commit of a wait or of `ctx.commit`."""
         self._transactions: dict[str, _Transactions] = {}
         self._recorded = recorded
         self._remember = remember
@@ -157,7 +160,11 @@ class SeenValues:
             transactions.read = read
 
     def pass_commit(self, commit: CallRecord, changes: Changes, *, read_keys: Container[str]) -> None:
-        """Move past a commit point. `read_keys` also has the keys of which the handler has only read its own write."""
+        """Update the tracked reads after a commit point that has stored `changes`.
+
+        `read_keys` are the keys that the handler has read, including those of which it only read its own uncommitted
+        write.
+        """
         passed_before = self._commits_passed
         passed_after = passed_before + 1
         for key, text in changes.writes.items():  # Rule 2.
@@ -179,7 +186,10 @@ class SeenValues:
     # Which reads count
 
     def would_replace_after_transaction(self, key: str, entry_number: int) -> bool:
-        """Return whether adding this own read would replace the handler's or a step's by rule 4. See rule 5."""
+        """Return whether a new read by the handler would supersede a read from before a transaction on the key.
+
+        The older read may be the handler's or a step's. See rules 4 and 5 in the module's docstring.
+        """
         if not self._follows_transaction(key, entry_number):
             return False
         return key in self.own_reads or self._step_read(key) is not None
@@ -189,7 +199,7 @@ class SeenValues:
         return [key for key in changes.writes if key in self.own_reads or self.inner_reads(key)]
 
     def inner_reads(self, key: str) -> list[InnerRead]:
-        """Return the reads in steps and transactions that count for a write of a key."""
+        """Return a key's reads in steps and transactions that must still be current for its write to commit."""
         if not self._recorded:  # Most turns record no value, and are spared a digest of each key.
             return []
         reads = [each for each in (self._step_read(key), self._transaction_read(key)) if each]
@@ -214,7 +224,10 @@ class SeenValues:
         return None if self._has_ended(key, transactions.read, transactions.entry_numbers[-1]) else transactions.read
 
     def _has_ended(self, key: str, read: InnerRead, entry_number: int) -> bool:
-        """Return whether an inner read, whose entry has this number, no longer counts by rule 2 or 4."""
+        """Return whether a step's or transaction's read, recorded in entry `entry_number`, has been superseded.
+
+        A later commit of the key does that (rule 2), and so does the handler's read after a transaction (rule 4).
+        """
         if key == WORKSPACE_KEY:
             return False
         if read.commits_passed < self.last_commits.get(key, 0):  # Rule 2.
@@ -225,7 +238,7 @@ class SeenValues:
         return self._has_transaction(key, since=entry_number, before=own.entry_number)
 
     def _follows_transaction(self, key: str, entry_number: int) -> bool:
-        """Return whether a transaction lies between the handler's read that counts, if any, and a new one."""
+        """Return whether a transaction used a key between its read in `own_reads`, if any, and `entry_number`."""
         earlier = self.own_reads.get(key)
         since = earlier.entry_number if earlier else JOURNAL_START
         return self._has_transaction(key, since=since, before=entry_number)
@@ -234,7 +247,7 @@ class SeenValues:
         return read.commits_passed < self._last_full_commit
 
     def _has_transaction(self, key: str, *, since: int, before: int) -> bool:
-        """Return whether rule 4 applies between two entries of the journal.
+        """Return whether a transaction on a key has an entry number in [`since`, `before`). False for the workspace.
 
         `since` is included, because a transaction's read has that transaction's entry, and rule 4 ends it too.
         """

@@ -17,9 +17,9 @@ class StoredTransaction(NamedTuple):
     """Proves that a transaction has been stored, even if the attempt ended before its step was recorded."""
 
     result: str
-    """JSON, or a reference to it."""
+    """The return value of the transaction's function as JSON, or the reference of a blob with that JSON."""
     reads: dict[str, InnerRead | None]
-    """From `SeenValues.reads_of_transaction`."""
+    """By key, the value against which later writes are checked, from `SeenValues.reads_of_transaction`."""
 
 
 def entry_name(step_path: str) -> str:
@@ -28,7 +28,7 @@ def entry_name(step_path: str) -> str:
 
 
 def decode_transaction(record: CallRecord) -> StoredTransaction:
-    """Return the content of such an entry."""
+    """Decode the result and the reads in a transaction's journal entry."""
     result, reads = json.loads(record.value)
     return StoredTransaction(result, {key: InnerRead(*read) if read else None for key, read in reads.items()})
 

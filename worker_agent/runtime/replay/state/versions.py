@@ -1,4 +1,4 @@
-"""Track of which keys the worker remembers the version that the handler has read. Pure.
+"""Track the keys for which the worker remembers which version the handler has read. Pure.
 
 The worker makes the next commit conditional on those versions, so ../conflicts.py need not fetch these keys again.
 """
@@ -9,12 +9,15 @@ from collections.abc import Iterable
 
 
 class FetchedVersions:
-    """The versions that the worker has for one attempt."""
+    """The keys whose versions the worker has kept from one attempt's reads, and will check at the next commit."""
 
     def __init__(self) -> None:
         self.keys: set[str] = set()
         self.epoch = 0
-        """Rises when the worker forgets versions. It may then also have lost that of a read in flight."""
+        """The number of calls of `forget`.
+
+        If it changes during a read, the worker may have lost that read's version.
+        """
 
     def forget(self, keys: Iterable[str]) -> None:
         """Take note that the worker has dropped the versions of some keys, because it must show their new values."""
