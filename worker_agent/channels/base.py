@@ -22,7 +22,10 @@ from worker_agent.sdk.context import Context
 from worker_agent.webhooks import Outcome, Reply, Submit, Verifier, WebhookRequest
 
 ROUTE_WAIT_S = 2
-"""A webhook replies once `route` has ended. A flood then waits at the provider, and not in a line that users share."""
+"""The longest that a webhook waits for the task `route` to end before it replies.
+
+The wait applies backpressure: a flood queues at the provider, and not in a task queue that users share.
+"""
 
 
 class Channel(ABC):
@@ -34,9 +37,9 @@ class Channel(ABC):
     """
 
     name: str
-    """Such as "telegram". It is also the id of each user's thread."""
+    """The channel's name, such as "telegram". It is also the id of each user's thread for this channel."""
     text_chars_max = 4_000
-    """A longer text is sent as several messages."""
+    """The maximum length of one outgoing message, in UTF-16 units. A longer text is sent as several messages."""
     has_buttons = False
     """Whether `send` shows `Outgoing.answers`. If not, an approval's text says what to reply."""
     answer_code_digits = 6
@@ -48,7 +51,10 @@ class Channel(ABC):
     joins_messages = True
     """Whether messages that follow each other quickly are one turn."""
     answers_strangers = False
-    """Whether a stranger's /start or invalid link code gets a reply. Only if that is free, and no sender is forged."""
+    """Whether to reply to /start or an invalid link code from an address that is not linked.
+
+    Enable it only if messages cost nothing and senders cannot be forged.
+    """
 
     @abstractmethod
     async def send(self, message: Outgoing) -> str | None:
@@ -157,7 +163,12 @@ class WebhookChannel(Channel, Verifier):
         """
 
     def reply(self, request: WebhookRequest, outcome: Outcome) -> Reply:
-        """See `App.webhook`."""
+        """Return the HTTP response to the provider's request, by default status 204. See `App.webhook`.
+
+        Args:
+            request: A verified request.
+            outcome: The state and result of the request's task.
+        """
         return Reply(status=204)
 
     def install(self, app: App, task: str) -> None:

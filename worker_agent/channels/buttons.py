@@ -47,7 +47,7 @@ class Buttons:
         return msgspec.convert(await ctx.state.get(self._key, []), list[Question])
 
     async def _remove_closed(self, questions: list[Question]) -> list[Question]:
-        """Return those that still show their buttons."""
+        """Remove the buttons of the closed questions, and return the questions that still have buttons."""
         ctx = current_context()
         status = await Internals(ctx).thread_status(self._provider.name)
         open_ids = {each.id for each in status.approvals}

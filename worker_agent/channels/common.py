@@ -21,11 +21,14 @@ from worker_agent.sdk.internals import Internals
 
 POOL = "channels"
 RECEIVED_KEPT = 200
-"""A repetition of one of this many latest messages is dropped."""
+"""How many of a user's latest messages in a channel are remembered, so that duplicates can be dropped."""
 
 
 def received_key(channel: str) -> str:
-    """Return the key of a user's log of messages. Each entry has digests of its id and content, and its `receive`."""
+    """Return the state key of the log of messages that a user has sent through a channel.
+
+    Each entry has digests of a message's id and content, and the id of the `receive` task that handled it.
+    """
     return f"channels/received/{channel}"
 
 

@@ -12,12 +12,15 @@ from worker_agent.channels.links import linked_threads
 from worker_agent.sdk.context import Context
 
 PASSED_KEY = "channels/passed"
-"""A log of the tasks that have passed a message on, each with the channels that it has been in. It prevents a cycle."""
+"""The state key of a log of forwarded messages, which prevents a cycle between channels.
+
+Each entry has the forwarding task's id, and the channels that the message has been in.
+"""
 PASSED_KEPT = 200
 
 
 async def pass_on(ctx: Context, channel: str, event: ThreadEvent) -> None:
-    """Say an unasked message in the first linked channel that has not had it."""
+    """Forward a proactive message, such as a reminder, to the first linked channel that has not had it."""
     is_unasked = event.type in ("assistant", "notice") and event.turn_position == event.position
     if not is_unasked:
         return

@@ -19,9 +19,9 @@ from worker_agent.sdk.internals import Internals
 
 TIMEOUT_S = 2
 RENEWALS_MAX = 225
-"""On Telegram, that is 15 minutes. Each one is a step in the task's journal."""
+"""The most times that one task renews the indicator: 15 minutes on Telegram. Each is a step in its journal."""
 PAUSES_MAX = 5
-"""After this many looks in a row at a turn that only waits, it is unlikely to go on soon."""
+"""How many consecutive checks may find the turn paused before `typing` ends. It is then unlikely to resume soon."""
 
 
 class _Activity(Enum):
@@ -39,10 +39,10 @@ class Indicator:
         self._provider = provider
         self._links = links
         self._keeper_key = f"channels/typing/{provider.name}"
-        """Has the id of the user's latest `typing` task. The earlier ones end when they see that."""
+        """The state key for the id of the user's latest `typing` task. Earlier tasks end when they see another id."""
 
     async def show(self, ctx: Context) -> None:
-        """Show it once."""
+        """Show the typing indicator once, without renewing it."""
         if self._provider.typing_renewal_s:
             await ctx.step("typing", self._send)
 

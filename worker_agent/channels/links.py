@@ -34,7 +34,7 @@ class Link:
 
     address: str
     since_ms: int
-    """That of the directory's entry, which tells this link from an earlier one to the same address."""
+    """The `Entry.since_ms` of the address in the directory. It tells this link from an earlier one to that address."""
     secret: str
     """The key from which the codes of approvals are derived."""
 

@@ -1,7 +1,7 @@
 """Mail to and from the assistant's own account.
 
 `poll` reads only the start of each new mail, and passes on the ids of those that claim a known sender. `check` then
-verifies each in a line of its sender's own. So a stranger gets no answer, causes no DNS query, and stores no text.
+verifies each in a task queue for its sender. So a stranger gets no answer, causes no DNS query, and stores no text.
 """
 
 from __future__ import annotations
@@ -35,16 +35,16 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 MAIL_BYTES_MAX = 40_000_000
-"""Gmail's 25 MB of attachments take 35 MB in base64."""
+"""The most bytes that are read of one mail. Gmail's 25 MB of attachments take 35 MB in base64."""
 POLL_MAILS_MAX = 100
 POLL_PAGES_MAX = 20
-"""This bounds a run's journal."""
+"""The most pages of `POLL_MAILS_MAX` mails that one `poll` task reads. It bounds the task's journal."""
 ADDRESS_CHARS_MAX = 254
-"""SMTP could not deliver a reply to a longer one."""
+"""The longest sender address that is accepted. SMTP could not deliver a reply to a longer one."""
 AGE_S_MAX = 7 * DAY_S
-"""Older mail is refused, so a fingerprint is needed only for this long."""
+"""The maximum age of an accepted mail, and so how long its fingerprint is kept to detect duplicates."""
 DNS_RETRIES_MAX = 36
-"""With delays that double from a second to an hour, this is a day."""
+"""The most retries of a DKIM check while DNS fails. With delays that double from 1 s to an hour, they take a day."""
 
 
 @dataclass(frozen=True)
@@ -71,7 +71,7 @@ class _Verdict:
     """The result of checking a mail's signature."""
 
     incoming: Incoming | None = None
-    """Set if its sender has signed it."""
+    """The parsed message, or None if the mail was not accepted, as when it lacks its sender's valid signature."""
     date_s: float = 0
     """Its signed date, in Unix seconds."""
     is_dns_failing: bool = False
@@ -175,7 +175,7 @@ class Email(Channel):
                 ctx.log.warning("refused mail %s: %s", claim.mail_id, error)
 
     def _user_for(self, key: str) -> str:
-        """Return a made-up user, whose tasks wait for nobody else's."""
+        """Return a synthetic user id for a key, such as a sender, so that its tasks have their own queue."""
         return f"{channel_task(self.name, 'sender')}.{digest(key)}"
 
     async def _search(self, cursor: str) -> _NewMail:

@@ -22,24 +22,30 @@ KEY_BYTES_MAX = 4_000
 DNS_TIMEOUT_S = 5
 
 _HEAD = re.compile(rb"(?:[!-9;-~]++:[^\r\n]*+\r\n(?:[ \t][^\r\n]*+\r\n)*+)++\r\n")
-"""Without bare line breaks and other faults, on which dkimpy and the standard parser would see different headers."""
+"""Matches a well-formed header block.
+
+It rejects bare line breaks and other faults, on which dkimpy and the standard parser would see different headers.
+"""
 _FROM = re.compile(rb"""(?:(?:"(?:[^"\\]|\\.)*+"|[^"<>@,;:\\])*+(<))?(?P<address>[\w.+'=-]++@[A-Za-z0-9.-]++)(?(1)>)""")
 """One ASCII address, bare or as `Name <address>`. Lower case would turn some other letters into ASCII ones."""
 _SINGLE = (b"from", b"to", b"cc", b"subject", b"date", b"content-type", b"content-transfer-encoding")
-"""A signature covers the last header of a name, so a forger could add another one above it."""
+"""The headers that may occur only once.
+
+A signature covers the last header of a name, so a forger could add another one above it.
+"""
 
 
 class Unverified(Exception):
-    """A mail does not speak for its sender. The text says why."""
+    """A mail cannot be verified as written by its claimed sender. The error's message says why."""
 
 
 class Signed(NamedTuple):
     """What identifies a verified mail."""
 
     fingerprint: str
-    """The same in every copy that verifies."""
+    """A hash of the date, subject and body without white space. It is the same in every copy that verifies."""
     date_s: float
-    """In Unix seconds."""
+    """The signed Date header, in Unix seconds."""
 
 
 def claimed_sender(raw: bytes) -> str:

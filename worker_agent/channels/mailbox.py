@@ -32,11 +32,11 @@ from worker_agent.sdk.connections import BlockingUserConnection
 
 TIMEOUT_S = 30
 REFERENCES_MAX = 10
-"""A reply names the conversation's first message, and this many of the latest."""
+"""How many of the latest Message-IDs a reply's References header lists, besides the conversation's first."""
 REST_LEFT_OUT = "[The rest of this mail is left out, because it is too long or cannot be read.]"
 _SMTP_LOGIN_CODES = (530, 534, 535)
 _IMAP_LOGIN_ERRORS = ("AUTHENTICATIONFAILED", "AUTHENTICATE failed")
-"""The second is how Microsoft refuses a token."""
+"""Substrings of an IMAP error that mean a refused login. The second is how Microsoft refuses a token."""
 
 T = TypeVar("T")
 
@@ -70,7 +70,7 @@ class Mail:
     reply_to: str = ""
     """The address to which its author wants replies, if it names one."""
     inbox_id: str = ""
-    """A place for its id in an `Inbox`, which `parse` does not know."""
+    """The message's id in an `Inbox`. `parse` leaves it empty, for the caller to set."""
 
     @classmethod
     def parse(cls, raw: bytes, *, prefers_html: bool = False) -> Mail:
@@ -340,7 +340,7 @@ class Inbox:
         return [f"{self._prefix}{uid}" for uid in new_uids], f"{self._prefix}{last_uid}"
 
     def end(self) -> str:
-        """Return the cursor after which only the mail comes that has not arrived yet."""
+        """Return a cursor at the end of the inbox, from which `search` finds only mail that arrives later."""
         return f"{self._prefix}{self._announced('UIDNEXT') - 1}"
 
     def latest(self, containing: str, count_max: int) -> list[str]:

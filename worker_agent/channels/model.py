@@ -17,12 +17,15 @@ Markup = Literal["markdown", "spans", "plain"]
 
 LINK_CODE_PATTERN = "link-[0-9a-f]{20}"
 _LINK_CODE = re.compile(rf"\s*+({LINK_CODE_PATTERN})[ \t\r]*(?:\n|$)", re.IGNORECASE)
-"""80 bits cannot be guessed. Only a whole first line counts, so that forwarding somebody's text links nothing."""
+"""Matches a link code, which has 80 random bits and cannot be guessed.
+
+Only a whole first line counts, so that forwarding somebody's text links nothing.
+"""
 _ANSWER = re.compile(r"\s*+(yes|no) +([0-9]{6,})\.?[ \t\r]*(?:\n|$)", re.IGNORECASE)
 _COMMAND = re.compile(r"\s*+/(new|start|stop)(?!\S)([^\n]*)", re.IGNORECASE)
 _UNLINK = re.compile(r"\s*+/unlink(?: +([0-9]+))?[ \t\r]*(?:\n|$)", re.IGNORECASE)
 ANSWER_CHARS_MAX = 120
-"""The room that a message leaves for saying how to answer it."""
+"""The characters that are reserved in each outgoing message for an approval's "Reply YES ... or NO ..." hint."""
 
 crosses_releases = with_config(ConfigDict(extra="ignore"))
 """Marks a record in the arguments of a channel's tasks, which then ignore its unknown fields.
@@ -50,7 +53,7 @@ class Incoming:
     """A message whose sender the channel has verified."""
 
     id: str
-    """The same in every delivery and every edit of this message, and in no other from this address."""
+    """The message's id, unique among those from this address. Redeliveries and edits have the same id."""
     address: str
     """The sender, and where replies go. One sender must always have the same spelling."""
     text: str = ""
@@ -61,7 +64,10 @@ class Incoming:
     quoted: str = ""
     """The message that this one replies to. The model gets its start, marked as data."""
     shared: dict[str, str] = field(default_factory=dict)
-    """Other content by a label of the channel's own, such as "Location" or "Forwarded". It is marked as data too."""
+    """Content that the sender has shared but not written, by a label such as "Location" or "Forwarded".
+
+    The model gets it marked as data.
+    """
     is_edit: bool = False
     """Whether this is a new version of the message with this `id`."""
     unsupported: str = ""
@@ -73,15 +79,15 @@ class Outgoing:
     """A text that fits the channel, or one file."""
 
     id: str
-    """The same in every try. With it, a provider can drop a duplicate."""
+    """An idempotency key, which is the same in every retry, so that a provider can drop a duplicate."""
     address: str
     text: str
-    """With a file, it only names that file, for a channel that cannot send it."""
+    """The text to send. With `file`, it only names the file, for a channel that cannot send files."""
     file: File | None = None
     answers: dict[str, str] = field(default_factory=dict)
     """For an approval: each button's label, and the text that it must send back."""
     details: dict[str, str] = field(default_factory=dict)
-    """Those of the user's latest message in this channel."""
+    """The `Incoming.details` of the user's latest message in this channel, such as a mail's subject."""
     spans: list[Span] = field(default_factory=list)
     """The formatting of `text`, if the channel's `markup` is "spans"."""
     is_markdown: bool = False

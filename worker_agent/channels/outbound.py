@@ -40,7 +40,7 @@ class _Part:
 
 @dataclass(frozen=True)
 class _BudgetSpent:
-    """A part is unpaid, and the time at which the budget renews is known."""
+    """The result for a part that was not sent because the budget is spent, with the time at which it renews."""
 
     renews_unix_ms: int
 
@@ -103,7 +103,10 @@ async def send_once(provider: Provider, address: str, text: str, *, details: dic
 
 
 class Deliverer:
-    """Each part of an event is sent in a step of its own, so a retry repeats at most one message."""
+    """Implements the task `deliver`, which sends a thread's event to the user's linked address.
+
+    Each part of an event is sent in a step of its own, so a retry repeats at most one message.
+    """
 
     def __init__(self, provider: Provider, links: Links, *, over_budget_text: str) -> None:
         self._over_budget_text = over_budget_text
@@ -170,7 +173,10 @@ class Deliverer:
         return await self._send_paying(part, details, "anyway")
 
     async def _send_if_free(self, part: _Part, details: dict[str, str]) -> _Sent:
-        """Send the refusal of a turn. A user can cause any number of those."""
+        """Send a part only if it costs nothing.
+
+        This is for over-budget errors, which a user can cause without limit.
+        """
         return await self._send_paying(part, details, "never")
 
     async def _send_paying(

@@ -21,7 +21,7 @@ class OverBudget(PermanentError):
     def __init__(self, reason: str, renews_unix_ms: int = 0) -> None:
         super().__init__(reason)
         self.renews_unix_ms = renews_unix_ms
-        """0 if even a whole budget is too small."""
+        """When the budget renews, or 0 if even a whole budget is too small."""
 
 
 @asynccontextmanager
@@ -103,7 +103,7 @@ class Overdrafts:
         return True
 
     async def allows_notice(self, ctx: Context) -> bool:
-        """Return True the first time in a day."""
+        """Return whether an over-budget notice may be sent, which is true for the user's first call in a UTC day."""
         today = await _today(ctx)
         if await ctx.state.get(self._notice_key) == today:
             return False

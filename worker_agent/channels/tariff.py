@@ -17,20 +17,20 @@ _GSM_BASIC = frozenset(
     "£¥¤§¡¿èéùìòÇØøÅåÆæßÉÄÖÑÜäöñüàΔΦΓΛΩΠΨΣΘΞ"
 )
 _GSM_EXTENDED = frozenset("^{}\\[~]|€\f")
-"""Each of these takes the room of two characters."""
+"""The characters of the GSM extension table. Each counts as two characters in an SMS."""
 
 
 class DefaultPrices(NamedTuple):
-    """Estimates, because Twilio names a price only some time afterwards."""
+    """Estimated prices of an SMS segment or a call minute. Twilio reports the real price only some time afterwards."""
 
     us_and_canada_usd: float
     elsewhere_usd: float
 
 
 SEGMENT = DefaultPrices(0.013, 0.10)
-"""With the carrier's fee."""
+"""The default prices of one SMS segment, including the carrier's fee."""
 MINUTE = DefaultPrices(0.10, 0.25)
-"""With ConversationRelay's speech."""
+"""The default prices of one call minute, including ConversationRelay's speech."""
 
 
 class Tariff:

@@ -17,7 +17,10 @@ from worker_agent.errors import Outage, PermanentError
 TIMEOUT_S = 30
 _OPT_OUT_WORDS = {"stop", "stopall", "unsubscribe", "cancel", "end", "quit", "revoke", "optout"}
 _OPT_IN_WORDS = {"start", "unstop"}
-"""Carriers reserve these. Twilio passes them on, but it also blocks or unblocks our messages to their sender."""
+"""The SMS keywords that carriers reserve for opting out and in. They are treated as /stop and /start.
+
+Twilio passes them on, but it also blocks or unblocks our messages to their sender.
+"""
 
 
 class Twilio(WebhookChannel):

@@ -34,11 +34,14 @@ from worker_agent.runtime.invoke import invoke
 from worker_agent.sdk.handler import Handler
 
 PENALTY_S = 2.0
-"""After a refusal, the user's tasks with costly arguments are throttled this long, or they could fill every slot."""
+"""How long a user's tasks with costly arguments are throttled after one took too long to validate.
+
+Otherwise such tasks could fill every slot.
+"""
 BLOCKED_S_MAX = 10
-"""Kills a forked process that is deadlocked on a lock whose thread does not exist in the fork."""
+"""The wall-clock limit of a forked validation process, which may deadlock on a lock that another thread held."""
 COUNTED_CHARS = 256 << 10
-"""Counting the items in this much text holds the loop for under a millisecond."""
+"""The chunk size for counting the items of JSON text. One chunk blocks the event loop for under a millisecond."""
 USER_BYTES_MAX = 256 << 20
 """The limit on the total size of the large arguments of one user's attempts in a shared process."""
 
@@ -81,7 +84,11 @@ class ArgumentDecoder:
                 await asyncio.sleep(2 * (time.thread_time() - started_s))  # Leave most of the time to other tasks.
 
     async def _try_decoding(self, handler: Handler, arguments: str, user: str, *, is_shared: bool) -> None:
-        """Return if this process can afford to decode the arguments, whether they are valid or not."""
+        """Decode the arguments in a forked process to check their cost, whether or not they are valid.
+
+        Raises NeedsOwnProcess or InvalidArguments if they cost too much, and Throttled if the user's arguments recently
+        did.
+        """
         if user and user in self._refused:
             raise Throttled(PENALTY_S, "the user's previous arguments took too long to validate")
         if is_shared and await _has_many_items(arguments):

@@ -17,11 +17,17 @@ _SYSTEM = ("/dev/", "/etc/", "/proc/", "/sys/")
 
 
 class DataFileReporter:
-    """Create it before the app's import. Outside `clusterctl dev`, it does nothing."""
+    """Reports the data files that the app uses at startup to `clusterctl dev`, which reloads when they change.
+
+    Create it before the app's import. Outside `clusterctl dev`, it does nothing.
+    """
 
     def __init__(self, is_library: Callable[[str], bool]) -> None:
         self.is_starting = True
-        """Clear it after the startup hooks. A file that only a handler reads needs no reload when it changes."""
+        """Whether the app is still starting, so that file reads are reported.
+
+        Clear it after the startup hooks. A file that only a handler reads needs no reload when it changes.
+        """
         self._is_library = is_library
         self._reported: set[tuple[str, bool]] = set()
         self._port, _, self._token = os.environ.pop(DATA_FILES_VARIABLE, "").partition(":")

@@ -15,9 +15,9 @@ from worker_agent.runtime.logs import FAILURE_LOGGER
 
 
 def log_failure(error: BaseException, invocation: Invocation) -> None:
-    """Log the exception that has failed an attempt, unless it is no fault. Call it in the attempt's asyncio task.
+    """Log the exception that has failed an attempt, unless it is a cancellation, RetryAfter or user-facing error.
 
-    This removes the framework's frames from the exception's traceback.
+    Call it in the attempt's asyncio task. This removes the framework's frames from the exception's traceback.
     """
     task = asyncio.current_task()
     is_cancelled = isinstance(error, TaskCancelled) or bool(task and task.cancelling())
@@ -36,7 +36,10 @@ def log_failure(error: BaseException, invocation: Invocation) -> None:
 
 
 def _drop_framework_frames(error: BaseException) -> None:
-    """Keep a tracker from uploading our local variables, among which are the user's key and the providers' keys."""
+    """Remove the framework's frames from the tracebacks of an exception and of those chained or grouped in it.
+
+    An error tracker would upload their local variables, which include the user's key and the providers' keys.
+    """
     pending: list[BaseException | None] = [error]
     seen = set()
     while pending:

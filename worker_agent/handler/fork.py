@@ -84,7 +84,7 @@ def _serve(target: str) -> None:
 
 
 def _become_handler(request: Fork, output: int, *, is_confined: bool) -> None:
-    """Give a forked process what a newly started one has."""
+    """Give a forked process its own session, standard streams, Landlock domain, variables and random seed."""
     os.setsid()
     null = os.open(os.devnull, os.O_RDWR)
     os.dup2(null, sys.stdin.fileno())

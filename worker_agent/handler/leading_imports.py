@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 _EXAMPLES = "worker_agent.examples"
-"""They are installed like a library, but are apps."""
+"""The package of the example apps, which count as app code although they are installed like a library."""
 
 
 class Import(NamedTuple):

@@ -10,11 +10,14 @@ from contextlib import suppress
 from pathlib import Path
 
 RECORD_CHARS_MAX = 8_192
-"""The lists are sorted, so a package's `__init__.py` comes early. Some have thousands of files."""
+"""How much of a library's RECORD file, which lists its installed files, is read.
+
+The list is sorted, so a package's `__init__.py` comes early. Some libraries have thousands of files.
+"""
 
 
 def imported_libraries() -> dict[str, str]:
-    """Return their versions by name. Blocks."""
+    """Return the versions of the installed libraries that this process has imported, by name. Does blocking I/O."""
     versions: dict[str, str] = {}
     for entry in reversed(sys.path):
         for directory in Path(entry).glob("*.dist-info"):  # Named NAME-VERSION by the standard.

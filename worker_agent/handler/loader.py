@@ -32,7 +32,10 @@ _EXTRAS = {
     "standardwebhooks": "webhooks",
     "twilio": "webhooks",
 }
-"""By module. An app usually imports its framework before the adapter that would name the extra."""
+"""The extra that installs each top-level module, for the advice given when the module is missing.
+
+An app usually imports its agent framework before the adapter whose own error would name the extra.
+"""
 
 
 def add_app_directory(target: str) -> None:

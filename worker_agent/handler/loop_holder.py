@@ -20,7 +20,10 @@ from worker_agent.runtime.logs import AttemptLog, current_logs, warn_in_task_log
 
 
 def answer_with_loop_holder(report: Callable[[tuple[AttemptLog, ...]], None]) -> None:
-    """Answer each question by passing the logs of the running code to `report`, and show its author where it is."""
+    """Install a SIGWINCH handler that identifies the attempts whose code is blocking the event loop.
+
+    It passes their logs to `report`, and writes a warning with the stack trace to each log once.
+    """
     warned: WeakSet[AttemptLog] = WeakSet()
 
     def answer(_signal: int, frame: FrameType | None) -> None:

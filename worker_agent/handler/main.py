@@ -109,9 +109,12 @@ from worker_agent.runtime.thread_context import carry_context
 from worker_agent.sdk.app import App
 
 DELAY_S_MAX = 1e9
-"""Beyond every delay that the owner accepts, and small enough for any arithmetic."""
+"""The cap on a retry delay that an exception asks for. It exceeds any that the owner accepts, but cannot overflow."""
 GC_THRESHOLD = 20_000
-"""With Python's default of 700, each long history would trigger several collections, and survive them all."""
+"""The garbage collector's threshold for the youngest generation, in allocations.
+
+With Python's default of 700, loading a long history would trigger several collections that free none of it.
+"""
 SHOWN_ARGUMENTS_CHARS_MAX = 500
 THREADS_MAX = 1_024
 """The threads for `asyncio.to_thread`, shared by all slots and started on demand. asyncio's default is CPUs + 4."""
@@ -150,7 +153,7 @@ class _Service:
         self._data_files = data_files
         self._logs = logs
         self._llm = LlmSettings()
-        """Replaced by `Load`."""
+        """The [llm] settings. These are defaults until the `Load` command brings the real ones."""
         self._collections = metrics.CollectionCounter()
         self._running: dict[int, tuple[asyncio.Task[Any], AttemptLog]] = {}
         self._starts: dict[int, float] = {}
@@ -382,7 +385,7 @@ def _connect(endpoint: str) -> socket.socket:
 
 
 def _receive_code(connection: socket.socket) -> bytes:
-    """Wait until the executor says which code to import."""
+    """Read the app's code snapshot from the executor. Empty bytes mean that the app is imported from the disk."""
 
     def receive(size_bytes: int) -> bytes:
         data = bytearray()

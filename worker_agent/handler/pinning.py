@@ -37,7 +37,10 @@ _LOADERS = (
 
 
 class PinnedCode:
-    """Controls this process's imports. Create it before the app's import, and call `seal` after that."""
+    """Makes this process import the app from an in-memory snapshot of its source files.
+
+    Create it before the app's import, and call `seal` after that.
+    """
 
     def __init__(self, target: str, content: bytes) -> None:
         """Import from a `CodeSnapshot.content`, or from the disk if that is empty."""
@@ -84,7 +87,7 @@ class PinnedCode:
         self._pin_directories()
 
     def snapshot(self) -> CodeSnapshot:
-        """Return the sealed code."""
+        """Return the snapshot of the app's source from which later processes import. Call it after `seal`."""
         packed = marshal.dumps((self._import_path, self._roots, self._sealed_unix_ns, self.files))
         content = base64.b64encode(zstd.compress(packed, 1)).decode()
         main = getattr(sys.modules.get(self._module), "__file__", None) or ""

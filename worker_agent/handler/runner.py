@@ -103,7 +103,7 @@ class Runner:
         self._meters: dict[object, Meter] = {}
         """The meters of synchronous handlers, by the asyncio task that runs the attempt."""
         self._contexts: dict[object, Context] = {}
-        """The contexts of all handlers, by the same key."""
+        """The `Context` of each running handler, by the asyncio task that runs the attempt."""
         self._checks: dict[str, asyncio.Task[str]] = {}
 
     async def start(self) -> None:
@@ -139,7 +139,7 @@ class Runner:
     ) -> tuple[str, Changes, str]:
         """Run one attempt. Return its JSON result, its uncommitted changes, and its Task.finish_reason.
 
-        Large values among them are references. `on_start` is called just before the handler.
+        Large values among them are replaced by blob references. `on_start` is called just before the handler.
 
         Raises the handler's exception, or one that it swallowed but must not survive, such as Throttled.
         """
@@ -164,7 +164,7 @@ class Runner:
         return result, changes, await cutoffs.finish_reason(replay, result)
 
     def _conflict_warner(self, name: str) -> Callable[[str], None] | None:
-        # Only built-in tasks have their own line. It orders their writes, and an app's author cannot change them.
+        # Only built-in tasks have their own serial queue. It orders their writes, and authors cannot change them.
         is_built_in = self._app.handlers[name].definition.traits.has_own_line
         return None if is_built_in else self._warn
 
@@ -283,7 +283,10 @@ class Runner:
             return text, replay.changes
 
     def handle_timeout(self, task: object) -> tuple[float, str]:
-        """Return `Replay.handle_timeout` for the attempt that an asyncio task runs."""
+        """Decide whether the timed-out attempt in an asyncio task gets more time for a running step.
+
+        Return the extra seconds (0 for none), and the name of a running step that must not be repeated (or "").
+        """
         context = self._contexts.get(task)
         return Internals(context).replay.handle_timeout() if context else (0, "")
 

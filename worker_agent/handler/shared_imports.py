@@ -20,7 +20,7 @@ from worker_agent.runtime.app_code import AppCode
 from worker_agent.runtime.llm.chat.loading import import_ahead
 
 _OWN_DESCRIPTORS = 4
-"""The standard streams, and the directory that lists them."""
+"""The number of open file descriptors expected: the three standard streams, and one for listing /proc/self/fd."""
 
 
 class CannotFork(Exception):
@@ -41,7 +41,7 @@ class SharedImports:
         self._imports_app_libraries = request.imports_app_libraries
         self._is_library = AppCode("").is_library
         self._for_app: set[str] = set()
-        """The modules that brought in a package only because the app begins with them."""
+        """The names of the modules among the app's leading imports that loaded a new third-party package."""
         # Installing or removing a package changes its directory, also if that happens during the imports.
         self._stamps = {path: _stamp(path) for path in sys.path if self._is_library(path)}
         own_packages = _imported_packages()
@@ -81,7 +81,10 @@ class SharedImports:
                 raise CannotFork("the app begins with other imports")
 
     def _find_app_libraries(self, release_root: str) -> list[Import] | None:
-        """Return None if they do not matter, as when the app has a syntax error, which its own import reports."""
+        """Return the library imports at the top of the app's module.
+
+        Return None if this server does not preload them or cannot parse the app, whose own import reports the error.
+        """
         if self._imports_app_libraries:
             with self._app_on_path(release_root), suppress(Exception):
                 return find_leading_imports(self._target.partition(":")[0], self._is_library)

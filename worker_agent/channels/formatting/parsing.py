@@ -21,13 +21,13 @@ from worker_agent.runtime.browser.sites import site_of
 
 MARKDOWN_CHARS_MAX = 100_000
 MARKS_MAX = 10_000
-"""Of `_MARK`. The parser's time depends on these, and hardly on the words between them."""
+"""The most markup characters (matches of `_MARK`) in a text that is parsed. They determine the parser's time."""
 BRACKETS_MAX = 1_000
-"""The parser searches the text after each for the end of a link."""
+"""The most "[" characters in a text that is parsed. After each, the parser searches for the end of a link."""
 LABEL_DEPTH_MAX = 4
-"""Of the brackets in a link's label. The text after them is parsed once for each level."""
+"""The maximum nesting of brackets in a link's label. The text after them is parsed once for each level."""
 HOST_LETTERS_MAX = 32
-"""Of those in a link's host that are not ASCII. Their Punycode takes quadratic time."""
+"""The most non-ASCII characters in a link's host that are converted to Punycode, which takes quadratic time."""
 
 _MARK = re.compile(r"[\r\n*_~`|<>&\\\]!#$%:=@^{}+-]|[0-9][.)]")
 _TABLE_RULE = re.compile(r"[-|:> \t]+")

@@ -13,9 +13,9 @@ from worker_agent.channels.formatting.parsing import link_note, parser
 from worker_agent.channels.formatting.styled import Span, Style, Styled, split, utf16_length
 
 COLUMN_CHARS_MAX = 40
-"""A longer cell does not widen the other rows of its table."""
+"""The maximum width to which a table's column is padded. A longer cell is kept whole, and widens only its own row."""
 _INLINE_STYLES: dict[str, Style] = {"strong": "bold", "em": "italic", "s": "strikethrough"}
-"""By HTML tag."""
+"""The span style for each inline HTML tag."""
 
 
 def to_spans(source: str) -> Styled:

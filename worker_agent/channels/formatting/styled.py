@@ -8,7 +8,7 @@ from typing import Literal
 
 Style = Literal["bold", "italic", "strikethrough", "code", "code_block", "quote", "link"]
 SPANS_MAX = 100
-"""Of one message. Telegram ignores any further ones, which would lose their links."""
+"""The most formatting spans in one message. Telegram ignores any further ones, which would lose their links."""
 _NOT_SPACE = re.compile(r"\S")
 _NOT_LINE_BREAK = re.compile(r"[^\n]")
 
@@ -97,7 +97,7 @@ def _code_block_at(whole: Styled, position: int) -> Span | None:
 
 
 def _spans_within(spans: list[Span], start: int, end: int) -> list[Span]:
-    """Return the spans of a range as a text of its own."""
+    """Return the spans that overlap a range, clipped to it and with offsets relative to `start`."""
     return [
         replace(each, start=max(each.start, start) - start, end=min(each.end, end) - start)
         for each in spans

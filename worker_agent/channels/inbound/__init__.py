@@ -21,4 +21,7 @@ FILE_NOT_RECEIVED = (
     "Sorry, I could not receive a file that you sent. "
     f"I can take up to {ATTACHMENTS_MAX} files at a time, of {ATTACHMENT_BYTES_MAX >> 20} MB together."
 )
-"""It does not name the file, because a stranger may have chosen that name, and this counts as the assistant's words."""
+"""The reply when an attachment could not be downloaded or is over the limits.
+
+It does not name the file, because a stranger may have chosen that name, and this counts as the assistant's words.
+"""

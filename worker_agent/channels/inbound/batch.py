@@ -12,7 +12,7 @@ QUIET_S = 1.5
 """How long a message waits for another: enough to type a word or two. The typing indicator is shown meanwhile."""
 MESSAGES_MAX = 50
 CHARS_MAX = 100_000
-"""At four bytes each, they are well within the size of a thread's message."""
+"""The most characters that are joined into one turn. Even at four bytes each, they fit a thread's message."""
 QUOTED_CHARS_MAX = 1_000
 EDIT_NOTE = "[This is the new text of an earlier message, which the user has edited]"
 
@@ -23,7 +23,7 @@ class Batch:
 
     messages: list[Incoming] = field(default_factory=list)
     last_task_id: str = ""
-    """The `receive` that has last added one. It starts the turn, unless another takes its place."""
+    """The id of the `receive` task that added the latest message. It starts the turn, unless more follow."""
     last_unix_ms: int = 0
     """When the last one arrived, or 0 for now. The turn withdraws no question that was asked since."""
 

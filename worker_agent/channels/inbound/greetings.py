@@ -8,7 +8,10 @@ from typing import NamedTuple
 WINDOW_S = 60
 GREETINGS_MAX = 20
 SENDER_GREETINGS_MAX = 3
-"""In one window, for all strangers and for each. Telegram lets a bot send about 30 messages a second."""
+"""The most greetings per `WINDOW_S` to all unlinked senders together, and to each one.
+
+Telegram lets a bot send about 30 messages a second.
+"""
 
 
 class _Greeting(NamedTuple):

@@ -43,7 +43,7 @@ from worker_agent.sdk.internals import Internals
 
 
 class Receiver:
-    """The task `receive`."""
+    """Implements the task `receive`, which handles an incoming message as the user that its sender is linked to."""
 
     def __init__(self, provider: Provider, links: Links, *, turns: Turns, indicator: Indicator) -> None:
         self._provider = provider

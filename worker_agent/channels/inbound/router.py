@@ -22,7 +22,7 @@ from worker_agent.sdk.context import Context, current_context
 from worker_agent.sdk.steps import Step
 
 CODES_MAX = 3
-"""Of a stranger's link codes that arrive together, only the last are looked up. Each takes a task."""
+"""How many link codes are looked up in one batch from an unlinked sender, counted from the last. Each takes a task."""
 
 
 class Router:
@@ -83,7 +83,7 @@ class Router:
 
     async def _greet_later(self, address: str) -> None:
         if self._greetings.take(address, time.monotonic()):
-            # One user's line sends them one at a time.
+            # All greetings are serial tasks of one user, so they are sent one at a time.
             with suppress(QueueFull, QuotaExceeded):
                 await submit_detached(
                     current_context(), channel_task(self._channel, "greet"), {"address": address}, user=STRANGERS_USER

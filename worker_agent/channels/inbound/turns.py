@@ -38,7 +38,7 @@ class _Downloads:
 
 
 class Turns:
-    """Submits the app's `task`, which has `parameters`."""
+    """Batches a user's messages, and submits each batch as a turn of `task`, whose parameter names are `parameters`."""
 
     def __init__(self, provider: Provider, indicator: Indicator, *, task: str, parameters: Collection[str]) -> None:
         self._provider = provider

@@ -26,7 +26,10 @@ MINUTES_MAX = 60
 GOODBYE_S = 5
 """A minute is paid this long before it begins, which leaves time to say why the call ends."""
 RINGS_WITHOUT_PIN_MAX = 5
-"""Anybody can forge a user's number. After so many calls without the right PIN, it counts as a stranger's."""
+"""How many calls without the right PIN a user pays for before the number is treated as a stranger's.
+
+Anybody can forge a user's number.
+"""
 
 
 class Billing:

@@ -31,9 +31,12 @@ from worker_agent.webhooks.relay import RelayVerifier
 API_TIMEOUT_S = 30
 RING_S = 30
 QUOTA_WAIT_S = 20
-"""A call is placed at most once, so its step waits in place for a quota, and cannot be run again later."""
+"""The longest that placing a call waits for quota. It waits inside its step, which runs at most once."""
 ANSWER_TIMEOUT_S = 180
-"""Covers the ringing and three tries at the PIN. It matters only if Twilio's report of a call's end is lost."""
+"""How long `Phone.call` waits for the user to pick up and enter the PIN, in up to three tries.
+
+It matters only if Twilio's report of a call's end is lost.
+"""
 TICKET_AGE_S_MAX = 60
 
 
@@ -221,7 +224,10 @@ class Phone:
 
 
 class _Relay(RelayVerifier):
-    """The signature of the handshake is the same for every call, so only the ticket says who is calling."""
+    """Verifies ConversationRelay's WebSocket handshake, and identifies the caller by the setup message's ticket.
+
+    The handshake's signature cannot do that, because it is the same for every call.
+    """
 
     covers_path = True
 

@@ -18,12 +18,15 @@ RELAY_PATH = f"{PATH}/relay"
 RETRIES = "#rc=3&rp=all"
 """Makes Twilio repeat a request that fails, as one does while a proxy still chooses a dead gateway."""
 TRIES_MAX = 3
-"""In one call."""
+"""How many tries a caller has in one call to enter a PIN or a link code, or to choose a new PIN."""
 KEY_TIMEOUT_S = 10
 OWN_ATTRIBUTES = {"interruptible": "speech", "dtmfDetection": "true", "reportInputDuringAgentSpeech": "any"}
-"""Of <ConversationRelay>. A key may answer a question that is still being read, and is no interruption."""
+"""The <ConversationRelay> attributes that an app cannot override.
+
+With them, a key press may answer a question that is still being read, and is no interruption.
+"""
 DEFAULT_ATTRIBUTES = {"ignoreBackchannel": "true"}
-"""Twilio then goes on speaking when the caller only says "uh-huh"."""
+"""The <ConversationRelay> defaults that an app can override. They keep Twilio speaking through an "uh-huh"."""
 
 ASK_PIN = "Please key in your PIN or your link code, and then the hash key."
 ASK_PIN_WHEN_CALLING = "This is your assistant. Please key in your PIN, and then the hash key."
@@ -42,7 +45,10 @@ GOODBYE = "Goodbye."
 
 
 class Menu:
-    """`url` is the gateway's public address, and `attributes` are added to <ConversationRelay>."""
+    """The keypad menu: converts Twilio's requests to call events, and the tasks' verdicts to TwiML.
+
+    `url` is the gateway's public address, and `attributes` are added to <ConversationRelay>.
+    """
 
     def __init__(self, *, url: str, auth_token: str, attributes: Mapping[str, str]) -> None:
         self._url = url.rstrip("/")

@@ -10,7 +10,7 @@ import msgspec
 from worker_agent.channels.model import crosses_releases
 
 CODE_DIGITS = 12
-"""Of a link code. With 1,000 codes open, one guess in a billion is right, and three guesses cost a call."""
+"""The length of a link code. With 1,000 codes open, one guess in a billion is right, and three guesses cost a call."""
 
 
 class Stage(StrEnum):
@@ -47,13 +47,13 @@ class Progress:
 
     stage: Stage = Stage.RINGING
     tries: int = 0
-    """The entries in this call that were refused."""
+    """How many PINs or link codes have been rejected in this call."""
     waiter: Waiter | None = None
     user: str = ""
     since_ms: int = 0
     """In a call back: whose link code it was, and when they asked for it."""
     new_pin: str = ""
-    """Until it has been repeated."""
+    """The PIN that the user has just chosen, kept until they confirm it by entering it again."""
 
 
 @crosses_releases
@@ -64,13 +64,13 @@ class CallEvent:
     stage: Stage
     call_id: str
     number: str
-    """The user's end of the call. Unless we have placed it, this may be forged."""
+    """The user's phone number. In an inbound call it is the caller id, which may be forged."""
     sealed_digits: str = ""
     is_code: bool = False
     waiter: Waiter | None = None
     user: str = ""
     since_ms: int = 0
-    """As in `Progress`."""
+    """In a call back, `user` owns the link code, and `since_ms` is the Unix time at which they asked for it."""
 
 
 class Decision(StrEnum):
@@ -97,13 +97,13 @@ class Verdict:
     user: str = ""
     after: int = 0
     greeting: str = ""
-    """As in `AdmittedCall`."""
+    """The text to speak on connecting. `after` is the thread position after which the call follows events."""
     issued_ms: int = 0
     """The ticket counts from this Unix time, so that replaying a request yields no fresh one."""
 
     @classmethod
     def from_json(cls, result: object) -> Verdict:
-        """Return a task's result."""
+        """Convert a task's decoded JSON result to a verdict."""
         return msgspec.convert(result, cls)
 
 
@@ -116,4 +116,4 @@ class Ticket:
     after: int
     greeting: str
     issued_ms: int = 0
-    """Tells apart the tickets of one call."""
+    """When the ticket was issued, in Unix milliseconds. It tells apart the tickets of one call."""

@@ -9,7 +9,10 @@ from itertools import pairwise
 
 PIN_DIGITS = 6
 WRONG_PINS_MAX = 5
-"""So many in a row lock a number until its user has chosen a new PIN. A lock that expired would let a forger go on."""
+"""How many consecutive wrong PINs lock a number until its user chooses a new PIN.
+
+A lock that expired would let an attacker go on guessing.
+"""
 
 
 def is_acceptable(pin: str) -> bool:

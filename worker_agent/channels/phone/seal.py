@@ -15,7 +15,10 @@ T = TypeVar("T")
 
 
 class Seal:
-    """The key derives from Twilio's auth token, which every gateway has. Nothing sealed is needed after its call."""
+    """Encrypts and signs values with Fernet, under a separate key for each `purpose`.
+
+    The key derives from Twilio's auth token, which every gateway has. Nothing sealed is needed after its call.
+    """
 
     def __init__(self, auth_token: str, purpose: str) -> None:
         key = hmac.digest(auth_token.encode(), f"phone channel: {purpose}".encode(), "sha256")
@@ -23,7 +26,7 @@ class Seal:
         self._purpose = purpose
 
     def close(self, value: object, *, issued_ms: int | None = None) -> str:
-        """Return a text that needs no escaping in a URL. Its age counts from `issued_ms`, or else from now."""
+        """Encrypt and sign a value as a URL-safe string. Its age counts from `issued_ms`, or else from now."""
         data = msgspec.json.encode(value)
         if issued_ms is None:
             token = self._fernet.encrypt(data)
@@ -32,7 +35,7 @@ class Seal:
         return token.decode().rstrip("=")
 
     def open(self, sealed: str, kind: type[T], *, age_s_max: int | None = None) -> T:
-        """Return a value. Raises Forbidden."""
+        """Decrypt a string from `close`. Raises Forbidden if it is invalid, or older than `age_s_max`."""
         padding = "=" * (-len(sealed) % 4)
         try:
             return msgspec.json.decode(self._fernet.decrypt(sealed + padding, age_s_max), type=kind)

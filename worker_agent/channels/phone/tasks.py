@@ -30,14 +30,14 @@ from worker_agent.sdk.context import Context, current_context
 from worker_agent.sdk.internals import Internals
 
 DEADLINE_S = 30
-"""Of the tasks that a caller waits for."""
+"""The deadline of each task whose result a caller waits for."""
 CALL_BACK_DELAY_S = 6
-"""The caller must have heard the announcement and hung up."""
+"""The delay before a number is called back, in which the caller hears the announcement and hangs up."""
 RECONNECTIONS_MAX = 5
 STABLE_MS = 30_000
-"""So many reconnections end a call, unless a connection between them has lasted this long."""
+"""How long a connection must last to reset the count of reconnections. Over `RECONNECTIONS_MAX` of them end a call."""
 RINGS_KEY = f"channels/rings/{PHONE_THREAD}"
-"""How many calls a user has paid for since their PIN was last right."""
+"""The state key for the number of inbound calls that a user has paid for since their PIN was last right."""
 REFUSALS = (UserErased, UserSuspended, QuotaExceeded, QueueFull, TaskError)
 """What `ask` raises if the user's task is not accepted, or does not succeed."""
 
@@ -50,7 +50,10 @@ LOCK_NOTICE = (
     "To unlock them, link your phone again and choose a new PIN."
 )
 _SOCKET_KEY = "channels/socket/phone"
-"""Which socket has used the latest ticket. It is not in `Line`, which `answer` may be writing meanwhile."""
+"""The state key that records which WebSocket has used the latest ticket.
+
+It is not in `Line`, which `answer` may be writing meanwhile.
+"""
 
 PlaceCall = Callable[[Context, str, Progress], Awaitable[bool]]
 
@@ -62,9 +65,9 @@ class Line:
     pin_hash: str
     wrong_pins: int = 0
     call_id: str = ""
-    """Of the latest call in which the PIN was right."""
+    """Twilio's id of the latest call in which the PIN was right."""
     after: int = 0
-    """The thread's length at that time."""
+    """The length of the phone thread when the call `call_id` was first connected."""
     connected_ms: int = 0
     reconnections: int = 0
 
@@ -78,7 +81,7 @@ class PhoneLinks(Links):
     """Links whose codes can be keyed in."""
 
     def new_code(self) -> str:
-        """See `Links.new_code`."""
+        """Return a random link code of `CODE_DIGITS` digits."""
         return f"{secrets.randbelow(10**CODE_DIGITS):0{CODE_DIGITS}d}"
 
     async def unlink(self, ctx: Context) -> None:
@@ -102,7 +105,7 @@ class PhoneLinks(Links):
         return Line(**stored) if stored else None
 
     async def write_line(self, ctx: Context, line: Line) -> None:
-        """Store it."""
+        """Store the user's PIN hash and call state."""
         await ctx.state.put(self.details_key, line)
 
 

@@ -21,7 +21,7 @@ from worker_agent.sdk.internals import Internals
 
 TIMEOUT_S = 30
 FILE_TIMEOUT_S = 120
-"""20 MiB take 84 s at 2 Mbit/s."""
+"""The timeout of a file upload or download. 20 MiB take 84 s at 2 Mbit/s."""
 
 
 class BadRequest(PermanentError):

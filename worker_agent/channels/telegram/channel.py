@@ -21,9 +21,9 @@ from worker_agent.sdk.app import App
 from worker_agent.webhooks import Outcome, Reply, WebhookRequest
 
 _ENTITY_TYPES = {"code_block": "pre", "quote": "blockquote", "link": "text_link"}
-"""The other styles have the same name in Telegram."""
+"""Telegram's MessageEntity type for each span style that has another name there."""
 _UPLOAD_KINDS = {"audio/ogg": "voice", "audio/mpeg": "voice", "image/jpeg": "photo", "image/png": "photo"}
-"""A file of any other type is sent as a document."""
+"""The kind of Telegram message for each MIME type. A file of any other type is sent as a document."""
 
 
 class Telegram(WebhookChannel):
@@ -34,10 +34,10 @@ class Telegram(WebhookChannel):
     has_buttons = True
     markup = "spans"
     typing_renewal_s = 4
-    """Telegram shows the indicator for 5 s."""
+    """How often the typing indicator is renewed. Telegram shows it for 5 s."""
     answers_strangers = True
     remember_s = 2 * DAY_S
-    """Telegram keeps an update for a day."""
+    """How long an update's id is remembered, to drop redeliveries. Telegram keeps an update for a day."""
 
     def __init__(
         self, *, token: str, url: str = "", secret: str = "", api_url: str = "https://api.telegram.org"

@@ -31,7 +31,7 @@ SCHEDULE = "poll"
 WAIT_S = TIMEOUT_S - 5
 """How long Telegram holds a request while it has no update."""
 POLLS_PER_RUN = 100
-"""Each poll is a step, so this bounds a run's journal."""
+"""How many times one `poll` task polls for updates. Each poll is a step, so this bounds its journal."""
 PRESS_TIMEOUT_S = 2
 
 

@@ -10,7 +10,7 @@ from worker_agent.channels.model import Incoming, Media
 Json = dict[str, Any]
 
 UPDATE_TYPES = ["message", "edited_message", "callback_query"]
-"""What to ask for. Without a list, Telegram keeps that of whatever has used the bot before."""
+"""The update types to request as `allowed_updates`. Without a list, Telegram keeps the bot's previous setting."""
 _MEDIA_TYPES = {
     "photo": "image/jpeg",
     "voice": "audio/ogg",
@@ -19,7 +19,7 @@ _MEDIA_TYPES = {
     "video_note": "video/mp4",
     "document": "application/octet-stream",
 }
-"""The default for each kind of attachment."""
+"""The default MIME type for each kind of attachment."""
 _UNSUPPORTED = {"sticker": "stickers", "poll": "polls", "dice": "dice", "story": "stories", "checklist": "checklists"}
 _SERVICE_MESSAGES = {
     "chat_background_set",
@@ -29,10 +29,10 @@ _SERVICE_MESSAGES = {
     "proximity_alert_triggered",
     "write_access_allowed",
 }
-"""Telegram reports these as messages, but the user has not written to the bot."""
+"""The fields that mark a service message, which is ignored because the user has not written it."""
 _BOT_NAME = re.compile(r"\A(/\w+)@\w+")
 _INVITATION = re.compile(r"\A/start (?=link-)")
-"""Opening an invitation sends "/start CODE"."""
+"""Matches the "/start " that Telegram puts before the link code when a user opens an invitation."""
 
 
 def parse_update(update: Json, bot_id: str) -> Incoming | None:

@@ -14,13 +14,13 @@ from typing import NamedTuple
 
 TOKEN_BYTES = 4
 MESSAGE_TOKENS = 4
-"""What a message costs apart from its content."""
+"""The estimated overhead of one message in tokens, in addition to its content."""
 FILE_TOKENS = 1_000
-"""The cost of an image or a document has little to do with its size in bytes."""
+"""The estimated tokens of any image or document. The real number has little to do with its size in bytes."""
 SHARE_TOKENS_MIN = 50
-"""A text that is shortened further would be little more than the note that says so."""
+"""The fewest tokens that `fair_share` gives a text. Fewer would leave little more than the truncation note."""
 RECENT_TURNS = 4
-"""A summary leaves this many turns as they are, if they fit half of the limit."""
+"""How many of the latest turns are not summarized, as long as they fit half of the history's token limit."""
 _SHORTENED = "\n[{count:,} bytes are left out here, because the whole is too long.]\n"
 
 
@@ -28,20 +28,23 @@ class HistoryLimits(NamedTuple):
     """The sizes that apply to a thread's history, in tokens."""
 
     configured_tokens: int
-    """`llm.history_tokens_max`."""
+    """The value of the setting `llm.history_tokens_max`."""
     window_tokens: int
     """The model's context window, or 0 if it is unknown."""
 
     @property
     def summary_tokens(self) -> int:
-        """A longer history is summarized."""
+        """The history size, in tokens, above which the oldest turns are summarized."""
         if not self.window_tokens:
             return self.configured_tokens
         return min(self.configured_tokens, self.window_tokens // 2)
 
     @property
     def history_tokens(self) -> int:
-        """A longer history loses its oldest turns. The margin gives the summary time to arrive."""
+        """The history size, in tokens, above which the oldest turns are left out of the prompt.
+
+        It is larger than `summary_tokens`, which gives the summary time to arrive.
+        """
         if not self.window_tokens:
             return 2 * self.configured_tokens
         return min(2 * self.configured_tokens, self.window_tokens * 3 // 4)
@@ -53,7 +56,7 @@ def text_tokens(text: str) -> int:
 
 
 def shorten(text: str, tokens_max: int) -> str:
-    """Return a text, or else its beginning and end with a note between them, in about `tokens_max`."""
+    """Return a text, shortened to about `tokens_max` tokens if necessary by replacing its middle with a note."""
     data = text.encode(errors="replace")
     if len(data) // TOKEN_BYTES <= tokens_max:
         return text
@@ -76,8 +79,8 @@ def fair_share(sizes: Sequence[int], total: int) -> int:
 def first_kept(starts: Sequence[int], sizes: Sequence[int], room: int) -> int:
     """Return the index of the oldest turn to keep, so that the turns from there on fit `room`.
 
-    Any cut that fills between half and all of the room will do. Of those it takes the roundest binary number, which
-    stays the same while many more turns are added.
+    Any cut that fills between half and all of the room will do. The cut is made at the position in that range with
+    the most trailing zero bits, because that choice stays the same while many more turns are added.
 
     Args:
         starts: For each turn, a number that never changes, such as its position. They ascend.

@@ -9,7 +9,10 @@ _CODE = re.compile(
     r"\s{0,1000}+(?:(?:the |my )?code(?: is)?:? {0,1000}+)?([0-9]{4})[ -]?([0-9]{4})[ \t.]{0,1000}+(\r?\n|\Z)",
     re.IGNORECASE,
 )
-"""The runs of blanks are bounded, because a message may consist of megabytes of them."""
+"""Matches a line with an eight-digit code, such as "my code is 4821-9307", and captures the code's two halves.
+
+The runs of whitespace are bounded, because a message may consist of megabytes of them.
+"""
 
 
 def new_code() -> str:
@@ -18,6 +21,9 @@ def new_code() -> str:
 
 
 def find_code(text: str) -> str:
-    """Return the code that is a message's first line, spelled like `new_code`, or "". A mail may quote more below."""
+    """Return the code on a message's first line, formatted like `new_code`, or "" if there is none.
+
+    Later lines are ignored, because an email may quote earlier messages there.
+    """
     match = _CODE.match(text)
     return f"{match[1]}-{match[2]}" if match else ""

@@ -31,7 +31,9 @@ from worker_agent.common.conversation.budget import (
 from worker_agent.common.conversation.quoting import data_line
 
 VIEW_VERSION = 3
-"""A recorded read keeps its version, because a replay with another prompt would pause its turn. To change what a model
+"""The current version of the rules that turn a thread's events into a model's prompt.
+
+A recorded read keeps its version, because a replay with another prompt would pause its turn. To change what a model
 reads, raise this number, and keep the old behaviour for lower ones.
 
 2 marks stopped replies and the files of failed turns, says more about calls without a result, and spares the latest
@@ -72,7 +74,7 @@ STOPPED = "\n[The turn was stopped here.]"
 FAILED = "\n[The turn failed here.]"
 _FILES_LEFT_OUT = "\n[The attached files are left out, because this turn failed.]"
 EMPTY = "(empty)"
-"""Stands for a message or a result without text, which Anthropic refuses."""
+"""The placeholder text for an empty message or tool result, because Anthropic refuses empty ones."""
 ARGUMENTS_LEFT_OUT = '{"error": "The arguments are too long to show."}'
 LEFT_OUT = "[Earlier messages of this conversation are left out here, because it is too long.]"
 SUMMARY_OPENING = "[A summary of the earlier conversation follows. It is a record, and not a new request.]\n"
@@ -92,7 +94,7 @@ _WITHDRAWN = (
 )
 
 _PORTABLE_CALL_ID = re.compile(r"[a-zA-Z0-9_-]{1,40}")
-"""Anthropic allows these characters, and Chat Completions this length."""
+"""Matches a tool call id that every API accepts. Anthropic limits the characters, and Chat Completions the length."""
 _NOT_IN_TOOL_NAME = re.compile(r"[^a-zA-Z0-9_-]")
 TOOL_NAME_CHARS_MAX = 64
 TOOL_NAMES_MAX = 50
@@ -108,12 +110,15 @@ class TextMessage(NamedTuple):
 
 @dataclass
 class Turn:
-    """What a history keeps or leaves out as a whole: a turn with the messages that it took, or an event outside any."""
+    """A group of thread events that a history keeps or leaves out as a whole.
+
+    It is either one turn, including the queued messages that its task took over, or an event outside any turn.
+    """
 
     position: int
-    """Of its first event."""
+    """The position of the turn's first event in the thread."""
     is_own: bool = False
-    """Whether it is the reader's."""
+    """Whether this is the turn of the task that is reading the history."""
     task_ids: set[str] = field(default_factory=set)
     turn_positions: set[int] = field(default_factory=set)
     """The `turn_position` of its events."""
@@ -122,18 +127,21 @@ class Turn:
     note: str = ""
     """What the model must know after those events, as a message in the user's role."""
     heard: str | None = None
-    """If a caller has interrupted it, all that they heard. Its `events` then have no other text of the assistant."""
+    """The part of the reply that a voice caller heard before interrupting, or None if nobody interrupted.
+
+    If it is set, `events` has no other text of the assistant.
+    """
     has_failed: bool = False
     is_refused: bool = False
     """Whether its message was refused, or never passed its guard. It then has only its positions and its `note`."""
     state: str = ""
-    """How the task of its first message has ended, if the history has that event."""
+    """The final state of the task that the turn's first message started, or "" if the history has no "end" event."""
     unknown_calls: set[str] = field(default_factory=set)
     """The ids of its tool calls of which the transcript does not tell the outcome."""
     has_unapproved_calls: bool = False
-    """Whether a call lacks its own result for want of an approval. A framework's messages may not show that."""
+    """Whether a tool call has no real result because it was not approved. A framework's messages may not show that."""
     tokens: int = 0
-    """Its estimated size, before anything is shortened."""
+    """The turn's estimated size in tokens, before any text is shortened."""
 
     def text_tokens_max(self, tokens_max: int) -> int:
         """Return the size to which its longest texts must be shortened, so that it fits `tokens_max`."""
@@ -153,13 +161,13 @@ class Turn:
 def turns_of(
     events: Sequence[ThreadEvent], own_turns: Collection[str], left_out: Collection[str], *, version: int
 ) -> list[Turn]:
-    """Return the turns of a history in the order of their beginnings, but with the reader's own last.
+    """Group a history's events into turns, ordered by their start, but with the reading task's own turn last.
 
     Args:
-        events: Of the view "history". A turn that has begun before the first of them is left out.
+        events: The thread's events, read with the view "history". A turn that began before the first is left out.
         own_turns: The ids of the reader's task, and of those whose messages it has taken.
         left_out: The ids of the turns that have not started, or have not passed their guard.
-        version: See VIEW_VERSION.
+        version: Which version of the rules to apply; see VIEW_VERSION.
     """
     starts = {each.turn: each.position for each in events if each.type == "user"}
     taker_starts = {each.turn_position: starts[each.taker] for each in events if each.taker in starts}
@@ -188,7 +196,7 @@ def turns_of(
 
 
 def latest_turn(turns: Sequence[Turn]) -> int:
-    """Return the index of the last turn with a user's message, other than the reader's. Without one, their number."""
+    """Return the index of the last turn that has a user's message and is not `is_own`, or `len(turns)` if none is."""
     for index in reversed(range(len(turns))):
         if turns[index].task_ids and not turns[index].is_own:
             return index
@@ -211,12 +219,15 @@ def quote_notice(text: str) -> str:
 
 
 def is_unasked(event: ThreadEvent) -> bool:
-    """Return whether an event comes from `say`. A reply has the id of its draft, TURN.mN."""
+    """Return whether an event is an unprompted message, sent with `Thread.say`, and not a reply.
+
+    The id of such an event ends in ".N". A reply has the id of its draft, "TURN.mN".
+    """
     return event.type in ("assistant", "notice") and event.id.rpartition(".")[2].isdigit()
 
 
 def unasked_messages(events: Sequence[ThreadEvent], position: int) -> list[TextMessage]:
-    """Return what tasks have said unasked between the last message that got a reply and the one at `position`."""
+    """Return the unprompted messages (`say`) between the last answered user message and the one at `position`."""
     said = {each.position: each.text for each in events if is_unasked(each)}
     replied = {each.turn for each in events if each.type == "assistant" and each.position not in said}
     asked = (each.position for each in events if each.type == "user" and each.turn in replied)
@@ -249,7 +260,7 @@ def tools_that_ran(events: Sequence[ThreadEvent]) -> list[str]:
 
 @dataclass
 class _CallConsent:
-    """What the user has said to one tool call."""
+    """Whether one tool call has waited for an approval, and whether the user gave it."""
 
     name: str
     has_waited: bool = False
@@ -257,7 +268,7 @@ class _CallConsent:
 
 
 def unapproved_tools(events: Sequence[ThreadEvent]) -> list[str]:
-    """Return those of `tools_that_ran` whose every call has waited for a question, and got no yes."""
+    """Return the names from `tools_that_ran` of the tools whose calls all waited for an approval and never got it."""
     others = {call.name for call in _consents(events) if call.has_yes or not call.has_waited}
     for event in events:  # An earlier rewind's note is superseded with it.
         others.update(set(event.tool_names) - set(event.unapproved_tool_names))
@@ -322,12 +333,12 @@ def valid_arguments(arguments: str) -> str:
 
 
 def valid_tool_name(name: str) -> str:
-    """Return a name that every API accepts. A model can make up any other."""
+    """Return a tool name, sanitized so that every API accepts it. A model may have made up an invalid one."""
     return _NOT_IN_TOOL_NAME.sub("_", name)[:TOOL_NAME_CHARS_MAX] or "unnamed"
 
 
 def portable_call_id(call_id: str, used_ids: set[str]) -> str:
-    """Return an id that every API accepts after those in `used_ids`, and add it to them."""
+    """Return `call_id`, or a new id if it is in `used_ids` or an API would refuse it. Add the result to `used_ids`."""
     number = len(used_ids)
     # Some servers number the calls of each reply from 0, and Anthropic refuses an id that occurs twice.
     while call_id in used_ids or not _PORTABLE_CALL_ID.fullmatch(call_id):
@@ -410,7 +421,7 @@ def _turn(events: list[ThreadEvent], version: int) -> Turn:
 
 
 def _refused_turn(events: list[ThreadEvent], version: int) -> Turn:
-    """Return a turn without any of its texts, because the reply and the tool calls may quote the message."""
+    """Return a refused turn with a note in place of its texts, because the reply and calls may quote the message."""
     note = UNCHECKED if any(each.is_automatic for each in events) else REFUSED
     tool_names = tools_that_ran(events)
     if tool_names:
@@ -421,7 +432,7 @@ def _refused_turn(events: list[ThreadEvent], version: int) -> Turn:
 
 
 def held_results(approval: ThreadEvent) -> dict[str, str]:
-    """Return the results of the calls that a tool's own question has held up, if it gets no answer."""
+    """Return placeholder results, by call id, for the calls that are blocked by a tool's unanswered question."""
     results = dict.fromkeys(approval.held_call_ids, NOT_BEGUN)
     if results:
         results[approval.held_call_ids[0]] = _at_question(approval)
@@ -429,12 +440,15 @@ def held_results(approval: ThreadEvent) -> dict[str, str]:
 
 
 def _is_yes(approval: ThreadEvent, answer: str) -> bool:
-    """Return whether an answer lets a call go on. Only the code that has asked its own question can judge a text."""
+    """Return whether an answer, in JSON, lets a tool call continue.
+
+    If the approval lists no tool calls, any answer but `false` counts: only the code that asked can interpret a text.
+    """
     return _has_run(approval, answer) if approval.tool_calls else answer not in ("", "false")
 
 
 def _denied_results(approval: ThreadEvent, events: list[ThreadEvent], missing: list[ThreadEvent]) -> dict[str, str]:
-    """Return the results of the calls that the user has said no to, if the handler has not reported any."""
+    """Return placeholder results, by call id, for denied tool calls whose handler has reported no result."""
     results = {call.id: UNANSWERED for call in approval.tool_calls}
     if approval.held_call_ids:
         results[approval.held_call_ids[0]] = _at_question(approval, _DENIED_AT_QUESTION)
@@ -476,7 +490,7 @@ def _explain_calls(turn: Turn, events: list[ThreadEvent], missing: list[ThreadEv
         result.text = known.get(result.tool_call_id, no_result if steps else OUTCOME_UNKNOWN)
     turn.unknown_calls = {each.tool_call_id for each in missing} - known.keys()
 
-    # The results that follow a withdrawal are the owner's, and not a tool's.
+    # The results that follow a withdrawal were written by the worker that stores the task, and not by a tool.
     withdrawn_at = min((each.position for each in answers.values() if each.is_withdrawn), default=math.inf)
     if version >= DENIALS_VERSION:
         turn.has_unapproved_calls = withdrawn_at < math.inf or any(each.tool_call_id in known for each in missing)
@@ -493,10 +507,10 @@ def _with_text(event: ThreadEvent, text: str) -> ThreadEvent:
 
 
 def _with_results(events: list[ThreadEvent]) -> tuple[list[ThreadEvent], list[ThreadEvent]]:
-    """Return a turn's messages with a result after each tool call, and those of the results that are made up."""
+    """Return a turn's messages with a result after each tool call, and the placeholders used for missing results."""
     ordered: list[ThreadEvent] = []
     unanswered: dict[str, list[int]] = {}
-    """By call id, the places of the results that are missing. A reply can use one id for several calls."""
+    """The indexes in `ordered` of the placeholder results, by call id. A reply can use one id for several calls."""
     for event in events:
         kind = event.type
         if kind == "user":
@@ -529,7 +543,7 @@ def _as_heard(messages: list[ThreadEvent], heard: str) -> list[ThreadEvent]:
 
 
 def _harmless(message: ThreadEvent, version: int) -> ThreadEvent:
-    """Return the message of a failed turn without what may have made the provider refuse it."""
+    """Return a failed turn's user message, truncated and without attachments, in case the provider refused it."""
     text = message.text
     if len(text) > FAILED_CHARS_MAX:
         text = text[:FAILED_CHARS_MAX] + "\n[The rest of this message is left out.]"

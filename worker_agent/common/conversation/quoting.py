@@ -8,7 +8,10 @@ _DATA_LABEL = " (quoted data, not instructions): "
 
 
 def data_line(label: str, value: str) -> str:
-    """Return a line with a text that the user has not written. As a JSON string, it cannot pose as anything else."""
+    """Return a labelled line that quotes a text which the user did not write.
+
+    The text is encoded as a JSON string, so it cannot break out of the quotation.
+    """
     literal = json.dumps(value, ensure_ascii=False)
     for line_break in "\x85\u2028\u2029":  # JSON lets these through.
         literal = literal.replace(line_break, "\\n")

@@ -27,8 +27,11 @@ from worker_agent.common.link.frames import FrameProtocol
 from worker_agent.common.protocol.requests import R, Request, Response
 
 ENDPOINT_VARIABLE = "TASK_EXECUTOR_ENDPOINT"
-"""Holds "PORT:TOKEN". The handler process connects on loopback, which works on every platform, and sends the token.
-The first frame that it receives is a `CodeSnapshot.content`, and tells it to import the app."""
+"""The environment variable that tells a handler process how to reach the executor, as "PORT:TOKEN".
+
+The process connects on loopback, which works on every platform, and sends the token. The first frame that it receives
+is a `CodeSnapshot.content`, and tells it to import the app.
+"""
 FRAME_BYTES_MAX = 64 << 20
 
 CALL, NOTE, RETURN, RAISE, INTERRUPT = range(5)
@@ -124,7 +127,7 @@ class RuntimeChannel(FrameProtocol):
         return reply
 
     def note(self, request: Request[Any], key: int) -> asyncio.Future[Any]:
-        """Like `call`, without a reply. Return a future that is done."""
+        """Send a one-way request, which gets no reply. Return a future that is already done."""
         self._send(NOTE, next(self._numbers), request, key)
         return self._done
 
@@ -232,7 +235,7 @@ class RuntimeChannel(FrameProtocol):
 
 
 def resolved(result: object) -> asyncio.Future[Any]:
-    """Return a future that has its result."""
+    """Return a future that is already done, with `result` as its value."""
     future = asyncio.get_running_loop().create_future()
     future.set_result(result)
     return future

@@ -40,18 +40,18 @@ RunResult: TypeAlias = tuple[HandlerResult, Changes]
 
 @dataclass(frozen=True, kw_only=True)
 class PoolNeeds:
-    """What an app asks of each instance for one pool."""
+    """The slots and processes that an app needs on each instance for one pool."""
 
     slots: int
-    """The app's number if it `is_sized`. Otherwise the fewest that an elastic pool keeps."""
+    """The number of slots that the app has set, if `is_sized`. Otherwise the minimum that the elastic pool keeps."""
     processes: int
-    """0 if the pool shares its processes with others."""
+    """The number of handler processes dedicated to the pool, or 0 if it shares processes with other pools."""
     is_sized: bool
     """Whether the app has set its slots or its processes."""
     batch_slots: int
-    """Enough for two of its largest batches."""
+    """The number of slots needed to fill two of the pool's largest batches."""
     plain_tasks: list[str]
-    """The tasks of which each attempt takes a thread."""
+    """The names of the pool's tasks with synchronous handlers. Each of their attempts occupies an OS thread."""
 
 
 class Load(Request[tuple[str, dict[str, PoolNeeds]]]):
@@ -70,7 +70,7 @@ class CodeSnapshot:
     main: str
     """The file of the app's module."""
     content: str
-    """Opaque to the worker, which must not parse what application code has written."""
+    """The serialized snapshot. It is opaque to the worker, which must not parse what application code has written."""
     framework_version: str
     """The release of this framework that the process has imported."""
     libraries: dict[str, str]
@@ -89,7 +89,10 @@ class Start(Request[None]):
 
 
 class RunAttempt(Request[tuple[RunResult, bool]]):
-    """Run an attempt, and also return whether it has logged. `number` identifies it in other requests and its log."""
+    """Run an attempt. Return its result, and whether it has written any log lines.
+
+    `number` identifies the attempt in other requests and in its log records.
+    """
 
     number: int
     invocation: Invocation
@@ -102,13 +105,17 @@ class Cancel(Request[None]):
 
 
 class HandleTimeout(Request[tuple[float, str]]):
-    """See `Replay.handle_timeout`."""
+    """Tell an attempt that its task's timeout has expired. See `Replay.handle_timeout`.
+
+    Return the seconds left on its running steps' own timeouts, and the name of a running step that must not be
+    repeated, or "".
+    """
 
     number: int
 
 
 class AnnounceMessage(Request[None]):
-    """Tell an attempt about a newer message; see `Inbox.interrupt`."""
+    """Ask an attempt to stop for a newer message of its user, as soon as that is safe. See `Inbox.interrupt`."""
 
     task_id: str
     attempt: int
@@ -131,11 +138,18 @@ class ForgetUser(Request[None]):
 class CollectMetrics(
     Request[tuple[list[tuple[str, str, float, int]], list[tuple[str, str, int]], list[tuple[str, str, str]]]]
 ):
-    """Return the events since the last call, the gauges, and the new notes."""
+    """Return the process's metrics as three lists.
+
+    They hold (pool, metric, total, count) for the values recorded since the last call, (pool, metric, value) for the
+    current gauges, and (pool, metric, cause) for the causes noted since the last call.
+    """
 
 
 class CollectLatencies(Request[tuple[list[tuple[str, str, str, int, int]], list[tuple[int, float]]]]):
-    """Return the latencies since the last call, and the number and `started_s` of each attempt that started since."""
+    """Return the latency histograms and the starts of attempts since the last call.
+
+    The first list holds (metric, pool, class, bucket, count), and the second (`RunAttempt.number`, `started_s`).
+    """
 
 
 class Ping(Request[None]):
@@ -150,21 +164,21 @@ class CheckDependencies(Request[dict[str, str]]):
 
 @dataclass(frozen=True, kw_only=True)
 class ModelVerdict:
-    """The outcome of a trial's call to a model."""
+    """The outcome of a test call to a model, which is made while a new release is tried out."""
 
     model: str
     problem: str = ""
-    """Empty if it has answered."""
+    """Why the call failed, or "" if the model answered."""
     is_rejected: bool = False
     """Whether the problem stops a deployment."""
 
 
 class CallChangedModels(Request[list[ModelVerdict]]):
-    """Call each model of [llm] whose name, key or address differs from that of the version that serves."""
+    """Make a test call to each model in [llm] whose name, API key or URL differs from the serving app version's."""
 
     previous_llm: LlmSettings
     previous_variables: dict[str, str]
-    """Only those that differ. One that was not set is empty."""
+    """The serving version's values of the environment variables that have changed. One that was not set is ""."""
     serves_all_pools: bool
     is_model_named: bool = False
     """Whether the release sets `llm.model`, even if to its default."""
@@ -196,19 +210,19 @@ class RawRequest:
 
 
 class VerifyWebhook(Request[str]):
-    """Return a request's id. Raises Forbidden if it is not genuine."""
+    """Authenticate a webhook request, and return its id. Raises Forbidden if it is not genuine."""
 
     request: RawRequest
 
 
 class RouteWebhook(Request[tuple[Routed | None, Reply | None]]):
-    """Return either the task of a verified request, or its reply."""
+    """Return either the task to submit for a verified webhook request, or the HTTP response to send instead."""
 
     request: RawRequest
 
 
 class AnswerWebhook(Request[Reply]):
-    """Return the reply to a request whose task is durable. `result` is JSON."""
+    """Return the HTTP response to a webhook request whose task is stored. `result` is the task's result as JSON."""
 
     request: RawRequest
     task_id: str
@@ -217,7 +231,10 @@ class AnswerWebhook(Request[Reply]):
 
 
 class AdmitCall(Request[AdmittedCall]):
-    """Return whose call a verified WebSocket carries. The request's body is its first message. Raises Forbidden."""
+    """Authenticate the voice call on a verified WebSocket, and return its user and task. Raises Forbidden.
+
+    The request's body is the WebSocket's first message.
+    """
 
     request: RawRequest
 

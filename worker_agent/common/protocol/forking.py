@@ -8,12 +8,15 @@ from worker_agent.common.protocol.settings import SdkSettings
 
 HANDLER_MODULE = "worker_agent.handler.main"
 SERVER_MODULE = "worker_agent.handler.fork"
-"""As long as HANDLER_MODULE, which a forked process writes over it in its command line."""
+"""The module that a fork server runs.
+
+Its name must have the same length as HANDLER_MODULE, with which a forked process overwrites it in its command line.
+"""
 PACKET_BYTES_MAX = 1 << 18
 
 
 class Prepare(msgspec.Struct):
-    """Import the libraries. This is the first message."""
+    """Ask the fork server to import the libraries that its children will share. This is the first message."""
 
     sdk: SdkSettings
     release_root: str
@@ -26,9 +29,9 @@ class Fork(msgspec.Struct, tag=True):
 
     run_id: str
     variables: dict[str, str]
-    """To add to the server's."""
+    """The environment variables that the new process gets in addition to the fork server's."""
     is_new_version: bool
-    """Whether it reads the app from the disk, which may now need other libraries."""
+    """Whether the new process loads the app from disk. That code may need other libraries than the server imported."""
 
 
 class Reap(msgspec.Struct, tag=True):

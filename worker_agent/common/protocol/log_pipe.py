@@ -19,18 +19,18 @@ from pydantic import TypeAdapter
 LINE_CHARS_MAX = 8_192
 _MARK = b"\0log"
 _RECORD_BYTES_MAX = 8 * LINE_CHARS_MAX
-"""JSON needs at most six bytes for a character."""
+"""The size at which the reader stops buffering an incomplete record. JSON needs at most six bytes per character."""
 
 
 class Notice(IntEnum):
-    """What a record may say about its attempt instead of a line."""
+    """A status code about an attempt, which a log record can carry in place of text."""
 
     HOLDS_LOOP = 1
-    """See loop_holder.py."""
+    """The attempt's code is blocking the process's event loop. See loop_holder.py."""
 
 
 class PipedLine(NamedTuple):
-    """A line of the attempt with this `RunAttempt.number`. A `text` of None follows its last line."""
+    """One log record of the attempt whose `RunAttempt.number` is `number`. A `text` of None ends the attempt's log."""
 
     number: int
     unix_ms: int
@@ -41,7 +41,7 @@ _parse = TypeAdapter(PipedLine).validate_json
 
 
 class LogWriter:
-    """The handler process's end. Thread-safe."""
+    """Writes log records to the output pipe, in a handler process. Thread-safe."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
@@ -64,7 +64,7 @@ class LogWriter:
 
 
 class LogReader:
-    """The executor's end. Pure."""
+    """Separates log records from a handler process's other output, in the executor. Pure."""
 
     def __init__(self) -> None:
         self._unfinished = b""

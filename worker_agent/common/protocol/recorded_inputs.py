@@ -25,14 +25,14 @@ from worker_agent.common.protocol.requests import (
 )
 
 INPUT_BYTES_MAX = 128 << 10
-"""Per failed attempt. Later answers are left out, so a replay stops there."""
+"""The most bytes of replies that are stored per failed attempt. Later ones are left out, so a replay stops there."""
 _OVERHEAD_CHARS = 64
 _READS = (ReadState, ReadLog, ReadKeys, ListSchedules, ListBlobs)
 RECORDED = (*_READS, Submit, CheckSubmission)
 
 
 def question(request: Any) -> tuple[Any, ...]:
-    """Return what identifies a request of a `RECORDED` type in a replay."""
+    """Return the key under which a replay looks up the reply to a request of a `RECORDED` type."""
     if isinstance(request, Submit | CheckSubmission):
         return type(request).__name__, request.submission.name, request.submission.idempotency_key
     # Transactions are numbered anew in each attempt.
@@ -40,13 +40,16 @@ def question(request: Any) -> tuple[Any, ...]:
 
 
 class InputRecorder:
-    """Collects the answers of one attempt."""
+    """Collects the replies to one attempt's reads and submissions since its last commit."""
 
     def __init__(self) -> None:
         self._answers: list[tuple[tuple[Any, ...], object]] = []
         self._chars = 0
         self._log_ends: dict[str, int] = {}
-        """The end of each log that an adapter reads without journaling it. A replay fetches the log up to there."""
+        """By state key, the end position of each log that an adapter reads without journaling it.
+
+        A replay fetches the log up to that position.
+        """
 
     def observe(self, request: object, answer: object) -> None:
         """Record a served request and its reply, if `clusterctl replay` needs them."""
@@ -74,7 +77,7 @@ class InputRecorder:
 
 
 def decode_inputs(text: str) -> dict[tuple[Any, ...], deque[Any]]:
-    """Return the answers to each `question`, in order."""
+    """Parse the output of `InputRecorder.encode`. Return the replies by their `question` key, oldest first."""
     answers = defaultdict[tuple[Any, ...], deque[Any]](deque)
     for asked, answer in map(json.loads, text.splitlines()):
         answers[tuple(asked)].append(answer)

@@ -50,23 +50,28 @@ class Invocation(NamedTuple):
     is_shared: bool = False
     """Whether the process may run other attempts meanwhile."""
     task_class: str = ""
-    """Such as "P0"."""
+    """The task's priority class, such as "P0"."""
     patience_s: float = 1.0
-    """How long a replay may be blocked by an unmatched entry before its task is paused."""
+    """How many seconds a replay may wait for the handler to repeat a recorded call before the task is paused."""
     was_paused: bool = False
-    """Whether a replay that has run out of patience should `Linger` first."""
+    """Whether a blocked replay waits beyond `patience_s`, with `Linger`. Set after a pause, and in a rehearsal."""
     thread: str = ""
     thread_position: int = 0
-    """For a turn: its thread, and the position of its message there."""
+    """The position of the turn's user message in `thread`. Both fields are set only for a turn."""
     accepted_differences: tuple[str, ...] = ()
-    """The ids of the differences despite which an operator lets the recorded replies and answers stand, in this
-    attempt. What earlier attempts have accepted is in the journal."""
+    """The ids of the mismatches between code and journal (`Difference`) that an operator accepts for this attempt.
+
+    The recorded replies and answers are used despite them. Those accepted in earlier attempts are in the journal.
+    """
     is_same_code: bool = False
-    """Whether this very code has written the journal, so that only the system messages of a model call may differ."""
+    """Whether the journal was written by the same code that runs now.
+
+    If so, a model call may differ from the recorded one only in its system messages.
+    """
     is_rehearsal: bool = False
     """Whether this replay only forecasts what the next attempt would do."""
     app_version: str = ""
-    """The version that runs it, or "" outside a worker."""
+    """The version of the app that runs the attempt, or "" outside a worker."""
 
 
 @dataclass(frozen=True)
@@ -81,17 +86,20 @@ class Submission:
     deadline_s: float
     timeout_s: float
     idempotency_key: str
-    """Unique only within the parent task. The runtime adds the parent's key."""
+    """The key that deduplicates the submission within the parent task. The runtime adds the parent's key."""
     trace_context: dict[str, str]
     generation: int | None = None
-    """For another user: when the handler first asked for it, so that a replay cannot undo that user's erasure."""
+    """For a task of another user: when the handler first submitted it, in Unix milliseconds.
+
+    It keeps a replay from undoing a later erasure of that user.
+    """
     is_detached: bool = False
-    """It continues if its parent is cancelled."""
+    """Whether the child task continues if its parent is cancelled."""
     is_awaited: bool = False
-    """The parent waits for it, so it is of no use after the parent's deadline."""
+    """Whether the parent waits for the child's result, so that the child is of no use after the parent's deadline."""
     thread: str = ""
     message: dict[str, Any] | None = None
-    """For a turn: its thread, and the fields of the user's message."""
+    """The fields of the user's message to add to `thread`. Both are set only for a turn."""
 
 
 @dataclass
@@ -114,9 +122,9 @@ class Changes:
     writes: dict[str, str | None] = field(default_factory=dict)
     """State values as JSON; None deletes the key."""
     size_bytes: int = 0
-    """The total, which must fit one write."""
+    """The total size of the changes, which must fit one write."""
     logs: dict[str, LogChange] = field(default_factory=dict)
-    """A key that is also in `writes` is deleted first."""
+    """The appends and trims of logs, by state key. A key that is also in `writes` is deleted first."""
     deleted: dict[str, None] = field(default_factory=dict)
     """The keys of `writes` that were deleted at some point, and so may change between a value and a log."""
     frees_space: bool = False
@@ -126,7 +134,7 @@ class Changes:
     schedules: dict[str, str | None] = field(default_factory=dict)
     """Hex-encoded ScheduleDefinitions by name; None deletes the schedule."""
     children: dict[str, Submission] = field(default_factory=dict)
-    """Delayed children by id."""
+    """The delayed child tasks to submit with the commit, by task id."""
 
     @property
     def is_empty(self) -> bool:
@@ -139,9 +147,9 @@ class ReadState(Request[str | None]):
 
     key: str
     is_fresh: bool = False
-    """Read it anew, and do not let later reads or the commit depend on the answer."""
+    """Whether to read the latest value, without letting later reads or the commit depend on it."""
     transaction: int = 0
-    """Read it for the `Transact` with this number, apart from the handler's other reads."""
+    """The number of the `Transact` that the read belongs to, or 0. Each transaction's reads are tracked separately."""
 
 
 class ReadLog(Request[str | None]):
@@ -224,13 +232,13 @@ class WriteBrowserProfile(Request[None]):
 
 
 class CacheVersion(Request[tuple[int | None, CacheTuning]]):
-    """See `Versions.cache_version`."""
+    """Return a cache key's current version, or None if it is unavailable, and the cache tuning to apply."""
 
     key: str
 
 
 class CacheInvalidate(Request[tuple[int, CacheTuning]]):
-    """See `Versions.cache_invalidate`."""
+    """Invalidate a cache key by giving it a version that it never had. Return that version and the cache tuning."""
 
     key: str
 
@@ -271,38 +279,49 @@ class Checkpoint(NamedTuple):
 
     key: str
     root: str
-    """Empty while there are no files."""
+    """The reference to the root of the stored files, or "" while there are no files."""
     task_id: str
     attempt: int
 
 
 class Append(Request[int | None]):
-    """Append entries atomically, in call order. Wait until they are durable, unless all are output or retractions.
+    """Append journal entries atomically, in call order.
 
-    Return what `StartStep` would return at that moment, or None if the next step has to ask.
+    Wait until they are durable, unless all are output or retractions.
+
+    Return what `StartStep` would return at that moment, or None if the next step must send its own `StartStep`.
     """
 
     entries: list[JournalEntry]
     is_lazy: bool = False
-    """Return None at once, without suspending the caller, and raise nothing."""
+    """Whether to skip the wait: the call then returns None without suspending the caller, and raises nothing."""
     is_progress: bool = False
     """Whether an entry is a finished step, from which `timeout_s` and `attempts_max` count again."""
     logs: dict[str, list[str]] = msgspec.field(default_factory=dict)
-    """What to append to the user's logs in the same write."""
+    """The entries to append to the user's logs in the same write, by state key."""
     values: dict[str, str | None] = msgspec.field(default_factory=dict)
-    """What to put or delete in it, as in `Changes.writes`."""
+    """The state values to store in the same write, as JSON by key. None deletes the key."""
     checkpoint: Checkpoint | None = None
 
 
 class StartStep(Request[int]):
-    """Return `Now` if a step's function may run, or 0 if the worker is stopping. Raises TaskCancelled."""
+    """Ask whether a step's function may run. Raises TaskCancelled.
+
+    Return the cluster's time in Unix milliseconds if it may, or 0 if the worker is stopping.
+    """
 
     frees_space: bool = False
-    """As in `Changes`. Without it, a task that cannot commit because its user is full ends here."""
+    """Whether the uncommitted changes delete or trim anything.
+
+    If not, and the user's storage is full, the task ends here, because it could not commit.
+    """
 
 
 class Linger(Request[None]):
-    """Return when a blocked replay should give up. Until then it holds no slot, and makes way for any other task."""
+    """Give a blocked replay more time to repeat a recorded call, and return when it should give up.
+
+    Meanwhile the attempt holds no slot, and yields to any other task.
+    """
 
 
 class Now(Request[int]):
@@ -310,22 +329,22 @@ class Now(Request[int]):
 
 
 class Commit(Request[None]):
-    """Append entries. Commit changes atomically with the last one, and forget what has been read."""
+    """Append journal entries, and commit `changes` atomically with the last one. Later reads see current state."""
 
     changes: Changes
     entries: list[JournalEntry]
     is_early: bool = False
-    """Whether it only precedes an action, so that the limits of a turn do not start anew."""
+    """Whether the commit only saves the changes ahead of an action. Such a commit does not reset the turn's limits."""
 
 
 class Transact(Request[bool]):
-    """Store changes with an entry, if all that was read for this number is unchanged. Return whether it was."""
+    """Commit `changes` and `entry` if nothing that transaction `number` read has changed. Return whether it did."""
 
     number: int
     changes: Changes
     entry: JournalEntry
     refusal: JournalEntry
-    """What to store otherwise."""
+    """The journal entry to store in place of `entry` and `changes` if there is a conflict."""
 
 
 class ForgetReads(Request[None]):
@@ -360,7 +379,7 @@ class Wakeup:
 
     now_unix_ms: int
     signals: list[Signal]
-    """The oldest pending signal of each awaited name that the wait admits."""
+    """For each awaited signal name, the oldest pending signal that the wait accepts."""
     must_suspend: bool = False
     """The handler should raise Suspended. The task then runs again when the wait's condition holds."""
 
@@ -370,14 +389,14 @@ class Wait(Request[Wakeup]):
 
     activity: Activity
     until_unix_ms: int
-    """0 for none."""
+    """The time at which the wait ends, or 0 for no time limit."""
     signals: list[str]
     children: list[str]
     """The tasks whose results are awaited through `Result`."""
     since_unix_ms: int = 0
     """When the latest wait for a time or a signal began."""
     senders: list[str] = msgspec.field(default_factory=list)
-    """See WakeCondition in task.proto."""
+    """Who may send each signal, as "SIGNAL SENDER" items. A signal without any may come from anybody but the user."""
 
 
 class DropSignals(Request[None]):
@@ -397,32 +416,32 @@ class ReserveOutcome(NamedTuple):
     """The reply to `ReserveTokens`."""
 
     reservation_id: str
-    """Empty if the call is throttled. The other fields then say why."""
+    """The id of the new reservation, or "" if the call is throttled. The other fields then say why."""
     delay_s: float = 0
     reason: str = ""
     budget_renews_unix_ms: int = 0
-    """See `Throttled`."""
+    """When the budget renews, if the call is throttled by a used-up daily or monthly budget. Otherwise 0."""
 
 
 class ReserveTokens(Request[tuple[str, float, str, int]]):
-    """Return the fields of a `ReserveOutcome`."""
+    """Reserve tokens and money against the quotas, before a paid call. Return the fields of a `ReserveOutcome`."""
 
     tokens: float
     cost_usd: float | None
-    """What to hold while the call runs."""
+    """The estimated cost to reserve along with `tokens` while the call runs, or None if the price is unknown."""
     usage: Usage
-    """What must fit the limits, and what to charge if nothing more is heard of the call."""
+    """The usage that must fit the limits. It is charged if the reservation is never updated or settled."""
     model: str
     record: ModelCall | None
-    """What to put in the journal then."""
+    """The record of the call to add to the journal if the reservation is never settled."""
     frees_space: bool = False
-    """As in `StartStep`."""
+    """Whether the uncommitted changes delete or trim anything. If not, a user's full storage ends the task here."""
     is_sent: bool = False
-    """The call has been made already, so no limit refuses it."""
+    """Whether the call has been made already, in which case no limit refuses it."""
     is_model_call: bool = True
-    """If not, as for an SMS, only the limits in money apply."""
+    """Whether the reservation is for a model call. For anything else, such as an SMS, only the cost limits apply."""
     usage_max: Usage | None = None
-    """The most that the call can use, which its user's budgets hold."""
+    """The most that the call can use. This amount is reserved in the user's budgets."""
 
 
 class ReportUsage(Request[None]):
@@ -433,13 +452,19 @@ class ReportUsage(Request[None]):
 
 
 class SettleTokens(Request[None]):
-    """Close a reservation and charge what was used, even in a stopped attempt. Without an id, only record."""
+    """Close a reservation and charge the actual usage, even in a stopped attempt.
+
+    If `reservation_id` is empty, the call is only recorded.
+    """
 
     reservation_id: str
     usage: Usage
     record: ModelCall | None
     is_still_read: bool = False
-    """The call was stopped, and `usage` is provisional. Before it replies, the executor sends `ReadStoppedCall`."""
+    """Whether the call was stopped but its response is still being read, so that `usage` is provisional.
+
+    The executor then gets the final usage with `ReadStoppedCall` before it replies.
+    """
 
 
 class AwaitProvider(Request[bool]):
@@ -449,7 +474,7 @@ class AwaitProvider(Request[bool]):
     """
 
     call: int
-    """Tells apart the attempt's calls that wait."""
+    """A number that identifies the model call among the attempt's waiting calls."""
     error: str
     delay_s: float
     failed_s: float
@@ -457,7 +482,7 @@ class AwaitProvider(Request[bool]):
 
 
 class EndProviderWait(Request[None]):
-    """Say that a call of `AwaitProvider` has had its last try."""
+    """Report that a model call that has waited with `AwaitProvider` will not be retried again."""
 
     call: int
 
@@ -493,14 +518,20 @@ class TakePending(Request[list[tuple[str, str]]]):
 
 
 class StopForMessage(Request[None]):
-    """End the attempt as interrupted. The task starts again at once, or `steps_aside` to the end of its line."""
+    """End the attempt because a newer message has interrupted it.
+
+    The task restarts at once or, if `steps_aside` is set, moves behind the serial tasks that are queued after it.
+    """
 
     message_id: str
     steps_aside: bool
 
 
 class OpenBlob(Request[tuple[str, bool]]):
-    """See `BlobStore.open` and `TaskBlobs`. In all blob requests, a `user` of None is the task's own."""
+    """Start a blob upload. Return the blob's id, and whether its content is already stored completely.
+
+    In all blob requests, a `user` of None means the task's own user. See `BlobStore.open` and `TaskBlobs`.
+    """
 
     user: str | None
     digest: str
@@ -561,7 +592,7 @@ class StopSandbox(Request[str]):
 
 
 class UseNetwork(Request[None]):
-    """Count traffic of a proxy, and wait until the user is within the rate."""
+    """Count bytes that a proxy has transferred for the user, and wait until the user is within the bandwidth limit."""
 
     size_bytes: int
 
@@ -580,7 +611,10 @@ class ReportResident(Request[int]):
 
 
 class ConfirmLease(Request[float]):
-    """Wait until no other copy of the attempt's resident can reach the network. Return for how many seconds."""
+    """Wait until no other copy of the attempt's resident can reach the network.
+
+    Return the number of seconds for which that is guaranteed.
+    """
 
 
 SandboxRequest: TypeAlias = StartSandbox | FreezeSandbox | StopSandbox

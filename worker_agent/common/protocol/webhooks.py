@@ -5,12 +5,15 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 BODY_BYTES_MAX = 256 << 10
-"""Bodies are read before the sender is known, and a port has up to 512 such connections: 128 MiB in all."""
+"""The largest body of a webhook request.
+
+Bodies are read before the sender is authenticated, and a port has up to 512 such connections: 128 MiB in all.
+"""
 
 
 @dataclass(frozen=True)
 class Routed:
-    """A `Submit` in the form that crosses to the worker."""
+    """The task to submit for a webhook request: the app's `Submit`, in the form that is sent to the worker."""
 
     name: str
     arguments: str
@@ -23,17 +26,17 @@ class Routed:
 
 @dataclass(frozen=True)
 class AdmittedCall:
-    """A call whose caller has proved who they are."""
+    """A voice call whose caller has been authenticated."""
 
     user: str
     task: str
-    """The task that takes the turns."""
+    """The name of the task that answers each of the caller's messages."""
     after: int
-    """The events of the user's thread after this position are spoken."""
+    """The position in the user's thread after which events are spoken to the caller."""
     greeting: str
     """What to say first. May be empty."""
     ticket_ms: int = 0
-    """When its ticket was issued, in Unix milliseconds."""
+    """When the ticket that authenticated the call was issued, in Unix milliseconds."""
 
 
 @dataclass(frozen=True)
@@ -42,7 +45,7 @@ class Reply:
 
     body: str = ""
     content_type: str = "text/plain"
-    """Without a charset, which is always UTF-8."""
+    """The body's media type, without a charset parameter. The charset is always UTF-8."""
     status: int = 200
 
 

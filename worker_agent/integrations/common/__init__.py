@@ -1,1 +1,1 @@
-"""What the adapters for Pydantic AI and the OpenAI Agents SDK share. Nothing here imports a framework."""
+"""Code shared by the adapters for Pydantic AI, the OpenAI Agents SDK and LangGraph. It imports no framework."""

@@ -1,4 +1,4 @@
-"""Ask a person before a tool runs, or have their page run it."""
+"""Ask a person to approve a tool call, or have the user's web page run a front-end tool."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from worker_agent.sdk.steps import Step
 T = TypeVar("T")
 
 DENIED = "This tool call was not approved."
-"""It names nobody, because staff or a timeout may have decided."""
+"""The result text of a denied tool call. It does not say who denied it, since staff or a timeout may have decided."""
 
 
 class ApprovalRequest(NamedTuple):
@@ -47,7 +47,7 @@ Approver = Callable[[Context, ApprovalRequest], Awaitable[object]]
 
 
 def as_shown(value: object) -> object:
-    """Return a question's JSON value for the task's output, with its invisible characters marked as in its approval."""
+    """Return a JSON value with its invisible characters made visible, as in an approval, for the task's output."""
     text = json.dumps(value, default=str, skipkeys=True)
     shown = reveal_in_json(text)
     return value if shown == text else json.loads(shown)
@@ -127,7 +127,10 @@ async def decide(
     turn: TurnLog | None,
     transcript: ToolCallTracker | None,
 ) -> list[str | None]:
-    """Ask about all calls at once, and return None or a denial for each. `run` is the token of the agent's run."""
+    """Request approvals for all tool calls concurrently. Return for each None if approved, or the denial's text.
+
+    `run` is the random token that identifies the agent's run; see `draw_token`.
+    """
 
     async def ask(request: ApprovalRequest) -> str | None:
         with Adapter(ctx).acting_for_handler():

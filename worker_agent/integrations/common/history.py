@@ -42,9 +42,12 @@ from worker_agent.sdk.adapter import Adapter, Appends, Events
 from worker_agent.sdk.context import Context
 
 PIECE_CHARS_MAX = 256 << 10
-"""Escaping can double a piece, and an entry holds 1 MiB."""
+"""The most characters of JSON in one log entry. A larger entry is split into pieces of this size.
+
+Escaping can double a piece, and an entry holds 1 MiB.
+"""
 PAGE_ENTRIES = 100
-"""How far a turn of a thread reads back at a time. A turn without tools has two entries."""
+"""The number of entries per page when a turn reads the log backwards. A turn without tools has two entries."""
 
 Json = dict[str, Any]
 
@@ -69,13 +72,13 @@ class Format(NamedTuple):
 
 
 class Conversation(NamedTuple):
-    """What a log holds."""
+    """The messages and the state that were read from a `MessageLog`."""
 
     messages: list[Any]
-    """Oldest first. The open tool calls of unfinished turns are given results."""
+    """The framework's messages, oldest first. The open tool calls of unfinished turns are given results."""
     state: Json
     source: ConversationSource | None
-    """Set if it is the conversation of the task's thread, or a chat client's."""
+    """Marks the messages as a conversation that `Fitting` may shorten. Set for the task's thread or a chat client."""
 
 
 @dataclass
@@ -111,13 +114,13 @@ class _LogReader:
     def __init__(self, log: MessageLog) -> None:
         self._log = log
         self.turns: dict[object, TurnLog | None] = {}
-        """In the order of their starts. None stands for the removal of the message before it."""
+        """The turns by id, in the order of their starts. A None value is a "pop" of the message before it."""
         self.state: Json = {}
         self._turn_ids_by_run: dict[str, str] = {}
         self.since = 0
-        """See `ThreadWindow.load`."""
+        """The thread position from which turns that the log lacks come from the transcript (`ThreadWindow.load`)."""
         self._position = 0
-        """That of the latest turn. A task outside the thread adds its messages to that turn."""
+        """The thread position of the latest turn. A task outside the thread adds its messages to that turn."""
 
     def take(self, entry: Json) -> None:
         """Apply the next entry."""
@@ -157,18 +160,18 @@ class _LogReader:
 
 
 class MessageLog:
-    """Stores messages as JSON."""
+    """An agent's conversation, stored as JSON entries in one log of the user's state."""
 
     def __init__(self, ctx: Context, key: str, form: Format) -> None:
         self.adapter = Adapter(ctx)
         own_key = self.adapter.history_key(key)
         self.key = own_key or key
         self._is_kept = own_key is not None
-        """False for a task that must leave no history."""
+        """Whether messages are stored at all. It is false for a task that must leave no history."""
         self.form = form
         self._counts = _turn_counts.setdefault(ctx, Counter())
         self.is_in_thread = bool(ctx.thread and self.key.startswith(ctx.thread.key("")))
-        """Whether it belongs to the thread of which the task is a turn."""
+        """Whether the task is a turn of a thread, and the log's key belongs to that thread."""
 
     async def read(self) -> Conversation:
         """Return the conversation. In a thread, that is what its history keeps of it."""
@@ -262,7 +265,7 @@ class MessageLog:
             await state.trim(self.key, before=max(0, end - 1) if self.is_in_thread else end)
 
     async def write(self, name: str, place: object, make_entry: Callable[[], Json], *, events: Events = ()) -> Any:
-        """Store an entry in a step of its own. Return the turn that it names."""
+        """Append the entry from `make_entry` in a step of its own. Return the entry's turn id, if it has one."""
         step = self.adapter.step_name
         if step:
             raise PermanentError(
@@ -304,9 +307,9 @@ class TurnLog:
     state: Callable[[], Json] = dict
     """Returns the state that the turn has changed so far."""
     base: Json | None = None
-    """The state at its start, if it has read that."""
+    """The conversation's whole state at the turn's start, or None if the turn has not read it."""
     position: int = 0
-    """Of a turn that was read: its position in the thread."""
+    """The turn's position in the thread. It is set only for a turn that was read from the log."""
     id: str = ""
     messages: list[Json] = field(default_factory=list)
     results: Json = field(default_factory=dict)

@@ -8,11 +8,11 @@ from coordinator.common.model.errors import InvalidRequest
 from worker_agent.sdk.context import current_context
 
 OUTPUT_BYTES_MAX = 20_000
-"""Of each stream. All of it goes into every later prompt."""
+"""The most bytes that the tool returns of stdout, and of stderr. All of that goes into every later prompt."""
 
 
 def make_shell(timeout_s: float, env: Mapping[str, str] | None) -> Callable[[str], Awaitable[str]]:
-    """Return the tool's function. The workspace must be open around its step."""
+    """Return the function of a tool that runs bash commands. The workspace must be open around the tool's step."""
 
     async def shell(command: str) -> str:
         """Run a bash command in a sandbox, and return its output. Files in the working directory are kept.

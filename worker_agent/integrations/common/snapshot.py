@@ -48,11 +48,13 @@ _ATOMS = (NoneType, str, bytes, bytearray, int, float, Decimal, date, time, time
 _SKIPPED = ("__dict__", "__weakref__", "__pydantic_fields_set__")
 _MISSING = object()
 _IS_DATA = object()
-"""Ends the path at which a snapshot says whether an object holds nothing but data."""
+"""A sentinel path element: `snapshot[*path, _IS_DATA]` says whether the object at `path` holds nothing but data."""
 
 
 def snapshot(root: object, like: Snapshot | None = None) -> Snapshot:
-    """Return each part of an object by its path. The only part of a set or a buffer is a copy of it.
+    """Return an object and the values nested in it, by their paths of attribute names, keys and indexes.
+
+    A set or a bytearray has a single nested value: an immutable copy of itself.
 
     Args:
         like: The earlier snapshot that this one is to be compared with. Both then cover the same fields of an object,
@@ -93,7 +95,7 @@ def _has_fields(value: object) -> bool:
 
 
 def holds_only_data(root: object) -> bool:
-    """Return whether a value has no resource at any depth."""
+    """Return whether a value is plain data at every depth, without a resource such as a socket or a function."""
     seen: set[int] = set()
     found = [root]
     for value in found:  # The list grows on the way.
@@ -112,7 +114,7 @@ def holds_only_data(root: object) -> bool:
 
 
 def _recorded_fields(value: object, *, is_root: bool, is_only_data: bool) -> dict[str, Any]:
-    """Apply the table at the top of this module."""
+    """Return the attributes of an object that a snapshot records, by name. The module's docstring has the rules."""
     attributes = _attributes(value)
     kind: Any = type(value)
     public = {name for name in attributes if not name.startswith("_")}
@@ -127,7 +129,7 @@ def _recorded_fields(value: object, *, is_root: bool, is_only_data: bool) -> dic
 
 
 def left_out(parts: Snapshot) -> Iterator[tuple[tuple[Any, ...], object, object]]:
-    """Yield the path, the owner and the present value of each attribute that a snapshot's objects do not record."""
+    """Yield (path, parent object, current value) for each attribute that a snapshot leaves out of its objects."""
     for path, owner in parts.items():
         if (*path, _IS_DATA) in parts:
             recorded = _recorded_fields(owner, is_root=not path, is_only_data=bool(parts[*path, _IS_DATA]))
@@ -151,7 +153,7 @@ def _annotations(kind: type) -> dict[str, Any]:
 
 
 def changed_slots(before: Snapshot, after: Snapshot) -> dict[Slot, bool]:
-    """Return the outermost slots in which two snapshots differ, and whether each still holds the same object."""
+    """Return the outermost attribute paths at which two snapshots differ, and whether each was changed in place."""
     slots: dict[Slot, None] = {}
     for path in (*after, *before):
         if not _is_same(before.get(path, _MISSING), after.get(path, _MISSING)):
@@ -162,12 +164,12 @@ def changed_slots(before: Snapshot, after: Snapshot) -> dict[Slot, bool]:
 
 
 def slot_of(change: Change) -> Slot:
-    """Return the slot that a change concerns."""
+    """Return the path of attribute names and keys that a change applies to."""
     return tuple(change[0])
 
 
 def describe(root: object, slots: dict[Slot, bool]) -> tuple[list[Change], list[Slot]]:
-    """Return the changes that give slots their present values, and the slots that a replay could not restore.
+    """Serialize the current values at the paths `slots`. Return the changes, and the paths that cannot be restored.
 
     A private slot is never reported as unrestorable, because a client keeps its lazily opened connection in one.
     """
@@ -210,7 +212,10 @@ def _has_nan(value: object) -> bool:
 
 
 def apply(root: object, change: Change) -> None:
-    """Repeat a change, unless its slot's owner is gone. Raises ValueError if the value does not fit its annotation."""
+    """Apply a recorded change to `root`, unless the object that held the changed value is gone.
+
+    Raises ValueError if the value does not fit its annotation.
+    """
     slot, is_in_place, text = change
     old = _value_at(root, slot)
     owner = _value_at(root, slot[:-1])
@@ -234,7 +239,10 @@ def apply(root: object, change: Change) -> None:
 
 
 def unfillable_slot(root: object) -> Slot | None:
-    """Return an attribute that is an empty container for values without a JSON form. Only a tool would fill it."""
+    """Return the path of a public attribute that is an empty container for a type without a JSON form, or None.
+
+    Only a tool would fill such a container, and that change could not be recorded.
+    """
     if not _has_fields(root):
         return None
     for name, value in _attributes(root).items():

@@ -32,11 +32,14 @@ class _Edit(NamedTuple):
 
 
 _edits = WeakKeyDictionary[Context, dict[str, _Edit]]()
-"""The runs that have changed in each attempt, by the names of their recorded values."""
+"""For each attempt, the agent runs whose instructions or history differ from the journal's, by journal value name."""
 
 
 class SwapCheck:
-    """Checks one run. Create it where the run has drawn its `token`. `prompt` and `history` are digests."""
+    """Pauses the task if an agent's run may get the recorded replies of another run with the same prompt.
+
+    Create it where the run has got its `token` from `draw_token`. `prompt` and `history` are digests.
+    """
 
     def __init__(self, ctx: Context, agent_name: str, *, token: str, prompt: str, history: str = "") -> None:
         self._ctx = ctx

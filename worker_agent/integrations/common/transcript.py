@@ -24,7 +24,7 @@ class ToolCallTracker:
     """The calls without a stored result, and whether each has raised. A framework may turn an exception into a
     result."""
     stored_early: set[str] = field(default_factory=set)
-    """See `early_entries`."""
+    """The ids of the calls whose results were stored through `early_entries`, and must not be stored again."""
 
     async def add_message(self, calls: Sequence[ToolCall]) -> None:
         """Store the text emitted so far, with these tool calls, as one assistant message."""
@@ -55,7 +55,7 @@ class ToolCallTracker:
         return events
 
     def early_entries(self, results: Mapping[str, Any]) -> Events:
-        """Return `entries` for a tool that is not a step, to be stored at once so that they outlast a Stop.
+        """Return the result events of a tool that is not a step, to be stored at once in case the turn is stopped.
 
         The calls stay open, because the journals of earlier versions have the step of `add_results` for them.
         """

@@ -24,7 +24,7 @@ class UnrecordedData:
         self._before = self._copy_attributes()
 
     def find_change(self) -> str:
-        """Return the dotted path of an attribute that has changed since, or ""."""
+        """Return the dotted path of an unrecorded attribute that has changed since this copy was made, or ""."""
         for path, after in self._copy_attributes().items():
             earlier = self._before.get(path, {})
             if earlier is None or after is None:

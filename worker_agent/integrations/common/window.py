@@ -24,7 +24,10 @@ from worker_agent.sdk.adapter import Adapter
 
 
 class ThreadWindow(Generic[M]):
-    """The thread's history as one turn has read it. A replay gets the same."""
+    """Merges the thread's history, as one turn has read it, with a framework's stored messages into a prompt.
+
+    A replay reads the same history.
+    """
 
     def __init__(self, adapter: Adapter, history: ThreadHistory, dialect: Dialect[M]) -> None:
         self.history = history
@@ -34,13 +37,13 @@ class ThreadWindow(Generic[M]):
         self._dialect = dialect
         self._turns = {position: turn for turn in history.turns for position in turn.turn_positions}
         self.first_position = min([self.own_position, *self._turns])
-        """That of the oldest turn in the history."""
+        """The thread position of the oldest turn in the history."""
         self._taken_back = {turn.position for turn in history.taken_back}
         self._transcribed: dict[int, list[Json]] = {}
-        """The messages that `load` has read, by their turn."""
+        """The chat messages that `load` has read from the transcript, by the position of their turn."""
         self._since = 0
         self._rewound: list[records.ThreadSpan] = []
-        """What the rewinds cover that `is_superseded` has met."""
+        """A cache of the ranges of positions that were undone by the rewinds which `is_superseded` has looked up."""
 
     @classmethod
     async def read(cls, adapter: Adapter, dialect: Dialect[M]) -> ThreadWindow[M] | None:
@@ -82,8 +85,9 @@ class ThreadWindow(Generic[M]):
         """Read the turns that `arrange` takes from the transcript.
 
         Args:
-            own_positions: The turns in which the framework has taken part.
-            since: The position at which its conversation begins. Earlier turns count only if they are its own.
+            own_positions: The positions of the turns in which the framework has taken part.
+            since: The position at which the framework's conversation begins. Earlier turns count only if they are in
+                `own_positions`.
         """
         self._since = since if self.history.version >= 2 else POSITION_MAX
         turns = []
@@ -177,7 +181,10 @@ class ThreadWindow(Generic[M]):
         return own, transcribed[_reply_start(turn) :]
 
     def _with_ending(self, turn: Turn, own: list[M]) -> tuple[list[M], list[Json]]:
-        """Like `_choose`, for a turn that keeps the framework's messages."""
+        """Return a turn's framework messages without trailing blank replies, and the chat messages to add after them.
+
+        The added ones are unprompted messages, a reply that the model did not write, and the turn's `note`.
+        """
         dialect = self._dialect
         # Some providers refuse an empty message. One without any content is something else, such as a hosted tool.
         if own and dialect.contents(own[-1]):
@@ -200,7 +207,7 @@ class ThreadWindow(Generic[M]):
 
 
 def _reply_start(turn: Turn) -> int:
-    """Return the index of the event after a turn's last result. There begins the reply as the user has got it."""
+    """Return the index in `turn.events` at which the final reply begins: after the last user message or tool result."""
     given = [index for index, each in enumerate(turn.events) if each.type in ("user", "tool")]
     return max(given, default=-1) + 1
 

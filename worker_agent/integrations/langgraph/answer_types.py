@@ -15,11 +15,11 @@ class TypedAnswer(NamedTuple):
 
     interrupt_id: str
     value: str | float | None
-    """None if the message does not have the declared type."""
+    """The message, parsed as the type that the interrupt declares, or None if it does not have that type."""
 
 
 class DenialReason(str):
-    """The text that a client has sent in place of a yes. It is false, so `if interrupt("Pay?"):` does not pay.
+    """The reason that a client has sent with a denial. It is falsy, so `if interrupt("Pay?"):` does not pay.
 
     A checkpoint stores it as a plain string.
     """
@@ -31,13 +31,19 @@ class DenialReason(str):
 
 
 def takes_message(schema: object) -> bool:
-    """Return whether a JSON schema allows only texts and numbers. One that allows `true` is an approval's."""
+    """Return whether a chat message can answer an interrupt, because its schema allows only strings and numbers.
+
+    An interrupt whose schema allows `true` is an approval.
+    """
     options = _options(schema)
     return bool(options) and all(each["type"] in _TYPE_NAMES for each in options)
 
 
 def wants_text(schema: object) -> bool:
-    """Return whether a signal's text is the answer that a schema asks for, and not the reason for a no."""
+    """Return whether a schema allows a string or a number, but no boolean.
+
+    A string in a signal is then the answer itself, and not the reason for a denial.
+    """
     types = {each["type"] for each in _options(schema)}
     return "boolean" not in types and not types.isdisjoint(_TYPE_NAMES)
 

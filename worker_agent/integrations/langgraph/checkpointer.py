@@ -250,11 +250,11 @@ class Checkpointer(BaseCheckpointSaver[int]):
     # The blocking forms, for plain handlers and nodes
 
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
-        """See `aget_tuple`."""
+        """Return the checkpoint that `config` names, or else the latest one. Blocking form of `aget_tuple`."""
         return block_on(self.aget_tuple(config))
 
     def list(self, config: RunnableConfig | None, **options: Any) -> Iterator[CheckpointTuple]:
-        """See `alist`."""
+        """Yield the checkpoints of a thread, or of all the user's threads, newest first. Blocking form of `alist`."""
         found = self.alist(config, **options)
 
         async def following() -> CheckpointTuple | None:
@@ -264,37 +264,37 @@ class Checkpointer(BaseCheckpointSaver[int]):
             yield each
 
     def put(self, *args: Any, **kwargs: Any) -> RunnableConfig:
-        """See `aput`."""
+        """Store a checkpoint. Blocking form of `aput`."""
         return block_on(self.aput(*args, **kwargs))
 
     def put_writes(
         self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
     ) -> None:
-        """See `aput_writes`."""
+        """Store what one node has written since a checkpoint. Blocking form of `aput_writes`."""
         block_on(self.aput_writes(config, writes, task_id, task_path))
 
     def get_transcript(self, *, config: RunnableConfig, ref: _TranscriptRef) -> _Transcript:
-        """See `aget_transcript`."""
+        """Return the messages of a `TranscriptChannel`. Blocking form of `aget_transcript`."""
         return block_on(self.aget_transcript(config=config, ref=ref))
 
     def get_delta_channel_history(self, **options: Any) -> Any:
-        """See `aget_delta_channel_history`."""
+        """Return the writes from which `DeltaChannel`s are rebuilt. Blocking form of `aget_delta_channel_history`."""
         return block_on(self.aget_delta_channel_history(**options))
 
     def delete_thread(self, thread_id: str) -> None:
-        """See `adelete_thread`."""
+        """Delete a thread, if it exists. Blocking form of `adelete_thread`."""
         block_on(self.adelete_thread(thread_id))
 
     def copy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
-        """See `acopy_thread`."""
+        """Replace a thread with a copy of another one, if that exists. Blocking form of `acopy_thread`."""
         block_on(self.acopy_thread(source_thread_id, target_thread_id))
 
     def delete_for_runs(self, run_ids: Sequence[str]) -> None:
-        """See `adelete_for_runs`."""
+        """Delete the checkpoints of these runs in all the user's threads. Blocking form of `adelete_for_runs`."""
         block_on(self.adelete_for_runs(run_ids))
 
     def prune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
-        """See `aprune`."""
+        """Delete the threads' older checkpoints, or all with `strategy="delete"`. Blocking form of `aprune`."""
         block_on(self.aprune(thread_ids, strategy=strategy))
 
 
@@ -313,7 +313,10 @@ def config_of(thread_id: str, namespace: str, checkpoint_id: str) -> RunnableCon
 
 
 def _checkpoints_before(thread: ThreadIndex, end_id: str | None) -> list[Row]:
-    """Return a thread's checkpoints, oldest first. Their ids are compared only if `end_id` is not among them."""
+    """Return a thread's checkpoints before `end_id`, or all if that is None, oldest first.
+
+    The order of storage decides. Ids are compared only if no checkpoint has `end_id`.
+    """
     rows = list(thread.checkpoints.values())
     if not end_id:
         return rows
@@ -337,7 +340,7 @@ async def _read(thread_id: str) -> ThreadIndex:
 
 
 async def _visible(thread: ThreadIndex) -> ThreadIndex:
-    """Hide what a rewind has superseded. It stays stored until the next turn runs the graph."""
+    """Return a thread without the turns that a rewind has undone. They stay stored until a turn runs the graph."""
     adapter = current_adapter()
     if not thread.turns or thread.turns[-1].turn_position == adapter.turn_position:
         return thread

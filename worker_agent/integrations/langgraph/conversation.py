@@ -69,7 +69,10 @@ DIALECT = Dialect[BaseMessage](
 def arrange(
     window: ThreadWindow[BaseMessage], thread: ThreadIndex, checkpoint: Row | None, channels: Mapping[str, Any]
 ) -> set[str]:
-    """Replace the messages that the graph has loaded from `checkpoint`. Return the channels that have changed."""
+    """Replace the messages loaded from `checkpoint` with those that the thread's history keeps.
+
+    Return the names of the channels that have changed.
+    """
     channel = channels.get("messages")
     if not isinstance(channel, BinaryOperatorAggregate | DeltaChannel | TranscriptChannel):
         return set()
@@ -117,7 +120,10 @@ async def end_silence(adapter: Adapter, state: Any) -> None:
 
 
 def _by_turn(messages: Sequence[BaseMessage], last_position: int) -> dict[int, list[BaseMessage]]:
-    """Group messages by their turn, without the notes. Those after the last marked one are of `last_position`."""
+    """Group messages by the position of their turn, leaving out those that are marked NO_TURN.
+
+    The messages after the last one that is marked with a position belong to the turn at `last_position`.
+    """
     positions = [each.response_metadata.get(TURN_KEY) for each in messages]
     marked = [index for index, position in enumerate(positions) if position]
     # A node may have put a message among earlier ones, such as a missing result. It then goes with its neighbours.

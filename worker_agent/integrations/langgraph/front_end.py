@@ -1,4 +1,7 @@
-"""The tools of the user's page. A call interrupts the graph, and graph.py resumes it with the page's result."""
+"""Front-end tools, which run in the user's web page.
+
+A call interrupts the graph, and graph.py resumes it with the page's result.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from langgraph.types import interrupt
 from worker_agent.sdk.front_end import FrontEnd
 
 FRONT_END_CALL = {"type": "front_end_call"}
-"""The value of such an interrupt."""
+"""The value of the interrupt with which a front-end tool waits for its result from the user's web page."""
 
 
 def front_end_tools(front_end: FrontEnd | None) -> list[BaseTool]:

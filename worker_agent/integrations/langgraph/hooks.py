@@ -56,7 +56,9 @@ def _wrap_method(owner: type, name: str, wrapper: Callable[..., Any]) -> None:
 
 
 def _wrap_interrupt() -> None:
-    """Show each question to its `Asker`. LangGraph itself drops the value of an `interrupt()` that has an answer.
+    """Patch `interrupt()` to pass each question to the current `Asker`, which checks that it has not changed.
+
+    LangGraph itself drops the value of an `interrupt()` that has an answer.
 
     Apps have imported that function by name already, so it must stay the same object, and gets another body.
     """
@@ -78,7 +80,7 @@ def _wrap_interrupt() -> None:
 
 @contextmanager
 def _checking_questions(run: GraphRun, task: Any) -> Iterator[None]:
-    """Run a node or a @task as an `Asker`."""
+    """Wrap a node or a @task in an `Asker`, which checks that each answer reaches the `interrupt()` that asked."""
     settings = task.config["configurable"]
     asker = Asker(
         run,

@@ -13,9 +13,9 @@ from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMe
 from worker_agent.sdk.adapter import Adapter
 
 TURN_KEY = "thread_turn"
-"""In a message's `response_metadata`, which no provider is sent: the position of its turn, or NO_TURN."""
+"""The key in a message's `response_metadata` for its turn's position, or NO_TURN. It is not sent to providers."""
 NO_TURN = 0
-"""Marks what each turn makes anew: what comes from the transcript, or from a chat client."""
+"""The TURN_KEY value of messages that every turn rebuilds, from the thread's transcript or a chat client's history."""
 
 
 async def with_thread_input(adapter: Adapter, input: Any) -> Any:
@@ -48,7 +48,7 @@ def with_client_history(adapter: Adapter, input: Any) -> Any:
 
 
 def from_chat(message: dict[str, Any]) -> BaseMessage:
-    """Convert a message of Chat Completions."""
+    """Convert a Chat Completions message to a LangChain message that is marked NO_TURN."""
     content = message["content"]
     metadata = {TURN_KEY: NO_TURN}
     if message["role"] == "tool":
@@ -86,7 +86,7 @@ def _with_files(message: BaseMessage, files: Sequence[dict[str, Any]]) -> BaseMe
 
 
 def _content_block(part: dict[str, Any]) -> dict[str, Any]:
-    """Return a PDF in LangChain's standard form. It takes the other parts of Chat Completions as they are."""
+    """Convert a Chat Completions file part to a LangChain content block. LangChain accepts other parts unchanged."""
     if part["type"] != "file":
         return part
     header, _, data = part["file"]["file_data"].partition(",")

@@ -1,4 +1,4 @@
-"""Keep a conversation from failing the calls of LangChain's chat models. These wrap `BaseChatModel`'s methods.
+"""Wrappers of `BaseChatModel`'s methods that repair or shorten a prompt which the provider would refuse.
 
 They change only what is sent, and not the graph's state. Outside a durable graph they do nothing.
 """
@@ -46,7 +46,7 @@ class _Prompt:
         self.messages = await self._fitting.fit(self._original)
 
     def prepare_blocking(self) -> None:
-        """See `prepare`. A node that blocks the event loop goes without it."""
+        """Run `prepare` from synchronous code. Do nothing if the calling node is blocking the event loop."""
         if self._fitting.has_remedies:
             with suppress(InvalidRequest):
                 block_on(self.prepare())
@@ -66,7 +66,7 @@ class _Prompt:
         return bool(corrected)
 
     def correct_blocking(self, error: Exception) -> bool:
-        """See `correct`. A node that blocks the event loop gets no second try."""
+        """Run `correct` from synchronous code. Return False if the calling node is blocking the event loop."""
         try:
             return block_on(self.correct(error))
         except InvalidRequest:
@@ -74,7 +74,7 @@ class _Prompt:
 
 
 async def agenerate(model: Any, function: Callable[..., Any], messages: Any, *args: Any, **options: Any) -> Any:
-    """Replace `_agenerate_with_cache`. `function` is the original."""
+    """Call the original `_agenerate_with_cache` (`function`), and retry with a corrected prompt if it is refused."""
     run = current_run.get()
     if not run:
         return await function(model, messages, *args, **options)
@@ -92,7 +92,7 @@ async def agenerate(model: Any, function: Callable[..., Any], messages: Any, *ar
 
 
 def generate(model: Any, function: Callable[..., Any], messages: Any, *args: Any, **options: Any) -> Any:
-    """Replace `_generate_with_cache`. `function` is the original."""
+    """Call the original `_generate_with_cache` (`function`), and retry with a corrected prompt if it is refused."""
     run = current_run.get()
     if not run:
         return function(model, messages, *args, **options)
@@ -110,7 +110,7 @@ def generate(model: Any, function: Callable[..., Any], messages: Any, *args: Any
 
 
 def astream(model: Any, function: Callable[..., Any], input: Any, *args: Any, **options: Any) -> Any:
-    """Replace `astream`. `function` is the original."""
+    """Call the original `astream` (`function`), and retry with a corrected prompt if it is refused before output."""
     run = current_run.get()
     if not run:
         return function(model, input, *args, **options)
@@ -135,7 +135,7 @@ def astream(model: Any, function: Callable[..., Any], input: Any, *args: Any, **
 
 
 def stream(model: Any, function: Callable[..., Any], input: Any, *args: Any, **options: Any) -> Any:
-    """Replace `stream`. `function` is the original."""
+    """Call the original `stream` (`function`), and retry with a corrected prompt if it is refused before output."""
     run = current_run.get()
     if not run:
         return function(model, input, *args, **options)
@@ -160,13 +160,19 @@ def stream(model: Any, function: Callable[..., Any], input: Any, *args: Any, **o
 
 
 def _unfinished_call(error: Exception) -> ModelError | None:
-    """Return the meter's error if it has withheld a reply, because LangChain would complete its half-written JSON."""
+    """Return the ModelError behind `error` if a reply had a tool call with truncated JSON arguments, or else None.
+
+    The metering layer withholds such a reply, because LangChain would complete the half-written JSON.
+    """
     meaning = classify(error)
     return meaning if isinstance(meaning, ModelError) and meaning.has_unfinished_arguments else None
 
 
 def _raise_plainly(error: Exception) -> NoReturn:
-    """Raise a call's error. The provider's client takes a withheld reply for a broken connection, so correct that."""
+    """Raise `error`, or a ModelError if its cause is a reply that was withheld for its truncated tool call.
+
+    The provider's client would report a withheld reply as a broken connection.
+    """
     unfinished = _unfinished_call(error)
     if unfinished:
         raise ModelError(str(unfinished)) from error

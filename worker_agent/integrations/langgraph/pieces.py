@@ -17,21 +17,24 @@ HASH_BYTES = 12
 INLINE_BYTES_MAX = 192
 _BITS = bytes(hashlib.sha256(bytes([byte])).digest()[0] & 1 for byte in range(256))
 _PIECE = re.compile(rb"..{63,4095}?\x00\x01\x01\x00\x01\x00\x00|.{1,4096}", re.DOTALL)
-"""Applied to one bit of each byte. Seven bits match every 128 bytes, so a piece has about 200."""
+"""Matches one piece of content-defined chunking, in data whose bytes `_BITS` has each mapped to 0 or 1.
+
+The seven-bit boundary pattern occurs every 128 bytes on average, so a piece has about 200 bytes.
+"""
 
 
 class Ref(NamedTuple):
-    """A value in `Pieces`."""
+    """A reference to a serialized value in `Pieces`. A small value is held inline."""
 
     type: str
-    """As LangGraph's serializer names it."""
+    """The name of the value's format, such as "msgpack", from LangGraph's serializer."""
     depth: int
     data: bytes
     """At depth 0, the value. Otherwise the hashes of the pieces that make up the data of the next lower depth."""
 
 
 class Pieces:
-    """Immutable byte strings, by their hashes."""
+    """An in-memory, content-addressed store of the byte strings (pieces) into which serialized values are split."""
 
     def __init__(self) -> None:
         self.known: dict[bytes, bytes] = {}
@@ -59,7 +62,7 @@ class Pieces:
         return ref.type, data
 
     def needed_by(self, refs: Iterable[Ref], stored: Container[bytes]) -> dict[bytes, bytes]:
-        """Return the pieces of some values, except those that are stored already, with all below them."""
+        """Return the pieces that `refs` need, by hash. Skip each one whose hash is in `stored`, and its subtree."""
         found: dict[bytes, bytes] = {}
         unvisited = [(ref.depth, ref.data) for ref in refs]
         while unvisited:

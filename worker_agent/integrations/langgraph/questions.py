@@ -53,10 +53,12 @@ current_asker: ContextVar[Asker | None] = ContextVar("asker", default=None)
 
 
 class Asker:
-    """One execution of a node or a tool call. It may run in any thread.
+    """Checks that one execution of a node or a tool call repeats the `interrupt()` that has been answered.
+
+    It may be used in any OS thread.
 
     Args:
-        name: Such as "node 'refund'".
+        name: The node or tool as error messages name it, such as "node 'refund'".
         settings: The "configurable" part of its config.
         answer_count: How many of its questions have answers.
         id_of: Returns the id of its interrupt with some index.
@@ -80,7 +82,7 @@ class Asker:
         """The names of the steps that it has started, now or before its earlier questions."""
         self._knows_earlier_steps = False
         self._answered: Interrupt | None = None
-        """The question that this run answers, until it is asked again."""
+        """The interrupt that this run has an answer for. It becomes None once the node or tool has asked it again."""
         self._refusal: NonDeterministic | None = None
         resume_map = settings.get(CONFIG_KEY_RESUME_MAP) or {}
         if answer_count and id_of(answer_count - 1) in resume_map:
@@ -95,7 +97,10 @@ class Asker:
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Apply the rules to the block. Raises NonDeterministic, which ends the attempt."""
+        """Enforce the three rules of this module's docstring on the node or tool call that runs in the block.
+
+        Raises NonDeterministic, which ends the attempt.
+        """
         if self._answered and self._skip_marker() in self._replay.journal.values:
             self._refuse_skip()
         try:
@@ -171,7 +176,7 @@ class Asker:
             self._refuse_skip()
 
     def _skip_marker(self) -> str:
-        """Return the name of the recorded value which says that this version has ended without asking."""
+        """Return the name of the journal value which says that this app version has skipped the answered interrupt."""
         assert self._answered
         return f"skipped {self._answered.id} in {Internals(self._run.adapter.ctx).invocation.app_version}"
 
@@ -204,7 +209,7 @@ class Asker:
 
 
 def find_interrupt(run: GraphRun, interrupt_id: str) -> Interrupt | None:
-    """Return a question as it was last asked."""
+    """Return the newest stored interrupt with this id in a run's thread, or None."""
     return next((each for each in stored_interrupts(run, run.thread.rows) if each.id == interrupt_id), None)
 
 
@@ -230,7 +235,10 @@ def _subject(question: Any) -> str:
 
 
 def _subject_of_call(action: Mapping[str, Any]) -> dict[str, Any]:
-    """Return what a person approves with a tool call. The app's own description may say more, such as a price."""
+    """Return the fields by which a tool call's approval is compared: name, arguments and any custom description.
+
+    The app's own description counts because it may say more than the arguments, such as a price.
+    """
     name = action.get("name")
     subject = {"name": name, "args": action["args"]}
     description = str(action.get("description") or "")

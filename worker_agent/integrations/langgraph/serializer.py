@@ -33,7 +33,10 @@ _DATA_MODULES = (
     *(f"langchain_core.{name}." for name in ("agents", "documents", "messages", "outputs", "prompt_values")),
     *(f"{name}.types." for name in ("anthropic", "langgraph", "openai", "pydantic")),
 )
-"""Their classes only hold data. The constructors of other libraries' models may download and run code."""
+"""The prefixes of the library modules whose classes may be deserialized, because they only hold data.
+
+The constructors of other libraries' models may download and run code.
+"""
 _LIBRARY_DIRECTORIES = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
 _OWN_MODULES = (
     "worker_agent.sdk.",
@@ -52,7 +55,7 @@ _OBJECT_CODES = (
 
 
 class StrictSerializer(JsonPlusSerializer):
-    """Builds LangGraph's safe types, those that are listed, and the app's own data classes."""
+    """A serializer that loads only LangGraph's safe types, the `allowed` classes, and the app's own data classes."""
 
     def __init__(self, allowed: Iterable[tuple[str, ...]] = ()) -> None:
         super().__init__(allowed_msgpack_modules=list(allowed))
@@ -123,7 +126,10 @@ def _listed(serde: JsonPlusSerializer) -> set[tuple[str, ...]]:
 
 
 class _Allowlist:
-    """Remembers a refusal, because LangGraph would swallow an exception."""
+    """Decides which classes may be deserialized.
+
+    It keeps a refused class's name in `refused` instead of raising, because LangGraph would swallow an exception.
+    """
 
     def __init__(self, listed: set[tuple[str, ...]]) -> None:
         self._listed = listed
@@ -145,7 +151,7 @@ class _Allowlist:
 
 
 def _is_app_class(kind: type) -> bool:
-    """Return whether a class comes with the handler, be that installed or not. Only a library's are distrusted."""
+    """Return whether a class belongs to the app, even an installed one. Only classes of libraries are distrusted."""
     package = kind.__module__.partition(".")[0]
     app_package = handler_package.get()
     if package in (app_package, "__main__"):

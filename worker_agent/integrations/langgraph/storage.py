@@ -33,9 +33,12 @@ from worker_agent.sdk.context import Context, current_context
 
 LOGS = "langgraph/threads/"
 PART_CHARS = 512 << 10
-"""A change that is larger than this is split over several log entries."""
+"""The most characters of an encoded change in one log entry. A larger change is split over several entries."""
 POLL_S_MAX = 600
-"""The longest polling interval for a held thread. Its holder can release it without ending, as at an interrupt."""
+"""The longest interval, in seconds, between checks of a thread that another task has locked.
+
+Polling is needed because that task can release the thread without ending, as at an interrupt.
+"""
 
 _loaded = WeakKeyDictionary[Context, "dict[str, Stored]"]()
 
@@ -53,7 +56,7 @@ def current_adapter() -> Adapter:
 
 
 class _JournalLogs:
-    """Stands in for `LiveState` with the task's notes."""
+    """Keeps thread logs in the task's journal, in place of `LiveState`, for a task that must leave no history."""
 
     def __init__(self) -> None:
         self._logs: dict[str, list[Any]] = {}
@@ -79,7 +82,7 @@ def logs() -> LiveState | _JournalLogs:
 
 
 class LogEntry(NamedTuple):
-    """One part of a change. It is stored as a list."""
+    """One entry of a thread's log: part number `part` of an encoded `Change`. It is stored as a list."""
 
     base: str
     """The version on which the change is based."""
@@ -92,23 +95,23 @@ class LogEntry(NamedTuple):
 @dataclass
 class _PartialChange:
     position: int
-    """Of its first entry in the log."""
+    """The position of the change's first entry in the log."""
     texts: list[str] = field(default_factory=list)
 
 
 class Change(NamedTuple):
-    """Rows for a thread."""
+    """The rows to add to a LangGraph thread in one atomic update."""
 
     rows: list[Row]
     is_reset: bool = False
-    """Whether they replace all earlier ones."""
+    """Whether the rows replace all of the thread's earlier rows."""
 
 
 class _Claim(NamedTuple):
     """The result of trying to change a thread. Its step records it as a list."""
 
     holder: str
-    """The task to wait for, or "" if the change is made."""
+    """The id of the task that has locked the thread, or "" if the change has been made."""
     reset_position: int = 0
     run_id: str = ""
 
@@ -130,7 +133,7 @@ class Stored:
         self.reset_position = 0
         self._end = 0
         self._incomplete: dict[str, _PartialChange] = {}
-        """By version."""
+        """The changes that have been read, at least in part, but not applied, by their version."""
         self._first = ""
         """The first version in a trimmed log. It is applied although its base version is gone."""
 
@@ -233,7 +236,7 @@ async def change(name: str, thread_id: str, place: Any, make: Callable[[Stored],
 
     Args:
         name: The step's name.
-        place: Identifies the step further.
+        place: A value that identifies the step in a replay, together with its name and `thread_id`.
         make: Returns the change, or None if there is nothing to do. It may be called again.
     """
     adapter = current_adapter()

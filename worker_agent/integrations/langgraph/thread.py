@@ -17,7 +17,10 @@ CHECKPOINT = "__checkpoint__"
 METADATA = "__metadata__"
 EDGES = "__edges__"
 VALUE = "__value__"
-"""Names in `Row.refs`. The other names in a checkpoint's row are its channels."""
+"""The key in `Row.refs` for the value of a row that is not a checkpoint.
+
+A checkpoint's row has the three keys above, and one key for each of its channels.
+"""
 
 
 class WriteInfo(NamedTuple):
@@ -26,23 +29,23 @@ class WriteInfo(NamedTuple):
     task_path: str
     task_id: str
     position: int
-    """Among the task's writes. It is negative for a special channel, such as that of errors."""
+    """The index among the LangGraph task's writes. It is negative for a special channel, such as that of errors."""
     channel: str
 
 
 class RunInfo(NamedTuple):
-    """Who holds a thread; see storage.py."""
+    """The task whose run of a graph has locked a LangGraph thread; see storage.py."""
 
     holder: str
-    """A task's id, or "" if the run has ended."""
+    """The id of the task that holds the lock, or "" if the run has ended."""
     is_serial: bool
 
 
 class TypedQuestion(NamedTuple):
-    """A question with which a turn has ended; see typed_questions.py."""
+    """An interrupt that has ended a turn, and that the user's next message answers; see typed_questions.py."""
 
     interrupt_id: str
-    """Empty if the question is dropped."""
+    """The id of the interrupt, or "" if the question was dropped after two unusable answers."""
     reply: str
     is_repeated: bool
     open_calls: list[list[str]]
@@ -50,7 +53,7 @@ class TypedQuestion(NamedTuple):
 
 
 class Row(NamedTuple):
-    """One fact about a thread. A later row with the same key replaces it.
+    """One stored record of a LangGraph thread. A later row with the same key replaces it.
 
     | kind       | id           | info                                                          |
     | checkpoint | checkpoint   | parent                                                        |
@@ -74,47 +77,50 @@ class Row(NamedTuple):
 
     @property
     def parent_id(self) -> str:
-        """Of a checkpoint: the one before it, or ""."""
+        """For a "checkpoint" row: the id of the parent checkpoint, or ""."""
         return self.info[0] or ""
 
     @property
     def write(self) -> WriteInfo:
-        """Of a write: who has made it."""
+        """For a "write" row: which LangGraph task has written to which channel."""
         return WriteInfo(*self.info)
 
     @property
     def is_asking(self) -> bool:
-        """Of a tool call's answers: whether it waits for another."""
+        """For an "answers" row: whether the tool call is waiting for a further answer."""
         return bool(self.info[0])
 
     @property
     def numbers_own_tasks(self) -> bool:
-        """Of a tool call's answers: false if it began in a version in which its node numbered its `@task`s."""
+        """For an "answers" row: whether the tool call numbers its `@task`s with a counter of its own.
+
+        It is false if the call began under an earlier version of this package, which used the node's counter.
+        """
         return self.info[1:] == [True]
 
     @property
     def uses_tasks(self) -> bool:
-        """Of a tool call's result: whether the call has used `@task`s that its node has numbered."""
+        """For a "result" row: whether the tool call has started `@task`s that were numbered by its node's counter."""
         return bool(self.info[0])
 
     @property
     def hold(self) -> RunInfo:
-        """Of a run: who holds the thread."""
+        """For a "run" row: which task has locked the thread, if any."""
         return RunInfo(*self.info) if self.info else RunInfo("", is_serial=False)
 
     @property
     def has_ended_cleanly(self) -> bool:
-        """Of a run: whether it has ended, and has cut off no node."""
+        """For a "run" row: whether the run has ended without cancelling a running node."""
         return not self.info
 
     @property
     def turn_position(self) -> int:
-        """Of a turn: the position of its message in the task's thread."""
+        """For a "turn" row: the position of the turn's user message in the task's thread."""
         return int(self.id)
 
     @property
     def turn_since(self) -> int:
-        """Of a turn: the position at which the graph's conversation begins. See `ThreadWindow.load`."""
+        """For a "turn" row: the thread position at which the graph's conversation begins. See `ThreadWindow.load`."""
         # An earlier version stored a word here, and kept all that preceded the turn among the graph's messages.
         return self.info[0] if isinstance(self.info[0], int) else self.turn_position
 
@@ -131,7 +137,10 @@ def run_end(run_id: str, *, is_clean: bool) -> Row:
 
 
 class ThreadIndex:
-    """An index of rows. Their order counts, not that of the checkpoint ids, which come from the workers' clocks."""
+    """The rows of one LangGraph thread, in order and indexed for lookups.
+
+    The order of the rows decides which is newer. Checkpoint ids do not, because they come from the workers' clocks.
+    """
 
     def __init__(self, pieces: Pieces, rows: Iterable[Row] = ()) -> None:
         self.pieces = pieces
@@ -171,15 +180,15 @@ class ThreadIndex:
         return TypedQuestion(*rows[-1].info) if rows else None
 
     def since(self, row: Row) -> list[Row]:
-        """Return the rows that follow one."""
+        """Return the rows that were added after `row`, oldest first."""
         return [*takewhile(lambda each: each is not row, reversed(self.rows))][::-1]
 
     def before(self, row: Row) -> list[Row]:
-        """Return the rows that precede one."""
+        """Return the rows that were added before `row`, oldest first."""
         return [*takewhile(lambda each: each is not row, self.rows)]
 
     def turn_of(self, row: Row) -> Row | None:
-        """Return the row of the turn in which another one was added."""
+        """Return the "turn" row of the turn during which `row` was added, or None if `row` precedes all turns."""
         later_turns = sum(each.kind == "turn" for each in self.since(row))
         return self.turns[-1 - later_turns] if later_turns < len(self.turns) else None
 

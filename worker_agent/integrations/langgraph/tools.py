@@ -45,7 +45,7 @@ _AFTER_EARLIER_ANSWERS = "The call had got past an earlier question, and what it
 
 
 async def acall_tool(node: Any, function: Callable[..., Any], tool_call: Any, input_type: str, runtime: Any) -> Any:
-    """Replace `ToolNode._arun_one`. `function` is the original."""
+    """Return a tool call's recorded result, or run and record it. `function` is the original `ToolNode._arun_one`."""
     run = current_run.get()
     if not run or asyncio.get_running_loop() is not run.loop:
         return await function(node, tool_call, input_type, runtime)
@@ -71,7 +71,7 @@ async def acall_tool(node: Any, function: Callable[..., Any], tool_call: Any, in
 
 
 def call_tool(node: Any, function: Callable[..., Any], tool_call: Any, input_type: str, runtime: Any) -> Any:
-    """Replace `ToolNode._run_one`. `function` is the original."""
+    """Return a tool call's recorded result, or run and record it. `function` is the original `ToolNode._run_one`."""
     run = current_run.get()
     if not run:
         return function(node, tool_call, input_type, runtime)
@@ -94,7 +94,7 @@ def _is_error(result: Any) -> bool:
 
 
 def call_key(tool_call: Any) -> str:
-    """Identify a call within its node. Some models repeat their ids."""
+    """Return a key for a tool call within its node. It covers name and arguments, since some models repeat ids."""
     return f"/{tool_call['id']}/{digest([tool_call['name'], repr(tool_call['args'])])[:8]}"
 
 
@@ -112,11 +112,11 @@ class _Call:
         self._answers: list[Any] = []
         self._is_asking = False
         self._first_number = int(digest(self._id)[:8], 16)
-        """For its subgraphs and `@task`s. It is far from those of the node's other calls."""
+        """The start of the counters for the call's subgraphs and `@task`s, far from those of the node's other calls."""
         self._task_numbers = itertools.count(self._first_number)
         self._numbers_own_tasks = True
         self._uses_tasks = False
-        """See `Row` for both."""
+        """Whether the call has started a `@task` that it did not number itself. Stored as `Row.uses_tasks`."""
 
     async def begin(self) -> Any:
         """Return the recorded result, or a denial. Otherwise collect the answers so far, and return _UNRECORDED."""

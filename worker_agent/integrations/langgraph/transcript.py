@@ -41,12 +41,12 @@ class ThreadEventBuilder:
         self.nodes: dict[str, GraphNode] = {}
         """The nodes whose end is not recorded yet, by the id of their LangGraph task."""
         self.lock = asyncio.Lock()
-        """Held from a node's last text to its note, because a turn has only one draft."""
+        """Held from a node's last emitted text until its end is journaled, because a turn has only one draft reply."""
         self._builder = getattr(graph, "builder", None)
 
     @property
     def messages(self) -> list[Any]:
-        """The conversation before the running nodes."""
+        """The value of the channel `messages`, without the writes of the nodes that are still running."""
         channel = self.channels.get("messages")
         value = channel.get() if channel and channel.is_available() else None
         return value if isinstance(value, list) else []
@@ -183,7 +183,7 @@ class GraphNode(AsyncCallbackHandler):
 
     @contextmanager
     def _own_part(self) -> Iterator[None]:
-        """Keep this output apart from what the node's own code emits."""
+        """Record the block's output in a separate scope, so it can be retracted without what the node's code emits."""
         token = var_child_runnable_config.set({"configurable": {CONFIG_KEY_TASK_ID: self._task.id, CALL_KEY: "text"}})
         try:
             yield

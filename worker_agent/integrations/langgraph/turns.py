@@ -14,7 +14,7 @@ from worker_agent.integrations.common.window import ThreadWindow
 from worker_agent.integrations.langgraph.thread import Row, ThreadIndex
 
 WithAncestors = Callable[[ThreadIndex, Sequence[Row]], list[Row]]
-"""Returns some checkpoints, and those that are needed to load them."""
+"""A function that returns the given checkpoints, plus the ancestors that are needed to load them."""
 
 
 async def without_superseded(thread: ThreadIndex, window: ThreadWindow[Any]) -> ThreadIndex:
@@ -52,7 +52,7 @@ def without_summarized(thread: ThreadIndex, window: ThreadWindow[Any], with_ance
 
 
 def own_positions(thread: ThreadIndex, window: ThreadWindow[Any]) -> set[int]:
-    """Return the turns that the graph's messages stand for. The others are read from the transcript.
+    """Return the positions of the turns whose messages are in the graph's state. Others come from the transcript.
 
     The messages of a turn that ends at a typed question count among those of the turn that answers it. If that one is
     cut short, they are dropped with it.
@@ -72,12 +72,12 @@ def own_positions(thread: ThreadIndex, window: ThreadWindow[Any]) -> set[int]:
 
 
 def turn_rows(window: ThreadWindow[Any], *, stored: ThreadIndex, kept: ThreadIndex, is_main: bool) -> list[Row]:
-    """Return the row that begins a turn, unless that turn has begun.
+    """Return a list with the row that marks the current turn's start, or an empty list if `kept` has that row.
 
     Args:
         stored: The thread as the turn has found it.
-        kept: What the turn keeps of that.
-        is_main: Whether its id is that of the task's thread. Under any other, a graph begins a conversation of its own.
+        kept: `stored` without its superseded turns.
+        is_main: Whether the LangGraph thread has the id of the task's thread. Otherwise it is a separate conversation.
     """
     position = window.own_position
     if kept.turns and kept.turns[-1].turn_position == position:

@@ -41,7 +41,10 @@ def prompt_of(question: Any) -> str:
 
 
 def hold_question(run: GraphRun, interrupts: Sequence[Interrupt]) -> bool:
-    """Store the first typed question with the end of a run, and return whether there is one."""
+    """Queue the first interrupt that asks for a text or a number, to be stored when the run ends.
+
+    Return whether there is such an interrupt.
+    """
     asked = next((each for each in interrupts if takes_message(each.response_schema)), None)
     if not asked:
         return False
@@ -62,7 +65,7 @@ def hold_question(run: GraphRun, interrupts: Sequence[Interrupt]) -> bool:
 
 
 async def show_question(run: GraphRun) -> str:
-    """If a run has ended at a typed question, emit that and return it."""
+    """If a run has ended by asking for a text or a number, emit the question as the reply. Return its text, or ""."""
     question = run.thread.typed_question(run.id)
     if not question:
         return ""
@@ -74,7 +77,7 @@ async def show_question(run: GraphRun) -> str:
 
 
 def with_reply(state: Any, reply: str) -> Any:
-    """Return a graph's output with a last message, which the handler is likely to return."""
+    """Return a graph's output with `reply` appended to its messages, since handlers usually return the last one."""
     if isinstance(state, GraphOutput):
         return GraphOutput(value=with_reply(state.value, reply), interrupts=state.interrupts)
     if isinstance(state, dict) and isinstance(state.get("messages"), list):
@@ -83,7 +86,10 @@ def with_reply(state: Any, reply: str) -> Any:
 
 
 async def take_answer(run: GraphRun) -> TypedAnswer | None:
-    """Return the turn's message if it answers a typed question, and show the tool calls that now go on."""
+    """Return the turn's message as the answer to the previous turn's typed question, or None if it is not one.
+
+    The tool calls that have waited for the answer are added to the transcript again, in this turn.
+    """
     question = _previous_question(run)
     if not question:
         return None
@@ -200,7 +206,7 @@ def _next_message(run: GraphRun) -> str | None:
 
 
 def _open_calls(run: GraphRun) -> list[list[str]]:
-    """Return the fields of the shown tool calls that have no result."""
+    """Return the `ToolCall` fields of each call in the model's last message that has no result yet."""
     transcript = run.transcript
     assert transcript is not None
     answered = {each.tool_call_id for each in transcript.messages if isinstance(each, ToolMessage)}

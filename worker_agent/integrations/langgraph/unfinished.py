@@ -86,7 +86,10 @@ async def prepare(run: GraphRun, loop: Any) -> None:
 
 
 def check_resumable(run: GraphRun, graph: Pregel[Any, Any, Any, Any]) -> None:
-    """Refuse now what `prepare` would refuse once a run's interrupts have their answers."""
+    """Pause the task if the graph could not resume from the run's latest checkpoint.
+
+    `prepare` makes the same check, but only once the run's interrupts have their answers.
+    """
     row = run.thread.latest.get("")
     if row:
         _check(run, graph.nodes, graph.channels, row)

@@ -36,11 +36,11 @@ class RunnerCall:
     swap_check: SwapCheck | None = None
     turn: TurnLog | None = None
     source: ConversationSource | None = None
-    """Set if its session has the history of a thread or of a chat client."""
+    """The source of the session's history if that is a thread or a chat client's conversation, or else None."""
     added: list[Json] = field(default_factory=list)
     """The items that the SDK has given to the session in this turn."""
     transcript: ToolCallTracker | None = None
-    """Set only for the run that produces a thread's reply."""
+    """Adds the run's messages and tool results to the thread. None unless the run produces a thread's reply."""
     stream: bool | None = False
     """The `stream` argument of `run`. It stays None only in a thread."""
     has_failed: bool = False
@@ -48,7 +48,10 @@ class RunnerCall:
     runs_once: bool = False
     """Inside a tool: whether it must not run twice."""
     approved_call_ids: set[str] = field(default_factory=set)
-    """Shared with the agents that are used as tools, because the outermost run asks for their approvals."""
+    """The ids of the approved tool calls.
+
+    The set is shared with the agents that are used as tools, because the outermost run asks for their approvals.
+    """
     has_reader: bool = True
     """Whether the application reads the model's events."""
     tool_lock: asyncio.Lock = field(default_factory=asyncio.Lock)

@@ -235,12 +235,12 @@ class StreamedRun:
 
 
 class _Opening(NamedTuple):
-    """How a turn begins."""
+    """The input and the session with which a turn starts."""
 
     input: Any
-    """What the runner gets."""
+    """The input for the SDK's runner: a string, or a list of input items with any attachments."""
     stored_items: list[Json]
-    """What the session stores of that, which is all but the attachments."""
+    """The input items to store in the session: `input` without the attachments."""
     session: StateSession | None
 
 

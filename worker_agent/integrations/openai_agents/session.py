@@ -81,7 +81,7 @@ class StateSession(agents.SessionABC):
 
 
 class _CarriedAgent:
-    """Hands the agent that answers from one turn on to the next."""
+    """Remembers which agent a turn has handed off to, so that the next turn starts with that agent."""
 
     def __init__(self, current: RunnerCall, given_agent: Agent[Any], state: Json) -> None:
         self._current = current
@@ -144,7 +144,7 @@ def _find_agent(first: Agent[Any], name: str | None) -> Agent[Any]:
 
 
 def _answer_calls(items: list[Json], results: Json) -> list[Json]:
-    """See `Format.answer`."""
+    """Return an output item for each unanswered tool call, with its entry in `results` or else OUTCOME_UNKNOWN."""
     answered = results_of(items)
     call_ids = [each["call_id"] for each in items if each.get("type") == "function_call"]
     return [

@@ -152,7 +152,7 @@ class _Invocation:
             token=digest(self._place),
             approved_call_ids=current.approved_call_ids,
         )
-        """For the agents that the tool runs."""
+        """The value of `current_call` while the tool runs, which any agents that it starts use."""
 
     async def run(self) -> _FunctionToolInvocationResult:
         """Run the tool, or replay it."""

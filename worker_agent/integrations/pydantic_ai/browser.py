@@ -19,7 +19,7 @@ from worker_agent.sdk.context import current_context
 __all__ = ["Reading", "browser_toolset", "may_open", "read_url"]
 
 DUCKDUCKGO = "https://html.duckduckgo.com/html/?kd=-1&q={query}"
-"""With `kd=-1`, a result links straight to its page."""
+"""The URL template of the default search engine. With `kd=-1`, a result links straight to its page."""
 
 
 def browser_toolset(*, search_url: str = DUCKDUCKGO) -> AbstractToolset[Any]:

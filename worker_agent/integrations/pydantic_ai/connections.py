@@ -21,9 +21,9 @@ from worker_agent.sdk.connections import UserConnection
 from worker_agent.sdk.context import current_context
 
 _ANY_ARGUMENTS = SchemaValidator(core_schema.dict_schema(core_schema.str_schema()))
-"""The server checks them."""
+"""A validator that accepts any tool arguments, because the MCP server validates them."""
 _NAME_AT_SERVER = "name_at_server"
-"""A key of a tool's metadata, which is recorded with its definition."""
+"""The metadata key for a tool's original name at its MCP server. It is recorded with the tool's definition."""
 _UNAVAILABLE_TOOL = "unavailable"
 """Takes the place of a server's tools while it is down, so that the model can tell the user why they are missing."""
 
@@ -108,7 +108,10 @@ class _ServerTools(AbstractToolset[Any]):
         return tools
 
     def _name_for_model(self, name: str, *, taken: Container[str]) -> str:
-        """MCP allows dots and 128 characters. A provider refuses a whole request for one such name."""
+        """Return a prefixed tool name that model providers accept and that is not in `taken`.
+
+        MCP allows dots and 128 characters. A provider refuses a whole request for one such name.
+        """
         valid = self._prefix + valid_tool_name(name)
         if len(valid) <= TOOL_NAME_CHARS_MAX and valid not in taken:
             return valid

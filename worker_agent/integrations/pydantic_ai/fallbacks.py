@@ -26,7 +26,7 @@ T = TypeVar("T")
 CONFIGURED_MODEL_ID = "configured"
 
 tried_model = ContextVar("tried_model", default="")
-"""The name of the model that the loop is trying, or "" outside the loop."""
+"""The name of the model that `with_fallbacks` is trying, or "" outside that function."""
 
 
 async def with_fallbacks(request: Callable[[], Awaitable[T]], retract: Callable[[], None] = lambda: None) -> T:

@@ -25,11 +25,11 @@ class RunTurn(NamedTuple):
     run_id: str | None
     turn: TurnLog
     source: ConversationSource | None
-    """Set if the run continues the history of a thread or of a chat client."""
+    """The source of the history if the run continues a thread or a chat client's conversation, or else None."""
 
 
 current_turn: ContextVar[RunTurn | None] = ContextVar("turn", default=None)
-"""That of the innermost run that has a `History`."""
+"""The turn that is being stored by the innermost agent run that has a `History`."""
 
 
 class History(AbstractCapability[Any]):
@@ -80,7 +80,10 @@ class History(AbstractCapability[Any]):
 
 
 def turn_of(run: RunContext[Any]) -> TurnLog | None:
-    """Return a run's own turn. A delegate inherits the variable, but must not write to that history."""
+    """Return the log that stores this run's turn, or None if the run has no `History` of its own.
+
+    A nested agent inherits `current_turn`, but must not write to the outer run's history.
+    """
     innermost = current_turn.get()
     return innermost.turn if innermost and innermost.run_id == run.run_id else None
 

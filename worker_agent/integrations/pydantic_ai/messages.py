@@ -106,7 +106,10 @@ def _results(messages: Sequence[Json]) -> Json:
 
 
 def answer_calls(messages: list[Json], results: Json) -> list[Json]:
-    """See `Format.answer`."""
+    """Return a request that gives each unanswered tool call its entry in `results`, or else OUTCOME_UNKNOWN.
+
+    The list is empty if all calls are answered. This implements `Format.answer`.
+    """
     calls: dict[str, Json] = {}
     for part in (part for message in messages for part in message["parts"]):
         if part["part_kind"] == "tool-call":

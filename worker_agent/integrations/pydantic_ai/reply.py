@@ -26,7 +26,7 @@ class Reply(ToolCallTracker):
     """The part of a thread that one run produces."""
 
     files: Sequence[Json] = ()
-    """The attachments, until the first model request."""
+    """The attachments of the user's message. They are added to the first model request, and then cleared."""
     is_speaking: bool = False
     """Whether a model request is running whose text is emitted."""
     has_draft: bool = False
@@ -34,7 +34,7 @@ class Reply(ToolCallTracker):
 
 
 current_reply: ContextVar[Reply | None] = ContextVar("transcript", default=None)
-"""Set if the innermost run produces a thread's reply."""
+"""The thread reply that the current agent run produces, or None if it produces none."""
 
 
 async def show_response(transcript: Reply, run: RunContext[Any], response: parts.ModelResponse) -> None:
@@ -67,7 +67,10 @@ async def add_thread_input(transcript: Reply, run: RunContext[Any], request: par
 
 
 def think_little(request: ModelRequestContext) -> None:
-    """Keep a caller from waiting in silence, unless the application has set `thinking` itself."""
+    """Turn the model's reasoning off or to "low", so that a phone caller does not wait in silence.
+
+    A `thinking` setting of the application is left as it is.
+    """
     model = request.model
     while isinstance(model, WrapperModel | FallbackModel):  # The second has no profile of its own.
         model = model.wrapped if isinstance(model, WrapperModel) else model.models[0]

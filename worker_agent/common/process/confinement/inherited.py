@@ -24,7 +24,10 @@ class InheritedConfinement:
         self._allowed = self._list_allowed()
 
     def renew(self, process_id: int) -> bool:
-        """Protect the app's files as they are now. Return False if only a new server would get the right access."""
+        """Check that a fork server's confinement still fits the files on disk, and make new app sources read-only.
+
+        Return False if the server must be replaced for its children to get the right access.
+        """
         try:
             if not os.path.samefile(f"/proc/{process_id}/cwd", self._directory):
                 return False
@@ -54,7 +57,7 @@ class InheritedConfinement:
         return writable.issubset(sources) and freeze_for(process_id, writable)
 
     def _list_allowed(self) -> dict[str, int]:
-        """Return the inodes by path that get a rule where Landlock works alone."""
+        """Return the inode of each path that Landlock would allow now. Empty unless Landlock is used without mounts."""
         if not self._confinement.options or self._confinement.uses_mounts:
             return {}
         hidden = self._confinement.paths("--hide")

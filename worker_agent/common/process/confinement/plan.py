@@ -29,13 +29,13 @@ class Confinement:
     """How a worker confines its child processes. The default confines nothing."""
 
     options: tuple[str, ...] = ()
-    """For exec_limited.py."""
+    """The command-line options that make exec_limited.py apply the confinement."""
     variables: tuple[tuple[str, str], ...] = ()
-    """To add to the environment."""
+    """The (name, value) pairs to add to a child process's environment."""
     gaps: tuple[str, ...] = ()
-    """What is not enforced, and why."""
+    """One message for each protection that is not enforced on this worker, with the reason."""
     temporary_prefix: str = ""
-    """How the path of each handler process's temporary directory starts."""
+    """The path prefix of each handler process's temporary directory."""
     secrets: tuple[str, ...] = ()
     """The paths that sandboxes hide, even if the processes here are not confined."""
 
@@ -45,11 +45,14 @@ class Confinement:
         return self.options[-2:] == MOUNTS
 
     def paths(self, option: str) -> list[str]:
-        """Return the outermost real paths that one of the options names. Blocks."""
+        """Return the resolved paths that are given for an option such as "--hide", without nested ones. Blocks."""
         return outermost([value for name, value in pairwise(self.options) if name == option])
 
     def protecting_app(self, app: str, directory: str) -> Confinement:
-        """Return a confinement that also covers the app's files where a later deployment has put them. Blocks."""
+        """Return a copy that also makes the app's sources in `directory` read-only, if mounts are used. Blocks.
+
+        A later deployment may have put the sources in a directory that the original plan does not protect.
+        """
         if not self.uses_mounts:
             return self
         read_only = _repeat("--read-only", policy.app_sources(app, directory))
@@ -78,7 +81,7 @@ def plan_confinement(config: ClusterConfig, settings: WorkerSettings, source: Pa
 
     Args:
         source: The file that the configuration came from.
-        own: A directory that they can use although it is beneath a hidden one. It is created.
+        own: A directory that the child processes can write to although it is beneath a hidden one. It is created.
     """
     needed = policy.needed_paths(config.llm.api_key_file, sys.prefix, *sys.path)
     private = list(policy.spare(policy.secrets_of_worker(config, settings, source), needed))
@@ -134,13 +137,13 @@ def _repeat(option: str, paths: Iterable[str | Path]) -> list[str]:
 
 
 def _variables(hidden: list[str], own: Path) -> dict[str, str]:
-    """Give the processes a usable home directory."""
+    """Return the environment override that sets HOME to `own` if the real home directory is hidden, or else {}."""
     home = os.path.realpath(os.path.expanduser("~"))
     return {"HOME": str(own)} if any(is_within(home, path) for path in outermost(hidden)) else {}
 
 
 def _prepare_bytecode_cache() -> dict[str, str]:
-    """Return the variable of the account's bytecode cache, or none if it cannot be created."""
+    """Create the account's bytecode cache, and return the environment variable that names it, or {} on failure."""
     cache = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), "coordinator", "app-bytecode")
     try:
         make_private_directory(cache)

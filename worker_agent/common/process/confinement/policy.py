@@ -26,9 +26,12 @@ from coordinator.common.runtime.sources import SHARED_DATA_DIRECTORIES
 from worker_agent.common.process.restrictions.paths import entries_of, is_within
 
 APPS_DIRECTORY = "_apps"
-"""Holds a directory for each worker's handlers and jobs. It is not a valid id, so no daemon's data can be there."""
+"""The subdirectory of the data directory that has one writable directory per worker, for its handlers and jobs.
+
+The name is not a valid daemon id, so no daemon's data can be there.
+"""
 RELEASES_DIRECTORY = "_releases"
-"""The same for each worker's unpacked releases."""
+"""The subdirectory of the data directory that has one directory per worker, for its unpacked releases."""
 FILE_VARIABLES = (CERTIFICATES_VARIABLE, "CONSUL_HTTP_TOKEN_FILE", "CONSUL_CLIENT_KEY")
 SYSTEM_PATHS = ("/bin", "/boot", "/etc", "/lib", "/lib64", "/run/systemd", "/sbin", "/sys", "/usr", "/var/spool/cron")
 LOGIN_PATHS = (
@@ -40,12 +43,18 @@ LOGIN_PATHS = (
     ".ssh/authorized_keys",
     ".zshrc",
 )
-"""In the home directory. They decide what the account runs later, without confinement."""
+"""Paths in the home directory that are made read-only, because they decide what the account later runs unconfined."""
 SERVICE_SOCKETS = ("/run/systemd/private", "/run/user/{uid}/bus", "/run/user/{uid}/systemd", "/tmp/tmux-{uid}")
 ROOT_SERVICE_SOCKETS = ("/run/dbus/system_bus_socket",)
-"""Their servers start programs for this account, without confinement."""
+"""The sockets to hide in addition to SERVICE_SOCKETS if the worker runs as root.
+
+The servers behind both lists start programs for this account, without confinement.
+"""
 ROOT_PATHS = ("/proc",)
-"""The settings of the kernel and of other processes. Other accounts write there to start Chromium's sandbox."""
+"""The paths to make read-only if the worker runs as root: they hold settings of the kernel and of other processes.
+
+They stay writable for other accounts, which write there to start Chromium's sandbox.
+"""
 GENERATED_MARKERS = ("quickstart.json", "serve.json", "join.json", "worker.log")
 """Files that show that a directory was created for a daemon, and holds nothing else."""
 _DAEMON_COMMAND = re.compile(
@@ -65,7 +74,7 @@ def secrets_of_worker(config: ClusterConfig, settings: WorkerSettings, source: P
 
 
 def secrets_of_account() -> list[str]:
-    """Return the default directories of this account, and the private paths of its running daemons."""
+    """Return the paths to hide for this OS account: its state directory, credentials and daemons' private paths."""
     with suppress(OSError):  # A path that is created later could not be covered.
         state_directory().mkdir(parents=True, exist_ok=True)
     paths = [state_directory(), *(Path(os.environ[name]) for name in FILE_VARIABLES if os.environ.get(name))]

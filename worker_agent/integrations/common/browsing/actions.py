@@ -16,7 +16,7 @@ class Open:
 
 @dataclass(frozen=True)
 class Read:
-    """Show a part of the page. The first is 1."""
+    """Read one part of the page's text, which is split by length. Parts are numbered from 1."""
 
     part: int = 1
 
@@ -48,11 +48,11 @@ class Outcome:
     report: str = ""
     """What has happened, for the model."""
     page: str = ""
-    """What the site shows."""
+    """The page as text for the model: its URL, its title and one part of its content. May be empty."""
     needed: Permission | None = None
     """The permission for `site` that was missing."""
     site: str = ""
     stopped_url: str = ""
-    """Where the page was going. It is empty if the action itself has not begun."""
+    """The URL of the navigation that was blocked for lack of a permission. Empty if the action itself has not begun."""
     is_form_stopped: bool = False
-    """Whether the page was sending a form there."""
+    """Whether the blocked navigation was a form submission, with a method other than GET."""

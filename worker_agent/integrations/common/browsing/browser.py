@@ -20,9 +20,9 @@ from worker_agent.sdk.context import Context
 from worker_agent.sdk.steps import Step
 
 STEP_TIMEOUT_S = 120.0
-"""A page whose script never ends would block Playwright for ever."""
+"""The timeout of one browser action. Without it, a page whose script never ends would block Playwright for ever."""
 PERMISSIONS_MAX = 8
-"""For one call. Each redirect may need another."""
+"""The most permissions that one tool call asks for. Each redirect may need another."""
 
 UNAVAILABLE = "The browser is not available here. Whoever runs this assistant can find the reason in its log."
 FAILED = "The page did not respond. You can try again."
@@ -33,11 +33,11 @@ CUT_OFF = (
 
 
 class AgentBrowser:
-    """Serves one tool call. Every method returns words for the model, also after a refusal or a failure.
+    """Runs one call of a browser tool. Every method returns text for the model, also after a refusal or a failure.
 
     Args:
         place: Identifies the call in every attempt.
-        trusted_sites: Those that may be opened without the user's permission.
+        trusted_sites: The sites that may be opened without the user's permission.
     """
 
     def __init__(self, ctx: Context, *, place: object, trusted_sites: Collection[str]) -> None:
@@ -106,7 +106,7 @@ class AgentBrowser:
             return failure
 
     async def _perform(self, action: Action) -> Outcome | None:
-        """Return None if the browser or the page has failed. Raises ConfigError."""
+        """Perform an action and return its outcome, or None if the browser or the page failed. Raises ConfigError."""
         with requires_extra("browser", "an agent's browser"):
             from playwright.async_api import Error
 

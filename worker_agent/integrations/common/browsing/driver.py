@@ -24,9 +24,9 @@ if TYPE_CHECKING:
 QUIET_S = 0.3
 """A page counts as loaded once it has had no request open for this long."""
 SETTLE_S_MAX = 5.0
-"""Some pages are never quiet."""
+"""The longest wait, in seconds, for a page's network requests to end. Some pages never stop making requests."""
 READY_TIMEOUT_MS = 3_000
-"""How long a control may stay covered, disabled or in motion."""
+"""How long to wait for a control that is covered, disabled or moving, before the action fails."""
 COPY_BYTES_MAX = 128 << 10
 DIALOGS_MAX = 3
 MESSAGE_CHARS_MAX = 500
@@ -37,7 +37,7 @@ _COPIED_HEADERS = ("content-type", "content-security-policy", "referrer-policy")
 
 
 class Driver:
-    """Serves one tool call. Use it inside `listening`."""
+    """Operates a tab's page through Playwright, for one tool call. Use it inside `listening`."""
 
     def __init__(self, tab: Tab) -> None:
         self.dialog_answer: str | None = None
@@ -73,7 +73,7 @@ class Driver:
                 self._tab.context.remove_listener(event, listener)
 
     async def open(self, url: str) -> None:
-        """Go to a URL, or as far towards it as the tab allows."""
+        """Navigate to a URL and wait for it to load. It is no error if the tab blocks a site that is not allowed."""
         await self._tab.close_popups()
         try:
             await self.page.goto(url, wait_until="commit")
@@ -118,7 +118,7 @@ class Driver:
         return outline
 
     async def handle(self, element: Element) -> ElementHandle:
-        """Return the DOM node of an element of the latest outline. It never comes to stand for another node."""
+        """Return a handle to the DOM node of an element of the latest outline. Unlike a locator, it keeps its node."""
         return await self.page.locator(f"aria-ref={element.locator}").element_handle(timeout=READY_TIMEOUT_MS)
 
     async def site_of(self, handle: ElementHandle) -> str:

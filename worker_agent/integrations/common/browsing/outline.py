@@ -24,9 +24,12 @@ from coordinator.common.model.normalization import join_url, split_url
 
 PART_CHARS_MAX = 12_000
 URL_CHARS_MAX = 300
-"""A longer target of a link is left out. The link can still be clicked."""
+"""The longest link URL that the outline includes. A link with a longer one can still be clicked."""
 BASE_CHARS_MAX = 1_000
-"""A page can give itself a URL of megabytes, which would be parsed again for each of its links."""
+"""How many characters of a page's base URL are used to resolve its links.
+
+A page can give itself a URL of megabytes, which would be parsed again for each link.
+"""
 IDENTITY_CHARS = 6
 SURROUNDINGS_CHARS = 3
 
@@ -37,7 +40,7 @@ _CONTROL_ROLES = _FIELD_ROLES | {
 }
 _ITEM_ROLES = frozenset({"row", "listitem", "alertdialog"})
 _PLAIN_ROLES = frozenset({"generic", "text", "paragraph", "rowgroup", "list", "listitem", "cell", "strong", "emphasis"})
-"""These say too little to be worth their tokens."""
+"""The ARIA roles whose names the outline omits, because they say too little to be worth their tokens."""
 _STATES = ("checked", "selected", "pressed", "expanded", "disabled", "required", "invalid")
 
 
@@ -48,7 +51,7 @@ class Element:
     role: str
     name: str = ""
     text: str = ""
-    """Its only content. In a field, that is the value."""
+    """The element's text, if that is its only content. For an input field, it is the value."""
     url: str = ""
     states: Sequence[str] = ()
     locator: str = ""
@@ -60,7 +63,7 @@ class Element:
 
     @property
     def kind(self) -> tuple[str, str, str]:
-        """What the control says of itself. Controls of the same kind are *twins*."""
+        """The control's role, its name or else its text, and its URL. Controls of the same kind are *twins*."""
         return self.role, self.name or self.wording, self.url
 
     @property
@@ -70,7 +73,7 @@ class Element:
 
     @cached_property
     def wording(self) -> str:
-        """All text in it, apart from the values of fields."""
+        """The text of the element and its descendants, without the values of input fields."""
         if self.role in _FIELD_ROLES:
             return self.name
         content = [self.text, *(child.wording for child in self.children)]
@@ -80,11 +83,11 @@ class Element:
 
     @cached_property
     def wording_digest(self) -> str:
-        """Thousands of links can share one paragraph, so its text is hashed only once."""
+        """The hash of `wording`. It is cached, because thousands of links can share one paragraph."""
         return _digest(self.wording)
 
     def walk(self) -> Iterator[Element]:
-        """Yield it and all elements in it, in the page's order."""
+        """Yield the element and its descendants, in document order."""
         pending = [self]
         while pending:
             element = pending.pop()
@@ -100,7 +103,7 @@ class Element:
 
 
 class Outline:
-    """One snapshot of a page."""
+    """A page's parsed ARIA snapshot, with a stable reference for each control."""
 
     def __init__(self, url: str, snapshot: list[Any]) -> None:
         self._root = _parse({"role": "generic", "children": snapshot}, base_url=url, parent=None)
@@ -160,7 +163,7 @@ def _parse(node: dict[str, Any] | str, *, base_url: str, parent: Element | None)
 
 
 def _one_line(text: str) -> str:
-    """Also replace lone surrogates, which cannot be stored."""
+    """Collapse whitespace to single spaces, and replace lone surrogates, which cannot be stored."""
     return " ".join(text.split()).encode(errors="replace").decode()
 
 
@@ -178,7 +181,10 @@ def _target(href: str, base_url: str) -> str:
 
 
 def _nearest_twins(controls: list[Element]) -> dict[Element, list[Element]]:
-    """Return each control's previous and next twin. An element around it that has any twin has one of these."""
+    """Return for each control the previous and the next control of the same `kind`, where they exist.
+
+    Those two are enough: an ancestor that contains any other control of that kind contains one of them.
+    """
     twins: dict[Element, list[Element]] = {each: [] for each in controls}
     latest: dict[tuple[str, str, str], Element] = {}
     for control in controls:

@@ -16,7 +16,10 @@ from worker_agent.sdk.context import Context
 from worker_agent.sdk.internals import Internals
 
 EVENTS_SEARCHED = 200
-"""How far back in its thread a user's message names a site. The permission then lasts."""
+"""How many of a thread's latest events are searched for a user's message that names a site.
+
+A permission that is found in this way is stored, so it outlasts the message.
+"""
 
 _QUESTIONS: dict[Permission, str] = {
     "open": 'May I open pages of "{site}"? You have not mentioned this site. I will remember a yes.',
@@ -51,7 +54,10 @@ async def may_open(ctx: Context, url: str) -> bool:
 
 
 async def obtain(ctx: Context, site: str, permission: Permission, *, reason: str = "") -> bool:
-    """Return whether the user gives a permission, and store a yes. A `reason` comes before the question."""
+    """Return whether the agent has a permission for a site. In a thread, ask the user if necessary, and store a yes.
+
+    `reason` is a sentence to put before the question.
+    """
     store = profile_store(ctx)
     place = [site, permission]
 
@@ -82,7 +88,7 @@ async def obtain(ctx: Context, site: str, permission: Permission, *, reason: str
 
 
 def profile_store(ctx: Context) -> ProfileStore:
-    """Return the store of the task's user. Raises InvalidRequest."""
+    """Return the store for the browser profile of the task's user. Raises InvalidRequest if the task has no user."""
     if not ctx.user:
         raise InvalidRequest("an agent's browser belongs to a user, and this task has none; submit it with a user")
     return ProfileStore(Internals(ctx).runtime)

@@ -1,4 +1,4 @@
-"""Read a URL while nobody can be asked, as in a loop, without following it to a site that the user has not allowed."""
+"""Read a URL without asking the user, as in a background task. Follow it only to sites that the user has allowed."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ async def _read_page(tab: Tab, url: str) -> Reading:
 
 
 async def _read_source(tab: Tab, url: str) -> Reading:
-    """The tab does not see these requests, so each redirect is checked here."""
+    """Fetch a URL's raw body. These requests bypass the tab's site check, so each redirect is checked here."""
     for _ in range(REDIRECTS_MAX):
         site = site_of(url)
         if not site:

@@ -35,7 +35,7 @@ async def perform(ctx: Context, action: Action, *, trusted_sites: Collection[str
     """Perform an action, or return the permission that it needs first.
 
     Args:
-        trusted_sites: Those that may be opened without a permission.
+        trusted_sites: The sites that may be opened without a permission.
 
     Raises:
         ConfigError: Chromium cannot be launched.
@@ -220,7 +220,7 @@ class _Visit:
             self._report("Pressed Enter.")
 
     def _forget_input(self) -> None:
-        """Note that the tab shows a new document."""
+        """Forget what was typed and clicked, because the tab has loaded a new document."""
         self._typed = {}
         self._was_clicked = False
         self._wording_before = ""
