@@ -270,7 +270,7 @@ class TaskHandle(Blocking[AsyncTaskHandle[Returned_co]]):
         return repr(self._wrapped)
 
     def result(self, timeout_s: float | None = None) -> Returned_co:
-        """Wait for the task and return what its handler returned. See `AsyncTaskHandle.result`."""
+        """See `AsyncTaskHandle.result`."""
         return self._loop.run(self._wrapped.result(timeout_s))
 
     wait = blocking(AsyncTaskHandle.wait)
@@ -466,18 +466,18 @@ class TasksClient(BlockingNamespace[AsyncTasksClient]):
         arguments: Mapping[str, Any] | None = None,
         **options: Unpack[TaskOptions],
     ) -> TaskHandle[Returned]:
-        """Submit a task or pipeline, and return its handle once it is durable. See `AsyncTasksClient.submit`."""
+        """See `AsyncTasksClient.submit`."""
         return TaskHandle(self._loop.run(self._wrapped.submit(name, arguments, **options)), self._loop)
 
     def submit_many(
         self, requests: Iterable[TaskRequest[Returned]]
     ) -> builtins.list[TaskHandle[Returned] | CoordinatorError]:
-        """Submit tasks in order, and return a handle or an error for each. See `AsyncTasksClient.submit_many`."""
+        """See `AsyncTasksClient.submit_many`."""
         outcomes = self._loop.run(self._wrapped.submit_many(requests))
         return [each if isinstance(each, CoordinatorError) else TaskHandle(each, self._loop) for each in outcomes]
 
     def handle(self, task_id: str, task: TaskFunction[Returned] | str = "") -> TaskHandle[Returned]:
-        """Return a handle for an existing task, without contacting the cluster. See `AsyncTasksClient.handle`."""
+        """See `AsyncTasksClient.handle`."""
         return TaskHandle(self._wrapped.handle(task_id, task), self._loop)
 
 
