@@ -57,7 +57,11 @@ class Incoming:
     address: str
     """The sender, and where replies go. One sender must always have the same spelling."""
     text: str = ""
-    """Only what the sender has written. Its first line can be a command, a code or an answer."""
+    """The text that the sender wrote, without quoted or forwarded content (see `quoted` and `shared`).
+
+    Its first line can be a command such as /start, a code that links the address to a user, or the answer to an
+    approval request.
+    """
     media: list[Media] = field(default_factory=list)
     details: dict[str, str] = field(default_factory=dict)
     """What a reply needs, such as a subject. See `Outgoing.details`."""

@@ -43,7 +43,7 @@ from coordinator.local.service import Service, has_systemd
 POLL_S = 0.5
 RESTART_DELAY_S = 2.0
 EXPLAIN_AFTER_S = 15.0
-"""After this long, a start says what it is waiting for."""
+"""How long `serve` waits for the machine to become ready before it prints what it is waiting for."""
 
 
 _OPTIONS = (
@@ -285,7 +285,10 @@ def _describe_removal(machine: Machine) -> str:
 
 
 def _run(machine: Machine, cluster: MachineCluster, client: ClusterClient) -> bool:
-    """Run the daemons until a signal, their clean exit, or the machine's removal. Return True for a new address."""
+    """Run the daemons until a signal, their clean exit, the machine's removal, or a change of its address.
+
+    Return True only if the address has changed, in which case the caller restarts them.
+    """
     daemons = [cluster.process(each) for each in (machine.master_id, machine.worker_id)]
     summary = ""
     explanation = ""
@@ -350,7 +353,10 @@ def _finish_start(machine: Machine, cluster: MachineCluster, client: ClusterClie
 
 
 def _has_new_address(machine: Machine) -> bool:
-    """Return whether to restart at another address. A network that is only away for a moment is no reason."""
+    """Return whether the machine's detected address has changed, so that the daemons must restart.
+
+    A change to the loopback address does not count, because the network may only be down for a moment.
+    """
     try:
         saved = load_config(machine.directory)
     except (CoordinatorError, OSError):  # The operator may be editing the file.

@@ -83,7 +83,10 @@ def describe_serving(machine: Machine, cluster: MachineCluster, client: ClusterC
 
 
 def describe_survival(status: records.GetStatusResponse) -> str:
-    """Say what the cluster survives. This is printed once, so it gives no count while other machines still start."""
+    """Describe how many failures the cluster can tolerate.
+
+    This is printed only once, so it gives no count while the replicas on other machines are still catching up.
+    """
     if len(status.masters) > 1 and status.shards_short_of_replicas:
         return "fewer failures until all replicas are in sync; see `clusterctl status`"
     return survival_text(status)

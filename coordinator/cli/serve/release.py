@@ -63,7 +63,11 @@ def import_current_release(machine: Machine, app: str) -> None:
 
 
 def _deploy(session: Session, current: Deployment, worker_id: str) -> None:
-    """No rehearsal is needed, because the worker runs this code. But an ignore file may leave out a part of it."""
+    """Deploy the current directory as the app's first release.
+
+    No rehearsal is needed, because the worker already runs this code. But an ignore file may leave files out of the
+    archive, so the worker tries to load the archive before the release is committed.
+    """
     plan = plan_directory(session, current)
     deployment = plan.deployment
     # The worker's settings include its CLUSTER__LLM__ variables, which count only until there is a release.

@@ -1,4 +1,4 @@
-"""Decide which workers a machine runs beside its first, and remember them.
+"""Decide which workers a machine runs beside its first, and save their list, the *roster*.
 
 Invariant: a worker is on the roster from before its first start until the masters have removed it. So every start runs
 all workers that may hold data, whatever the number asked for. An id is never used again, because a removal revokes it.
@@ -16,12 +16,16 @@ from pathlib import Path
 from coordinator.common.runtime.files import make_private_directory, read_if_exists, write_durably
 
 ROSTER_NAME = "_workers.json"
-"""In the data directory, where it is not a valid id."""
+"""The name of the roster's file in the data directory. It is not a valid daemon id, so no daemon's directory has it."""
 CORES_PER_WORKER = 4
-"""One worker's event loop keeps about three handler processes busy."""
+"""The CPU cores per worker in the default worker count. One worker keeps about three handler processes busy."""
 WORKER_MEMORY_BYTES_MIN = 1 << 30
 WORKERS_MAX = 24
-"""These, and as many that retire, fit into the 50 ports between the first worker's gRPC and peer ports."""
+"""The most workers that one machine can be configured to run.
+
+Each worker adds its own offset to the first worker's ports, and that worker's gRPC and peer ports are 50 apart. This
+leaves room for 24 active workers, plus 24 that are still being drained for removal.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +35,7 @@ class FurtherWorker:
     id: str
     port_offset: int
     is_retiring: bool = False
-    """It only runs to hand over its shards. That is never undone."""
+    """Whether the worker is being removed, and runs only to hand off its shards. It never returns to service."""
 
 
 def default_worker_count(cores: float, memory_bytes: float) -> int:
@@ -42,7 +46,10 @@ def default_worker_count(cores: float, memory_bytes: float) -> int:
 
 
 def resized(roster: Sequence[FurtherWorker], worker_count: int, first_id: str) -> list[FurtherWorker]:
-    """Add or retire workers, so that `worker_count` stay, including the first."""
+    """Return the roster with workers added or marked as retiring, so that the machine has `worker_count` active ones.
+
+    That count includes the machine's first worker, `first_id`, which is not on the roster.
+    """
     further_count = worker_count - 1
     staying = [each for each in roster if not each.is_retiring][:further_count]
     retiring = [replace(each, is_retiring=True) for each in roster if each not in staying]

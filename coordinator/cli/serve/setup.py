@@ -93,7 +93,10 @@ def prepare(
 
 
 def _check_service(machine: Machine, *, install: bool) -> bool:
-    """Return whether the service runs from the directory. Raises LocalError if so, unless it is to be replaced."""
+    """Return whether the systemd service is running from the machine's directory.
+
+    Raises LocalError if it is, unless `install` is set, which means that the service is about to be replaced.
+    """
     is_running = has_systemd() and Service().is_running(machine)
     if is_running and not install:
         advice = f"replace it with `clusterctl serve install`, or run `{Service().command('stop')}`"
@@ -134,7 +137,10 @@ def _check_app(machine: Machine, config: ClusterConfig, *, saved: ClusterConfig 
 
 
 def _joining_name(host: str) -> str:
-    """Return the end of the daemons' ids. It is new at each join, so a reinstalled machine inherits nothing."""
+    """Return the suffix for the master and worker ids of a joining machine: its host and a random part.
+
+    It is new at each join, so a reinstalled machine inherits nothing from its former daemons.
+    """
     readable = re.sub(r"[^A-Za-z0-9]+", "-", host)[:40]
     return f"-{readable}-{secrets.token_hex(2)}"
 
@@ -198,7 +204,10 @@ def _rejoin_advice(machine: Machine, host: str) -> str:
 
 
 def detected_move(machine: Machine, config: ClusterConfig) -> str | None:
-    """Return the address to move to, if this is the only machine and the address that it detected is out of date."""
+    """Return the machine's new address if its saved, auto-detected one is out of date, or else None.
+
+    Only the machine of a cluster with a single master changes its address automatically.
+    """
     if not machine.detects_host or len(config.masters) > 1:
         return None
     old_host = machine.host(config)
@@ -264,7 +273,10 @@ def _add_master(machine: Machine, config: ClusterConfig) -> None:
 
 
 def _ran_here(node: records.Node, first_address: str) -> bool:
-    """Return whether a worker had the address of this machine's first, or was a further one at its host."""
+    """Return whether a registered worker ran on this machine, whose first worker has the gRPC address `first_address`.
+
+    A machine's first worker must match the whole address. An additional worker need only match the host.
+    """
     if node.first_worker:
         return split_address(node.grpc_address)[0] == split_address(first_address)[0]
     return node.grpc_address == first_address

@@ -39,7 +39,7 @@ def awaits_upgrade(status: records.GetStatusResponse) -> bool:
 
 
 def staying_worker_ids(machine: Machine, cluster: MachineCluster) -> list[str]:
-    """Return the machine's workers, beginning with the first, except for those that retire."""
+    """Return the ids of the machine's workers that are not being removed, beginning with its first worker."""
     roster = load_roster(cluster.data_directory)
     return [machine.worker_id, *(each.id for each in roster if not each.is_retiring)]
 
@@ -53,7 +53,7 @@ def _wanted_count(machine: Machine) -> int:
 
 
 class FurtherWorkers:
-    """The workers on a machine's roster. Call `prepare` before the first worker starts."""
+    """Starts and removes the workers that a machine runs beside its first. Call `prepare` before the first starts."""
 
     def __init__(self, machine: Machine, cluster: MachineCluster, client: ClusterClient) -> None:
         self._machine = machine
@@ -67,11 +67,14 @@ class FurtherWorkers:
 
     @property
     def daemons(self) -> list[Daemon]:
-        """Those that have been started."""
+        """The processes of the additional workers that have been started."""
         return [self._cluster.process(each.id) for each in self._roster if each.id in self._started]
 
     def prepare(self) -> None:
-        """Settle the roster, bind the gateway, and give each worker its share. Raises CoordinatorError or OSError."""
+        """Resize and save the list of workers, bind the shared gateway socket, and set each worker's `--share` option.
+
+        Raises CoordinatorError or OSError.
+        """
         first = worker_settings(self._cluster.config, self._machine.worker_id)
         worker_count = _wanted_count(self._machine)
         roster = resized(self._roster, worker_count, first.id)
@@ -116,7 +119,7 @@ class FurtherWorkers:
             return False
 
     def retire(self) -> None:
-        """Take the next step in the removal of each worker that retires."""
+        """Advance the removal of each retiring worker by one step: drain it, stop it, or unregister and delete it."""
         for worker in [each for each in self._roster if each.is_retiring]:
             try:
                 self._retire(worker.id)
@@ -152,12 +155,12 @@ class FurtherWorkers:
         return next((view for view in self._client.nodes.list().nodes if view.node.id == worker_id), None)
 
     def _is_all_replicated(self) -> bool:
-        """Until then, a recovery may need even a copy that is out of sync."""
+        """Return whether all shards are up and fully replicated. Until then, recovery may need a stale replica."""
         status = self._client.status()
         return not status.shards_unavailable and not status.shards_short_of_replicas
 
     def _delete_files(self, worker_id: str) -> None:
-        """Delete its directory, and those of its app and releases. The erasure of a user would no longer reach them."""
+        """Delete a removed worker's data, app and release directories, which erasing a user would no longer reach."""
         data_directory = self._cluster.data_directory
         for path in [data_directory / worker_id, *data_directory.glob(f"*/{worker_id}")]:
             remove_tree(path)
@@ -169,6 +172,9 @@ class FurtherWorkers:
         echo(f"{worker_id} has retired")
 
     def release_gateway(self) -> None:
-        """Let the port close with the last worker, so that no caller waits for a machine that has stopped."""
+        """Close this process's copies of the gateway sockets, so that the port closes when the last worker exits.
+
+        Otherwise callers would wait for a machine that has stopped.
+        """
         for each in self._sockets:
             each.close()

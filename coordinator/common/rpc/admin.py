@@ -19,7 +19,10 @@ from coordinator.common.rpc.masters import LINEARIZABLE, MasterLink, consistency
 from coordinator.common.rpc.retry import may_retry
 
 RECOVER_RETRIES = 3
-"""A repair attempt can change a shard's epoch while the leader plans its recovery."""
+"""Retries of a shard recovery that is refused as stale.
+
+That happens when a repair attempt changes the shard's epoch while the leader plans the recovery.
+"""
 
 
 class AsyncMastersClient(Namespace):
@@ -452,7 +455,7 @@ class MovesClient(BlockingNamespace[AsyncMovesClient]):
 
 
 class AsyncAdminClient(Namespace):
-    """The part of the cluster client that involves no feature."""
+    """The cluster client's core administration calls: masters, workers, shards, moves, settings and events."""
 
     def __init__(self, connection: Connection) -> None:
         super().__init__(connection)

@@ -16,7 +16,7 @@ KEEPALIVE_MS = 10_000
 KEEPALIVE_TIMEOUT_MS = 5_000
 
 HANDSHAKE_TIMEOUT_MS = 3_000
-"""How long a connection may stay without a certificate. gRPC's default is two minutes."""
+"""How long a server waits for a new connection's TLS handshake. gRPC's default is two minutes."""
 
 FAILED_IDLE_S = 10.0
 """An unused channel that cannot connect is closed after this long. gRPC would redial every second forever."""

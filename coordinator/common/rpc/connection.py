@@ -40,7 +40,7 @@ class Connection:
         self.masters = Masters(addresses, timeout_s=timeout_s, credentials=credentials, rng=rng)
         self.workers = WorkerLinks(credentials)
         self.instances = WorkerLinks(credentials, Role.INSTANCE)
-        """Only for asking stateless workers about themselves."""
+        """Connections to stateless workers, used only to query those workers' own state."""
         self.state_calls = StateCalls(self.masters, self.workers, rng)
         self.workers.use_detours(self._shard_workers)
         self.thread = LoopThread("cluster-client", self.close)

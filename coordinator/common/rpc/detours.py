@@ -26,7 +26,7 @@ from coordinator.common.tls.credentials import Credentials, open_channel
 
 PROBE_S = 1.0
 CANDIDATES_MAX = 3
-"""How many other workers are tried in one search."""
+"""Maximum number of other workers tried as a relay in one search for a route to an unreachable worker."""
 PAUSE_S = 1.0
 """The least time between two searches for one worker, and between two checks of a detour."""
 
@@ -51,9 +51,9 @@ class Detours:
         self._workers = workers
         self._on_rerouted = on_rerouted
         self._ports: dict[str, str] = {}
-        """By worker, the loopback address of its detour."""
+        """Maps a worker's gRPC address to the loopback address that relays to it through another worker."""
         self._searches: dict[str, asyncio.Event] = {}
-        """By worker, an event that is set once its search has a result."""
+        """Maps a worker's gRPC address to an event that is set once the search for a relay to it has a result."""
         self._tasks = BackgroundTasks()
         self._is_closed = False
 
@@ -63,11 +63,14 @@ class Detours:
         await self._tasks.close()
 
     def dial_address(self, address: str) -> str:
-        """Return where to dial a worker."""
+        """Return the address to connect to for a worker: its loopback relay if one is in use, or else `address`."""
         return self._ports.get(address, address)
 
     def search(self, address: str) -> asyncio.Event:
-        """Look for a detour to a worker that does not answer. Return an event that is set once that is decided."""
+        """Start looking for a worker that can relay to the unresponsive `address`, unless a search already exists.
+
+        Returns an event that is set once a relay is in use or the search has ended without one.
+        """
         if address not in self._searches:
             self._searches[address] = asyncio.Event()
             if not self._is_closed:
@@ -87,7 +90,10 @@ class Detours:
         del self._searches[address]
 
     async def _use_while_needed(self, address: str, via: str) -> bool:
-        """Go through `via` until the direct way works again, or this one fails. Return False if it never worked."""
+        """Relay connections to `address` through the worker `via`, until a direct connection works or the relay fails.
+
+        Returns False if the relay never worked.
+        """
         async with loopback_port(partial(self._accept, address, via)) as port:
             if not await self._answers(port):
                 return False

@@ -17,19 +17,28 @@ CATALOG = "catalog"
 CLUSTER_KEYS = "keys"
 QUOTA_POLICY = "quota_policy"
 SHARD_MAP = "shard_map"
-"""Its digest is the oldest generation that is still current, as a big-endian number."""
+"""Name of the shard map's digest, which is the oldest map generation that is still current, as a big-endian number."""
 SHARD_WORKERS = "shard_workers"
-"""The same for only the addresses of the workers that have replicas, which change far less often."""
+"""Name of the digest for the addresses of the workers that have replicas.
+
+It is a map generation like that of SHARD_MAP, but changes far less often.
+"""
 TOKENS = "tokens"
 
 GRANT_DELAY_S_MAX = 10.0
 URGENT_GRANT_DELAY_S_MAX = 2.0
-"""How late the next grant may be before polling resumes. Certificate revocations and failovers are urgent."""
+"""How late a lease grant may be before the access policy and shard map caches resume polling.
+
+It is shorter than GRANT_DELAY_S_MAX, which other caches use, because revocations and failovers are urgent.
+"""
 BACKOFF_S_MAX = 30.0
 
 
 class LeaderDigests:
-    """The latest announcement. Bound to one event loop, whose clock all times use."""
+    """The cache digests that the leader last announced, which determine when each cache polls the masters.
+
+    Bound to one event loop, whose clock all times use.
+    """
 
     def __init__(self) -> None:
         self._digests: dict[str, bytes] = {}

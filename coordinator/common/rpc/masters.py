@@ -44,7 +44,7 @@ from coordinator.common.tls.credentials import Credentials, open_channel
 CONNECT_TIMEOUT_S = 1.5
 UNREACHABLE_AFTER_S = 2.0
 ATTEMPT_S_MIN = 1.0
-"""With several masters, an attempt gets half of the remaining time, but at least this much."""
+"""Minimum timeout of one attempt, if that much time is left. With several masters, it gets half of the time left."""
 
 Consistency: TypeAlias = cluster_pb2.Consistency.ValueType
 STALE = cluster_pb2.CONSISTENCY_STALE
@@ -115,7 +115,7 @@ class Masters:
         """Connections with an earlier certificate. They stay open for the calls in progress."""
         self._preferred = self.addresses[0]
         self._used: set[str] = set()
-        """The addresses that were asked for since the last sweep."""
+        """The addresses passed to `connect` since `_close_failed` last ran. Their channels are kept open."""
         self._sweep: asyncio.TimerHandle | None = None
         self._closing = BackgroundTasks()
 

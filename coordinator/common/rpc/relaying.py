@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager, closing
 from typing import Any
 
 READ_BYTES = 32 << 10
-"""A message of this size fits one frame of a worker's link."""
+"""Maximum bytes read from the socket per relayed message. That fits one frame of a worker-to-worker connection."""
 
 
 @asynccontextmanager

@@ -13,7 +13,7 @@ WAIT_S_FIRST = 0.05
 WAIT_S_MAX = 1.0
 BUDGET_TOKENS = 20.0
 BUDGET_TOKENS_PER_S = 2.0
-"""A retry costs one token: bursts of 20, and 2 per second sustained."""
+"""Refill rate of a client's retry budget. A retry costs one token, and BUDGET_TOKENS is the largest burst."""
 RETRY_RESERVE_S = 0.25
 
 

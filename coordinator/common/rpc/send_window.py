@@ -20,7 +20,10 @@ PART_BYTES = 4 << 20
 """The size limit of a part. A larger message is sent alone and still fits gRPC's limit."""
 UNREAD_MAX = 4
 ACK_AFTER_PARTS = 3
-"""Part of the protocol. Must be less than every writer's `UNREAD_MAX`."""
+"""Number of parts (message batches) read but unacknowledged at which the reader sends a standalone ack.
+
+This is part of the protocol: it must be less than every writer's `UNREAD_MAX`.
+"""
 
 Sent = TypeVar("Sent", bound=Message)
 
@@ -36,9 +39,9 @@ class SendWindow(Generic[Sent]):
         self._waiting: deque[tuple[int, Sent]] = deque()
         self._changed = asyncio.Event()
         self._sent_part = self._acked_part = 0
-        """Part numbers in the outgoing direction."""
+        """Numbers of the last part (message batch) sent, and of the last one that the peer has acknowledged."""
         self._read_part = self._ack_sent_part = 0
-        """Part numbers in the incoming direction."""
+        """Numbers of the last part read from the peer, and of the last one acknowledged to it."""
 
     def put(self, message: Sent) -> None:
         """Queue a message, or drop it if the window has ended."""

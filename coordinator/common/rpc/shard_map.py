@@ -30,7 +30,10 @@ from coordinator.common.runtime.shielding import shield
 
 FETCH_PAUSE_S = 0.05
 SHARDS_PER_PAUSE_S = 20_000
-"""Fetches are at least 50 ms apart, plus 50 ms per 1,000 shards (about 100 kB)."""
+"""Number of shards that adds one second to FETCH_PAUSE_S, the minimum time between fetches of the map.
+
+That is 50 ms per 1,000 shards (about 100 kB).
+"""
 SLOW_FETCH_S = 1.0
 BACKOFF_S_MAX = 5.0
 """The longest delay between fetches. After two slow ones in a row, the delay starts at SLOW_FETCH_S and doubles."""
@@ -68,7 +71,7 @@ class ShardTable:
         self._redirects: dict[int, str] = {}
         """Shard ID to the address of a primary that is newer than this generation."""
         self._targets: dict[int, Target] = {}
-        """By position. Building one costs a tenth of the client's time for a write."""
+        """Cached targets by index in `_shards`. Building one costs a tenth of the client's time for a write."""
         self.generation = generation
 
     def __len__(self) -> int:
@@ -140,7 +143,7 @@ class ShardMapCache(TableCache):
         self._slow_fetches = 0
         self._backoff_until_s = -1e9
         self._digest_at_fetch = b""
-        """A change that the leader announces later ends the backoff."""
+        """The leader's shard map digest when the last fetch began. A different digest ends the backoff."""
         self.fetches = 0
         """The number of fetches so far."""
 

@@ -42,7 +42,10 @@ class TableCache(ABC):
         self._interval_s = interval_s
         self._pause_s = pause_s
         self._digest = b""
-        """Set by the subclass. While it is empty, the leader cannot confirm the table."""
+        """Digest of the cached table, set by the subclass. Polls are skipped while the leader announces the same one.
+
+        An empty digest never matches.
+        """
         self._problem: str | None = None
         """Why the last fetch failed, or None if it did not."""
         self._fetched_at_s = -math.inf

@@ -36,10 +36,10 @@ from coordinator.common.tls.credentials import Credentials, open_channel
 
 CONNECT_TIMEOUT_S = 1.5
 DOUBT_S = 0.25
-"""A search for a detour starts when connecting has taken this long."""
+"""How long connecting to a worker may take before the client looks for another worker to relay through."""
 DETOUR_WAIT_S = 0.5
 IDLE_S = 600.0
-"""Longer than any call except an open-ended stream."""
+"""How long a connection may be unused before it is closed. Longer than any call except an open-ended stream."""
 SHARD_METADATA = "coordinator-shard"
 """The metadata key for "ID:EPOCH": the target shard and the sender's latest known epoch."""
 
@@ -49,7 +49,7 @@ class InProcessWorker(NamedTuple):
 
     address: str
     ask: Callable[[state_pb2.Operation, float, int, int], asyncio.Future[Any]]
-    """Like `Pipeline.ask`."""
+    """Submits `(operation, timeout_s, shard_id, epoch)` and returns a future for the response, like `Pipeline.ask`."""
 
 
 @dataclass(slots=True, eq=False)
@@ -73,7 +73,7 @@ class WorkerLink:
     streams: int = 0
     """The number of open-ended streams, which keep the connection from being closed as idle."""
     is_bypassed: bool = False
-    """Whether this connection went silent, and a detour has replaced it."""
+    """Whether this connection stopped responding and was replaced by one relayed through another worker."""
 
     def ask(self, request: Message, timeout_s: float, shard_id: int, epoch: int) -> Any:
         """Start one attempt and return a cancellable awaitable. `epoch` is the shard's latest known epoch.
@@ -117,11 +117,18 @@ class WorkerLinks:
         self._credentials = credentials
         self._role = role
         self.local: InProcessWorker | None = None
-        """Set by a worker, before its first call to itself."""
+        """The worker in this process, or None in a plain client. A worker sets it before its first call to itself."""
         self.reroute: Callable[[str, aio.Channel], aio.Channel] = lambda _, channel: channel
-        """Returns the channel for the task and quota calls to an address. A worker sends most over its own links."""
+        """Hook that maps a worker's address and gRPC channel to the channel for task, dispatch and quota RPCs.
+
+        The default returns the gRPC channel unchanged. A worker replaces the hook (`use_links`) to send most of these
+        RPCs over its worker-to-worker connections (worker_agent/common/link).
+        """
         self.dial_address: Callable[[str], str] = lambda address: address
-        """Returns where a worker's address is reached. Call `retire` when that changes."""
+        """Hook that maps a worker's address to the one to connect to, which is a loopback port if it is relayed.
+
+        Call `retire` when the result for an address changes.
+        """
         self._detours: Detours | None = None
         self._unreachable: set[str] = set()
         self._links: dict[str, WorkerLink] = {}
@@ -137,13 +144,13 @@ class WorkerLinks:
         self.dial_address = self._detours.dial_address
 
     def use_links(self, reroute: Callable[[str, aio.Channel], aio.Channel], dial_address: Callable[[str], str]) -> None:
-        """Use a worker's own links and detours instead."""
+        """Install a worker's `reroute` and `dial_address` hooks, and turn off the client's own search for relays."""
         self._detours = None
         self.reroute = reroute
         self.dial_address = dial_address
 
     def on_silent(self, address: str) -> None:
-        """Note that a worker has left calls unanswered, perhaps because only the way to it is cut."""
+        """Look for a relay to a worker that has left calls unanswered, in case only the direct route is down."""
         if self._detours:
             self._detours.search(address)
 

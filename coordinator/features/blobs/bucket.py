@@ -13,13 +13,16 @@ if TYPE_CHECKING:
 
 
 def secrets_of(url: str) -> list[str]:
-    """Return the key and the secret in a URL, if it has them."""
+    """Return the access key id and the secret access key in an S3 URL, if it has them."""
     parts = urlsplit(url)
     return [unquote(each) for each in (parts.username, parts.password) if each]
 
 
 def open_bucket(url: str, option: str, timeout_s: float, retries_max: int = 0) -> S3Store:
-    """Return a client, without connecting yet. Raises ConfigError, which names `option`."""
+    """Return an S3 client for the bucket at `url`, without connecting yet.
+
+    Raises ConfigError if the extra `s3` is not installed. Its message names `option`, the setting that gave the URL.
+    """
     with requires_extra("s3", option):
         from obstore.store import S3Store
 

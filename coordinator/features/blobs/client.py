@@ -19,7 +19,7 @@ PAGE_NAMES = 1_000
 
 
 class BlobUsage(NamedTuple):
-    """What a user's blobs and large values count against `blobs.user_bytes_max`."""
+    """The bytes that a user's blobs and large values take, and their limit, `blobs.user_bytes_max`."""
 
     used_bytes: int
     bytes_max: int
@@ -29,7 +29,7 @@ class AsyncBlobsClient(Namespace):
     """`cluster.blobs`: each user's named blobs, which handlers see as `ctx.blobs`."""
 
     async def put(self, user: str, name: str, source: transfer.Source) -> BlobInfo:
-        """Store a blob. The name changes only once all of it has arrived.
+        """Store a blob. The name refers to the new content only once the upload is complete.
 
         Args:
             user: The user's id.

@@ -26,20 +26,27 @@ HEAD, HOLDER, PART, CHUNK, DATA, TRASH = (
     f"{BLOB_PREFIX}{name}/" for name in ("head", "holder", "part", "chunk", "data", "trash")
 )
 SYSTEM_KEYS = 8
-"""Tasks without a user share this many system keys, each with the limit of one user."""
+"""The number of system keys (pseudo-users) that store the blobs of tasks without a user. Each has one user's quota."""
 RELEASES_KEY = f"{JOURNAL_PREFIX}releases"
-"""The system key whose named blobs are the archives of releases."""
+"""The system key (pseudo-user) that stores the code archives of releases as its named blobs."""
 PIECE_BYTES = 16 << 10
-"""SQLite loads a whole row to compare its key, so large rows would slow down the lookups of their neighbours."""
+"""The most chunk data in one row, for a chunk that is stored in the shard instead of a bucket.
+
+SQLite loads a whole row to compare its key, so large rows would slow down the lookups of their neighbours.
+"""
 
 
 def owner_of(user: str, blob_id: str) -> str:
-    """Return the user or system key whose rows hold a blob."""
+    """Return the user under whom a blob is stored: `user`, or if that is empty, a system key chosen by the blob id."""
     return user or f"{JOURNAL_PREFIX}{key_hash(blob_id) % SYSTEM_KEYS}"
 
 
 def holder_row(blob_id: str, holder: BlobHolder, now_ms: int = 0) -> tuple[str, bytes]:
-    """Return the key and value of a holder's row."""
+    """Return the storage key and value of the row that protects a blob from garbage collection while `holder` uses it.
+
+    The holder is a state key or a task that refers to the blob. The value is the serialized `BlobHolder`, with `now_ms`
+    as the time at which it opened the blob. The key does not depend on that time, so reopening overwrites the row.
+    """
     row = BlobHolder(key=holder.key, task_id=holder.task_id, is_temporary=holder.is_temporary)
     key = f"{HOLDER}{blob_id}/{hashlib.blake2b(row.SerializeToString(), digest_size=16).hexdigest()}"
     row.opened_unix_ms = now_ms
@@ -47,16 +54,16 @@ def holder_row(blob_id: str, holder: BlobHolder, now_ms: int = 0) -> tuple[str, 
 
 
 def part_key(blob_id: str, index: int) -> str:
-    """Return the key of a part."""
+    """Return the key of the row that maps part number `index` of a blob to the hash of its content chunk."""
     return f"{PART}{blob_id}/{index:010d}"
 
 
 def piece_keys(chunk_hash: str, size_bytes: int) -> list[str]:
-    """Return the keys of an embedded chunk's data."""
+    """Return the row keys for the data of a chunk that is stored in the shard, one for each `PIECE_BYTES`."""
     return [f"{DATA}{chunk_hash}/{index:02d}" for index in range(-(-size_bytes // PIECE_BYTES))]
 
 
 def piece_rows(chunk_hash: str, data: bytes) -> dict[str, bytes]:
-    """Return the rows of an embedded chunk's data."""
+    """Split a chunk's data into pieces of `PIECE_BYTES` for storage in the shard, and return them by row key."""
     keys = piece_keys(chunk_hash, len(data))
     return {key: data[index * PIECE_BYTES : (index + 1) * PIECE_BYTES] for index, key in enumerate(keys)}

@@ -12,20 +12,23 @@ from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge
 from coordinator.common.model.keys import SYSTEM_PREFIX, check_key
 
 PART_BYTES = 256 << 10
-"""Before compression. A worker's event loop spends about a millisecond on one part."""
+"""The uncompressed size of the parts into which a blob is split for transfer and storage.
+
+A worker's event loop spends about a millisecond on one part.
+"""
 PAYLOAD_INLINE_BYTES_MAX = 512 << 10
-"""Larger arguments and results become blobs."""
+"""The largest size at which a task's arguments or result are stored inline. Larger ones become blobs."""
 ROW_INLINE_BYTES_MAX = 1 << 20
-"""Larger state values and step results become blobs."""
+"""The largest size at which a state value or step result is stored inline. Larger ones become blobs."""
 VALUE_BYTES_MAX = 44 << 20
 """The limit for a value that is loaded as a whole. As JSON, 32 MiB of bytes take 43 MiB."""
 NAME_PREFIX = f"{SYSTEM_PREFIX}blobs/"
-"""A named blob is a hidden state key whose value is a reference."""
+"""The prefix of the hidden state keys of named blobs. The name follows it, and the value is the blob's reference."""
 NAME_BYTES_MAX = 400
 WORKSPACE_KEY = f"{SYSTEM_PREFIX}files/root"
 """The hidden state key that refers to the user's workspace."""
 RESIDENT_PREFIX = f"{SYSTEM_PREFIX}files/resident/"
-"""With a resident's name, the hidden state key that refers to its last checkpoint."""
+"""The prefix of the hidden state key that refers to a resident's last checkpoint. The resident's name follows it."""
 LINKS_MAX = 4096
 """The most blobs that one blob can link to, and so keep from being collected."""
 REFERENCE_CHARS_MAX = 64
@@ -46,7 +49,7 @@ class Reference(NamedTuple):
 
     @property
     def parts(self) -> int:
-        """The number of its parts."""
+        """The number of parts, of at most `PART_BYTES` each, into which the blob is split."""
         return -(-self.size_bytes // PART_BYTES)
 
 

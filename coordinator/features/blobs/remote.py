@@ -19,7 +19,10 @@ from coordinator.features.blobs.layout import owner_of
 from coordinator.features.blobs.reference import Reference, name_key, parse_reference
 
 TIMEOUT_S = 30.0
-"""For one part, with retries. It outlasts a failover, so that a long transfer need not start again."""
+"""The timeout of one BlobService call, such as the upload of one part, including its retries.
+
+It outlasts a failover, so that a long transfer need not start again.
+"""
 ATTEMPT_S_MAX = 10.0
 
 
@@ -37,7 +40,7 @@ class RemoteBlobs:
             check_key(self.user, "user")
 
     async def open(self, digest: str) -> tuple[str, bool]:
-        """Start an upload under a random id."""
+        """Start an upload under a random blob id. Return the id and whether it is complete. `digest` is not used."""
         blob_id = secrets.token_hex(16)
         return blob_id, await self.open_as(blob_id)
 
@@ -51,7 +54,10 @@ class RemoteBlobs:
     async def hold(
         self, reference: Reference, holder: blob_pb2.BlobHolder | None = None, generation: int | None = None
     ) -> None:
-        """Keep a complete blob for `holder`, or else for another `blobs.grace_s`. Raises Refused if it is gone."""
+        """Protect a completely uploaded blob from garbage collection. Raises Refused if it is already gone.
+
+        It is kept while `holder`, a state key or a task, needs it. Without one, it is kept for another `blobs.grace_s`.
+        """
         request = blob_pb2.OpenBlobRequest(
             id=reference.id, holder=holder, size_bytes=reference.size_bytes, generation=generation
         )
@@ -71,7 +77,7 @@ class RemoteBlobs:
         return bytes((await self.call("ReadBlobPart", blob_pb2.ReadBlobPartRequest(id=blob_id, index=index))).data)
 
     async def set_name(self, name: str, reference: Reference | None) -> None:
-        """Give a blob a name, or delete the name."""
+        """Make `name` refer to an uploaded blob, or delete the name if `reference` is None."""
         name_key(name)
         request = blob_pb2.NameBlobRequest(name=name, reference=str(reference or ""), request_id=new_request_id())
         await self.call("NameBlob", request)
@@ -91,7 +97,7 @@ class RemoteBlobs:
         return reference
 
     async def call(self, method: str, request: Any) -> Any:
-        """Complete a request with the user and the credential, and send it."""
+        """Set a request's user and credential, and call the BlobService `method` on the primary of the user's shard."""
 
         def attempt(link: WorkerLink, attempt_s: float) -> Any:
             if self.credential:

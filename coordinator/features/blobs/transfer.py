@@ -31,14 +31,17 @@ Source: TypeAlias = bytes | bytearray | memoryview | IO[bytes] | Iterable[bytes]
 
 WINDOW = 4
 WIDE_TRANSFERS_MAX = 16
-"""Further transfers of one process handle one part at a time, so that a crowded gateway needs little memory."""
+"""How many transfers of one process may each have `WINDOW` parts in flight at the same time.
+
+Any further transfer handles one part at a time, so that a busy gateway needs little memory.
+"""
 
 _pool = ThreadPoolExecutor(2, thread_name_prefix="blobs")
 _wide_transfers = threading.Semaphore(WIDE_TRANSFERS_MAX)
 
 
 class BlobStore(Protocol):
-    """The blobs of one user. See blob.proto."""
+    """The storage interface through which one user's blobs are uploaded and downloaded. See blob.proto."""
 
     async def open(self, digest: str) -> tuple[str, bool]:
         """Return the id for an upload, and whether it is already complete. `digest` of the content may be empty."""
@@ -102,7 +105,7 @@ async def upload(store: BlobStore, source: Source) -> Reference:
 
 
 async def drain(source: Source) -> None:
-    """Read a source to its end, as `upload` would."""
+    """Read a source to its end, as `upload` would, and discard the data."""
     async for _ in _pieces(source):
         pass
 
@@ -150,7 +153,7 @@ def sha256(data: bytes) -> str:
 
 
 async def in_bulk_thread(function: Callable[..., T], *args: Any) -> T:
-    """Run CPU-bound work that releases the GIL, in threads that nothing urgent needs."""
+    """Run CPU-bound work that releases the GIL in a separate thread pool, which no urgent work uses."""
     return await asyncio.get_running_loop().run_in_executor(_pool, function, *args)
 
 

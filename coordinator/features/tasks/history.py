@@ -30,7 +30,11 @@ OVERVIEW_MESSAGE_CHARS = 4_000
 
 
 def is_shown(entry: JournalEntry) -> bool:
-    """Return whether callers see an entry. A model call and the end of a wait appear as steps."""
+    """Return whether a journal entry belongs in the task history that clients can read.
+
+    That history has failures, log lines and steps. It also lists model calls ("call") and finished waits ("wake") as
+    steps. It omits the internal `REPLY_STEP` steps, which only store a model's reply for replay.
+    """
     return entry.kind in ("failure", "wake", "line", "call") or (entry.kind == "step" and entry.name != REPLY_STEP)
 
 

@@ -28,14 +28,23 @@ from worker_agent.cluster.storage.store import ShardStore
 
 BATCH_RECORDS_MAX = 256
 BATCH_BYTES_MAX = 288 << 10
-"""Larger appends bypass the buffer. They would stall the event loop, and are worth a transaction. One part of a blob
-fits even if it does not compress, so that the parts of an upload share their flushes."""
+"""Maximum total payload size of an append that goes through the buffer.
+
+Larger appends would stall the event loop, and are worth their own transaction. One part of a blob fits even if it does
+not compress, so that the parts of an upload share their flushes.
+"""
 BUFFER_RECORDS_MAX = 1_024
 BUFFER_BYTES_MAX = 1 << 20
-"""A buffer is flushed at either limit, because the shard's writes wait for the whole flush."""
+"""Buffered payload bytes that trigger a flush, as BUFFER_RECORDS_MAX records do.
+
+Both limits are low because the shard's writes wait for the whole flush.
+"""
 ABSENT_KEYS_MAX = 32
 COUNTED_RECORDS_MAX = 32
-"""Counting a buffer looks up each of its rows in SQLite. A longer one is counted only when its shard is quiet."""
+"""Maximum buffered records for which `WriteBuffer.added` recomputes its counts while the shard is being written.
+
+Counting looks up each buffered row in SQLite, so a longer buffer is counted only when its shard is idle.
+"""
 
 
 def is_small_batch(records: Sequence[LogRecord]) -> bool:
@@ -64,10 +73,13 @@ class _User:
     """The version and fingerprint for each request id."""
     keys: int = 0
     size_bytes: int = 0
-    """The count and size of the rows that have a value. Keys are counted at their longest encoding."""
+    """Upper bound on the size of the buffered rows that have a value, at 4 bytes per key character.
+
+    `keys` is the number of those rows.
+    """
     stored_size: UserSize | None = None
     absent: set[str] = field(default_factory=set)
-    """Keys that the store was found to lack. Every write asks for some, such as the user's generation."""
+    """Cache of keys known not to be in SQLite. Every write looks up some, such as the user's generation key."""
 
 
 class WriteBuffer:
@@ -88,10 +100,10 @@ class WriteBuffer:
         self._record_bytes = 0
         self._users: dict[str, _User] = {}
         self._decoded = self.position.applied
-        """`_users` has the records up to here."""
+        """Sequence of the last record that has been decoded into `_users`."""
         self._reader: BufferedReader | None = None
         self._added = Growth(through=0)
-        """What the buffer adds to the store, up to an applied position."""
+        """The cached result of `added`: the users, rows and bytes that a flush would add to the store."""
         self._asked_at = 0
         """The applied position at the last call of `added`."""
 
@@ -186,7 +198,7 @@ class WriteBuffer:
             self.store.release_memory()
 
     def clear(self) -> None:
-        """Forget what was flushed."""
+        """Drop the rows and applied records that `flush` has written, and reload the store's position."""
         self._users.clear()
         self.is_dirty, self._record_bytes = False, 0
         self.refresh(self.store)
@@ -294,7 +306,7 @@ class BufferedReader:
         return UserSize(stored.keys + buffered.keys, stored.bytes + buffered.size_bytes)
 
     def sizes(self, users: Iterable[str]) -> dict[str, tuple[UserSize, UserSize]]:
-        """Return the sizes of some buffered users: in the store, and with the buffer."""
+        """Return `(size in SQLite, size including buffered writes)` by user. Each user must have buffered writes."""
         rows = {name: self._users[name].rows for name in users}
         with self.transaction():
             stored, replaced = self._stored.describe_rows([(name, key) for name in rows for key in rows[name] or [""]])
@@ -331,7 +343,10 @@ class BufferedReader:
 def _resized(
     size: UserSize, user: str, rows: dict[str, tuple[int, bytes | None]], replaced: dict[tuple[str, str], int]
 ) -> UserSize:
-    """Return a size after buffered rows have replaced the stored ones, whose values have these lengths."""
+    """Return a user's stored `size`, adjusted for the user's buffered `rows`.
+
+    `replaced` maps the `(user, key)` of each stored row that they overwrite to the length of its value.
+    """
     removed = [len(key.encode()) + replaced[user, key] for key in rows if (user, key) in replaced]
     added = [len(key.encode()) + len(value) for key, (_, value) in rows.items() if value is not None]
     return UserSize(size.keys + len(added) - len(removed), size.bytes + sum(added) - sum(removed))

@@ -83,7 +83,10 @@ def size_digest(user: bytes, keys: int, size_bytes: int, digest: int) -> int:
 
 
 def size_proof(stored_hash: int, user: bytes, keys: int, size_bytes: int, digest: int) -> int | None:
-    """Compute the `users.checksum` checksum column from SQL. Returns None if the hash is not the user's."""
+    """Return the checksum of a user's totals, for the column `users.proof`. SQLite calls this as an SQL function.
+
+    Returns None if `stored_hash` is not the user's hash.
+    """
     return (
         to_stored(size_digest(user, keys, size_bytes, from_stored(digest))) if user_hash(user) == stored_hash else None
     )

@@ -29,9 +29,9 @@ from worker_agent.cluster.storage.interface import LogRecord, StoreFull
 
 COMMIT_LOG_NAME = "commit.log"
 GROWTH_BYTES = 256 << 10
-"""The file grows in steps, because overwriting a file syncs twice as fast as extending it."""
+"""Bytes preallocated whenever the file grows, because overwriting a file syncs twice as fast as extending it."""
 FREE_BYTES_MIN = 64 << 20
-"""With less free space the log is not used, since the stores might have no room for its records."""
+"""Free disk space required to use the commit log. With less, the stores might have no room for its records."""
 
 _MAGIC = b"\xf7cl1"
 _FRAME = struct.Struct("<4sIQ")
@@ -40,12 +40,12 @@ _RECORD = struct.Struct("<QQqI")
 
 
 class RedoEntry(NamedTuple):
-    """One append to one store."""
+    """A commit log entry: the records of one append to one shard's store, to be reapplied after a crash."""
 
     shard_id: int
     token: int
     applied: int
-    """The store's applied sequence at the time."""
+    """Sequence of the last record that the store had applied when the append was made."""
     records: Sequence[LogRecord]
 
 
@@ -90,7 +90,17 @@ def _decode_entries(body: memoryview) -> Iterator[RedoEntry]:
 
 
 def select_redo(entries: Iterable[RedoEntry], token: int, last: int) -> tuple[list[LogRecord], int]:
-    """Return the records that continue a store's log after `last`, and the sequence known to have been applied."""
+    """Select the commit log records that recovery must append to a store.
+
+    Args:
+        entries: The commit log's entries for the store's shard, in any order.
+        token: The store's current log token. Entries with another token are obsolete and ignored; with 0, all are.
+        last: Sequence of the last record that the store already has.
+
+    Returns:
+        The records from `last + 1` up to the first gap, and the sequence through which to apply the log. That is the
+        highest `applied` of the matching entries (0 if none match), capped at the end of the recovered log.
+    """
     current = [entry for entry in entries if token and entry.token == token]
     by_sequence = {record.sequence: record for entry in current for record in entry.records}
     records = []

@@ -1,4 +1,4 @@
-"""Group commit across all shards of a worker.
+"""Group commit across all shards of a worker. One round of group commit is called a tick.
 
 Each tick writes the waiting appends of all stores to the commit log (commit_log.py) as one frame, with one thread
 hand-over and one sync. Appends that arrive meanwhile form the next tick. The records then stay in their stores' buffers
@@ -35,13 +35,13 @@ from worker_agent.cluster.storage.pools import Pools
 from worker_agent.cluster.storage.store import ShardStore, StoreSettings
 
 LOG_BYTES = 8 << 20
-"""Size of the ring. Flushes run back to back while more than half of it is in use."""
+"""Capacity of the commit log file, a ring buffer. Flushes run back to back while more than half of it is in use."""
 PAGE_BYTES = 4_096
 FLUSH_AGE_S = 10.0
 """The age at which a buffer is flushed. Flushing sooner is costly: even a tiny flush writes some twenty pages, and a
 checkpoint writes them again."""
 FLUSH_INTERVAL_S = 0.1
-"""Otherwise one buffer older than FLUSH_AGE_S is flushed per interval, so the cost does not grow with the shards."""
+"""Minimum time between flushes of buffers older than FLUSH_AGE_S, so that their cost does not grow with the shards."""
 RETRY_DELAY_S = 1.0
 """Delay between attempts to create the log."""
 REPLACE_TIMEOUT_S = 10.0
@@ -51,7 +51,7 @@ _log = logging.getLogger(__name__)
 
 
 class Committer(Protocol):
-    """A store's queue, as the commit loop sees it."""
+    """The interface through which `CommitLoop` tells a `StoreQueue` that an append has ended or a flush is due."""
 
     store: ShardStore
     flush_factor: int
@@ -78,7 +78,7 @@ class CommitLoop:
         self.pools = pools or Pools()
         self.syncs = 0
         self.records = 0
-        """Syncs of the log, and the records that they made durable."""
+        """Number of records made durable in the commit log. `syncs` counts the fsyncs that this took."""
         self._path = directory / COMMIT_LOG_NAME
         self._log_bytes = log_bytes
         self._loop = asyncio.get_running_loop()
@@ -145,20 +145,23 @@ class CommitLoop:
     # Ticks
 
     def defer(self, callback: Callable[[], None]) -> None:
-        """Call `callback` soon, once. Any appends that it makes join the next tick."""
+        """Schedule `callback` on the event loop, unless already pending. Its appends join the next group commit."""
         self._deferred[callback] = None
         if not self._is_scheduled:
             self._schedule()
 
     def defer_until_tick(self, callback: Callable[[], None]) -> None:
-        """Like `defer`, but wait for the sync in progress, so that the tick's records also share their frames."""
+        """Schedule `callback` like `defer`, but only after any commit log write in progress has been synced.
+
+        The records that accumulate meanwhile are then handled as one batch, and also share their frames.
+        """
         if self._writing is None or not self._is_usable:
             self.defer(callback)
         else:
             self._next_tick[callback] = None
 
     def append(self, committer: Committer, entry: RedoEntry) -> bool:
-        """Add an append to the next tick. Returns False if the log is unavailable."""
+        """Queue an append for the next group commit. Returns False if the commit log is unavailable."""
         if self._is_usable:
             self._waiting.append((committer, entry))
             self._schedule()
@@ -224,7 +227,7 @@ class CommitLoop:
     # Flushes
 
     def pin(self, committer: Committer) -> None:
-        """Record that a store has unflushed writes."""
+        """Record that a store has unflushed writes, so that its commit log frames are kept until `release`."""
         if committer not in self._pins:
             self._pins[committer] = _Pin(self._head, self._loop.time())
             if self._flush_timer is None:
@@ -236,7 +239,10 @@ class CommitLoop:
         self._flush_if_urgent()
 
     async def detach(self, committer: Committer) -> None:
-        """Give a store that is closing unflushed its own link to the log. If that fails, it keeps the log pinned."""
+        """Hard-link the commit log beside a store that is closing unflushed, to be reapplied when it is next opened.
+
+        If linking fails, the store is not released, so the shared log file is kept.
+        """
         self._is_usable = False
         path = committer.store.path
         try:

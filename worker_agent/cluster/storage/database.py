@@ -59,15 +59,21 @@ releases the GIL, which costs more than a row.
 
 BULK_RECORD_BYTES = 128 << 10
 BULK_WEIGHT = 4
-"""The pages of records of that size count this many times towards a checkpoint, which keeps it short."""
+"""Factor by which the pages of a record of BULK_RECORD_BYTES or more count towards the checkpoint threshold.
+
+Large writes thus trigger checkpoints sooner, which keeps each checkpoint short.
+"""
 
 SHRINK_PAGES = 1_024
-"""Pages that one step returns to the file system. The shard's writes wait for it."""
+"""Maximum free pages that one `shrink` call returns to the file system. The shard's writes wait for the call."""
 READERS_WAIT_MS = 50
 """How long emptying the WAL waits for readers. Only an export reads for longer."""
 
 FLUSH_CHECKPOINT_PAGES = 256
-"""Flushes are rare and large, so a long WAL would save them few writes. It would only take space in every store."""
+"""WAL size, in pages, that triggers a checkpoint after a buffer flush, unless `checkpoint_pages` is lower.
+
+Flushes are rare and large, so a longer WAL would save few writes. It would only take space in every store.
+"""
 
 SCHEMA = """
 CREATE TABLE meta(
@@ -91,7 +97,7 @@ CREATE TABLE log(
     crc INTEGER NOT NULL);
 """
 UNPURGED_SCHEMA = "CREATE TABLE IF NOT EXISTS unpurged(user BLOB PRIMARY KEY, sequence INTEGER NOT NULL) WITHOUT ROWID;"
-"""The users who were erased since the file was last rewritten. An empty name stands for any user."""
+"""SQL for the table of erased users whose bytes may remain in the file. An empty name stands for any user."""
 
 _SYNC_FAILED = {sqlite3.SQLITE_IOERR_FSYNC, sqlite3.SQLITE_IOERR_DIR_FSYNC}
 _CORRUPT_INDEX = 779

@@ -71,7 +71,7 @@ class CorruptIndex(CorruptData):
 
 
 def describe_row(user: bytes, key: bytes) -> str:
-    """Name a row for an operator, who cannot overwrite or delete a hidden key."""
+    """Describe a row for an error message. System keys are not named: an operator cannot overwrite or delete them."""
     if key.startswith(SYSTEM_PREFIX.encode()):
         return f"an internal row of user {user!r}"
     return f"key {key!r} of user {user!r}"

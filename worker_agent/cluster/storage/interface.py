@@ -153,7 +153,7 @@ class Reader(Protocol):
         ...
 
     def fingerprint(self, user: str, request_id: str, version: int) -> bytes:
-        """Return the fingerprint of the write that `request` has found, or nothing if it has none."""
+        """Return the content hash of the write with this request id and version, or b"" if none was stored."""
         ...
 
     def check_readable(self, user: str, keys: Iterable[str]) -> None:
@@ -181,7 +181,7 @@ class StoreStats:
     dominant_user: str = ""
     """The user who has more than half of the bytes of a store above SPLIT_BYTES, if any."""
     reserved_users: int = 0
-    """How many of `users` are the cluster's own."""
+    """How many of `users` are reserved user ids, under which the cluster stores its own data."""
 
 
 class Store(Protocol):

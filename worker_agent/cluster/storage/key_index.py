@@ -37,7 +37,7 @@ INDEXED_PREFIXES = (
     layout.TRASH,
 )
 INDEX_NAME = "keys_1"
-"""Change it together with the prefixes, so that existing stores build the new index."""
+"""Name of the SQLite index. Change it whenever INDEXED_PREFIXES changes, so that existing stores build a new index."""
 
 
 class IndexedKey(NamedTuple):
@@ -68,7 +68,7 @@ def check_indexed(prefix: str) -> None:
 def select_page(
     entries: Iterable[IndexedKey], prefix: str, limit: int, *, after: IndexedKey | None, is_reversed: bool
 ) -> list[IndexedKey]:
-    """Return what `Reader.scan_index` would if the index had these entries."""
+    """Filter, sort and limit in-memory index entries, as `Reader.scan_index` does with stored ones."""
     check_indexed(prefix)
     found = [each for each in entries if each.key.startswith(prefix)]
     if after and is_reversed:

@@ -11,30 +11,36 @@ from worker_agent.cluster.storage.interface import CopyChunk, Digest, LogRecord,
 
 
 class SeeEpoch(Struct, frozen=True):
-    """`Store.see_epoch`."""
+    """Persist `epoch` if it is the highest seen so far (`Store.see_epoch`)."""
 
     epoch: int
 
 
 class AppendRecords(Struct, frozen=True):
-    """`Store.append`."""
+    """Durably append records to the replication log (`Store.append`)."""
 
     records: tuple[LogRecord, ...]
 
 
 class TruncateLog(Struct, frozen=True):
-    """`Store.truncate`."""
+    """Delete the log records after the sequence `last` (`Store.truncate`)."""
 
     last: int
 
 
 class ApplyLog(Struct, frozen=True):
-    """`Store.apply`; StoreDone carries the latest digest, which may be of an earlier position."""
+    """Apply the log to the rows, through the sequence `up_to` (`Store.apply`).
+
+    StoreDone carries the latest digest, which may be of an earlier position.
+    """
 
     up_to: int
     keeps_tombstones: bool
     needs_digest: bool = False
-    """Whether it must be that of `up_to`, which costs a flush. Pass the applied position to get only the digest."""
+    """Whether StoreDone must carry the digest as of `up_to`, which costs a buffer flush.
+
+    To get only the digest, set `up_to` to the sequence that is already applied.
+    """
 
 
 class ReadLog(Struct, frozen=True):
@@ -48,31 +54,34 @@ class ReadLog(Struct, frozen=True):
 
 
 class ReadChunk(Struct, frozen=True):
-    """`Store.read_chunk` for a peer; StoreDone carries the chunk. The host may throttle it."""
+    """Read the rows after `cursor` for a peer that is copying the store (`Store.read_chunk`).
+
+    StoreDone carries the chunk. The shard's host may throttle these reads.
+    """
 
     node_id: str
     cursor: bytes
 
 
 class BeginCopy(Struct, frozen=True):
-    """`Store.begin_copy`."""
+    """Empty the store so that it can receive a copy that begins at the sequence `start` (`Store.begin_copy`)."""
 
     start: int
     start_epoch: int
 
 
 class MergeChunk(Struct, frozen=True):
-    """`Store.merge_chunk`."""
+    """Merge a chunk of rows copied from another replica into the store (`Store.merge_chunk`)."""
 
     chunk: CopyChunk
 
 
 class FinishCopy(Struct, frozen=True):
-    """`Store.finish_copy`."""
+    """Mark the store complete after it has received a whole copy (`Store.finish_copy`)."""
 
 
 class TryWrite(Struct, frozen=True):
-    """`Store.try_write`."""
+    """Test whether the disk accepts writes, with a durable no-op write (`Store.try_write`)."""
 
 
 StoreOperation = (
@@ -100,7 +109,7 @@ class StoreDone(Struct, frozen=True):
 
 
 class Flushed(Struct, frozen=True):
-    """The store has computed the digest of its applied rows, between two operations."""
+    """The write buffer was flushed to SQLite between two operations. Carries the new digest of the applied rows."""
 
     digest: Digest
 

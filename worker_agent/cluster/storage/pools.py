@@ -37,7 +37,10 @@ def _lower_priority() -> None:
 
 
 class SerialThread:
-    """One thread for calls from an event loop. A hand-over takes a tenth of the Python calls of an executor's."""
+    """A thread that runs functions for an event loop, one at a time in FIFO order.
+
+    Submitting a function takes a tenth of the Python calls that an executor needs.
+    """
 
     def __init__(self, name: str) -> None:
         self._calls: SimpleQueue[tuple[asyncio.Future[Any], Callable[..., object], Any] | None] = SimpleQueue()

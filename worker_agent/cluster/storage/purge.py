@@ -26,7 +26,7 @@ from worker_agent.cluster.storage.space import require_space
 from worker_agent.cluster.storage.store import ShardStore, delete_store
 
 CANCEL_CHECK_STEPS = 20_000
-"""SQLite instructions between two checks: a few thousand rows."""
+"""SQLite instructions between two checks of whether `copy_rows` was cancelled: a few thousand rows."""
 
 
 def copy_rows(store: ShardStore, is_cancelled: Callable[[], bool] = lambda: False) -> bool:
@@ -45,7 +45,10 @@ def copy_rows(store: ShardStore, is_cancelled: Callable[[], bool] = lambda: Fals
 
 
 def swap(store: ShardStore, sequence: int, without_readers: Callable[[Callable[[], None]], None]) -> None:
-    """Finish the purge that began at `sequence`. `without_readers` runs a function while nothing reads the store."""
+    """Bring the copy from `copy_rows` up to date, and replace the store's database with it.
+
+    `sequence` is the result of `begin_purge`. `without_readers` runs a function while nothing reads the store.
+    """
     with closing(ShardStore(sidecar_path(store.path, "new"), store.settings)) as copy:
         store.catch_up(copy)
     _sync(sidecar_path(store.path, "wal"))

@@ -81,7 +81,10 @@ class StoreQueue:
         self.store = store
         self.buffer = WriteBuffer(store)
         self.flush_factor = 1
-        """Multiplies the age and the size at which the buffer is flushed. A backup waits for its primary's digest."""
+        """Multiplier for the age and the size at which the buffer is flushed.
+
+        A backup replica raises it, so that it normally flushes only when its primary sends a digest to compare.
+        """
         self._commits = commits
         self._pool = commits.pools.stores
         self._on_event = on_event
@@ -92,12 +95,16 @@ class StoreQueue:
         self._logging: operations.AppendRecords | None = None
         """The append that is waiting for the commit loop."""
         self._has_failed = False
-        """Set from a failed write until a direct append renews the log token, which invalidates what it left behind."""
+        """Whether writes must bypass the commit log and the buffer, because a write has failed.
+
+        The next direct append clears it: that renews the log token, which invalidates any commit log entry of the
+        failed write.
+        """
         self._is_copying = False
         self._wants_flush = self._is_flushing = False
         self._flush_retry_at = 0.0
         self._stats: StoreStats | None = None
-        """The statistics of the database, until it changes."""
+        """Cached statistics of the database, without buffered writes. Reset to None when the database changes."""
         self._chunk_reads: deque[operations.ReadChunk] = deque()
         self._reading: asyncio.Future[StoreDone] | None = None
         self._is_reading_dropped = False
@@ -194,7 +201,7 @@ class StoreQueue:
         return self._stats
 
     def start(self) -> None:
-        """Run the queued operations, beginning in the commit loop's next tick."""
+        """Schedule the queued operations to run. Their appends join the next group commit."""
         if self._chunk_reads or (self._running is None and (self._queued or self._wants_flush)):
             self._commits.defer(self._advance)
 

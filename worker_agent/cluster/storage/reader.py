@@ -61,7 +61,7 @@ class StoreReader:
         self._path = path
         self._connection = connect_reader(path)
         self.snapshots = 0
-        """How many of its snapshots are open."""
+        """Number of readers from `snapshot` that are still open."""
 
     @contextmanager
     def transaction(self) -> Iterator[None]:
@@ -166,7 +166,7 @@ class StoreReader:
     def scan_index(
         self, prefix: str, limit: int, *, after: IndexedKey | None = None, is_reversed: bool = False
     ) -> list[IndexedKey]:
-        """See `Reader.scan_index`."""
+        """Return up to `limit` `(key, user)` pairs with a key prefix, across all users. See `Reader.scan_index`."""
         check_indexed(prefix)
         start = prefix.encode()
         end = start + b"\xff"
@@ -246,7 +246,7 @@ class StoreReader:
             return int(version)
 
     def fingerprint(self, user: str, request_id: str, version: int) -> bytes:
-        """Return the fingerprint of the write that `request` has found, or nothing if it has none."""
+        """Return the content hash of the write with this request id and version, or b"" if none was stored."""
         name = user.encode()
         prefix = fingerprint_key(request_id, b"")
         with translate_errors(self._path):

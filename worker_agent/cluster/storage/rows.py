@@ -128,7 +128,7 @@ _USER_AT_BYTE = (
 
 
 def count_reserved_users(connection: sqlite3.Connection) -> int:
-    """Return the `reserved_users` of StoreStats."""
+    """Count the store's reserved user ids, under which the cluster stores its own data."""
     prefix = SYSTEM_USER_PREFIX.encode()
     found = connection.execute(_MAYBE_RESERVED, (SYSTEM_PREFIX.encode(), prefix, prefix + b"\xff"))
     # A corrupt name is left to the scrubber, so that the shard still reports.
@@ -136,7 +136,10 @@ def count_reserved_users(connection: sqlite3.Connection) -> int:
 
 
 def find_median(connection: sqlite3.Connection, path: Path, meta: Meta) -> tuple[int, str]:
-    """Return the `median_hash` and `dominant_user` of StoreStats, for a store that has users."""
+    """Return the key hash at which to split a non-empty store, and the user with most of its bytes or "".
+
+    See `median_hash` and `dominant_user` of StoreStats for the exact rules.
+    """
     is_large = meta.bytes > SPLIT_BYTES
     query, middle = (_USER_AT_BYTE, meta.bytes // 2) if is_large else (_MEDIAN_USER, meta.users // 2)
     if (found := connection.execute(query, (middle,)).fetchone()) is None:
@@ -215,12 +218,15 @@ class Tables:
         self._put(latest.values(), existing, sizes)
 
     def note_erasure(self, user: bytes, sequence: int) -> None:
-        """Record that the file must be purged, with its log through `sequence`."""
+        """Record that an erased user's bytes must be purged from the file, including the log through `sequence`.
+
+        An empty `user` stands for any user.
+        """
         self._connection.execute("INSERT OR REPLACE INTO unpurged VALUES (?, ?)", (user, sequence))
         self.has_erased = True
 
     def erase(self, user: str, generation: int) -> None:
-        """Erase a user outside the log, so that the store keeps its position."""
+        """Delete a user's rows and store the user's new generation. Writes no log record, so the position is kept."""
         name, applied = user.encode(), self.meta.applied
         keys = self._connection.execute("SELECT key FROM entries WHERE hash = ? AND user = ?", (user_hash(name), name))
         deletions = [replication_pb2.Effect(key=key) for (key,) in keys]

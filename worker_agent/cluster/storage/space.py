@@ -9,7 +9,7 @@ from worker_agent.cluster.storage.interface import StoreFull
 
 
 def require_space(path: Path, size_bytes: int, *, reserve_share: float = 1) -> None:
-    """Raise StoreFull unless the disk of a file can take this much more and keep a share of its reserve."""
+    """Raise StoreFull unless the disk of `path` has `size_bytes` free, plus `reserve_share` of its reserved space."""
     free_bytes, reserve_bytes = measure_space(path.parent)
     if (missing_bytes := size_bytes + reserve_share * reserve_bytes - free_bytes) > 0:
         raise StoreFull(

@@ -34,7 +34,7 @@ from worker_agent.cluster.storage.rows import sum_users
 from worker_agent.cluster.storage.store import DEFAULT_SETTINGS, ShardStore, StoreSettings
 
 Child = tuple[Path, int, int, int]
-"""Path, shard id, lo, hi."""
+"""A store that a split or merge creates: its path, shard id, and the start and exclusive end of its hash range."""
 
 _COPIES = (
     "INSERT INTO entries SELECT * FROM parent.entries WHERE hash BETWEEN ? AND ? AND value IS NOT NULL"

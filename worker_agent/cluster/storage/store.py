@@ -95,9 +95,12 @@ class StoreSettings:
 DEFAULT_SETTINGS = StoreSettings()
 COMPACT_CACHE_PAGES = 6
 LOG_TAIL_RECORDS = 32
-"""Even a short log keeps these. After a failover, a replica may resume from its applied position, which lags."""
+"""Number of latest applied records that a flush keeps in the log even with `keeps_log=False`.
+
+After a failover, a replica may resume from its applied position, which lags.
+"""
 REQUESTS_EXPIRED_MAX = 1_000
-"""Request ids expired per `apply` call, plus one for each applied record."""
+"""Maximum request rows deleted each time the log is applied, plus two for each applied record."""
 
 
 def create_store(
@@ -128,8 +131,7 @@ def open_store(path: Path, shard_id: int, lo: int, hi: int, settings: StoreSetti
     """Open a store and verify that it has the expected shard id and range.
 
     Raises FileNotFoundError, StoreInUse, CorruptData (also for the wrong shard), StoreFull (SQLite needs 32 KiB for its
-    WAL
-    index) or OSError.
+    WAL index) or OSError.
     """
     store = ShardStore(path, settings)
     if (store.shard_id, store.lo, store.hi) != (shard_id, lo, hi):
@@ -190,13 +192,13 @@ class ShardStore:
         self.lo, self.hi = from_stored(self._meta.lo), from_stored(self._meta.through) + 1
         self._median: tuple[int, str] | None = None
         self._reserved_users = 0
-        """Valid while the median is."""
+        """Cached number of reserved user ids in the store. Valid only while `_median` is not None."""
         connection.execute(UNPURGED_SCHEMA)
         connection.execute(INDEX_SCHEMA)
         self.needs_purge = connection.execute("SELECT 1 FROM unpurged").fetchone() is not None
         """Whether the files may hold bytes of erased users."""
         self.free_bytes = count_free_bytes(connection)
-        """What `shrink` could return to the file system."""
+        """Size of the database's unused pages, which `shrink` can return to the file system."""
         applied = self._meta.applied
         self._first, self._last, self._log_bytes = log_bounds(connection, self.path, applied)
         self._last_epoch = self._meta.applied_epoch
@@ -208,7 +210,10 @@ class ShardStore:
                     self.path, f"log record {applied} has epoch {record.epoch}, not the applied epoch"
                 )
         self.log_token: int = connection.execute("PRAGMA user_version").fetchone()[0]
-        """Identifies the current state of the log. It is 0 in an older store, until its first append."""
+        """Random id of the log's current state. Only commit log entries with this token are reapplied to the store.
+
+        It is 0 in a store created by an older version, until its first append.
+        """
         self._logged = (0, 0)
         """Sequence and epoch of the last record that is durable only in the commit log."""
         link = sidecar_path(self.path, "log")
@@ -552,7 +557,7 @@ class ShardStore:
     # Deleted data
 
     def shrink(self) -> bool:
-        """Return some free pages to the file system, and whether more remain."""
+        """Release some unused pages to the file system. Returns whether more remain."""
         self._writer.shrink()
         with translate_errors(self.path):
             free_bytes = count_free_bytes(self._writer.connection)
@@ -561,7 +566,10 @@ class ShardStore:
         return self.free_bytes > 0
 
     def begin_purge(self) -> int:
-        """Delete the log through the latest erasure, and return its sequence. No copy may need the tombstones."""
+        """Delete all tombstones, and the log through the latest user erasure. Returns that erasure's sequence.
+
+        Call it only while no replica is copying the shard, because a copy needs the tombstones.
+        """
         for _ in range(0, self._meta.tombstones, TOMBSTONES_DROPPED_MAX):
             self.apply(self._meta.applied, keeps_tombstones=False)
         with self._writer.transaction(is_durable=False) as connection:
@@ -634,7 +642,10 @@ class ShardStore:
         return not is_noted and self.has_erased(user, generation)
 
     def may_hold_any_user(self) -> bool:
-        """Return whether a purge is due that was not noted for one user, or will be once the log is applied."""
+        """Return whether the files may hold deleted data of unspecified users, which a purge has yet to remove.
+
+        A purge request in a log record that is not yet applied also counts.
+        """
         with translate_errors(self.path):
             connection = self._writer.connection
             is_noted = connection.execute("SELECT 1 FROM unpurged WHERE user = x''").fetchone() is not None
@@ -656,7 +667,10 @@ class ShardStore:
     # Memory
 
     def make_compact(self) -> None:
-        """Rely on the operating system's cache, to need about 60 KiB instead of 450 or more. Call before `reader`."""
+        """Reduce the store's memory use from 450 KiB or more to about 60 KiB. Call before `reader`.
+
+        This shrinks SQLite's page cache and closes the idle writing connection, relying on the OS cache instead.
+        """
         with suppress(OSError, CoordinatorError):  # The next read reports the error.
             self.reader().limit_cache(COMPACT_CACHE_PAGES)
             self._is_compact = True

@@ -23,7 +23,7 @@ from worker_agent.common.sandbox.mounts import Mounts
 WORKSPACE = "/workspace"
 PROXY_PORT = 3128
 _USER_ID = "1000"
-"""Not 0, because some programs refuse to run as root, and others then try to change the owners of files."""
+"""The uid and gid inside a sandbox. Not 0: some programs refuse to run as root, and others then try to chown files."""
 _CERTIFICATE_VARIABLES = ("SSL_CERT_FILE", "SSL_CERT_DIR", "NODE_EXTRA_CA_CERTS", "REQUESTS_CA_BUNDLE")
 _LAUNCHER = "/run/launcher.pyc"
 _FILES = {
@@ -48,10 +48,10 @@ _ISOLATION = (
 
 
 class StartedSandbox(NamedTuple):
-    """A sandbox whose launcher waits for the worker."""
+    """A new sandbox whose first process (launcher.py) is waiting for the worker to apply the resource limits."""
 
     process: subprocess.Popen[bytes]
-    """Bubblewrap. Its pipes lead to the launcher."""
+    """The `bwrap` process. Its stdin and stdout are connected to the launcher."""
     launcher_id: int
     """The launcher's process id, as the worker sees it."""
 
@@ -61,10 +61,10 @@ class StartError(Exception):
 
 
 class Bubblewrap:
-    """The contents of all sandboxes of one worker."""
+    """Starts a worker's sandboxes with `bwrap`, and defines the mounts and environment that they all get."""
 
     def __init__(self, settings: SandboxSettings, hidden: Iterable[str]) -> None:
-        """Take the paths that stay hidden even if they are beneath a read-only one."""
+        """Compute the mounts. Programs cannot see the `hidden` paths, even those beneath a read-only mount."""
         self._python = os.path.realpath(sys.executable)
         self.secrets = sorted({os.path.realpath(path) for path in hidden})
         self._mounts = Mounts(settings, self.secrets)

@@ -21,17 +21,20 @@ from pathlib import Path
 from worker_agent.common.sandbox.processes import TASKS_MAX, Processes
 
 FREEZE_S_MAX = 1.0
-"""A process that waits for a disk is frozen only when it returns, but it cannot run before that either."""
+"""Maximum time to wait for the kernel to report a cgroup as frozen.
+
+Giving up is safe: a process blocked on disk I/O freezes only when the I/O ends, but cannot run before that either.
+"""
 _V1 = ("memory", "pids", "freezer", "cpu", "cpuacct")
 _V2 = ("memory", "pids", "cpu", "io")
 _UNIFIED = ""
-"""Version 1 has a hierarchy for each controller. Version 2 has only one, which has this name in /proc/self/cgroup."""
+"""Name of the single cgroup v2 hierarchy in /proc/self/cgroup. Version 1 has a named hierarchy per controller."""
 _LEAF = "worker"
-"""In v2, a group whose children have controllers cannot hold processes, so the worker moves to this child."""
+"""Name of the child cgroup that the worker moves to. In v2, a cgroup whose children have controllers must be empty."""
 
 
 class Cgroups:
-    """The groups of one worker's sandboxes."""
+    """Creates and removes the cgroups of one worker's sandboxes."""
 
     def __init__(self, worker: str, memory_bytes_max: int) -> None:
         """Find the worker's group, before it starts any process. Raises OSError if it is not delegated.
@@ -108,13 +111,16 @@ class Group(Processes):
             raise
 
     def cpu_s(self) -> float:
-        """See `Processes`."""
+        """Return the CPU time that the cgroup's processes have used so far."""
         if self._cgroups.is_v2:
             return self._count("cpu.stat", "usage_usec ") / 1e6
         return self._count("cpuacct.usage", "^") / 1e9
 
     def disk_bytes(self) -> int:
-        """See `Processes`. Version 1 does not know who caused a buffered write."""
+        """Return the bytes read from and written to disks so far.
+
+        With cgroups v1, which cannot attribute buffered writes, the count comes from /proc.
+        """
         if self._cgroups.is_v2 and self._file("io.stat").exists():
             return self._count("io.stat", "[rw]bytes=")
         return super().disk_bytes()
@@ -124,7 +130,7 @@ class Group(Processes):
         return self._count("memory.events" if self._cgroups.is_v2 else "memory.oom_control", "oom_kill ")
 
     def freeze(self, is_frozen: bool) -> None:
-        """See `Processes`. The programs cannot notice or undo it."""
+        """Pause or resume all processes with the cgroup freezer. The programs cannot notice or undo it."""
         if self._cgroups.is_v2:
             _write(self._file("cgroup.freeze"), str(int(is_frozen)))
             state = self._file("cgroup.events")
@@ -138,7 +144,7 @@ class Group(Processes):
             time.sleep(0.001)
 
     def close(self) -> None:
-        """See `Processes`."""
+        """Close the open /proc file and remove the sandbox's cgroup. Call after its processes have exited."""
         super().close()
         self._cgroups.remove(self._directories.values())
 

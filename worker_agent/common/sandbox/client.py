@@ -46,11 +46,14 @@ class Child:
 class _Message(NamedTuple):
     data: bytes
     pipes: list[int]
-    """The program's ends, which we close once they are sent."""
+    """File descriptors of the program's stdin, stdout and stderr. This process closes them once they are sent."""
 
 
 class SandboxClient:
-    """Call `connect`, and then `close` even if that has failed."""
+    """A handler's connection to a sandbox, through which it starts programs and opens sockets there.
+
+    Call `connect`, and then `close` even if connecting has failed.
+    """
 
     def __init__(self, network: Network) -> None:
         self.proxy = Proxy(network)
@@ -61,11 +64,14 @@ class SandboxClient:
         self._replies: dict[int, asyncio.Future[int]] = {}
         self._outputs: dict[int, list[OutputPipe]] = {}
         self._open: set[OutputPipe] = set()
-        """Includes the pipes of programs that have exited, while a background process holds them."""
+        """All open output pipes, including those of exited programs that a background process still holds."""
         self._inputs: dict[int, asyncio.WriteTransport] = {}
 
     async def connect(self, workspace: str, start: Callable[[], Awaitable[dict[str, str]]]) -> None:
-        """Call `start`, which has the worker start the sandbox and returns the programs' environment."""
+        """Start the sandbox, accept its control connection and start its network proxy.
+
+        `start` must ask the worker to start the sandbox, and return the programs' environment variables.
+        """
         if not hasattr(os, "O_PATH"):
             await start()  # It explains that this needs Linux.
         with ExitStack() as stack:

@@ -34,11 +34,11 @@ _INHERITED = (
     "TMP",
     RUN_ID_VARIABLE,
 )
-"""Not the rest, so that `env` does not show a model the provider's key."""
+"""The environment variables that programs inherit. The rest is withheld, so `env` cannot show a model an API key."""
 
 
 class DirectClient:
-    """Has the methods of `SandboxClient`, and protects nothing."""
+    """A substitute for `SandboxClient` that runs programs as ordinary subprocesses, without isolation or limits."""
 
     def __init__(self, workspace: str) -> None:
         self._workspace = workspace
@@ -85,7 +85,10 @@ class DirectClient:
 
 
 class _Protocol(asyncio.subprocess.SubprocessStreamProtocol):
-    """Reports the exit at once. `asyncio.subprocess.Process.wait` also waits for whoever has inherited the pipes."""
+    """A subprocess protocol that sets `has_exited` as soon as the process exits.
+
+    `asyncio.subprocess.Process.wait` would also wait for every process that has inherited the pipes.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(LINE_BYTES_MAX, loop)

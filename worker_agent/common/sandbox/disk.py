@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 LEVELS_MAX = 128
-"""Each level makes the paths beneath it slower to measure."""
+"""Maximum depth of a measured directory's absolute path. Each level makes the files beneath it slower to measure."""
 FREE_SHARE_MIN = 0.1
 MEASURE_INTERVAL_S = 2.0
 MEASURE_TIME_SHARE = 0.05
@@ -28,7 +28,7 @@ class DiskLimit:
     """A limit on the size of a directory, and of the deleted files that processes keep open."""
 
     def __init__(self, directory: str, bytes_max: int, files_max: int, processes: Callable[[], list[str]]) -> None:
-        """`processes` returns their directories in /proc."""
+        """Record the disk's initial free space. `processes` returns the /proc directory of each sandboxed process."""
         self._directory = directory
         self._device = os.stat(directory).st_dev
         self.bytes_max = bytes_max
@@ -38,7 +38,7 @@ class DiskLimit:
         free = self._free()
         self._first_free_bytes = free.size_bytes
         self._free_min = _Space(free.size_bytes - bytes_max // 4, free.files - files_max // 4)
-        """With less free space than this, the limit may have been reached, so the next measurement does not wait."""
+        """Free bytes and inodes below which the limit may have been reached, so the directory is measured early."""
 
     def is_filling_disk(self, io_bytes: int) -> bool:
         """Return whether the disk has become nearly full, and programs with this much I/O can be the cause.
@@ -52,7 +52,11 @@ class DiskLimit:
         return self._free().size_bytes < min(FREE_SHARE_MIN * total_bytes, self._first_free_bytes - self.bytes_max)
 
     def is_exceeded(self, should_stop: Callable[[], bool]) -> bool:
-        """Measure if that is due, or if the disk has lost enough space or inodes for the limit to be near. Blocks."""
+        """Return whether the directory exceeds its byte or file limit. Blocks.
+
+        Measures only if the interval has passed, or the disk has lost enough space or inodes for the limit to be near.
+        Otherwise, or if `should_stop` interrupts the measurement, returns False.
+        """
         free = self._free()
         start_s = time.monotonic()
         may_be_full = free.size_bytes < self._free_min.size_bytes or free.files < self._free_min.files
@@ -82,7 +86,10 @@ class DiskLimit:
         return _Space(size_bytes=disk.f_bavail * disk.f_frsize, files=disk.f_favail)
 
     def _listed_files(self) -> Iterator[os.stat_result]:
-        """Raises OSError if a directory cannot be measured, as when its path is too long."""
+        """Yield the `lstat` result of everything beneath the directory.
+
+        Raises OSError if a subdirectory cannot be measured, as when its path is too long.
+        """
         pending = [self._directory]
         while pending:
             with suppress(FileNotFoundError, NotADirectoryError), _scan(pending.pop()) as entries:

@@ -35,7 +35,7 @@ class ProxyRequest(NamedTuple):
     port: int
     is_socks: bool = False
     head: bytes = b""
-    """What to send first. It is empty for a tunnel."""
+    """The HTTP request line and headers to forward to the host. Empty for a CONNECT or SOCKS tunnel."""
 
 
 async def read_request(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> ProxyRequest:
@@ -48,7 +48,7 @@ async def read_request(reader: asyncio.StreamReader, writer: asyncio.StreamWrite
 
 
 def success_reply(request: ProxyRequest) -> bytes:
-    """Return what tells the client that it is connected."""
+    """Return the SOCKS or HTTP reply for a successful connection, or b"" for a forwarded plain HTTP request."""
     if request.is_socks:
         return _socks_reply(_SUCCEEDED)
     if request.head:
@@ -57,7 +57,7 @@ def success_reply(request: ProxyRequest) -> bytes:
 
 
 def failure_reply(request: ProxyRequest, error: HostRefused | OSError) -> bytes:
-    """Return what tells the client why it is not connected."""
+    """Return the SOCKS or HTTP error reply for a connection that the policy refused or that failed."""
     is_refused = isinstance(error, HostRefused)
     if request.is_socks:
         return _socks_reply(_NOT_ALLOWED if is_refused else _UNREACHABLE)

@@ -38,7 +38,10 @@ T = TypeVar("T")
 SAMPLE_INTERVAL_S = 0.1
 IDLE_SAMPLE_INTERVAL_S = 1.0
 IDLE_CORES = 0.05
-"""A resident that uses less CPU time is sampled less often, because a worker may have hundreds."""
+"""CPU use, in cores, below which a sandbox counts as idle.
+
+An idle resident is sampled less often, because a worker may have hundreds.
+"""
 NICENESS = 10
 CONTROL_NAME = "control"
 """The Unix socket, beside the workspace, on which the handler waits for the launcher."""
@@ -47,12 +50,12 @@ _log = logging.getLogger(__name__)
 
 
 class Payer(Protocol):
-    """Whoever pays for a sandbox."""
+    """The account that a sandbox's CPU time and disk I/O are charged to, for its user's rate limits."""
 
     user: str
 
     def throttle(self, amounts: dict[str, float], pause_s: float) -> bool:
-        """Count use. Return whether the programs must pause, which they then do for `pause_s`."""
+        """Charge `amounts`, keyed by resource name. Return whether the programs must pause for `pause_s`."""
 
     def log(self, text: str) -> None:
         """Add a line to the task's log."""
@@ -79,9 +82,13 @@ class Sandbox:
         account: Payer,
         resident: str = "",
     ) -> None:
-        """Take the name of a `resident`, which does not share its limits with its user's other sandboxes."""
+        """Configure the sandbox without starting it.
+
+        `resident` names the resident that will run in it, if any. A resident does not share its limits with its user's
+        other sandboxes.
+        """
         self.memory_bytes = 0
-        """What a resident's processes used at the last sample."""
+        """Memory that the processes used at the last sample. Always 0 unless the sandbox runs a resident."""
         self.idle_s = 0.0
         """For how long its programs have used almost no CPU time."""
         self._resident = resident
@@ -98,14 +105,14 @@ class Sandbox:
         self._is_held = False
         """Whether `freeze` has asked for a pause."""
         self._is_throttled = False
-        """Whether the user is over a rate."""
+        """Whether the programs must pause because the user has exceeded a CPU or disk I/O rate limit."""
         self._is_frozen = False
-        """Whether the programs are paused, for either reason."""
+        """Whether the programs are currently paused, by `freeze` or by throttling."""
         self._charged = _Usage()
         self._disk_problem = ""
 
     async def start(self, workspace: str, parent: str, bytes_max: int, files_max: int) -> None:
-        """Start it on a directory, which must be beneath `parent`. Raises StartError."""
+        """Start the sandbox on the directory `workspace`, which must be beneath `parent`. Raises StartError."""
         try:
             await self._in_thread(lambda: self._start(workspace, parent, bytes_max, files_max))
         except OSError as error:

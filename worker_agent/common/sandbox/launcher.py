@@ -22,24 +22,24 @@ import sys
 
 READY = b"ready\n"
 REQUEST_BYTES_MAX = 200_000
-"""Fits the default send buffer of a Unix socket."""
+"""Maximum size of a handler's request to the launcher. It fits the default send buffer of a Unix socket."""
 _PR_SET_DUMPABLE = 4
 _FROM_WORKER = 0
 _TO_WORKER = 1
 _ALL_PROGRAMS = -1
 _DESCRIPTOR_BYTES = 4
 _CANNOT_START = 127
-"""The exit status that a shell uses for this."""
+"""The exit status reported for a program that cannot be started, as in a shell."""
 
 
 def serve(control: _socket.socket) -> None:
-    """Serve both peers until one of them closes its end."""
+    """Serve the worker's requests on stdin and the handler's on `control`, until either disconnects."""
     # SIGCHLD writes to this pipe, so that one poll waits for both requests and exits.
     exits, notices = posix.pipe2(posix.O_NONBLOCK | posix.O_CLOEXEC)
     _signal.set_wakeup_fd(notices, warn_on_full_buffer=False)
     _signal.signal(_signal.SIGCHLD, lambda *_: None)
     programs: dict[int, int] = {}
-    """The handler's ids, by process id."""
+    """The id of the request that started each running program, by process id."""
     events = select.poll()
     for source in (_FROM_WORKER, exits, control):
         events.register(source, select.POLLIN)

@@ -41,9 +41,9 @@ _ETC = (
 )
 """What installed software needs from /etc. The rest can hold credentials, as /etc/ssl/private and /etc/pip.conf do."""
 _NOT_SOFTWARE = ("/usr/src", "/usr/local/src", "/usr/local/etc")
-"""Images often keep the app and its settings here."""
+"""Directories under /usr that sandboxes cannot see, because container images often keep the app and settings there."""
 _PYTHON = ("bin", "lib", "lib64", "include", "pyvenv.cfg")
-"""Not the whole prefix, which may be the app's directory."""
+"""The entries of a Python prefix that sandboxes can see. The prefix itself may be the app's directory."""
 
 
 class Mounts:
@@ -111,7 +111,7 @@ def _wanted_paths(settings: SandboxSettings) -> list[str]:
 
 
 def _outermost(paths: Iterable[str]) -> list[str]:
-    """Return the real paths, without those that the mount of another one already shows."""
+    """Resolve symbolic links in `paths`, and drop each path that mounting another one already makes visible."""
     real_paths = {os.path.realpath(path) for path in paths}
     tops: list[str] = []
     for path in sorted(real_paths, key=len):
@@ -121,7 +121,10 @@ def _outermost(paths: Iterable[str]) -> list[str]:
 
 
 def _shows(top: str, path: str) -> bool:
-    """Return whether mounting `top` shows `path`. /usr does not show /usr/src/venv, because /usr/src is covered."""
+    """Return whether mounting `top` makes `path` visible in the sandbox.
+
+    For example, mounting /usr does not expose /usr/src/venv, because /usr/src is hidden.
+    """
     has_cover_between = any(is_within(path, cover) and not is_within(top, cover) for cover in _NOT_SOFTWARE)
     return is_within(path, top) and not has_cover_between
 

@@ -21,10 +21,10 @@ from worker_agent.common.sandbox.policy import EgressPolicy, is_public
 from worker_agent.common.sandbox.upstream import Streams, find_upstream_proxy, open_tunnel
 
 CONNECT_TIMEOUT_S = 10.0
-"""For each address of a host."""
+"""Timeout of a connection attempt to one of a host's IP addresses."""
 LOG_WINDOW_S = 60.0
 LOGGED_REFUSALS_MAX = 20
-"""Per window. A repeated refusal is logged once."""
+"""Maximum refused connections logged per LOG_WINDOW_S. A repeated refusal is logged once."""
 
 _log = logging.getLogger(__name__)
 
@@ -34,7 +34,7 @@ class HostRefused(Exception):
 
 
 class Network:
-    """The network as one sandbox, or the browsers of one pool, see it."""
+    """Opens outbound connections for one sandbox, or the browsers of one pool, subject to an egress policy."""
 
     def __init__(self, section: Literal["sandbox", "browser"], policy: EgressPolicy, *, is_probe: bool = False) -> None:
         """Read the upstream proxy from the environment. Raises ConfigError. A probe's refusals are not logged."""

@@ -10,7 +10,7 @@ LINE_BYTES_MAX = 16 << 20
 PIPE_BYTES_MAX = 1 << 20
 """The most that a pipe can hold, so one read empties it."""
 OUTPUT_BYTES_PER_S = 32 << 20
-"""Each pipe is read no faster, because other users' tasks share the event loop."""
+"""Maximum rate at which each pipe is read, because other users' tasks share the event loop."""
 
 
 class OutputPipe(asyncio.ReadTransport):

@@ -48,7 +48,10 @@ class EgressPolicy:
         return f".{destination.host}".endswith(self._blocked_suffixes)
 
     def is_listed(self, destination: Destination) -> bool:
-        """Whether `only` covers a destination. It needs no lookup, which could carry data out."""
+        """Whether a destination matches the `only` allowlist, or there is no such list.
+
+        This makes no DNS lookup, through which a program could leak data.
+        """
         return self._only is None or any(rule.matches(destination) for rule in self._only)
 
     def permitted(

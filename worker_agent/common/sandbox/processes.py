@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 
 TASKS_MAX = 1024
-"""Processes and threads."""
+"""Maximum number of processes and threads: per user or resident with cgroups, and otherwise per sandbox."""
 _ALL_PROGRAMS = -1
 _CPU_FIELDS = slice(11, 15)
 """utime, stime, cutime and cstime in /proc/PID/stat, counted from the field after the program's name."""
@@ -24,11 +24,14 @@ class Processes:
     """The processes of one sandbox, as its own /proc lists them."""
 
     def __init__(self, launcher_id: int, send_signal: Callable[[int, int], None]) -> None:
-        """Call it before the launcher protects itself. `send_signal` takes a process id of the sandbox, or -1."""
+        """Open the launcher's I/O counters. Call before the launcher disables tracing, which blocks access to them.
+
+        `send_signal` takes a process id inside the sandbox, or -1 for all programs, and a signal number.
+        """
         self._root = f"/proc/{launcher_id}/root"
         self._send_signal = send_signal
         self._launcher_io = os.open(f"/proc/{launcher_id}/io", os.O_RDONLY)
-        """It includes the programs that have ended."""
+        """File descriptor of the launcher's /proc/PID/io, whose counters include the programs that have exited."""
         self._kills = 0
 
     def directories(self) -> list[str]:
@@ -59,7 +62,10 @@ class Processes:
         return sum(map(_resident_bytes, statuses.values()))
 
     def enforce(self, memory_bytes_max: int) -> int:
-        """Kill what exceeds a limit, and return how often that has happened."""
+        """Enforce the thread and memory limits, and return the number of kills so far.
+
+        Above TASKS_MAX, all programs are killed. Above `memory_bytes_max`, the largest process is.
+        """
         statuses = self._live_statuses()
         threads = sum(_total(rb"Threads", status) for status in statuses.values())
         sizes = {directory: _resident_bytes(status) for directory, status in statuses.items()}
@@ -80,7 +86,7 @@ class Processes:
         self._send_signal(_ALL_PROGRAMS, signal.SIGSTOP if is_frozen else signal.SIGCONT)
 
     def close(self) -> None:
-        """Release what is left after the processes have exited."""
+        """Close the launcher's /proc file. Call after the processes have exited."""
         os.close(self._launcher_io)
 
     def _kill(self, process_id: int) -> None:

@@ -16,27 +16,30 @@ from worker_agent.common.sandbox.handshake import ProxyRequest, failure_reply, r
 from worker_agent.common.sandbox.network import HostRefused, Network
 
 CONNECTIONS_MAX = 160
-"""Limits the file descriptors of one user. Chromium uses up to 128 for HTTP."""
+"""Maximum open connections per proxy, which bounds one user's file descriptors. Chromium uses up to 128 for HTTP."""
 RESOLVER_THREADS_MAX = 8
-"""A client can name hosts that resolve slowly, so users do not share these threads."""
+"""Maximum DNS lookup threads per proxy. Users do not share them, since a client can name hosts that resolve slowly."""
 HANDSHAKE_TIMEOUT_S = 10.0
 CHUNK_BYTES = 1 << 16
 CONNECTION_COST_BYTES = 4096
-"""Counted for each connection, so that the user's rate also limits how many there are."""
+"""Bytes charged for opening a connection, so that a user's bandwidth limit also limits the connection rate."""
 
 Charge = Callable[[int], Awaitable[None]]
-"""Counts bytes for a user, and returns once the user is within the rate."""
+"""A callback that charges bytes to a user's bandwidth limit, and waits until the user is within the limit."""
 Gate = Callable[[], Awaitable[None]]
-"""Returns when the sandbox may reach the network. Raises ConnectionError if it never will again."""
+"""A callback that waits until the sandbox may use the network. Raises ConnectionError if it never may again."""
 
 
 class Proxy:
-    """Serves one sandbox or browser context, so its socket identifies the user."""
+    """An HTTP and SOCKS5 proxy for one sandbox or browser context. All traffic on its socket belongs to one user."""
 
     def __init__(self, network: Network) -> None:
         self.network = network
         self.charges: list[Charge] = []
-        """One for each of the user's attempts that uses the proxy. The newest pays."""
+        """Callbacks that charge traffic to the user's bandwidth limit, one per task attempt using the proxy.
+
+        They are ordered oldest first, and all traffic is reported to the last one.
+        """
         self.gate: Gate | None = None
         self.failures: LRUCache[tuple[str, int], HostRefused | OSError] = LRUCache(CONNECTIONS_MAX)
         """Why the last connection to a host and port failed. Chromium reports the same error for every reason."""
@@ -56,7 +59,7 @@ class Proxy:
 
     @contextlib.contextmanager
     def charging(self, charge: Charge | None) -> Iterator[None]:
-        """Add to `charges` during a block."""
+        """Register `charge`, if given, as the callback that meters traffic for the duration of a `with` block."""
         if charge:
             self.charges.append(charge)
         try:
@@ -140,7 +143,10 @@ class Proxy:
             await self.gate()
 
     async def _count(self, size_bytes: int) -> None:
-        """Charge in whole chunks, because each charge is a message to the worker."""
+        """Count traffic against the user's bandwidth limit, waiting while the user is over it.
+
+        Bytes are reported only once CHUNK_BYTES have accumulated, because each report is a message to the worker.
+        """
         self._uncharged_bytes += size_bytes
         async with self._charging:  # All connections wait while the user is over the rate.
             if self._uncharged_bytes >= CHUNK_BYTES and self.charges:

@@ -16,16 +16,16 @@ from worker_agent.common.sandbox.probe import find_problem
 
 
 class Unmetered:
-    """A `Payer` without rates or a log."""
+    """A `Payer` that applies no rate limits and logs to stderr."""
 
     user = ""
 
     def throttle(self, amounts: dict[str, float], pause_s: float) -> bool:
-        """See `Payer`."""
+        """Ignore the usage and return False, so that the programs never pause."""
         return False
 
     def log(self, text: str) -> None:
-        """See `Payer`."""
+        """Write a line to stderr."""
         sys.stderr.write(f"{text}\n")
 
 
@@ -33,7 +33,7 @@ class Sandboxes:
     """Starts the sandboxes of one worker or `AppTester`."""
 
     def __init__(self, settings: SandboxSettings, hidden: Iterable[str] = ()) -> None:
-        """Take the paths that programs must not see."""
+        """Store the settings. `hidden` lists the paths that sandboxed programs must not see."""
         self._settings = settings
         self._hidden = list(hidden)
         self._cgroups: Cgroups | None = None
@@ -52,7 +52,7 @@ class Sandboxes:
 
     @property
     def gap(self) -> str:
-        """What an operator should know about the sandboxes of this worker, or ""."""
+        """A warning for operators if sandboxes are disabled, cannot start or have only approximate limits, or ""."""
         if not self._settings.enabled:
             return "the programs of workspaces run without a sandbox, because sandbox.enabled is false"
         if self._problem:
@@ -62,7 +62,7 @@ class Sandboxes:
         return ""
 
     async def probe(self) -> None:
-        """Try a sandbox, unless one has been tried."""
+        """Run a test program in a sandbox, and remember why it failed, if it did. Only the first call does so."""
         async with self._probing:
             if self._problem is None and self._settings.enabled:
                 self._problem = await self._try() if sys.platform == "linux" else "the sandbox needs Linux"

@@ -176,7 +176,11 @@ class Asker:
             self._refuse_skip()
 
     def _skip_marker(self) -> str:
-        """Return the name of the journal value which says that this app version has skipped the answered interrupt."""
+        """Return the journal key of a flag: the node or tool finished without repeating its answered `interrupt()`.
+
+        The key contains the interrupt's id and the app version. A later attempt with the same version finds the flag,
+        and pauses the task instead of running that code and its side effects again.
+        """
         assert self._answered
         return f"skipped {self._answered.id} in {Internals(self._run.adapter.ctx).invocation.app_version}"
 

@@ -51,7 +51,12 @@ async def show_response(transcript: Reply, run: RunContext[Any], response: parts
 
 
 async def add_thread_input(transcript: Reply, run: RunContext[Any], request: parts.ModelRequest) -> None:
-    """Put what the agent has said unprompted before the run's first request, and fetch the attachments."""
+    """Load this turn's attachments into `transcript.files`, and insert any messages that precede the user's prompt.
+
+    Those are the messages that the agent sent on its own initiative, as `Adapter.thread_input` returns them. They go
+    into `run.messages`, after the system prompt, and only if the run has its own `History`. `request` is the run's
+    first model request.
+    """
     said, transcript.files = await transcript.adapter.thread_input(takes_documents=True)
     if not said or not turn_of(run):
         return

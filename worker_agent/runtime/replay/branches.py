@@ -34,7 +34,10 @@ def create_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any)
 
 
 class _Blocked(msgspec.Struct):
-    """The asyncio task that is blocked in a `ctx` call, and the caller for which it runs that call."""
+    """One `ctx` call that is waiting in `Branches.block`: which asyncio task awaits it, and who made it.
+
+    The two differ if the call was delegated, as when a thread has an asyncio task run it on the event loop.
+    """
 
     task: object
     """The asyncio task that runs the call."""

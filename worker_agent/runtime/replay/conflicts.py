@@ -97,11 +97,16 @@ class Conflicts:
         self._warn = warn
 
     async def verify(self, changes: Changes, transaction: int = 0) -> bool:
-        """Check that the written keys still have the values that were read. Return whether any had to be fetched.
+        """Before a commit, check that no other writer has changed a key that this task has read and now writes.
+
+        On a conflict, this does not return: the handler is run again, or the task fails with StaleRead.
 
         Args:
             changes: What is about to be committed.
-            transaction: The number of the `Transact` that will store them, if any.
+            transaction: The number of the `Transact` request that will store the changes, or 0 if there is none.
+
+        Returns:
+            Whether the current value of any key had to be fetched for the comparison.
         """
         if self._failure:  # Another branch is waiting for the steps in flight. Nothing may commit meanwhile.
             await self.fail(self._failure)

@@ -41,7 +41,10 @@ class Foreground:
     """By pool name, the monotonic time at which a turn was last seen to be delayed by admission control."""
 
     def is_delayed(self, now_s: float, *, outside_pool: str = "") -> bool:
-        """Return whether turns have just had to wait, so that other work should slow down."""
+        """Return whether admission control has delayed a conversation turn in the last `YIELD_S` seconds.
+
+        If so, other work should slow down. Delays in the pool named `outside_pool` are ignored.
+        """
         return any(now_s < at_s + YIELD_S and pool != outside_pool for pool, at_s in self.delayed_s.items())
 
 

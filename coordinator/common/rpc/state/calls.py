@@ -55,12 +55,15 @@ Key = str | int
 
 WATCH_S = 0.5
 ATTEMPT_S_MIN = 1.0
-"""An attempt gets half of the remaining time, but at least this much."""
+"""Minimum timeout of one attempt, if that much time is left. An attempt normally gets half of the time left."""
 WAIT_S_MAX = 0.25
 RETRY_BURST = 200.0
 RETRIES_PER_S = 100.0
 QUEUE_SHARE_MAX = 0.75
-"""A call waits for a window only in this share of its timeout, so that whatever is sent has time to finish."""
+"""Fraction of its timeout in which a call may wait for the in-flight limit (windows.py).
+
+The rest is reserved, so that a request that is sent has time to finish.
+"""
 
 
 class Attempts:
@@ -138,7 +141,7 @@ class Deadline:
         return max(0.0, self._deadline_s - self._loop.time())
 
     def queue_s(self) -> float:
-        """Return how long the call may still wait for a window."""
+        """Return how many more seconds the call may wait for the in-flight limit (windows.py)."""
         return max(0.0, self.left_s() - self._reserve_s)
 
     async def obey_hint(self, error: CoordinatorError) -> None:
@@ -197,7 +200,7 @@ class StateCalls:
         return await self._links.connect(address, clock.left_s())
 
     def on_silent(self, address: str) -> None:
-        """See `WorkerLinks.on_silent`."""
+        """Start looking for a relay to a worker that has left calls unanswered. See `WorkerLinks.on_silent`."""
         self._links.on_silent(address)
 
     def follow(self, table: ShardTable, shard_id: int, answered_by: str) -> None:

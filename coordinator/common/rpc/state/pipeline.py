@@ -37,7 +37,7 @@ _log = logging.getLogger(__name__)
 Call = aio.StreamStreamCall[state_pb2.PipelineRequest, state_pb2.PipelineResponse]
 
 OPERATION_BYTES_MAX = MESSAGE_BYTES_MAX - 1_024
-"""A larger message would break the stream for all pending operations."""
+"""Maximum encoded size of one operation. A larger message would break the stream for all pending operations."""
 TIMEOUT_S_MAX = 3_600.0
 """The longest timeout sent to a worker. Workers apply a shorter limit, after which the client retries."""
 CLOSE_TIMEOUT_S = 0.5

@@ -31,7 +31,7 @@ class Delete:
 
     key: str
     expected_version: int | None = None
-    """As for Put."""
+    """The version the key must have. 0 means that it must not exist; None disables the check."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +98,7 @@ class Entry:
 
     @property
     def is_log(self) -> bool:
-        """False; see `LogKey`."""
+        """Whether the key holds a log. Always False, because a scan returns logs as `LogKey`."""
         return False
 
 
@@ -111,7 +111,7 @@ class LogKey:
 
     @property
     def is_log(self) -> bool:
-        """True; see `Entry`."""
+        """Whether the key holds a log. Always True, because a scan returns plain values as `Entry`."""
         return True
 
     @property
@@ -147,7 +147,7 @@ class Page:
     next_key: str
     """`from_key` of the next page; empty when this is the last one."""
     age_s: float
-    """As for Entries."""
+    """For a stale scan, the time since the replica was last known to be up to date. Otherwise 0."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -102,7 +102,10 @@ class ProviderWait:
 
     @property
     def has_begun(self) -> bool:
-        """Whether `wait` has been called. Otherwise there is no need to `close`."""
+        """Whether this call has started to wait for the provider, and so needs `close`.
+
+        It stays false if `wait` returned at once, without waiting.
+        """
         return bool(self._since_ms)
 
     def close(self) -> None:

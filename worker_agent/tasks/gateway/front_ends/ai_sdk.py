@@ -183,7 +183,10 @@ class ReplyRenderer:
         self._calls: dict[str, Json] = {}
         self._unanswered: set[str] = set()
         self._about_calls: set[str] = set()
-        """The approvals of tool calls, for which only True is a yes."""
+        """The ids of the approval events that ask for permission to run tool calls.
+
+        Only the answer True approves these. Any other approval event is approved by every answer except False.
+        """
         self._front_end_calls: dict[str, str] = {}
         """The ids of the calls that the page is to run, by those of their approvals."""
         self._shown_calls: dict[str, list[_Part]] = {}

@@ -1,1 +1,1 @@
-"""The providers' APIs. Each has a parser with its refusals, and a renderer."""
+"""The model providers' APIs that the stand-in server imitates. Each validates requests and renders responses."""

@@ -1,4 +1,4 @@
-"""What the server needs from an API."""
+"""The interface between the stand-in model server and each provider API that it imitates."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Event:
     """How many characters of the answer it delivers."""
 
     def encode(self) -> bytes:
-        """Return it as it is sent. An event with a type is named after it."""
+        """Return the event in its wire format. If the data has a "type" field, that becomes the event's name."""
         if isinstance(self.data, str):
             return f"data: {self.data}\n\n".encode()
         name = f"event: {self.data['type']}\n" if "type" in self.data else ""
@@ -45,15 +45,18 @@ class Api(ABC):
 
     @abstractmethod
     def find_key(self, headers: Mapping[str, str], query: Mapping[str, str]) -> str:
-        """Return a request's key. Raises Refusal if it has none."""
+        """Return a request's API key. Raises Refusal if it has none."""
 
     @abstractmethod
     def wrong_key(self, api_key: str) -> Refusal:
-        """Return the refusal of a key."""
+        """Return the provider's error for an invalid API key."""
 
     @abstractmethod
     def parse(self, received: Received) -> ModelRequest:
-        """Check a request. Raises Refusal, or the error of a failed lookup if the JSON has the wrong shape."""
+        """Validate a request, and convert it to the provider-independent `ModelRequest`.
+
+        Raises Refusal, or an error such as KeyError if the JSON has the wrong shape.
+        """
 
     @abstractmethod
     def too_long(self, tokens: int, tokens_max: int) -> Refusal:
@@ -61,7 +64,7 @@ class Api(ABC):
 
     @abstractmethod
     def use_cache(self, cache: PrefixCache, request: ModelRequest) -> CacheUse:
-        """Read and write the cache by the provider's rules."""
+        """Apply the provider's prompt caching rules to a request, and return the numbers of tokens read and written."""
 
     @abstractmethod
     def render(self, request: ModelRequest, answer: Answer) -> Json:

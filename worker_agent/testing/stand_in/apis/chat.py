@@ -1,6 +1,7 @@
-"""Chat Completions, and the older Completions.
+"""OpenAI's Chat Completions API, and the older Completions API.
 
-The model's name decides who answers. OpenAI knows all its parameters, whereas a compatible server takes any.
+The model's name decides which server is imitated. OpenAI refuses unknown parameters, whereas an OpenAI-compatible
+server accepts them.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ class ChatApi(openai.OpenAiApi):
     """POST /v1/chat/completions."""
 
     def parse(self, received: Received) -> ModelRequest:
-        """Check the parameters, the tools and the messages."""
+        """Validate the request's parameters, tools and messages, and convert it to a `ModelRequest`."""
         body = received.body
         name = openai.required(body, "model")
         model = OpenAiModel.named(name)
@@ -106,7 +107,7 @@ class ChatApi(openai.OpenAiApi):
         return _head(request, "chat.completion") | {"choices": [choice], "usage": _usage(answer)}
 
     def stream(self, request: ModelRequest, answer: Answer) -> Iterator[Event]:
-        """Yield chunks. The usage comes only on request."""
+        """Yield the chunks of a streamed completion. Token usage is sent only with `stream_options.include_usage`."""
         head = _head(request, "chat.completion.chunk")
 
         def chunk(delta: Json, chars: int = 0, finish_reason: str | None = None) -> Event:
@@ -130,7 +131,7 @@ class CompletionsApi(openai.OpenAiApi):
     """POST /v1/completions, for one prompt. The server splits a batch, and joins the results with `merge`."""
 
     def parse(self, received: Received) -> ModelRequest:
-        """Check the parameters."""
+        """Validate the request's parameters, and convert it to a `ModelRequest`."""
         body = received.body
         name = openai.required(body, "model")
         if OpenAiModel.named(name).is_hosted:
@@ -153,7 +154,7 @@ class CompletionsApi(openai.OpenAiApi):
         return _head(request, "text_completion") | {"choices": [choice], "usage": _usage(answer)}
 
     def stream(self, request: ModelRequest, answer: Answer) -> Iterator[Event]:
-        """Yield chunks. The usage comes only on request."""
+        """Yield the chunks of a streamed completion. Token usage is sent only with `stream_options.include_usage`."""
         head = _head(request, "text_completion")
         for output in answer.outputs:
             for piece in output.pieces:
@@ -163,7 +164,7 @@ class CompletionsApi(openai.OpenAiApi):
 
 
 def merge(completions: list[Json]) -> Json:
-    """Return the completion of a batch of prompts. Its choices come last first, because no order is promised."""
+    """Merge the completions of a batch of prompts into one. Its choices are reversed, as the API promises no order."""
     choices = [each["choices"][0] | {"index": index} for index, each in enumerate(completions)]
     counts = ("prompt_tokens", "completion_tokens", "total_tokens")
     usage = {name: sum(each["usage"][name] for each in completions) for name in counts}
@@ -291,7 +292,7 @@ def _check_reasoning_is_returned(messages: list[Json]) -> None:
 
 
 def _shown(request: ModelRequest, answer: Answer) -> Iterator[Output]:
-    """Yield the outputs that this API shows. It has no empty reasoning, and DeepSeek always shows some."""
+    """Yield the outputs to send. Empty reasoning is omitted, or sent as "." in DeepSeek's thinking mode."""
     for output in answer.outputs:
         if output.kind != "reasoning" or output.text:
             yield output

@@ -33,7 +33,7 @@ _ERROR_TYPES = {
 }
 _STRING_HEADER = 7
 _FRAMING_BYTES = 16
-"""Two lengths and two checksums."""
+"""The fixed overhead of a message in AWS's event stream: two lengths and two checksums, of 4 bytes each."""
 
 
 @dataclass(frozen=True)
@@ -63,18 +63,18 @@ class ConverseApi(MessagesApi):
     stream_type = "application/vnd.amazon.eventstream"
 
     def find_key(self, headers: Mapping[str, str], query: Mapping[str, str]) -> str:
-        """Read a bearer token, or the id of the key that has signed the request."""
+        """Return the request's bearer token, or the AWS access key id in its signature."""
         found = re.search(r"Bearer (\S+)|Credential=([^/]+)", headers.get("Authorization", ""))
         if not found:
             raise Refusal("Missing Authentication Token", status=403)
         return found[1] or found[2]
 
     def wrong_key(self, api_key: str) -> Refusal:
-        """Use status 403, like all of AWS."""
+        """Return the error for invalid credentials. As everywhere at AWS, its HTTP status is 403."""
         return Refusal("The security token included in the request is invalid.", status=403)
 
     def parse(self, received: Received) -> ModelRequest:
-        """Check the model's id and the messages, and then the translated request."""
+        """Validate the model id and the messages, translate the request to Anthropic's Messages API, and parse that."""
         model, _, method = received.path.partition("/model/")[2].rpartition("/")
         if "." not in model and not model.startswith("arn:"):
             raise Refusal("The provided model identifier is invalid.")
@@ -86,7 +86,7 @@ class ConverseApi(MessagesApi):
         return replace(request, api="converse", model=model, body=received.body, is_streamed=is_streamed)
 
     def too_long(self, tokens: int, tokens_max: int) -> Refusal:
-        """Name no length."""
+        """Return the error for a prompt that exceeds the context window. It states no token counts."""
         return Refusal("Input is too long for requested model.")
 
     def render(self, request: ModelRequest, answer: Answer) -> Json:
@@ -99,7 +99,7 @@ class ConverseApi(MessagesApi):
         }
 
     def stream(self, request: ModelRequest, answer: Answer) -> Iterator[Event]:
-        """Yield the events of a message. The usage follows its end."""
+        """Yield the binary frames of a streamed response. The token usage comes last, after `messageStop`."""
         yield _Frame({"role": "assistant"}, name="messageStart")
         for event in MessagesApi().stream(request, answer):
             match event.data:
@@ -115,11 +115,11 @@ class ConverseApi(MessagesApi):
         yield _Frame({"usage": _usage(answer)}, name="metadata")
 
     def render_error(self, refusal: Refusal) -> Json:
-        """Derive the type from the status."""
+        """Return the body of an error response, with the error type that matches its HTTP status."""
         return {"__type": _ERROR_TYPES.get(refusal.status, "InternalServerException"), "message": refusal.message}
 
     def error_event(self, message: str) -> Event:
-        """Report that the model has failed."""
+        """Return the frame for a server failure during a stream, which is a `modelStreamErrorException`."""
         return _Frame({"message": message}, name="modelStreamErrorException", kind="exception")
 
 
@@ -185,7 +185,7 @@ def _block(block: Json) -> Json:
 
 
 def _rendered(block: Json) -> Json:
-    """Translate a block or a delta of Messages."""
+    """Translate a content block or a streamed delta from Anthropic's Messages format to the Converse format."""
     match block["type"]:
         case "thinking":
             return {"reasoningContent": {"reasoningText": {"text": block["thinking"], "signature": block["signature"]}}}

@@ -13,7 +13,7 @@ _DIMENSIONS = 1_536
 
 
 def embed(body: Json) -> Json:
-    """Return the response to a request. Raises Refusal."""
+    """Return the response body for an embeddings request, with one vector for each input. Raises Refusal."""
     model = openai.required(body, "model")
     given = body["input"]
     is_batch = isinstance(given, list) and not all(isinstance(each, int) for each in given)

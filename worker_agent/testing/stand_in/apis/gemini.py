@@ -24,9 +24,9 @@ _DATA_FIELDS = frozenset(
 )
 _PART_FIELDS = _DATA_FIELDS | {"thought", "thoughtSignature", "mediaResolution", "partMetadata", "videoMetadata"}
 _JSON_SCHEMA_KEYWORDS = ("$schema", "$ref", "$defs", "additionalProperties", "const", "exclusiveMinimum")
-"""The fields `parameters` and `responseSchema` take a dialect of OpenAPI without these."""
+"""The JSON Schema keywords that are refused in `parameters` and `responseSchema`, which take a dialect of OpenAPI."""
 _PLACEHOLDER_SIGNATURES = (b"skip_thought_signature_validator", b"context_engineering_is_the_way_to_go")
-"""Google documents these for calls that another model made."""
+"""Dummy thought signatures that are always accepted. Google documents them for tool calls that another model made."""
 _ROLES: dict[str, Role] = {"user": "user", "model": "assistant"}
 _FINISH_REASONS: dict[Finish, str] = {
     "stop": "STOP",
@@ -50,18 +50,18 @@ class GeminiApi(Api):
     """POST /v1beta/models/MODEL:generateContent, :streamGenerateContent and :countTokens."""
 
     def find_key(self, headers: Mapping[str, str], query: Mapping[str, str]) -> str:
-        """Read the key's header, or the query."""
+        """Return the API key from the `x-goog-api-key` header, or from the query parameter `key`."""
         api_key = headers.get("x-goog-api-key") or query.get("key")
         if not api_key:
             raise Refusal("Method doesn't allow unregistered callers. Please use an API key.", status=403)
         return api_key
 
     def wrong_key(self, api_key: str) -> Refusal:
-        """Use status 400, unlike the other providers."""
+        """Return the error for an invalid API key. Unlike at the other providers, its HTTP status is 400."""
         return Refusal("API key not valid. Please pass a valid API key.", code="API_KEY_INVALID")
 
     def parse(self, received: Received) -> ModelRequest:
-        """Check the parameters, the tools and the contents."""
+        """Validate the request's parameters, tools and contents, and convert it to a `ModelRequest`."""
         model, _, method = received.path.rpartition("/")[2].rpartition(":")
         body = _fields(received.body, _FIELDS)
         config = _fields(body.get("generationConfig"))
@@ -104,11 +104,11 @@ class GeminiApi(Api):
         )
 
     def too_long(self, tokens: int, tokens_max: int) -> Refusal:
-        """Name both lengths."""
+        """Return the error for a prompt that exceeds the context window. It states the token count and the limit."""
         return Refusal(f"The input token count ({tokens}) exceeds the maximum number of tokens allowed ({tokens_max}).")
 
     def use_cache(self, cache: PrefixCache, request: ModelRequest) -> CacheUse:
-        """Cache every prefix. Writes are free, and are not reported."""
+        """Apply prompt caching to every prefix of the prompt. Cache writes are free, so only reads are reported."""
         return CacheUse(cache.use_automatic(request, _CACHED_TOKENS_MIN).read_tokens)
 
     def render(self, request: ModelRequest, answer: Answer) -> Json:
@@ -121,7 +121,7 @@ class GeminiApi(Api):
         return _response(request, answer, parts, is_last=True) | {"responseId": new_id("")}
 
     def stream(self, request: ModelRequest, answer: Answer) -> Iterator[Event]:
-        """Yield a response for each piece of text. A call comes whole."""
+        """Yield the events of a streamed response: one per piece of text, one per whole tool call, and a final one."""
         identity = {"responseId": new_id("")}
         signature = {"thoughtSignature": _signature(request.api_key)}
         for output in _shown(answer):
@@ -134,7 +134,7 @@ class GeminiApi(Api):
         yield Event(_response(request, answer, [{"text": "", **signature}], is_last=True) | identity)
 
     def render_error(self, refusal: Refusal) -> Json:
-        """Derive the status name from the code."""
+        """Return the body of an error response, with the status name, such as "NOT_FOUND", for its HTTP status."""
         error = {
             "code": refusal.status,
             "message": refusal.message,

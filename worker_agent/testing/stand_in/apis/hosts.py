@@ -16,7 +16,7 @@ class AzureChatApi(ChatApi):
     """Chat Completions at Azure OpenAI."""
 
     def parse(self, received: Received) -> ModelRequest:
-        """Refuse a path outside /openai, and documents."""
+        """Parse a Chat Completions request, but refuse a URL path without /openai/, and PDF attachments."""
         if "/openai/" not in received.path:
             raise Refusal("Resource not found", status=404)
         request = super().parse(received)
@@ -25,7 +25,10 @@ class AzureChatApi(ChatApi):
         return request
 
     def stream(self, request: ModelRequest, answer: Answer) -> Iterator[Event]:
-        """Surround the chunks with the content filter's, which have no choice or no delta."""
+        """Yield the completion's chunks between two of Azure's content filter chunks.
+
+        The first of those has no choices, and the second has a choice without a delta.
+        """
         head = {"id": "", "object": "", "created": 0, "model": ""}
         *chunks, done = super().stream(request, answer)
         yield Event(head | {"choices": [], "prompt_filter_results": [{"prompt_index": 0}]})
@@ -38,7 +41,7 @@ class OllamaApi(ChatApi):
     """Chat Completions at Ollama."""
 
     def parse(self, received: Received) -> ModelRequest:
-        """Refuse documents, and ignore the newer name of the token limit."""
+        """Parse a Chat Completions request, but refuse PDF attachments, and ignore `max_completion_tokens`."""
         request = super().parse(received)
         if _has_document(request):
             raise Refusal("invalid message format")
@@ -49,7 +52,7 @@ class OpenRouterApi(ChatApi):
     """Chat Completions at OpenRouter."""
 
     def parse(self, received: Received) -> ModelRequest:
-        """Refuse a model without its maker, and accept reasoning in OpenRouter's own field."""
+        """Parse a Chat Completions request. The model must be MAKER/NAME, and messages may have `reasoning_details`."""
         body = received.body
         if "/" not in body["model"]:
             raise Refusal(f"{body['model']} is not a valid model ID")
@@ -58,11 +61,11 @@ class OpenRouterApi(ChatApi):
         return replace(request, body=body)
 
     def render(self, request: ModelRequest, answer: Answer) -> Json:
-        """Name the host that has run the model."""
+        """Return a completion with OpenRouter's `provider` field, which names the provider that ran the model."""
         return super().render(request, answer) | {"provider": "Stand-in"}
 
     def render_error(self, refusal: Refusal) -> Json:
-        """Repeat the status as the code."""
+        """Return the body of an error response, whose `code` is the HTTP status."""
         return {"error": {"code": refusal.status, "message": refusal.message}}
 
 
@@ -70,15 +73,15 @@ class VertexApi(GeminiApi):
     """Gemini on Vertex AI."""
 
     def find_key(self, headers: Mapping[str, str], query: Mapping[str, str]) -> str:
-        """Read an access token, or else a key."""
+        """Return the request's bearer token, or else its Gemini API key."""
         return headers.get("Authorization", "").removeprefix("Bearer").strip() or super().find_key(headers, query)
 
     def wrong_key(self, api_key: str) -> Refusal:
-        """Use status 401, unlike Gemini's own API."""
+        """Return the error for invalid credentials. Unlike in Gemini's own API, its HTTP status is 401."""
         return Refusal("Request had invalid authentication credentials.", status=401)
 
     def parse(self, received: Received) -> ModelRequest:
-        """Refuse the paths of Gemini's own API, and a turn without a role."""
+        """Parse a Gemini request, but refuse a URL path that is not Vertex AI's, and a message without a role."""
         if "/publishers/" not in received.path and "/endpoints/" not in received.path:
             raise Refusal("The requested URL was not found on this server.", status=404)
         if not all(content.get("role") for content in received.body["contents"]):

@@ -64,18 +64,18 @@ class MessagesApi(Api):
     """POST /v1/messages and /v1/messages/count_tokens."""
 
     def find_key(self, headers: Mapping[str, str], query: Mapping[str, str]) -> str:
-        """Read the key's header, or a bearer token."""
+        """Return the API key from the `x-api-key` header, or from a bearer token."""
         api_key = headers.get("x-api-key") or headers.get("Authorization", "").removeprefix("Bearer").strip()
         if not api_key:
             raise Refusal("x-api-key header is required", status=401)
         return api_key
 
     def wrong_key(self, api_key: str) -> Refusal:
-        """Do not quote the key."""
+        """Return the error for an invalid API key. Its message does not contain the key."""
         return Refusal("invalid x-api-key", status=401)
 
     def parse(self, received: Received) -> ModelRequest:
-        """Check the parameters, the tools and the messages."""
+        """Validate the request's parameters, tools and messages, and convert it to a `ModelRequest`."""
         body = received.body
         if "anthropic-version" not in received.headers:
             raise Refusal("anthropic-version: header is required")
@@ -115,11 +115,11 @@ class MessagesApi(Api):
         )
 
     def too_long(self, tokens: int, tokens_max: int) -> Refusal:
-        """Name both lengths."""
+        """Return the error for a prompt that exceeds the context window. It states the token count and the limit."""
         return Refusal(f"prompt is too long: {tokens} tokens > {tokens_max} maximum")
 
     def use_cache(self, cache: PrefixCache, request: ModelRequest) -> CacheUse:
-        """Cache only up to the markers."""
+        """Apply prompt caching only to the prompt prefixes that end at a `cache_control` marker."""
         return cache.use_marked(request, ClaudeModel.named(request.model).cached_tokens_min)
 
     def render(self, request: ModelRequest, answer: Answer) -> Json:
@@ -142,7 +142,7 @@ class MessagesApi(Api):
         }
 
     def stream(self, request: ModelRequest, answer: Answer) -> Iterator[Event]:
-        """Yield the events of a message."""
+        """Yield the server-sent events of a streamed response, from `message_start` to `message_stop`."""
         message = self.render(request, answer)
         started = message | {"content": [], "stop_reason": None, "usage": message["usage"] | {"output_tokens": 1}}
         yield Event({"type": "message_start", "message": started})
@@ -154,12 +154,12 @@ class MessagesApi(Api):
         yield Event({"type": "message_stop"})
 
     def render_error(self, refusal: Refusal) -> Json:
-        """Derive the type from the status."""
+        """Return the body of an error response, with the error type that matches its HTTP status."""
         error = {"type": _ERROR_TYPES.get(refusal.status, "api_error"), "message": refusal.message}
         return {"type": "error", "error": error, "request_id": new_id("req_")}
 
     def error_event(self, message: str) -> Event:
-        """Report an overload."""
+        """Return the event for a server failure during a stream, which is an `overloaded_error`."""
         return Event(self.render_error(Refusal(message, status=529)))
 
 
@@ -357,7 +357,7 @@ def _check_turn_starts_with_thinking(parts: list[Part]) -> None:
 
 
 def _place_cache_markers(parts: list[Part], body: Json) -> None:
-    """Move a top-level marker to the last block, and refuse too many."""
+    """Apply a top-level `cache_control` marker to the prompt's last part. Raises Refusal for too many markers."""
     if body.get("cache_control"):
         parts[-1] = replace(parts[-1], is_cache_point=True)
     count = sum(part.is_cache_point for part in parts)

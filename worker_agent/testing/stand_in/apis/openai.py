@@ -27,18 +27,18 @@ class OpenAiApi(Api):
     """The base of Chat Completions, Completions and Responses."""
 
     def find_key(self, headers: Mapping[str, str], query: Mapping[str, str]) -> str:
-        """Read the bearer token, or Azure's header."""
+        """Return the API key from the bearer token, or from Azure's `api-key` header."""
         api_key = headers.get("Authorization", "").removeprefix("Bearer").strip() or headers.get("api-key")
         if not api_key:
             raise Refusal("You didn't provide an API key in an Authorization header.", status=401)
         return api_key
 
     def wrong_key(self, api_key: str) -> Refusal:
-        """Quote the key, as some servers do, so that a test can see where it ends up."""
+        """Return the error for an invalid API key. It quotes the key, as some servers do, so tests can detect leaks."""
         return Refusal(f"Incorrect API key provided: {api_key}.", status=401, code="invalid_api_key")
 
     def too_long(self, tokens: int, tokens_max: int) -> Refusal:
-        """Name both lengths."""
+        """Return the error for a prompt that exceeds the context window. It states the token count and the limit."""
         return Refusal(
             f"This model's maximum context length is {tokens_max} tokens. However, your messages resulted in "
             f"{tokens} tokens. Please reduce the length of the messages.",
@@ -47,14 +47,14 @@ class OpenAiApi(Api):
         )
 
     def use_cache(self, cache: PrefixCache, request: ModelRequest) -> CacheUse:
-        """Cache every prefix, unless the request asks for explicit breakpoints only."""
+        """Apply prompt caching to every prefix of the prompt, or only at breakpoints if the mode is "explicit"."""
         is_explicit = (request.body.get("prompt_cache_options") or {}).get("mode") == "explicit"
         use = cache.use_marked if is_explicit else cache.use_automatic
         used = use(request, _CACHED_TOKENS_MIN)
         return used if OpenAiModel.named(request.model).bills_cache_writes else replace(used, written_tokens=0)
 
     def render_error(self, refusal: Refusal) -> Json:
-        """Derive the type from the status."""
+        """Return the body of an error response, with the error type that matches its HTTP status."""
         kind = "server_error" if refusal.status >= 500 else "invalid_request_error"
         code = refusal.code
         if refusal.status == 429:
@@ -64,7 +64,7 @@ class OpenAiApi(Api):
 
 
 def required(value: Json, name: str, where: str = "") -> str:
-    """Return a string that must be present."""
+    """Return the required string field `name` of a JSON object, or raise Refusal. `where` prefixes `name` in errors."""
     found = value.get(name)
     param = f"{where}{name}"
     if found is None:
@@ -89,7 +89,7 @@ def check_choice(value: object, choices: Collection[str], param: str) -> None:
 
 
 def check_name(name: str, param: str, chars_max: int = 64) -> None:
-    """Refuse the name of a tool or schema."""
+    """Raise Refusal if the name of a tool or schema is empty, is too long or has invalid characters."""
     if not re.fullmatch(r"[a-zA-Z0-9_-]+", name):
         message = f"Invalid '{param}': string does not match pattern '^[a-zA-Z0-9_-]+$'."
         raise Refusal(message, code="invalid_value", param=param)
@@ -106,7 +106,7 @@ def check_length(text: str, param: str, chars_max: int) -> None:
 
 
 def token_limit(body: Json, name: str, tokens_min: int) -> int | None:
-    """Return the limit of a reply, if the request sets it."""
+    """Return the output token limit in the request field `name`, or None. Raises Refusal if below `tokens_min`."""
     limit: int | None = body.get(name)
     if limit is not None and limit < tokens_min:
         message = f"Invalid '{name}': integer below minimum value. Expected a value >= {tokens_min}, but got {limit}."
@@ -121,7 +121,10 @@ def unsupported(param: str, advice: str = "") -> Refusal:
 
 
 def check_reasoning(model: OpenAiModel, body: Json, effort: str | None, param: str) -> None:
-    """Refuse an effort that the model does not take, and sampling while it reasons."""
+    """Refuse an unsupported reasoning effort, and non-default sampling parameters while reasoning is on.
+
+    Only OpenAI's own models are checked.
+    """
     if not model.is_hosted:
         return
     if effort is not None:
@@ -147,7 +150,7 @@ def function_definition(function: Json, where: str) -> Part:
 
 
 def required_tool(choice: str | Json | None, tools: Collection[str]) -> str:
-    """Return a function that satisfies `tool_choice`, or "" if it demands none."""
+    """Return the name of a tool to call in order to satisfy `tool_choice`, or "" if no call is required."""
     if choice == "required":
         return next(iter(tools), "")
     if not isinstance(choice, dict) or choice["type"] != "function":
@@ -179,7 +182,7 @@ def output_schema(kind: str, details: Json, parts: list[Part], param: str) -> Js
 
 
 def image(url: str, role: Role, position: int) -> Part:
-    """Check the URL or data URL of an image."""
+    """Validate the URL or data URL of an image, and return the image as a part of the prompt."""
     if url.startswith(("http://", "https://")):
         return Part(role, "file", url, position=position)
     part = _inline(url, role, position)
@@ -189,7 +192,7 @@ def image(url: str, role: Role, position: int) -> Part:
 
 
 def document(file: Json, role: Role, position: int) -> Part:
-    """Check a file that is given by its content, id or URL."""
+    """Validate a file that is given by its content, id or URL, and return it as a part of the prompt."""
     if not file.get("file_data"):
         return Part(role, "file", file.get("file_id") or file["file_url"], position=position)
     required(file, "filename")

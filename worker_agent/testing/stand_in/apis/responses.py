@@ -44,12 +44,12 @@ class ResponsesApi(openai.OpenAiApi):
 
     def __init__(self) -> None:
         self._items: LRUCache[tuple[str, str], Json] = LRUCache(_STORED_MAX)
-        """The stored output items, by key and id."""
+        """The stored output items, by API key and item id."""
         self._conversations: LRUCache[tuple[str, str], list[Json]] = LRUCache(_STORED_MAX)
-        """The input and output of the stored responses, by key and id."""
+        """The input and output items of each stored response, by API key and response id."""
 
     def parse(self, received: Received) -> ModelRequest:
-        """Check the parameters, the tools and the items."""
+        """Validate the request's parameters, tools and input items, and convert it to a `ModelRequest`."""
         body = received.body
         name = openai.required(body, "model")
         model = OpenAiModel.named(name)
@@ -88,7 +88,7 @@ class ResponsesApi(openai.OpenAiApi):
         )
 
     def too_long(self, tokens: int, tokens_max: int) -> Refusal:
-        """Name neither length."""
+        """Return the error for a prompt that exceeds the context window. It states no token counts."""
         message = "Your input exceeds the context window of this model. Please adjust your input and try again."
         return Refusal(message, code="context_length_exceeded", param="input")
 
@@ -120,18 +120,18 @@ class ResponsesApi(openai.OpenAiApi):
         return response
 
     def stream(self, request: ModelRequest, answer: Answer) -> Iterator[Event]:
-        """Yield numbered events."""
+        """Yield the server-sent events of a streamed response, each with a `sequence_number` that counts up from 0."""
         for number, event in enumerate(_events(self.render(request, answer), answer)):
             assert isinstance(event.data, dict)
             yield replace(event, data=event.data | {"sequence_number": number})
 
     def error_event(self, message: str) -> Event:
-        """Nest the error, as the service does."""
+        """Return the event for a server failure during a stream. As at OpenAI, the details are nested under "error"."""
         error = {"type": "server_error", "code": "server_error", "message": message, "param": None}
         return Event({"type": "error", "error": error, "sequence_number": 0})
 
     def _input(self, body: Json, api_key: str) -> list[Json]:
-        """Return the items of a request, with what it refers to in place of the references."""
+        """Return a request's input items, with `previous_response_id` and item references replaced by stored items."""
         items: list[Json] = []
         previous = body.get("previous_response_id")
         if previous:
