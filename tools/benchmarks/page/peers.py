@@ -99,8 +99,10 @@ def overload(run: Selection) -> Iterator[Comparison]:
     yield from compare("Capacity, turns/s", curve, "capacity_per_s")
     for multiple in LOAD_MULTIPLES:
         yield from compare(f"Goodput at {multiple} C", curve.where(scenario=multiple), "goodput")
-    yield from compare("First token at 5 C, p99, ms", curve.where(scenario="5", of="p99"), "first_token_ms")
-    yield from compare("Turns lost at 5 C", curve.where(scenario="5"), "lost")
+    for multiple in ("5", "10"):
+        case = curve.where(scenario=multiple)
+        yield from compare(f"First token at {multiple} C, p99, ms", case.where(of="p99"), "first_token_ms")
+        yield from compare(f"Accepted turns that did not finish at {multiple} C", case, "lost")
 
 
 def turns(run: Selection) -> Iterator[Comparison]:

@@ -199,6 +199,7 @@ def autoscaling(run: Selection) -> str:
         Figure("Steady utilization, %", scaling.value("utilization_percent", phase="steady"), UTILIZATION_PERCENT),
         Figure("Accepted turns that failed", scaling.total("turns", of="failed"), ZERO),
         Figure("Alerts firing", scaling.highest("alerts_firing"), ZERO),
+        Figure("Alerts pending, which a longer run could fire", scaling.highest("alerts_pending"), ZERO),
         Figure("Planned instances over those needed", ratio(planned, needed), Target(low=0.7, high=1.3)),
     ]
     for count, case in scaling.by("instances").items():

@@ -28,7 +28,12 @@ def faults(run: Selection) -> Iterator[Figure]:
         target = Target(high=3) if fault.startswith("killed") else ANY
         yield Figure(f"Until all tasks have results ({fault}), s", case.value("resume_s"), target)
     yield Figure("Writes lost in failovers", run.benchmark("failover").total("lost_writes"), ZERO)
-    yield Figure("Writes lost in moves", run.benchmark("migration").total("lost_writes"), ZERO)
+    yield Figure("Requests that failed in failovers", run.benchmark("failover").total("failed_requests"), ZERO)
+    migration = run.benchmark("migration")
+    yield Figure("Writes lost in moves", migration.total("lost_writes"), ZERO)
+    yield Figure("Requests that failed in moves", migration.total("failed_requests"), ZERO)
+    yield Figure("A read during a move's handoff, p99 of the worst case, ms", migration.highest("pause_ms", of="p99"))
+    yield Figure("Tasks lost without any fault", run.benchmark("tasks").total("lost_tasks"), ZERO)
     yield Figure("Waiting tasks and schedules lost in a failover", run.benchmark("waits").total("lost"), ZERO)
     yield Figure("Cron runs missed", run.benchmark("cron").total("missed"), ZERO)
     yield Figure("Cron runs doubled", run.benchmark("cron").total("doubled"), ZERO)
@@ -36,7 +41,8 @@ def faults(run: Selection) -> Iterator[Figure]:
     deploy = run.benchmark("deploy")
     yield Figure("Requests during deployments and rollbacks", deploy.total("requests"))
     yield Figure("Of those, failed", deploy.total("failed_requests"), ZERO)
-    yield Figure("Of those, broken streams", deploy.total("broken_streams"), ZERO)
+    yield Figure("Waiting tasks lost meanwhile", deploy.total("lost"), ZERO)
+    yield Figure("Streams broken meanwhile", deploy.total("broken_streams"), ZERO)
     for waiting, commands in deploy.by("waiting tasks").items():
         target = Target(high=15 if waiting == "0" else 30)
         for command, case in commands.by("command").items():
@@ -53,6 +59,10 @@ def contention(run: Selection) -> Iterator[Figure]:
     yield Figure("Accepted streams that failed", stream.total("turns", of="failed"), ZERO)
     short = run.benchmark("overload").where(topology="one-worker", scenario="short")
     yield Figure("Turns/s without a model, on one core", short.value("turns_per_s"))
+    channel = run.benchmark("overload").where(topology="one-worker", scenario="channel")
+    unanswered = difference(channel.value("messages"), channel.value("replies"))
+    yield Figure("Unanswered messages after a flood on a channel", unanswered, ZERO)
+    yield Figure("The rate of their replies, C", channel.value("reply_rate"))
 
     turn = run.benchmark("turn")
     yield Figure("A turn beside uploads over one alone, p99", turn.value("upload_p99_ratio"), Target(high=2))
@@ -62,6 +72,7 @@ def contention(run: Selection) -> Iterator[Figure]:
         goodput = percent(case.value("overload_goodput_share"))
         yield Figure(f"Puts under overload (connections: {connections}), % of the peak", goodput, Target(low=80))
         yield Figure("Puts that failed meanwhile", case.value("failed_requests"), ZERO)
+        yield Figure("Shards that lost a replica or failed over meanwhile", case.value("overload_epoch_changes"), ZERO)
 
     deadlines = run.benchmark("deadlines")
     best = deadlines.where(case="with deadlines")
@@ -90,6 +101,7 @@ def users(run: Selection) -> Iterator[Figure]:
         for state, turns in case.by("schedules").items():
             yield Figure(f"Slowest turn while all schedules are {state}, ms", turns.value("turn_ms", of="max"), second)
         yield Figure("Scheduled greetings/s", case.value("greetings_per_s"))
+        yield Figure("Users greeted, %", case.value("greeted_percent"), Target(low=100))
 
 
 def costs(run: Selection) -> Iterator[Figure]:
@@ -185,6 +197,7 @@ def ledger(run: Selection) -> Iterator[Figure]:
     """Yield the ledger's ceiling. The target is what a hundred busy cores can ask of it."""
     quota = run.benchmark("quota")
     yield Figure("Most model calls/s", quota.highest("calls_per_s"), Target(low=2_000))
+    yield Figure("Most requests admitted beyond a budget", quota.highest("overshoot"), ZERO)
     for rate, case in quota.by("offered_per_s").items():
         yield Figure(f"A reservation with {rate} calls/s offered, p50, ms", case.value("reserve_ms_p50"))
         yield Figure("The primary's CPU for such a call, ms", case.value("primary_cpu_ms"))
