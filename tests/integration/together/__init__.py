@@ -9,4 +9,6 @@ The load takes the course of the chat scenario in `tools/bench scaling`: it rise
 falls. The pool may have four instances, and otherwise scales by the defaults. The app gives it three slots on each
 worker: all hosts share a few cores, and the autoscaler adds no instance to a machine whose cores are busy, so here the
 pool must run out of slots before it runs out of CPU time. The benchmark covers the other case.
+
+test_tutorial_agent.py is a shorter campaign of its own, for the guard, approvals and control messages.
 """
