@@ -29,7 +29,7 @@ def pay_back(order: int) -> str:
 @tool
 async def refund(order: int) -> str:
     """Refund an order."""
-    if interrupt(f"Refund order {order}?") is not True:
+    if not interrupt(f"Refund order {order}?", response_schema=bool):
         return "the refund was not approved"
     try:
         return await current_context().step(Step("refund", at_most_once=True), pay_back, order)

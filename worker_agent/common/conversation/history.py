@@ -126,6 +126,8 @@ class Turn:
     """Its messages, notices and results. Each tool call is followed by its result."""
     note: str = ""
     """What the model must know after those events, as a message in the user's role."""
+    withdrawn_signal: str = ""
+    """The signal of the question that a later message has withdrawn, unless a tool call was waiting for it."""
     heard: str | None = None
     """The part of the reply that a voice caller heard before interrupting, or None if nobody interrupted.
 
@@ -406,6 +408,7 @@ def _turn(events: list[ThreadEvent], version: int) -> Turn:
     if withdrawal and not any(each.position > withdrawal.position for each in turn.events):
         question = next((each.text for each in events if each.id == withdrawal.approval_id), "")
         turn.note = _WITHDRAWN.format(question=question[:FAILED_CHARS_MAX] or withdrawal.signal)
+        turn.withdrawn_signal = withdrawal.signal
     if turn.heard is not None:
         turn.events = _as_heard(turn.events, turn.heard)
         turn.note = turn.note or INTERRUPTED

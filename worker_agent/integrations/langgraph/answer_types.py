@@ -16,18 +16,8 @@ class TypedAnswer(NamedTuple):
     interrupt_id: str
     value: str | float | None
     """The message, parsed as the type that the interrupt declares, or None if it does not have that type."""
-
-
-class DenialReason(str):
-    """The reason that a client has sent with a denial. It is falsy, so `if interrupt("Pay?"):` does not pay.
-
-    A checkpoint stores it as a plain string.
-    """
-
-    __slots__ = ()
-
-    def __bool__(self) -> bool:
-        return False
+    is_plain: bool = False
+    """Whether the interrupt declares no type; see plain_questions.py."""
 
 
 def takes_message(schema: object) -> bool:

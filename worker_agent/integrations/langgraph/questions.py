@@ -8,7 +8,8 @@ So the task is paused if the asker of a newly answered question
 3. ends without having asked. Its result is then dropped, so nothing after it runs. Its own code may have acted, so
    the same version of the app does not run it again.
 
-A tool call that was answered no does not run again at all; see tools.py.
+A tool call that was answered no does not run again at all; see tools.py. If the answer is a message for a plain
+question, the graph starts anew in place of the pause; see plain_questions.py.
 
 A rehearsal tries this in advance. Its *probe* is a run that stores nothing, and stops each asker at its question.
 """
@@ -20,19 +21,21 @@ import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from typing import Any, NoReturn
+from functools import partial
+from typing import Annotated, Any, NoReturn
 
 from langgraph._internal._constants import CONFIG_KEY_RESUME_MAP, INTERRUPT
 from langgraph.errors import GraphInterrupt, ParentCommand
 from langgraph.types import Interrupt
-from pydantic import TypeAdapter, ValidationError
+from pydantic import BeforeValidator, TypeAdapter, ValidationError
 
 from coordinator.features.tasks.differences import Difference
-from worker_agent.errors import NonDeterministic
+from worker_agent.errors import NonDeterministic, PermanentError
 from worker_agent.integrations.common.steps import setting
-from worker_agent.integrations.langgraph.answer_types import DenialReason, takes_message
+from worker_agent.integrations.langgraph.answer_types import takes_message
 from worker_agent.integrations.langgraph.front_end import FRONT_END_CALL
 from worker_agent.integrations.langgraph.identity import plain_input
+from worker_agent.integrations.langgraph.plain_answers import DenialReason, MessageAnswer, NotAnAnswer
 from worker_agent.integrations.langgraph.run import GraphRun
 from worker_agent.integrations.langgraph.thread import VALUE, Row
 from worker_agent.runtime.replay.operations.questions import ADVICE, quote_both
@@ -48,6 +51,8 @@ _ADVICE_AFTER_SKIP = (
     "its own code has already run to its end, even if the answer was no, so check what that has done. Then cancel "
     "the task, or roll back; a rollback and `clusterctl tasks keep-replies` both run it again"
 )
+_ONLY_YES = Annotated[bool, BeforeValidator(lambda answer: answer is True)]
+"""Replaces `response_schema=bool` for a client's answer. Pydantic would refuse a denial's reason, or read it as yes."""
 
 current_asker: ContextVar[Asker | None] = ContextVar("asker", default=None)
 
@@ -60,12 +65,18 @@ class Asker:
     Args:
         name: The node or tool as error messages name it, such as "node 'refund'".
         settings: The "configurable" part of its config.
-        answer_count: How many of its questions have answers.
+        answers: The answers to its questions so far.
         id_of: Returns the id of its interrupt with some index.
     """
 
     def __init__(
-        self, run: GraphRun, name: str, *, settings: Mapping[str, Any], answer_count: int, id_of: Callable[[int], str]
+        self,
+        run: GraphRun,
+        name: str,
+        *,
+        settings: Mapping[str, Any],
+        answers: Sequence[Any],
+        id_of: Callable[[int], str],
     ) -> None:
         self.has_failed = False
         """Set for a tool call whose exception has become its result. That does not count as skipping the question."""
@@ -76,17 +87,19 @@ class Asker:
         self._parent = current_asker.get()
         self._name = name
         self._id_of = id_of
-        self._answer_count = answer_count
+        self._answer_count = len(answers)
+        self._messages = [answer for index, answer in enumerate(answers) if _is_message(run, id_of(index))]
+        """The answers that are the user's messages for plain questions."""
         self._asked_count = 0
         self._started: list[str] = []
         """The names of the steps that it has started, now or before its earlier questions."""
         self._knows_earlier_steps = False
         self._answered: Interrupt | None = None
         """The interrupt that this run has an answer for. It becomes None once the node or tool has asked it again."""
-        self._refusal: NonDeterministic | None = None
+        self._refusal: Exception | None = None
         resume_map = settings.get(CONFIG_KEY_RESUME_MAP) or {}
-        if answer_count and id_of(answer_count - 1) in resume_map:
-            self._load(id_of(answer_count - 1))
+        if answers and id_of(len(answers) - 1) in resume_map:
+            self._load(id_of(len(answers) - 1))
 
     def _load(self, interrupt_id: str) -> None:
         self._answered = find_interrupt(self._run, interrupt_id)
@@ -109,9 +122,16 @@ class Asker:
         except ParentCommand:
             self._check_end()
             raise
+        except (AttributeError, TypeError, ValueError) as error:  # As from `int("never mind")`.
+            if not (self._messages and self._run.may_start_anew):
+                raise
+            log = self._run.adapter.ctx.log
+            log.warning("%s cannot use the message as its answer, so the graph starts anew", self._name, exc_info=error)
+            self._start_anew()
         self._check_end()
+        self._run.may_start_anew = False
 
-    def ask(self, question: Any, interrupt: Callable[[], Any], *, response_schema: Any) -> Any:
+    def ask(self, question: Any, interrupt: Callable[..., Any], *, response_schema: Any) -> Any:
         """Return the answer from LangGraph's `interrupt`, if it belongs to this question."""
         if self._refusal:
             raise self._refusal
@@ -123,7 +143,9 @@ class Asker:
             if self._run.is_probe:
                 raise GraphInterrupt([answered])
             typed = self._run.typed_answer
-            if typed and typed.interrupt_id == answered.id:
+            if self._run.may_start_anew and response_schema is not None:  # A deployment has added the type.
+                self._start_anew()
+            if typed and typed.interrupt_id == answered.id and not typed.is_plain:
                 asked = Interrupt(question, answered.id, response_schema=_json_schema(response_schema))
                 # A deployment may have turned the question into an approval.
                 if typed.value is not None and takes_message(asked.response_schema):
@@ -131,6 +153,8 @@ class Asker:
                         return interrupt()
                 self.has_rejected_answer = True
                 raise GraphInterrupt([asked])
+        if response_schema is bool and self._run.has_client_answers:
+            interrupt = partial(interrupt, response_schema=_ONLY_YES)
         try:
             answer = interrupt()
         except GraphInterrupt:
@@ -138,16 +162,36 @@ class Asker:
             row = Row("question", namespace="", id=self._id_of(self._answer_count), info=self._started, refs={})
             self._on_loop(lambda: self._run.hold([row]))
             raise
-        if isinstance(answer, str) and response_schema is None and self._was_shown_as_approval(question):
+        if not isinstance(answer, str) or response_schema is not None or not self._was_shown_as_approval(question):
+            return answer
+        if answer not in self._messages:
             return DenialReason(answer)
-        return answer
+        message = MessageAnswer(answer)
+        message.reject = partial(self._reject_message, question)
+        return message
 
     def _was_shown_as_approval(self, question: Any) -> bool:
         """Return whether a chat's user was asked to approve or deny. Elsewhere, the app decides what a text means."""
         run = self._run
-        is_from_client = run.has_signalled_answers or run.typed_answer is not None
         is_for_page = isinstance(question, dict) and question == FRONT_END_CALL
-        return run.adapter.is_in_conversation and is_from_client and not is_for_page
+        return run.adapter.is_in_conversation and run.has_client_answers and not is_for_page
+
+    def _reject_message(self, question: Any) -> NoReturn:
+        """End the run, because the node needs a yes or a no, and has got a message."""
+        if self._run.may_start_anew:
+            self._start_anew()
+        error = PermanentError(
+            f"the user has answered interrupt({question!r:.200}) with a message, which {self._name} has now tested in "
+            "an `if`, or stored in a field that is not declared as text; add response_schema=str if it asks for a "
+            "text, or response_schema=bool if it asks for a yes"
+        )
+        self._refuse(error)
+        raise error
+
+    def _start_anew(self) -> NoReturn:
+        error = NotAnAnswer()
+        self._refuse(error)
+        raise error
 
     def _compare(self, answered: Interrupt, question: Any) -> None:
         serde = self._run.serde
@@ -166,6 +210,8 @@ class Asker:
         if self._answered and self._knows_earlier_steps:
             self._refuse_skip(new_step=name)
         self._started.append(name)
+        if self._messages:  # Otherwise it may be the node of a subgraph, on the way to the question.
+            self._run.may_start_anew = False
 
     def _check_end(self) -> None:
         if self._refusal:  # The app or a ToolNode has caught it.
@@ -197,13 +243,18 @@ class Asker:
         return bool(self._on_loop(lambda: self._replay.questions.is_accepted(difference, change=change)))
 
     def _pause(self, difference: Difference, detail: str) -> NoReturn:
+        if self._run.may_start_anew:
+            self._start_anew()
         refusal = NonDeterministic(difference, detail)
+        self._refuse(refusal)
+        self._run.adapter.fail(refusal)
+
+    def _refuse(self, refusal: Exception) -> None:
         self._run.refusal = refusal
         asker: Asker | None = self
         while asker:  # Those around it must not finish either, even if they catch the error.
             asker._refusal = refusal
             asker = asker._parent
-        self._run.adapter.fail(refusal)
 
     def _on_loop(self, function: Callable[[], object]) -> object:
         async def call() -> object:
@@ -223,6 +274,13 @@ def stored_interrupts(run: GraphRun, rows: Sequence[Row]) -> Iterator[Interrupt]
         if row.kind == "write" and row.write.channel == INTERRUPT:
             stored = run.load(row.refs[VALUE])
             yield from [stored] if isinstance(stored, Interrupt) else stored
+
+
+def _is_message(run: GraphRun, interrupt_id: str) -> bool:
+    """Return whether a message has answered a plain question, in this run or an earlier one."""
+    typed = run.typed_answer
+    is_new = typed is not None and typed.is_plain and typed.interrupt_id == interrupt_id
+    return is_new or bool(run.thread.find("message", "", interrupt_id))
 
 
 def _json_schema(declared: Any) -> dict[str, Any] | None:

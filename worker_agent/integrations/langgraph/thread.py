@@ -60,6 +60,7 @@ class Row(NamedTuple):
     | write      | checkpoint   | `WriteInfo`                                                   |
     | transcript | transcript   | base, parent transcript                                       |
     | answers    | a tool call  | `is_asking`, `numbers_own_tasks`                              |
+    | message    | an interrupt | `asking_position`; a message has answered this plain question |
     | question   | an interrupt | the names of the steps before it; see questions.py            |
     | result     | a tool call  | `uses_tasks`                                                  |
     | run        | a run        | `RunInfo`; empty if the run has ended and has cut off no node |
@@ -69,7 +70,9 @@ class Row(NamedTuple):
     Read `info` through the properties.
     """
 
-    kind: Literal["checkpoint", "write", "transcript", "answers", "question", "result", "run", "turn", "typed"]
+    kind: Literal[
+        "checkpoint", "write", "transcript", "answers", "message", "question", "result", "run", "turn", "typed"
+    ]
     namespace: str
     id: str
     info: list[Any]
@@ -97,6 +100,11 @@ class Row(NamedTuple):
         It is false if the call began under an earlier version of this package, which used the node's counter.
         """
         return self.info[1:] == [True]
+
+    @property
+    def asking_position(self) -> int:
+        """For a "message" row: the `turn_position` of the turn that has asked the question."""
+        return int(self.info[0])
 
     @property
     def uses_tasks(self) -> bool:
@@ -186,6 +194,16 @@ class ThreadIndex:
     def before(self, row: Row) -> list[Row]:
         """Return the rows that were added before `row`, oldest first."""
         return [*takewhile(lambda each: each is not row, self.rows)]
+
+    def before_run(self, run_id: str) -> ThreadIndex:
+        """Return the thread as a run has found it, which is the same in a replay."""
+        markers = self.find("run", "", run_id)
+        return ThreadIndex(self.pieces, self.before(markers[0]) if markers else [])
+
+    @property
+    def previous_turn(self) -> Row | None:
+        """The "turn" row before the newest. In `before_run`, the newest is that of the run's own turn."""
+        return self.turns[-2] if len(self.turns) > 1 else None
 
     def turn_of(self, row: Row) -> Row | None:
         """Return the "turn" row of the turn during which `row` was added, or None if `row` precedes all turns."""

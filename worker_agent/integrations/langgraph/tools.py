@@ -194,7 +194,7 @@ class _Call:
         own = {CONFIG_KEY_SCRATCHPAD: scratchpad, CONFIG_KEY_SEND: self._send, CONFIG_KEY_CALL: self._start_task}
         self._config["configurable"] = self._settings | own | {CALL_KEY: self._id.partition("/")[2]}
         name = f"tool {self._tool_call['name']!r}"
-        asker = Asker(self._run, name, settings=self._settings, answer_count=len(self._answers), id_of=self._id_of)
+        asker = Asker(self._run, name, settings=self._settings, answers=self._answers, id_of=self._id_of)
         token = var_child_runnable_config.set(self._config)
         try:
             with asker.running():

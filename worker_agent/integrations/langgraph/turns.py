@@ -54,9 +54,10 @@ def without_summarized(thread: ThreadIndex, window: ThreadWindow[Any], with_ance
 def own_positions(thread: ThreadIndex, window: ThreadWindow[Any]) -> set[int]:
     """Return the positions of the turns whose messages are in the graph's state. Others come from the transcript.
 
-    The messages of a turn that ends at a typed question count among those of the turn that answers it. If that one is
-    cut short, they are dropped with it.
+    The messages of a turn that ends at a question count among those of the turn whose message answers it. If that one
+    is cut short, they are dropped with it.
     """
+    answered = answered_positions(thread)
     positions = set()
     has_asked = False
     is_next_dropped = False
@@ -64,11 +65,17 @@ def own_positions(thread: ThreadIndex, window: ThreadWindow[Any]) -> set[int]:
         if row.kind == "typed":
             has_asked = True
         elif row.kind == "turn":
-            if not (has_asked and is_next_dropped):
+            is_answered = row.turn_position in answered
+            if not ((has_asked or is_answered) and is_next_dropped):
                 positions.add(row.turn_position)
-                is_next_dropped = window.was_cut_short(row.turn_position)
+                is_next_dropped = window.was_cut_short(row.turn_position) and not is_answered
             has_asked = False
     return positions
+
+
+def answered_positions(thread: ThreadIndex) -> set[int]:
+    """Return the positions of the turns that a message has cancelled, and whose plain question it has then answered."""
+    return {row.asking_position for row in thread.rows if row.kind == "message"}
 
 
 def turn_rows(window: ThreadWindow[Any], *, stored: ThreadIndex, kept: ThreadIndex, is_main: bool) -> list[Row]:

@@ -5,8 +5,8 @@
 2. The next turn resumes the graph with its message in place of its input, if that was written after the question.
 3. A message that does not fit is asked for once more. After a second one the question is dropped, so that the user can
    change the subject. No node runs for a message of the wrong type.
-4. Any other interrupt is an approval, which no message answers: "no, wrong address" would be true in an `if`. If the
-   graph asks it again in the next turn, both the user and the author are told why.
+
+Any other interrupt is shown as an approval; see plain_questions.py.
 """
 
 from __future__ import annotations
@@ -19,17 +19,18 @@ from langchain_core.messages import AIMessage, ToolMessage
 from langgraph.errors import GraphInterrupt
 from langgraph.types import GraphOutput, Interrupt
 
+from coordinator.api.v1.thread_pb2 import ThreadEvent
 from coordinator.features.tasks.payloads import to_plain
+from worker_agent.common.conversation.history import Turn
 from worker_agent.integrations.langgraph.answer_types import TypedAnswer, describe_answer, parse_answer, takes_message
 from worker_agent.integrations.langgraph.questions import actions_of, find_interrupt, stored_interrupts
 from worker_agent.integrations.langgraph.run import GraphRun
-from worker_agent.integrations.langgraph.thread import Row, ThreadIndex, TypedQuestion
+from worker_agent.integrations.langgraph.thread import Row, TypedQuestion
 from worker_agent.integrations.langgraph.tools import call_key
 from worker_agent.integrations.langgraph.transcript import shown_call
 from worker_agent.sdk.adapter import ToolCall, message_entry, result_entry
 
 DROPPED = "I cannot use that answer either, so I have dropped the question. How can I help?"
-HOW_TO_ANSWER = "A message does not answer this question. Please approve or deny it."
 _CALL_WAITS = "This call has stopped to ask the user a question."
 
 
@@ -130,79 +131,52 @@ def repeat_if_unanswered(run: GraphRun, task_id: str) -> None:
         raise GraphInterrupt(interrupts)
 
 
-def approval_prompt(run: GraphRun, question: Any) -> str:
-    """Return an approval's prompt, and warn the author if the user may be trying to answer it with messages."""
-    prompt = prompt_of(question)
-    if actions_of(question) or prompt not in _unanswered_prompts(run):
-        return prompt
-    if not run.adapter.is_replaying:
-        run.adapter.ctx.log.warning(
-            "the graph asks %.200r again, because that interrupt is an approval, which a message cannot answer; "
-            "to ask for a text or a number, write interrupt(..., response_schema=str) or response_schema=int",
-            prompt,
-        )
-    return f"{prompt}\n\n{HOW_TO_ANSWER}"
+def asking_turn(run: GraphRun) -> Turn | None:
+    """Return the chat's turn before this one, if that has called the graph. Otherwise the chat has moved on.
+
+    The transcript has every turn of the chat, and the graph's rows have only those that called the graph.
+    """
+    window = run.window
+    assert window is not None
+    graph_turn = run.thread.before_run(run.id).previous_turn
+    chat_turns = [each for each in window.history.turns if any(event.type == "user" for event in each.events)]
+    earlier_chat_turns = [each for each in chat_turns if each.position < window.own_position]
+    if not graph_turn or not earlier_chat_turns:
+        return None
+    previous = earlier_chat_turns[-1]
+    return previous if graph_turn.turn_position in previous.turn_positions else None
 
 
-def _unanswered_prompts(run: GraphRun) -> list[str]:
-    """Return the questions of the run before this one, if its turn was cancelled."""
-    if not run.window or run.has_signalled_answers:
-        return []
-    earlier = _before(run)
-    turn = earlier.turn_of(earlier.run) if earlier.run else None
-    if not turn or "" not in earlier.latest or not run.window.was_cut_short(turn.turn_position):
-        return []
-    return [prompt_of(each.value) for each in stored_interrupts(run, earlier.writes(earlier.latest[""]))]
-
-
-def _before(run: GraphRun) -> ThreadIndex:
-    """Return the thread as a run has found it, which is the same in a replay."""
-    markers = run.thread.find("run", "", run.id)
-    return ThreadIndex(run.thread.pieces, run.thread.before(markers[0]) if markers else [])
-
-
-def _previous_graph_turn(earlier: ThreadIndex) -> Row | None:
-    """Return the row of the last turn before this one that has called the graph. `earlier` is from `_before`."""
-    before_this_turn = earlier.turns[:-1]  # A turn's row precedes its first run, so the last one is this turn's.
-    return before_this_turn[-1] if before_this_turn else None
+def own_message(run: GraphRun) -> ThreadEvent | None:
+    """Return the message that has started a run's turn, with the text that its guard has returned."""
+    window = run.window
+    assert window is not None
+    events = (event for turn in window.history.turns for event in turn.events)
+    return next((event for event in events if event.position == window.own_position), None)
 
 
 def _previous_question(run: GraphRun) -> TypedQuestion | None:
     """Return the typed question at which the run before this one has ended, in an earlier turn."""
     if not any(row.kind == "typed" for row in run.thread.rows):  # Most graphs have none, and need no second index.
         return None
-    earlier = _before(run)
+    earlier = run.thread.before_run(run.id)
     previous_run = earlier.run
-    graph_turn = _previous_graph_turn(earlier)
-    if previous_run is None or graph_turn is None:
+    if previous_run is None or earlier.previous_turn is None:
         return None
     # A handler may call the graph twice, and its message cannot answer what the first call has asked.
-    is_from_previous_turn = earlier.turn_of(previous_run) is graph_turn
+    is_from_previous_turn = earlier.turn_of(previous_run) is earlier.previous_turn
     return earlier.typed_question(previous_run.id) if is_from_previous_turn else None
 
 
 def _next_message(run: GraphRun) -> str | None:
-    """Return the turn's message, if it is the user's first since `_previous_question` was shown.
-
-    The transcript has every turn of the chat, and the graph's rows have only those that called the graph.
-    """
-    window = run.window
-    graph_turn = _previous_graph_turn(_before(run))
-    assert window is not None
-    assert graph_turn is not None
-    chat_turns = [each for each in window.history.turns if any(event.type == "user" for event in each.events)]
-    earlier_chat_turns = [each for each in chat_turns if each.position < window.own_position]
-    if not earlier_chat_turns:  # The history no longer has the turn that asked.
+    """Return the turn's message, if it is the user's first since `_previous_question` was shown."""
+    previous = asking_turn(run)
+    message = own_message(run)
+    if not previous or not message:
         return None
-
-    previous = earlier_chat_turns[-1]
-    has_asked = graph_turn.turn_position in previous.turn_positions  # Otherwise the chat has moved on since.
     has_replied = previous.state == "succeeded"
-    has_ended_before_message = all(event.position <= window.own_position for event in previous.events)
-    if not (has_asked and has_replied and has_ended_before_message):
-        return None
-    events = (event for each in chat_turns for event in each.events)
-    return next((event.text for event in events if event.position == window.own_position), None)
+    has_ended_before_message = all(event.position <= message.position for event in previous.events)
+    return message.text if has_replied and has_ended_before_message else None
 
 
 def _open_calls(run: GraphRun) -> list[list[str]]:

@@ -18,7 +18,8 @@ from pydantic import Field
 from tests.integration.worker_agent.sdk.integrations.test_langgraph import build
 from worker_agent import App, Context, Refuse
 from worker_agent.integrations.langgraph import durable
-from worker_agent.integrations.langgraph.typed_questions import DROPPED, HOW_TO_ANSWER
+from worker_agent.integrations.langgraph.plain_questions import HOW_TO_ANSWER
+from worker_agent.integrations.langgraph.typed_questions import DROPPED
 from worker_agent.testing import AppTester, StandInModel, ToolCall
 
 pytestmark = pytest.mark.usefixtures("small_trust_store")
@@ -103,7 +104,7 @@ async def test_parallel_questions_are_asked_in_turn_and_approvals_last() -> None
         assert await decide(tester, answer=True) == "'b'"
 
 
-@pytest.mark.parametrize("schema", [None, bool, bool | str, Any])
+@pytest.mark.parametrize("schema", [bool, bool | str, Any])
 async def test_no_message_answers_an_approval(schema: Any, caplog: pytest.LogCaptureFixture) -> None:
     """The user and the author are both told so."""
     async with serve(asks(schema, "Pay?")) as tester:
