@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import os
 import signal
-from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Sequence
 from pathlib import Path
-from unittest.mock import patch
 
 import pytest
 
 from coordinator.api.records import ThreadEvent
-from coordinator.client import File, TaskHandle, connect
+from coordinator.client import File, TaskHandle
 from tests.integration.coordinator.apps.deployments.fleet import Deploying, Fleet
+from tests.integration.together.instances import run_on_every_instance, start
 from tests.integration.together.network import expose
 from tests.support.cluster import unique_name
 from tests.support.faults.hosts import run_on_hosts
@@ -24,14 +22,8 @@ from worker_agent.testing import ModelRequest, StandInModel, ToolCall
 
 pytestmark = [pytest.mark.campaign, pytest.mark.timeout(15 * WAIT_S)]
 
-POOL = "default"
-INSTANCES = 4
-"""The three machines' workers, and one that the autoscaler has started."""
-USERS_AT_ONCE = 8
 THREAD = "seats"
 ADDITION = """
-app.pool("default", slots=1)  # So that a few users reach every instance.
-
 def pay(hold: str, price: int) -> None:
     with open({ledger!r}, "a") as ledger:
         print(hold, price, file=ledger)
@@ -50,10 +42,13 @@ def test_the_promises_hold_wherever_a_turn_runs(tmp_path: Path) -> None:
 
 def run_scenarios(directory: Path) -> None:
     fleet = Fleet(directory)
+    versions = [each.code for each in read_samples(DOCS / "tutorial.md") if each.file == "my_agent.py"]
+    ledger = fleet.root / "ledger"
+    ledger.touch()
     with StandInModel(default=answer) as model:
-        start(fleet, model_url=f"{expose(model.url)}/v1")
+        start(fleet, source=versions[-1] + ADDITION.format(ledger=str(ledger)), model_url=f"{expose(model.url)}/v1")
         for scenario in (guard_hides_and_masks, one_yes_pays_once, typed_stop_pays_nothing, old_encoding_is_read):
-            run_on_every_instance(fleet, scenario)
+            run_on_every_instance(fleet, scenario, new_user=Customer)
         approval_outlasts_release_and_machine(fleet)
 
 
@@ -62,30 +57,6 @@ def answer(request: ModelRequest) -> str | ToolCall:
     if request.parts[-1].text == "Book 12A":
         return ToolCall("book", {"seat": "12A"})
     return "\n".join(part.text for part in request.parts)
-
-
-def start(fleet: Fleet, *, model_url: str) -> None:
-    first, *others = fleet.hosts
-    versions = [each.code for each in read_samples(DOCS / "tutorial.md") if each.file == "my_agent.py"]
-    ledger = fleet.root / "ledger"
-    ledger.touch()
-    (first.current / "my_agent.py").write_text(versions[-1] + ADDITION.format(ledger=str(ledger)))
-    variables = {"OPENAI_API_KEY": "sk-example", "OPENAI_BASE_URL": model_url}
-    (first.current / ".env").write_text("".join(f"{name}={value}\n" for name, value in variables.items()))
-    with patch.dict(os.environ, variables):
-        first.boot("--app", "my_agent:app")
-    first.wait_serving(2 * WAIT_S)
-    Deploying(first, "--env-file", ".env").finish(timeout_s=2 * WAIT_S)
-
-    fleet.client = connect(config=first.config)
-    token, addresses = fleet.client.join_tokens.create(role="master", uses=len(others))
-    for host in others:
-        host.boot("--join", addresses, "--token", token.encode())
-    for host in others:
-        host.wait_serving(2 * WAIT_S)
-    fleet.apply(f"[scaling.pools.{POOL}]\ninstances_min = {INSTANCES}\ninstances_max = {INSTANCES}\n")
-    fleet.wait_replicated()
-    wait_until(lambda: len(fleet.instances("serving", POOL)) == INSTANCES, "the instance serves")
 
 
 class Customer:
@@ -114,20 +85,6 @@ class Customer:
         hold = question.signal.removeprefix("book-")
         entries = map(str.split, self._ledger.read_text().splitlines())
         return [int(price) for paid_hold, price in entries if paid_hold == hold]
-
-
-def run_on_every_instance(fleet: Fleet, scenario: Callable[[Customer], TaskHandle]) -> None:
-    """Repeat a scenario with new users, until each instance has run the turn that it returns."""
-    missing = fleet.instances("serving", POOL)
-
-    def have_all_run() -> bool:
-        customers = [Customer(fleet) for _ in range(USERS_AT_ONCE)]
-        with ThreadPoolExecutor(USERS_AT_ONCE) as executor:
-            for turn in executor.map(scenario, customers):
-                missing.discard(turn.get().attempts[-1].instance_id)
-        return not missing
-
-    wait_until(have_all_run, f"every instance has run {scenario.__name__}")
 
 
 def guard_hides_and_masks(customer: Customer) -> TaskHandle:
