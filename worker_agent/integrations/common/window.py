@@ -42,7 +42,6 @@ class ThreadWindow(Generic[M]):
         self._transcribed: dict[int, list[Json]] = {}
         """The chat messages that `load` has read from the transcript, by the position of their turn."""
         self._since = 0
-        self._answered_positions: Collection[int] = ()
         self._rewound: list[records.ThreadSpan] = []
         """A cache of the ranges of positions that were undone by the rewinds which `is_superseded` has looked up."""
 
@@ -82,25 +81,19 @@ class ThreadWindow(Generic[M]):
         events = await thread.events(before=position + 1, limit=1, include_superseded=True)
         return events[0] if events else records.ThreadEvent()
 
-    async def load(
-        self, own_positions: Collection[int], *, since: int, answered_positions: Collection[int] = ()
-    ) -> None:
+    async def load(self, own_positions: Collection[int], *, since: int) -> None:
         """Read the turns that `arrange` takes from the transcript.
 
         Args:
             own_positions: The positions of the turns in which the framework has taken part.
             since: The position at which the framework's conversation begins. Earlier turns count only if they are in
                 `own_positions`.
-            answered_positions: The positions of the turns whose withdrawn question the framework has taken up again,
-                with the next message as its answer. They count as complete.
         """
-        self._answered_positions = answered_positions
         self._since = since if self.history.version >= 2 else POSITION_MAX
         turns = []
         for turn in self.history.turns:
             is_foreign = turn.turn_positions.isdisjoint(own_positions)
-            is_incomplete = self._is_cut_short(turn) and turn.position not in answered_positions
-            is_needed = turn.position >= self._since if is_foreign else is_incomplete
+            is_needed = turn.position >= self._since if is_foreign else self._is_cut_short(turn)
             if not turn.is_own and (is_needed or turn.position in self._taken_back):
                 turns.append(turn)
         messages = await self._adapter.turn_messages(self.history, turns)
@@ -200,8 +193,7 @@ class ThreadWindow(Generic[M]):
         said = [each for each in turn.events if is_unasked(each) and each.text and each.position >= self._since]
         if own and dialect.role(own[-1]) == "tool":  # The user may have got a reply that is not the model's.
             said += [each for each in turn.events[_reply_start(turn) :] if not is_unasked(each)]
-        has_note = turn.note and turn.position not in self._answered_positions
-        note = [{"role": "user", "content": turn.note}] if has_note else []
+        note = [{"role": "user", "content": turn.note}] if turn.note else []
         return own, [*map(text_message, said), *note]
 
     def _shortened(self, messages: list[M], tokens_max: int) -> list[M]:

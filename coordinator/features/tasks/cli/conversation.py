@@ -59,18 +59,31 @@ class ReplyPrinter:
         """Return the JSON value that the person gives for a signal, or "" for none. Raises EOFError.
 
         Args:
-            on_message: Is offered any other text as a message in place of an answer, and returns whether it took it.
+            on_message: Is offered a number or any other text as a message in place of an answer, and returns whether it took it.
         """
         self.note(f"{task_name} waits for {signal}.")
-        choices = "y, n, a JSON value, a new message," if on_message else "y, n, a JSON value,"
+        choices = "y, n, a message, a JSON object," if on_message else "y, n, a JSON value,"
         while answer := read_line(f"{choices} or Enter for no answer> "):
-            try:
-                return json.dumps(parse_value(_ANSWERS.get(answer.lower(), answer)))
-            except InvalidRequest:  # As a string, a mistyped "no" would be true.
-                if on_message and on_message(answer):
-                    break
-                self.note("that is not y, n or JSON; put text in double quotes")
+            signal_value = _parse_answer(answer, takes_numbers=on_message is None)
+            if signal_value:
+                return signal_value
+            if on_message and on_message(answer):
+                break
+            self.note("that is not y, n or JSON; put text in double quotes")
         return ""
+
+
+def _parse_answer(line: str, *, takes_numbers: bool) -> str:
+    """Return the JSON value that a typed line stands for, or "" if it is no answer.
+
+    In a thread, "7" is a message, as it is in every other client. As an answer, it would be true in an `if`.
+    """
+    try:
+        value = parse_value(_ANSWERS.get(line.lower(), line))
+    except InvalidRequest:  # As a string, a mistyped "no" would be true.
+        return ""
+    is_number = type(value) in (int, float)
+    return "" if is_number and not takes_numbers else json.dumps(value)
 
 
 def read_line(prompt: str) -> str:

@@ -209,11 +209,13 @@ def ctl(user: User, *arguments: str | Path, typed: str = "", status: int = 0) ->
 
 
 @pytest.mark.full
-def test_a_correction_at_the_prompt_withdraws_the_approval(chats: Chats) -> None:
+@pytest.mark.parametrize("correction", ["make it 50", "50"])
+def test_a_correction_at_the_prompt_withdraws_the_approval(chats: Chats, correction: str) -> None:
+    """A number is valid JSON, but no answer: it would be true in an `if`."""
     user = chats.user()
     asking = script(user.name, [call("send", place=f"{user.name}/send")], "sent")
-    replies, _ = ctl(user, "chat", "agent", typed=f"{asking}\nmake it 50\n")
-    assert replies.endswith("make it 50\n")
+    replies, _ = ctl(user, "chat", "agent", typed=f"{asking}\n{correction}\n")
+    assert replies.endswith(f"{correction}\n")
     assert json.loads(ctl(user, "threads", "show", "main", "-o", "json")[0])["approvals"] == []
     assert "send" not in chats.model.visits(user.name)
 
