@@ -126,8 +126,10 @@ class Turn:
     """Its messages, notices and results. Each tool call is followed by its result."""
     note: str = ""
     """What the model must know after those events, as a message in the user's role."""
-    withdrawn_signal: str = ""
-    """The signal of the question that a later message has withdrawn, unless a tool call was waiting for it."""
+    withdrawn: ThreadEvent | None = None
+    """The approval that a later message has withdrawn, unless a tool call was waiting for it."""
+    is_stop: bool = False
+    """Whether it is the control message /stop. It then has only its position."""
     heard: str | None = None
     """The part of the reply that a voice caller heard before interrupting, or None if nobody interrupted.
 
@@ -379,6 +381,7 @@ def _turn(events: list[ThreadEvent], version: int) -> Turn:
     turn = Turn(events[0].position)
     if version >= CONTROLS_VERSION and events[0].control:  # It keeps its position, so that a summary can cover it.
         turn.turn_positions.add(turn.position)
+        turn.is_stop = events[0].control == "stop"
         return turn
     withdrawal = None
     for event in events:
@@ -406,9 +409,9 @@ def _turn(events: list[ThreadEvent], version: int) -> Turn:
         turn.events = [_harmless(each, version) if each.type == "user" else each for each in turn.events]
     # If the approval was for a tool call, then the result of that call says it already.
     if withdrawal and not any(each.position > withdrawal.position for each in turn.events):
-        question = next((each.text for each in events if each.id == withdrawal.approval_id), "")
+        turn.withdrawn = next((each for each in events if each.id == withdrawal.approval_id), None)
+        question = turn.withdrawn.text if turn.withdrawn else ""
         turn.note = _WITHDRAWN.format(question=question[:FAILED_CHARS_MAX] or withdrawal.signal)
-        turn.withdrawn_signal = withdrawal.signal
     if turn.heard is not None:
         turn.events = _as_heard(turn.events, turn.heard)
         turn.note = turn.note or INTERRUPTED

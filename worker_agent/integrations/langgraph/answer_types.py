@@ -16,8 +16,6 @@ class TypedAnswer(NamedTuple):
     interrupt_id: str
     value: str | float | None
     """The message, parsed as the type that the interrupt declares, or None if it does not have that type."""
-    is_plain: bool = False
-    """Whether the interrupt declares no type; see plain_questions.py."""
 
 
 def takes_message(schema: object) -> bool:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
 from contextlib import contextmanager, nullcontext
 from functools import cache, partial, partialmethod
 from types import FunctionType
@@ -142,6 +143,9 @@ def _enter(loop: Any, enter: Callable[..., Any]) -> Any:
     run = current_run.get()
     if run and not asyncio._get_running_loop():
         block_on(prepare(run, loop))
+    if run:  # As in `_aenter`.
+        loop._put_checkpoint_fut = Future()
+        loop._put_checkpoint_fut.set_result(None)
     return enter(loop)
 
 

@@ -4,19 +4,33 @@
 is true. So such a call returns a `PlainAnswer`, which is a string that is never true.
 
 A checkpoint would turn it into an ordinary string, so it must not reach the graph's state. `to_store` replaces it: with
-its text in a field that is declared as text, and with its truth value in any other.
+its text in a field that is declared as text. Any other field gets False for a reason, and rejects a message.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import fields, is_dataclass
+from enum import Enum, auto
 from types import NoneType
 from typing import Annotated, Any, NoReturn, get_args, get_origin
 
 from langgraph.errors import GraphBubbleUp
 from langgraph.types import Send
 from pydantic import BaseModel
+
+
+class MessageStage(Enum):
+    """How far a run has got with the message that it offers to a plain question. See plain_questions.py."""
+
+    OFFERED = auto()
+    """The graph is on its way to the question."""
+    DELIVERED = auto()
+    """`interrupt()` has returned the message."""
+    TAKEN = auto()
+    """A step has started since, or a node has finished."""
+    REJECTED = auto()
+    """The run has ended with `NotAnAnswer`."""
 
 
 class NotAnAnswer(GraphBubbleUp):
@@ -70,14 +84,14 @@ def to_store(value: Any, *, declared: Any) -> Any:
     """
     if not list(_answers_in(value)):
         return value
-    types = _item_types(declared)
+    is_for_texts = _item_types(declared) == {str}
 
     def convert(answer: PlainAnswer) -> object:
-        if types == {str}:
+        if is_for_texts:
             return str(answer)
-        if isinstance(answer, DenialReason) and str in types:  # With `bool | str`, the author has asked for the reason.
-            return answer
-        return bool(answer)
+        if isinstance(answer, MessageAnswer):
+            answer.reject()
+        return False
 
     stored = _replace(value, convert)
     for answer in _answers_in(stored):  # It is inside an object, which cannot be rebuilt.

@@ -1,13 +1,13 @@
-"""In a thread, let the user's message answer a *plain question*: a node's `interrupt("...")` without a type.
+"""In a thread, let the user's message answer a *plain question*: a node's `interrupt()` without a type.
 
 It may ask for a text or for a yes. It is shown as an approval, so a message withdraws it and cancels its turn.
 
 1. The message's turn resumes the graph with that message, as a `MessageAnswer` (plain_answers.py).
 2. If the node cannot take it, the run ends with `NotAnAnswer`, and the graph starts anew with the message as its input,
-   as after any withdrawn approval. That is so if the node needs a yes or a no, fails to convert the text, or no longer
-   asks that question.
-3. That is possible only until a step has started or a node has finished, since a new start could repeat those. Then
-   the task fails or is paused instead.
+   as after any withdrawn approval. That is so if the node needs a yes or a no, fails to convert the text, or asks
+   another question by now.
+3. That is possible only until the node starts a step or finishes, since a new start could repeat its work. Then the
+   task fails instead.
 4. A message never resumes a tool call. After "no, wrong address" the tool might not ask again, and would then act.
 
 If the graph then asks the same approval again, the user and the author are told why.
@@ -20,9 +20,10 @@ from typing import Any
 from langgraph.types import Interrupt
 
 from worker_agent.integrations.langgraph.answer_types import TypedAnswer
+from worker_agent.integrations.langgraph.plain_answers import MessageStage
 from worker_agent.integrations.langgraph.questions import actions_of, stored_interrupts
 from worker_agent.integrations.langgraph.run import GraphRun
-from worker_agent.integrations.langgraph.thread import Row, ThreadIndex
+from worker_agent.integrations.langgraph.thread import Row
 from worker_agent.integrations.langgraph.typed_questions import (
     asking_turn,
     own_message,
@@ -35,35 +36,31 @@ HOW_TO_ANSWER = "A message does not answer this question. Please approve or deny
 async def take_answer(run: GraphRun) -> TypedAnswer | None:
     """Return the turn's message as the answer to the plain question that it has withdrawn, or None if it is not one."""
     assert run.window is not None
-    if not any(turn.withdrawn_signal for turn in run.window.history.turns):  # Most turns need no second index.
+    if not any(turn.withdrawn for turn in run.window.history.turns):  # Most turns need no second index.
         return None
     turn = asking_turn(run)
     message = own_message(run)
-    if not turn or not message or not message.text.strip() or message.attachments:
+    if not turn or not turn.withdrawn or not message:
         return None
-    question = _plain_question(run, run.thread.before_run(run.id))
-    if not question or question.id != turn.withdrawn_signal:
+    if message.attachments or not message.text.strip():  # An answer has no place for files.
+        return None
+    question = _plain_question(run)
+    if not question or question.id != turn.withdrawn.signal:
         return None
     if not await run.adapter.ctx.patched("a message answers a plain interrupt"):
         return None
     has_made_progress = any(row.kind in ("checkpoint", "write") for row in run.resumed_rows)
-    run.may_start_anew = not has_made_progress
-    return TypedAnswer(question.id, message.text.strip(), is_plain=True)
+    run.message_stage = MessageStage.TAKEN if has_made_progress else MessageStage.OFFERED
+    return TypedAnswer(question.id, message.text.strip())
 
 
 def hold_answer(run: GraphRun) -> None:
     """If the graph has taken a message for a plain question, queue a row that says so, for the end of the run."""
     answer = run.typed_answer
-    if answer and answer.is_plain:
+    if answer and run.message_stage:
         turn = run.thread.before_run(run.id).previous_turn
         assert turn is not None
         run.hold([Row("message", namespace="", id=answer.interrupt_id, info=[turn.turn_position], refs={})])
-
-
-def must_start_anew(run: GraphRun) -> bool:
-    """Return whether a run has ended with `NotAnAnswer`. A replay gets the same from the stored rows."""
-    answer = run.typed_answer
-    return bool(answer and answer.is_plain and not run.thread.find("message", "", answer.interrupt_id))
 
 
 def approval_prompt(run: GraphRun, question: Any) -> str:
@@ -81,20 +78,19 @@ def approval_prompt(run: GraphRun, question: Any) -> str:
     return f"{prompt}\n\n{HOW_TO_ANSWER}"
 
 
-def _plain_question(run: GraphRun, earlier: ThreadIndex) -> Interrupt | None:
+def _plain_question(run: GraphRun) -> Interrupt | None:
     """Return the plain question at which the previous turn has left the graph, if that is its only interrupt."""
+    earlier = run.thread.before_run(run.id)
     checkpoint = earlier.latest.get("")
-    is_from_previous_turn = earlier.run is not None and earlier.turn_of(earlier.run) is earlier.previous_turn
-    if not checkpoint or not is_from_previous_turn:
+    if not checkpoint or not earlier.previous_turns_run:
         return None
     is_in_tool_call = any(row.kind == "answers" for row in earlier.since(checkpoint))
     interrupts = list(stored_interrupts(run, earlier.writes(checkpoint)))
     if is_in_tool_call or len(interrupts) != 1:
         return None
     [question] = interrupts
-    # Any other value is for the app's own front end, which answers with a signal.
-    is_in_words = isinstance(question.value, str)
-    return question if is_in_words and question.response_schema is None else None
+    is_about_tool_calls = bool(actions_of(question.value))
+    return None if is_about_tool_calls or question.response_schema is not None else question
 
 
 def _unanswered_prompts(run: GraphRun) -> list[str]:

@@ -35,7 +35,7 @@ from worker_agent.integrations.common.steps import setting
 from worker_agent.integrations.langgraph.answer_types import takes_message
 from worker_agent.integrations.langgraph.front_end import FRONT_END_CALL
 from worker_agent.integrations.langgraph.identity import plain_input
-from worker_agent.integrations.langgraph.plain_answers import DenialReason, MessageAnswer, NotAnAnswer
+from worker_agent.integrations.langgraph.plain_answers import DenialReason, MessageAnswer, MessageStage, NotAnAnswer
 from worker_agent.integrations.langgraph.run import GraphRun
 from worker_agent.integrations.langgraph.thread import VALUE, Row
 from worker_agent.runtime.replay.operations.questions import ADVICE, quote_both
@@ -51,8 +51,12 @@ _ADVICE_AFTER_SKIP = (
     "its own code has already run to its end, even if the answer was no, so check what that has done. Then cancel "
     "the task, or roll back; a rollback and `clusterctl tasks keep-replies` both run it again"
 )
+_SKIPPED_FOR_MESSAGE = (
+    "has run to its end without asking the question that the user's message was for, so the graph does not go on; "
+    "check what its code has done, and compute whether to ask in an earlier node or a @task"
+)
 _ONLY_YES = Annotated[bool, BeforeValidator(lambda answer: answer is True)]
-"""Replaces `response_schema=bool` for a client's answer. Pydantic would refuse a denial's reason, or read it as yes."""
+"""Replaces `response_schema=bool` for a client's answer. Pydantic would refuse a reason, or take it for a yes."""
 
 current_asker: ContextVar[Asker | None] = ContextVar("asker", default=None)
 
@@ -123,13 +127,11 @@ class Asker:
             self._check_end()
             raise
         except (AttributeError, TypeError, ValueError) as error:  # As from `int("never mind")`.
-            if not (self._messages and self._run.may_start_anew):
+            if self._run.message_stage is not MessageStage.DELIVERED:
                 raise
-            log = self._run.adapter.ctx.log
-            log.warning("%s cannot use the message as its answer, so the graph starts anew", self._name, exc_info=error)
-            self._start_anew()
+            self._start_anew(f"raises {error!r:.200} for the user's message")
         self._check_end()
-        self._run.may_start_anew = False
+        self._note_work()
 
     def ask(self, question: Any, interrupt: Callable[..., Any], *, response_schema: Any) -> Any:
         """Return the answer from LangGraph's `interrupt`, if it belongs to this question."""
@@ -143,9 +145,11 @@ class Asker:
             if self._run.is_probe:
                 raise GraphInterrupt([answered])
             typed = self._run.typed_answer
-            if self._run.may_start_anew and response_schema is not None:  # A deployment has added the type.
-                self._start_anew()
-            if typed and typed.interrupt_id == answered.id and not typed.is_plain:
+            if self._run.message_stage is MessageStage.OFFERED:
+                if response_schema is not None:
+                    self._start_anew("has got a response_schema since it asked")
+                self._run.message_stage = MessageStage.DELIVERED
+            elif typed and typed.interrupt_id == answered.id and not self._run.message_stage:
                 asked = Interrupt(question, answered.id, response_schema=_json_schema(response_schema))
                 # A deployment may have turned the question into an approval.
                 if typed.value is not None and takes_message(asked.response_schema):
@@ -178,20 +182,23 @@ class Asker:
 
     def _reject_message(self, question: Any) -> NoReturn:
         """End the run, because the node needs a yes or a no, and has got a message."""
-        if self._run.may_start_anew:
-            self._start_anew()
-        error = PermanentError(
-            f"the user has answered interrupt({question!r:.200}) with a message, which {self._name} has now tested in "
-            "an `if`, or stored in a field that is not declared as text; add response_schema=str if it asks for a "
-            "text, or response_schema=bool if it asks for a yes"
+        problem = (
+            f"has got the user's message from interrupt({question!r:.200}), and tests it in an `if`, or stores it in a "
+            "field that is not declared as text; add response_schema=str if it asks for a text, or "
+            "response_schema=bool if it asks for a yes"
         )
-        self._refuse(error)
-        raise error
+        if self._run.may_start_anew:
+            self._start_anew(problem)
+        raise self._refuse(PermanentError(f"{self._name} {problem}"))
 
-    def _start_anew(self) -> NoReturn:
-        error = NotAnAnswer()
-        self._refuse(error)
-        raise error
+    def _start_anew(self, problem: str) -> NoReturn:
+        self._run.adapter.ctx.log.warning("the graph starts anew, because %s %s", self._name, problem)
+        raise self._refuse(NotAnAnswer())
+
+    def _note_work(self) -> None:
+        """Keep the graph from starting anew, if this step or finished node may have acted on the user's message."""
+        if self._run.message_stage is MessageStage.DELIVERED:
+            self._run.message_stage = MessageStage.TAKEN
 
     def _compare(self, answered: Interrupt, question: Any) -> None:
         serde = self._run.serde
@@ -205,17 +212,18 @@ class Asker:
             self._pause(difference, quote_both(shown, asked))
 
     def _check_step(self, name: str) -> None:
+        self._note_work()
         if name in self._started:
             return
         if self._answered and self._knows_earlier_steps:
             self._refuse_skip(new_step=name)
         self._started.append(name)
-        if self._messages:  # Otherwise it may be the node of a subgraph, on the way to the question.
-            self._run.may_start_anew = False
 
     def _check_end(self) -> None:
         if self._refusal:  # The app or a ToolNode has caught it.
             raise self._refusal
+        if self._answered and self._run.may_start_anew:  # A new start would run its code a second time.
+            raise self._refuse(PermanentError(f"{self._name} {_SKIPPED_FOR_MESSAGE}"))
         if self._answered and not self.has_failed:
             if Internals(self._run.adapter.ctx).invocation.app_version:
                 self._on_loop(lambda: self._replay.remember(self._skip_marker(), True))
@@ -244,17 +252,17 @@ class Asker:
 
     def _pause(self, difference: Difference, detail: str) -> NoReturn:
         if self._run.may_start_anew:
-            self._start_anew()
-        refusal = NonDeterministic(difference, detail)
-        self._refuse(refusal)
-        self._run.adapter.fail(refusal)
+            self._start_anew("no longer asks the question that was shown")
+        self._run.adapter.fail(self._refuse(NonDeterministic(difference, detail)))
 
-    def _refuse(self, refusal: Exception) -> None:
+    def _refuse(self, refusal: Exception) -> Exception:
+        """Keep this node from finishing and others from starting, and return the error to raise."""
         self._run.refusal = refusal
         asker: Asker | None = self
         while asker:  # Those around it must not finish either, even if they catch the error.
             asker._refusal = refusal
             asker = asker._parent
+        return refusal
 
     def _on_loop(self, function: Callable[[], object]) -> object:
         async def call() -> object:
@@ -279,7 +287,7 @@ def stored_interrupts(run: GraphRun, rows: Sequence[Row]) -> Iterator[Interrupt]
 def _is_message(run: GraphRun, interrupt_id: str) -> bool:
     """Return whether a message has answered a plain question, in this run or an earlier one."""
     typed = run.typed_answer
-    is_new = typed is not None and typed.is_plain and typed.interrupt_id == interrupt_id
+    is_new = typed is not None and run.message_stage is not None and typed.interrupt_id == interrupt_id
     return is_new or bool(run.thread.find("message", "", interrupt_id))
 
 

@@ -205,6 +205,16 @@ class ThreadIndex:
         """The "turn" row before the newest. In `before_run`, the newest is that of the run's own turn."""
         return self.turns[-2] if len(self.turns) > 1 else None
 
+    @property
+    def previous_turns_run(self) -> Row | None:
+        """The newest "run" row, if it is from `previous_turn`.
+
+        A handler may call the graph twice, and its message cannot answer what the first call has asked.
+        """
+        if self.run and self.previous_turn and self.turn_of(self.run) is self.previous_turn:
+            return self.run
+        return None
+
     def turn_of(self, row: Row) -> Row | None:
         """Return the "turn" row of the turn during which `row` was added, or None if `row` precedes all turns."""
         later_turns = sum(each.kind == "turn" for each in self.since(row))

@@ -52,25 +52,32 @@ def without_summarized(thread: ThreadIndex, window: ThreadWindow[Any], with_ance
 
 
 def own_positions(thread: ThreadIndex, window: ThreadWindow[Any]) -> set[int]:
-    """Return the positions of the turns whose messages are in the graph's state. Others come from the transcript.
+    """Return the positions of the turns that the graph has taken part in. Others come from the transcript.
 
-    The messages of a turn that ends at a question count among those of the turn whose message answers it. If that one
-    is cut short, they are dropped with it.
+    A turn that ends at a question shares its messages with the turn that answers it. If one of them is cut short, its
+    messages come from the transcript, so the others are left out here. A plain question's turn is always cut short.
     """
-    answered = answered_positions(thread)
-    positions = set()
-    has_asked = False
-    is_next_dropped = False
-    for row in reversed(thread.rows):
-        if row.kind == "typed":
-            has_asked = True
-        elif row.kind == "turn":
-            is_answered = row.turn_position in answered
-            if not ((has_asked or is_answered) and is_next_dropped):
-                positions.add(row.turn_position)
-                is_next_dropped = window.was_cut_short(row.turn_position) and not is_answered
-            has_asked = False
+    positions: set[int] = set()
+    for linked in _linked_turns(thread):
+        cut_short = [position for position in linked if window.was_cut_short(position)]
+        positions.update(cut_short or linked)
     return positions
+
+
+def _linked_turns(thread: ThreadIndex) -> list[list[int]]:
+    """Group the positions of a thread's turns, so that a turn which ends at a question is together with the next."""
+    answered = answered_positions(thread)
+    groups: list[list[int]] = []
+    has_asked = False
+    for row in thread.rows:
+        if row.kind == "typed":
+            has_asked = bool(groups)
+        elif row.kind == "turn":
+            if not has_asked:
+                groups.append([])
+            groups[-1].append(row.turn_position)
+            has_asked = row.turn_position in answered
+    return groups
 
 
 def answered_positions(thread: ThreadIndex) -> set[int]:

@@ -4,7 +4,7 @@
    the answer is an ordinary message, which passes the guard and can be edited.
 2. The next turn resumes the graph with its message in place of its input, if that was written after the question.
 3. A message that does not fit is asked for once more. After a second one the question is dropped, so that the user can
-   change the subject. No node runs for a message of the wrong type.
+   change the subject. So does /stop. No node runs for a message of the wrong type.
 
 Any other interrupt is shown as an approval; see plain_questions.py.
 """
@@ -132,7 +132,7 @@ def repeat_if_unanswered(run: GraphRun, task_id: str) -> None:
 
 
 def asking_turn(run: GraphRun) -> Turn | None:
-    """Return the chat's turn before this one, if that has called the graph. Otherwise the chat has moved on.
+    """Return the chat's turn before this one, if that has called the graph, and the user has not sent /stop since.
 
     The transcript has every turn of the chat, and the graph's rows have only those that called the graph.
     """
@@ -144,7 +144,10 @@ def asking_turn(run: GraphRun) -> Turn | None:
     if not graph_turn or not earlier_chat_turns:
         return None
     previous = earlier_chat_turns[-1]
-    return previous if graph_turn.turn_position in previous.turn_positions else None
+    has_asked = graph_turn.turn_position in previous.turn_positions  # Otherwise the chat has moved on since.
+    between = [each for each in window.history.turns if previous.position < each.position < window.own_position]
+    was_stopped = any(each.is_stop for each in between)
+    return previous if has_asked and not was_stopped else None
 
 
 def own_message(run: GraphRun) -> ThreadEvent | None:
@@ -160,12 +163,8 @@ def _previous_question(run: GraphRun) -> TypedQuestion | None:
     if not any(row.kind == "typed" for row in run.thread.rows):  # Most graphs have none, and need no second index.
         return None
     earlier = run.thread.before_run(run.id)
-    previous_run = earlier.run
-    if previous_run is None or earlier.previous_turn is None:
-        return None
-    # A handler may call the graph twice, and its message cannot answer what the first call has asked.
-    is_from_previous_turn = earlier.turn_of(previous_run) is earlier.previous_turn
-    return earlier.typed_question(previous_run.id) if is_from_previous_turn else None
+    previous_run = earlier.previous_turns_run
+    return earlier.typed_question(previous_run.id) if previous_run else None
 
 
 def _next_message(run: GraphRun) -> str | None:

@@ -1,4 +1,4 @@
-"""In a thread, a message answers a node's `interrupt("...")` that declares no type, but is never taken for a yes."""
+"""In a thread, a message answers a node's `interrupt()` that declares no type, but is not taken for a yes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from coordinator.client import File
 from tests.integration.worker_agent.sdk.integrations.test_langgraph import build
 from tests.integration.worker_agent.sdk.integrations.test_langgraph_typed_questions import asks, decide, say
 from worker_agent import App, Context, Refuse, TaskFailed, current_context
-from worker_agent.integrations.langgraph import durable
+from worker_agent.integrations.langgraph import Checkpointer, durable
 from worker_agent.integrations.langgraph.plain_questions import HOW_TO_ANSWER
 from worker_agent.testing import AppTester, StandInModel, ToolCall
 
@@ -171,6 +171,10 @@ def approval_graph(shape: str, payments: list[int]) -> Any:
         except Exception:
             return reply("It failed.")
 
+    def after_helper(state: Any) -> Any:
+        build(lambda _: None, state=Shop, checkpointer=False).invoke(state)  # It runs again for each answer.
+        return pay(interrupt("Pay?"))
+
     def storing(field: str, wrap: Callable[[Any], Any] = lambda answer: answer) -> Any:
         return lambda _: {field: wrap(interrupt("Pay?"))}
 
@@ -193,6 +197,7 @@ def approval_graph(shape: str, payments: list[int]) -> Any:
         "if": [lambda _: pay(interrupt("Pay?"))],
         "retried": [lambda _: pay(interrupt("Pay?"))],
         "swallowed": [swallowing],
+        "after a helper": [after_helper],
         "task": [lambda _: pay(ask_task().result())],
         "bool": [storing("approved"), paying("approved")],
         "any": [storing("anything"), paying("anything")],
@@ -214,9 +219,10 @@ def approval_graph(shape: str, payments: list[int]) -> Any:
 
 
 SHAPES = ["if", "retried", "swallowed", "task", "edge", "send", "bool", "any", "literal", "subgraph", "parent", "dict"]
+SHAPES += ["either", "after a helper"]
 
 
-@pytest.mark.parametrize("shape", [*SHAPES, "dataclass", "either", "pydantic"])
+@pytest.mark.parametrize("shape", [*SHAPES, "dataclass", "pydantic"])
 async def test_a_message_is_never_a_yes(shape: str, caplog: pytest.LogCaptureFixture) -> None:
     """It withdraws the approval, and the graph starts anew. The author learns why."""
     payments: list[int] = []
@@ -295,7 +301,7 @@ async def test_a_test_of_an_accepted_message_fails_with_advice(has_acted: bool) 
     assert effects == (["7"] if has_acted else [])
 
 
-@pytest.mark.parametrize("change", ["price", "threshold", "name", "schema"])
+@pytest.mark.parametrize("change", ["price", "name", "schema"])
 async def test_a_message_for_a_question_that_has_changed_starts_the_graph_anew(change: str) -> None:
     """It does not pause the conversation, as a changed question does after a yes."""
     question = "Pay 10?"
@@ -303,7 +309,7 @@ async def test_a_message_for_a_question_that_has_changed_starts_the_graph_anew(c
     name = "gate"
 
     def gate(state: Shop) -> Any:
-        return {"approved": not question or interrupt(question, response_schema=schema) is True}
+        return {"approved": interrupt(question, response_schema=schema) is True}
 
     def graph() -> Any:
         builder = StateGraph(Shop).add_node(name, gate).add_node("act", lambda state: reply(state["approved"]))
@@ -319,8 +325,24 @@ async def test_a_message_for_a_question_that_has_changed_starts_the_graph_anew(c
         elif change == "schema":
             schema = bool
         else:
-            question = "Pay 900?" if change == "price" else ""
+            question = "Pay 900?"
         assert await say(tester, NO) == ["Understood."]
+
+
+async def test_a_node_that_skips_its_question_runs_once_and_stops_the_graph() -> None:
+    entries: list[str] = []
+
+    def gate(_: Any) -> None:
+        if not entries:
+            entries.append("asked")
+            interrupt("Pay?")
+        entries.append("skipped")
+
+    async with serve(build(gate, lambda _: entries.append("paid"), state=Shop)) as tester:
+        await say(tester, "Hi")
+        with pytest.raises(TaskFailed, match="without asking"):
+            await say(tester, NO)
+    assert entries == ["asked", "skipped"]
 
 
 @pytest.mark.parametrize("shape", ["tool", "nested", "graph in a nested tool"])
@@ -348,21 +370,22 @@ async def test_a_message_does_not_enter_a_tool(shape: str) -> None:
     assert model.requests[-1].parts[-1].text == NO
 
 
-@pytest.mark.parametrize(
-    "nodes",
-    [[lambda _: reply(interrupt({"pay": 10}))], [look_up, lambda _: reply(interrupt("Pay?"))]],
-    ids=["not in words", "two at once"],
-)
-async def test_a_message_answers_only_a_single_question_in_words(nodes: list[Any]) -> None:
-    async with serve(build(*nodes, state=Shop, parallel=True)) as tester:
+async def test_a_question_may_be_a_dictionary() -> None:
+    async with serve(build(lambda _: reply(interrupt({"question": "Order number?"})), state=Shop)) as tester:
+        assert (await say(tester, "Hi", "7"))[-1] == "7"
+
+
+async def test_a_message_answers_neither_of_two_open_questions() -> None:
+    async with serve(build(look_up, lambda _: reply(interrupt("Pay?")), state=Shop, parallel=True)) as tester:
         assert (await say(tester, "Hi", "7"))[-1].endswith(HOW_TO_ANSWER)
 
 
-async def test_a_message_after_a_stop_is_no_answer() -> None:
-    async with serve(build(look_up, state=Shop)) as tester:
+@pytest.mark.parametrize("schema", [None, str])
+async def test_a_message_after_a_stop_is_no_answer(schema: Any) -> None:
+    async with serve(build(asks(schema, "Order number?"), state=Shop)) as tester:
         await say(tester, "Hi")
         await tester.post("chat", "/stop", user="ann", thread="a")
-        assert (await say(tester, "Hello"))[0].startswith("approval: Order number?")
+        assert "Order number?" in (await say(tester, "Hello"))[0]
 
 
 async def test_a_message_from_before_the_question_is_no_answer() -> None:
@@ -436,8 +459,9 @@ async def test_the_answer_passes_the_guard() -> None:
         assert (await say(tester, "Hi", "idiot", "4242"))[1:] == ["No.", "Order [card]"]
 
 
+@pytest.mark.parametrize("prunes", [False, True])
 @pytest.mark.parametrize("is_answer", [True, False])
-async def test_a_retry_takes_the_message_in_the_same_way(is_answer: bool) -> None:
+async def test_a_retry_takes_the_message_in_the_same_way(is_answer: bool, prunes: bool) -> None:
     """One attempt ends inside the graph, and another after it."""
     failures = [OSError()]
 
@@ -457,6 +481,8 @@ async def test_a_retry_takes_the_message_in_the_same_way(is_answer: bool) -> Non
     @app.task(serial="thread")
     async def chat(ctx: Context, message: str) -> Any:
         state = await graph.ainvoke({"messages": [("user", message)]})
+        if prunes:
+            await Checkpointer().aprune(["a"])
         await ctx.sleep(10)
         return state["messages"][-1].content
 
@@ -473,12 +499,12 @@ async def test_a_retry_takes_the_message_in_the_same_way(is_answer: bool) -> Non
 @pytest.mark.parametrize(
     ("messages", "read"),
     [
-        (["Hi", "7", "Oslo"], ["Hi", "7 Oslo"]),
-        (["Hi", "7", "x"], ["Hi", "[The user was asked: Order number?", "7", "[The user was asked: City?", "x", "Oh."]),
+        (["Hi", "7", "Oslo"], ["Hi", "Order number?", "7", "City?", "Oslo", "7 Oslo"]),
+        (["Hi", "7", "x"], ["Hi", "Order number?", "7", "[The user was asked: City?", "x", "Oh."]),
     ],
 )
 async def test_a_later_turn_reads_each_message_once(messages: list[str], read: list[str]) -> None:
-    """An answered question is not reported as withdrawn, unless the graph has started anew since."""
+    """That includes the answers, which the node has not stored. Only a question without one counts as withdrawn."""
 
     def node(state: Any) -> Any:
         texts = [each.text.partition("\n")[0] for each in state["messages"]]
