@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import operator
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Annotated, Any, Literal
 
 import pytest
 from langchain.agents import create_agent
 from langchain_core.messages import AIMessage, HumanMessage
+from langchain_core.prompts import ChatPromptTemplate
 from langchain_core.tools import tool
 from langchain_openai import ChatOpenAI
+from langgraph.config import get_store
 from langgraph.func import entrypoint, task
 from langgraph.graph import END, START, MessagesState, StateGraph
 from langgraph.types import Command, RetryPolicy, Send, interrupt
@@ -116,6 +118,32 @@ async def test_a_stored_text_is_an_ordinary_string(write: Callable[..., Any], re
     builder.add_edge(START, "ask").add_conditional_edges("ask", lambda state: "use" if read(state) else "ask")
     async with serve(builder.compile()) as tester:
         assert (await say(tester, "Hi", "7"))[-1] == "7"
+
+
+USES: dict[str, Callable[[Context, str], Awaitable[object]]] = {
+    "model": lambda _, text: ChatOpenAI(model="gpt-4.1").ainvoke(text),
+    "messages": lambda _, text: ChatOpenAI(model="gpt-4.1").ainvoke([("user", text)]),
+    "template": lambda _, text: ChatPromptTemplate([("user", "{order}")]).ainvoke({"order": text}),
+    "tool": lambda _, text: tool("find", description="Find.")(lambda order: order).ainvoke({"order": text}),
+    "store": lambda _, text: get_store().aput(("orders",), text, {"order": text}),
+    "chat": lambda ctx, text: ctx.llm.chat([{"role": "user", "content": text}]),
+    "step": lambda ctx, text: ctx.step("find", lambda order: {"order": order}, text),
+    "get": lambda ctx, text: ctx.state.get(text),
+    "append": lambda ctx, text: ctx.state.append("orders", text),
+    "emit": lambda ctx, text: ctx.emit(text),
+}
+
+
+@pytest.mark.parametrize("use", USES)
+async def test_the_node_can_pass_the_message_on(use: str) -> None:
+    async def node(_: Any) -> Any:
+        order = interrupt("Order number?")
+        await USES[use](current_context(), order)
+        return reply("Found.")
+
+    async with serve(build(node, state=Shop), model=StandInModel(["Fine."])) as tester:
+        await say(tester, "Hi")
+        assert await tester.result(await tester.post("chat", "7", user="ann", thread="a")) == "Found."
 
 
 async def test_a_node_asks_several_questions_and_then_for_a_yes() -> None:
