@@ -59,7 +59,7 @@ class ReplyPrinter:
         """Return the JSON value that the person gives for a signal, or "" for none. Raises EOFError.
 
         Args:
-            on_message: Is offered a number or any other text as a message in place of an answer, and returns whether it took it.
+            on_message: Is offered a number or any other text as a message, and returns whether it took it.
         """
         self.note(f"{task_name} waits for {signal}.")
         choices = "y, n, a message, a JSON object," if on_message else "y, n, a JSON value,"
