@@ -5,13 +5,16 @@ from __future__ import annotations
 import base64
 import subprocess
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 
 import pytest
 from ag_ui.core import Event
 from pydantic import TypeAdapter
 
 from coordinator.apps.threads.controls import ANSWER_NEEDS_BUTTON, STOPPED
+from coordinator.common.config.settings import ClusterConfig
 from coordinator.features.tasks.notices import FAILED_TEXT
+from coordinator.features.tasks.settings import PoolSettings
 from tests.support.front_ends import Tab, install_clients, node_clients
 from tests.support.images import PNG, PNG_BASE64, PNG_URL
 from tests.support.samples import block
@@ -32,10 +35,17 @@ Open = Callable[[str], Tab]
 ORIGIN = "http://127.0.0.1:8000"
 
 
+def with_round_robin(config: ClusterConfig) -> ClusterConfig:
+    """Give each worker its share of the turns. The default balancer avoids one on which a test's turn has failed."""
+    pool = PoolSettings("default", balancer="round_robin")
+    return replace(config, tasks=replace(config.tasks, pools=(pool,)))
+
+
 @pytest.fixture(scope="module")
 def chats(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Chats]:
     app = "tests.support.apps.front_ends:app"
-    with chat_cluster(tmp_path_factory.mktemp("fronts"), app, gateway_origins=(ORIGIN,), stop_grace_s=0.5) as running:
+    directory = tmp_path_factory.mktemp("fronts")
+    with chat_cluster(directory, app, change=with_round_robin, gateway_origins=(ORIGIN,), stop_grace_s=0.5) as running:
         yield running
 
 
