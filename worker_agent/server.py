@@ -57,15 +57,15 @@ STOP_GRACE_S = 1.0
 LINK_METHODS = (
     OPEN_METHOD,
     RELAY_METHOD,
-    "/coordinator.api.v1.TaskService/SubmitTasks",
-    "/coordinator.api.v1.TaskService/ScreenTurns",
-    "/coordinator.api.v1.TaskService/FollowTasks",
-    "/coordinator.api.v1.TaskService/SignalTask",
-    "/coordinator.api.v1.TaskService/ReadThread",
-    "/coordinator.api.v1.DispatchService/GetTaskStatuses",
-    "/coordinator.api.v1.DispatchService/Deliver",
-    "/coordinator.api.v1.DispatchService/Attach",
-    "/coordinator.api.v1.QuotaService/ApplyQuota",
+    "/coordinator.v1.TaskService/SubmitTasks",
+    "/coordinator.v1.TaskService/ScreenTurns",
+    "/coordinator.v1.TaskService/FollowTasks",
+    "/coordinator.v1.TaskService/SignalTask",
+    "/coordinator.v1.TaskService/ReadThread",
+    "/coordinator.v1.DispatchService/GetTaskStatuses",
+    "/coordinator.v1.DispatchService/Deliver",
+    "/coordinator.v1.DispatchService/Attach",
+    "/coordinator.v1.QuotaService/ApplyQuota",
 )
 """What every task passes through. Workers call these on their links."""
 

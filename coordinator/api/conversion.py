@@ -27,7 +27,7 @@ class Record:
         """Tie the class to its message, given as "FILE.MESSAGE"."""
         file, _, name = proto.partition(".")
         cls._MESSAGE = f"coordinator.api.v1.{file}_pb2", name
-        _RECORDS[f"coordinator.api.v1.{name}"] = cls
+        _RECORDS[f"coordinator.v1.{name}"] = cls
 
     def __bool__(self) -> bool:
         return not self._is_absent

@@ -150,7 +150,7 @@ class Service:
     """A gRPC service. The daemon adds health checks, reflection, authorization and error mapping."""
 
     name: str
-    """The full name, such as "coordinator.api.v1.CronService"."""
+    """The full name, such as "coordinator.v1.CronService"."""
     servicer: Callable[[Master], Any]
     add_to_server: Callable[[Any, Any], None]
     """The generated `add_..._to_server` function."""

@@ -22,7 +22,7 @@ from coordinator.features.auth.tokens.model import SIGN_IN_ROLE, Token
 from coordinator.features.auth.tokens.sign_in import redeem
 from coordinator.features.auth.tokens.verifier import TokenVerifier
 
-API = "/coordinator.api.v1."
+API = "/coordinator.v1."
 STATUS = "ClusterService/GetStatus"
 LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
 SESSION_HEADER = "X-Session"

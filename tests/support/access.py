@@ -48,7 +48,7 @@ def error_of(server: tuple[str, Role], caller: Credentials, method: str, request
     """Make one call on a new connection, and return its error message or ""."""
     options: Any = [("grpc.enable_http_proxy", 0), *tls.channel_options(caller.identity.cluster, server[1])]
     with grpc.secure_channel(server[0], caller.for_channel(), options) as channel:
-        call: Any = channel.unary_unary(f"/coordinator.api.v1.{method}", None, None)
+        call: Any = channel.unary_unary(f"/coordinator.v1.{method}", None, None)
         try:
             call(request.SerializeToString() if request else b"", timeout=WAIT_S)
         except grpc.RpcError as error:

@@ -15,7 +15,7 @@ from tools.dev.option_reference import OPTION_REFERENCE, render_reference
 from tools.dev.records import RECORDS, render_records
 
 GENERATED = Path("coordinator/api/v1")
-"""The output directory matches the protobuf package, so generated imports need no patching."""
+"""The output directory matches the path of the proto files, so generated imports need no patching."""
 DESCRIPTORS = "descriptors.bin"
 
 

@@ -36,27 +36,27 @@ class AccessServiceStub:
             channel: A grpc.Channel.
         """
         self.GetAccessPolicy = channel.unary_unary(
-                '/coordinator.api.v1.AccessService/GetAccessPolicy',
+                '/coordinator.v1.AccessService/GetAccessPolicy',
                 request_serializer=coordinator_dot_api_dot_v1_dot_access__pb2.GetAccessPolicyRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_access__pb2.GetAccessPolicyResponse.FromString,
                 _registered_method=True)
         self.RevokeCertificates = channel.unary_unary(
-                '/coordinator.api.v1.AccessService/RevokeCertificates',
+                '/coordinator.v1.AccessService/RevokeCertificates',
                 request_serializer=coordinator_dot_api_dot_v1_dot_access__pb2.RevokeCertificatesRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_access__pb2.RevokeCertificatesResponse.FromString,
                 _registered_method=True)
         self.RenewCertificate = channel.unary_unary(
-                '/coordinator.api.v1.AccessService/RenewCertificate',
+                '/coordinator.v1.AccessService/RenewCertificate',
                 request_serializer=coordinator_dot_api_dot_v1_dot_access__pb2.RenewCertificateRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_access__pb2.RenewCertificateResponse.FromString,
                 _registered_method=True)
         self.SetTrustBundle = channel.unary_unary(
-                '/coordinator.api.v1.AccessService/SetTrustBundle',
+                '/coordinator.v1.AccessService/SetTrustBundle',
                 request_serializer=coordinator_dot_api_dot_v1_dot_access__pb2.SetTrustBundleRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_access__pb2.SetTrustBundleResponse.FromString,
                 _registered_method=True)
         self.InstallCaKey = channel.unary_unary(
-                '/coordinator.api.v1.AccessService/InstallCaKey',
+                '/coordinator.v1.AccessService/InstallCaKey',
                 request_serializer=coordinator_dot_api_dot_v1_dot_access__pb2.InstallCaKeyRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_access__pb2.InstallCaKeyResponse.FromString,
                 _registered_method=True)
@@ -131,9 +131,9 @@ def add_AccessServiceServicer_to_server(servicer, server):
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'coordinator.api.v1.AccessService', rpc_method_handlers)
+            'coordinator.v1.AccessService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('coordinator.api.v1.AccessService', rpc_method_handlers)
+    server.add_registered_method_handlers('coordinator.v1.AccessService', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
@@ -155,7 +155,7 @@ class AccessService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.AccessService/GetAccessPolicy',
+            '/coordinator.v1.AccessService/GetAccessPolicy',
             coordinator_dot_api_dot_v1_dot_access__pb2.GetAccessPolicyRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_access__pb2.GetAccessPolicyResponse.FromString,
             options,
@@ -182,7 +182,7 @@ class AccessService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.AccessService/RevokeCertificates',
+            '/coordinator.v1.AccessService/RevokeCertificates',
             coordinator_dot_api_dot_v1_dot_access__pb2.RevokeCertificatesRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_access__pb2.RevokeCertificatesResponse.FromString,
             options,
@@ -209,7 +209,7 @@ class AccessService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.AccessService/RenewCertificate',
+            '/coordinator.v1.AccessService/RenewCertificate',
             coordinator_dot_api_dot_v1_dot_access__pb2.RenewCertificateRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_access__pb2.RenewCertificateResponse.FromString,
             options,
@@ -236,7 +236,7 @@ class AccessService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.AccessService/SetTrustBundle',
+            '/coordinator.v1.AccessService/SetTrustBundle',
             coordinator_dot_api_dot_v1_dot_access__pb2.SetTrustBundleRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_access__pb2.SetTrustBundleResponse.FromString,
             options,
@@ -263,7 +263,7 @@ class AccessService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.AccessService/InstallCaKey',
+            '/coordinator.v1.AccessService/InstallCaKey',
             coordinator_dot_api_dot_v1_dot_access__pb2.InstallCaKeyRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_access__pb2.InstallCaKeyResponse.FromString,
             options,
@@ -288,12 +288,12 @@ class DaemonAccessServiceStub:
             channel: A grpc.Channel.
         """
         self.GetAccessStatus = channel.unary_unary(
-                '/coordinator.api.v1.DaemonAccessService/GetAccessStatus',
+                '/coordinator.v1.DaemonAccessService/GetAccessStatus',
                 request_serializer=coordinator_dot_api_dot_v1_dot_access__pb2.GetAccessStatusRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_access__pb2.GetAccessStatusResponse.FromString,
                 _registered_method=True)
         self.ListAuditRecords = channel.unary_unary(
-                '/coordinator.api.v1.DaemonAccessService/ListAuditRecords',
+                '/coordinator.v1.DaemonAccessService/ListAuditRecords',
                 request_serializer=coordinator_dot_api_dot_v1_dot_access__pb2.ListAuditRecordsRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_access__pb2.ListAuditRecordsResponse.FromString,
                 _registered_method=True)
@@ -332,9 +332,9 @@ def add_DaemonAccessServiceServicer_to_server(servicer, server):
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'coordinator.api.v1.DaemonAccessService', rpc_method_handlers)
+            'coordinator.v1.DaemonAccessService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('coordinator.api.v1.DaemonAccessService', rpc_method_handlers)
+    server.add_registered_method_handlers('coordinator.v1.DaemonAccessService', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
@@ -356,7 +356,7 @@ class DaemonAccessService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.DaemonAccessService/GetAccessStatus',
+            '/coordinator.v1.DaemonAccessService/GetAccessStatus',
             coordinator_dot_api_dot_v1_dot_access__pb2.GetAccessStatusRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_access__pb2.GetAccessStatusResponse.FromString,
             options,
@@ -383,7 +383,7 @@ class DaemonAccessService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.DaemonAccessService/ListAuditRecords',
+            '/coordinator.v1.DaemonAccessService/ListAuditRecords',
             coordinator_dot_api_dot_v1_dot_access__pb2.ListAuditRecordsRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_access__pb2.ListAuditRecordsResponse.FromString,
             options,

@@ -24,17 +24,17 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n%coordinator/api/v1/access_types.proto\x12\x12\x63oordinator.api.v1\"?\n\nRevocation\x12\x0c\n\x04role\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\x17\n\x0frevoked_unix_ms\x18\x03 \x01(\x03\"\x1a\n\x0bTrustBundle\x12\x0b\n\x03pem\x18\x01 \x01(\x0c\"3\n\x0eSetTrustBundle\x12\x0b\n\x03pem\x18\x01 \x01(\x0c\x12\x14\n\x0c\x65xpected_pem\x18\x02 \x01(\x0c\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n%coordinator/api/v1/access_types.proto\x12\x0e\x63oordinator.v1\"?\n\nRevocation\x12\x0c\n\x04role\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\x17\n\x0frevoked_unix_ms\x18\x03 \x01(\x03\"\x1a\n\x0bTrustBundle\x12\x0b\n\x03pem\x18\x01 \x01(\x0c\"3\n\x0eSetTrustBundle\x12\x0b\n\x03pem\x18\x01 \x01(\x0c\x12\x14\n\x0c\x65xpected_pem\x18\x02 \x01(\x0c\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'coordinator.api.v1.access_types_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_REVOCATION']._serialized_start=61
-  _globals['_REVOCATION']._serialized_end=124
-  _globals['_TRUSTBUNDLE']._serialized_start=126
-  _globals['_TRUSTBUNDLE']._serialized_end=152
-  _globals['_SETTRUSTBUNDLE']._serialized_start=154
-  _globals['_SETTRUSTBUNDLE']._serialized_end=205
+  _globals['_REVOCATION']._serialized_start=57
+  _globals['_REVOCATION']._serialized_end=120
+  _globals['_TRUSTBUNDLE']._serialized_start=122
+  _globals['_TRUSTBUNDLE']._serialized_end=148
+  _globals['_SETTRUSTBUNDLE']._serialized_start=150
+  _globals['_SETTRUSTBUNDLE']._serialized_end=201
 # @@protoc_insertion_point(module_scope)

@@ -25,41 +25,41 @@ _sym_db = _symbol_database.Default()
 from coordinator.api.v1 import alert_types_pb2 as coordinator_dot_api_dot_v1_dot_alert__types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1e\x63oordinator/api/v1/alert.proto\x12\x12\x63oordinator.api.v1\x1a$coordinator/api/v1/alert_types.proto\"y\n\tAlertView\x12(\n\x05\x61lert\x18\x01 \x01(\x0b\x32\x19.coordinator.api.v1.Alert\x12\r\n\x05state\x18\x02 \x01(\t\x12\x10\n\x08muted_by\x18\x03 \x01(\t\x12\x10\n\x08severity\x18\x04 \x01(\t\x12\x0f\n\x07summary\x18\x05 \x01(\t\"d\n\x0c\x41lertChannel\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06queued\x18\x02 \x01(\r\x12\r\n\x05\x65rror\x18\x03 \x01(\t\x12\x13\n\x0btest_queued\x18\x04 \x01(\x08\x12\x12\n\ntest_error\x18\x05 \x01(\t\"\x13\n\x11ListAlertsRequest\"\xa6\x01\n\x12ListAlertsResponse\x12-\n\x06\x61lerts\x18\x01 \x03(\x0b\x32\x1d.coordinator.api.v1.AlertView\x12-\n\x08silences\x18\x02 \x03(\x0b\x32\x1b.coordinator.api.v1.Silence\x12\x32\n\x08\x63hannels\x18\x03 \x03(\x0b\x32 .coordinator.api.v1.AlertChannel\"\x17\n\x15ListAlertRulesRequest\"F\n\x16ListAlertRulesResponse\x12,\n\x05rules\x18\x01 \x03(\x0b\x32\x1d.coordinator.api.v1.AlertRule\"c\n\x17\x43hangeAlertRulesRequest\x12\x34\n\x06\x63hange\x18\x01 \x01(\x0b\x32$.coordinator.api.v1.ChangeAlertRules\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"\x1a\n\x18\x43hangeAlertRulesResponse\"]\n\x14\x43reateSilenceRequest\x12\x31\n\x06\x63reate\x18\x01 \x01(\x0b\x32!.coordinator.api.v1.CreateSilence\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"#\n\x15\x43reateSilenceResponse\x12\n\n\x02id\x18\x01 \x01(\t\"6\n\x14\x44\x65leteSilenceRequest\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"\x17\n\x15\x44\x65leteSilenceResponse\"@\n\x18TestAlertChannelsRequest\x12\x10\n\x08\x63hannels\x18\x01 \x03(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"-\n\x19TestAlertChannelsResponse\x12\x10\n\x08\x63hannels\x18\x01 \x03(\t2\x81\x05\n\x0c\x41lertService\x12[\n\nListAlerts\x12%.coordinator.api.v1.ListAlertsRequest\x1a&.coordinator.api.v1.ListAlertsResponse\x12g\n\x0eListAlertRules\x12).coordinator.api.v1.ListAlertRulesRequest\x1a*.coordinator.api.v1.ListAlertRulesResponse\x12m\n\x10\x43hangeAlertRules\x12+.coordinator.api.v1.ChangeAlertRulesRequest\x1a,.coordinator.api.v1.ChangeAlertRulesResponse\x12\x64\n\rCreateSilence\x12(.coordinator.api.v1.CreateSilenceRequest\x1a).coordinator.api.v1.CreateSilenceResponse\x12\x64\n\rDeleteSilence\x12(.coordinator.api.v1.DeleteSilenceRequest\x1a).coordinator.api.v1.DeleteSilenceResponse\x12p\n\x11TestAlertChannels\x12,.coordinator.api.v1.TestAlertChannelsRequest\x1a-.coordinator.api.v1.TestAlertChannelsResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1e\x63oordinator/api/v1/alert.proto\x12\x0e\x63oordinator.v1\x1a$coordinator/api/v1/alert_types.proto\"u\n\tAlertView\x12$\n\x05\x61lert\x18\x01 \x01(\x0b\x32\x15.coordinator.v1.Alert\x12\r\n\x05state\x18\x02 \x01(\t\x12\x10\n\x08muted_by\x18\x03 \x01(\t\x12\x10\n\x08severity\x18\x04 \x01(\t\x12\x0f\n\x07summary\x18\x05 \x01(\t\"d\n\x0c\x41lertChannel\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06queued\x18\x02 \x01(\r\x12\r\n\x05\x65rror\x18\x03 \x01(\t\x12\x13\n\x0btest_queued\x18\x04 \x01(\x08\x12\x12\n\ntest_error\x18\x05 \x01(\t\"\x13\n\x11ListAlertsRequest\"\x9a\x01\n\x12ListAlertsResponse\x12)\n\x06\x61lerts\x18\x01 \x03(\x0b\x32\x19.coordinator.v1.AlertView\x12)\n\x08silences\x18\x02 \x03(\x0b\x32\x17.coordinator.v1.Silence\x12.\n\x08\x63hannels\x18\x03 \x03(\x0b\x32\x1c.coordinator.v1.AlertChannel\"\x17\n\x15ListAlertRulesRequest\"B\n\x16ListAlertRulesResponse\x12(\n\x05rules\x18\x01 \x03(\x0b\x32\x19.coordinator.v1.AlertRule\"_\n\x17\x43hangeAlertRulesRequest\x12\x30\n\x06\x63hange\x18\x01 \x01(\x0b\x32 .coordinator.v1.ChangeAlertRules\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"\x1a\n\x18\x43hangeAlertRulesResponse\"Y\n\x14\x43reateSilenceRequest\x12-\n\x06\x63reate\x18\x01 \x01(\x0b\x32\x1d.coordinator.v1.CreateSilence\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"#\n\x15\x43reateSilenceResponse\x12\n\n\x02id\x18\x01 \x01(\t\"6\n\x14\x44\x65leteSilenceRequest\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"\x17\n\x15\x44\x65leteSilenceResponse\"@\n\x18TestAlertChannelsRequest\x12\x10\n\x08\x63hannels\x18\x01 \x03(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"-\n\x19TestAlertChannelsResponse\x12\x10\n\x08\x63hannels\x18\x01 \x03(\t2\xd1\x04\n\x0c\x41lertService\x12S\n\nListAlerts\x12!.coordinator.v1.ListAlertsRequest\x1a\".coordinator.v1.ListAlertsResponse\x12_\n\x0eListAlertRules\x12%.coordinator.v1.ListAlertRulesRequest\x1a&.coordinator.v1.ListAlertRulesResponse\x12\x65\n\x10\x43hangeAlertRules\x12\'.coordinator.v1.ChangeAlertRulesRequest\x1a(.coordinator.v1.ChangeAlertRulesResponse\x12\\\n\rCreateSilence\x12$.coordinator.v1.CreateSilenceRequest\x1a%.coordinator.v1.CreateSilenceResponse\x12\\\n\rDeleteSilence\x12$.coordinator.v1.DeleteSilenceRequest\x1a%.coordinator.v1.DeleteSilenceResponse\x12h\n\x11TestAlertChannels\x12(.coordinator.v1.TestAlertChannelsRequest\x1a).coordinator.v1.TestAlertChannelsResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'coordinator.api.v1.alert_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_ALERTVIEW']._serialized_start=92
-  _globals['_ALERTVIEW']._serialized_end=213
-  _globals['_ALERTCHANNEL']._serialized_start=215
-  _globals['_ALERTCHANNEL']._serialized_end=315
-  _globals['_LISTALERTSREQUEST']._serialized_start=317
-  _globals['_LISTALERTSREQUEST']._serialized_end=336
-  _globals['_LISTALERTSRESPONSE']._serialized_start=339
-  _globals['_LISTALERTSRESPONSE']._serialized_end=505
-  _globals['_LISTALERTRULESREQUEST']._serialized_start=507
-  _globals['_LISTALERTRULESREQUEST']._serialized_end=530
-  _globals['_LISTALERTRULESRESPONSE']._serialized_start=532
-  _globals['_LISTALERTRULESRESPONSE']._serialized_end=602
-  _globals['_CHANGEALERTRULESREQUEST']._serialized_start=604
-  _globals['_CHANGEALERTRULESREQUEST']._serialized_end=703
-  _globals['_CHANGEALERTRULESRESPONSE']._serialized_start=705
-  _globals['_CHANGEALERTRULESRESPONSE']._serialized_end=731
-  _globals['_CREATESILENCEREQUEST']._serialized_start=733
-  _globals['_CREATESILENCEREQUEST']._serialized_end=826
-  _globals['_CREATESILENCERESPONSE']._serialized_start=828
-  _globals['_CREATESILENCERESPONSE']._serialized_end=863
-  _globals['_DELETESILENCEREQUEST']._serialized_start=865
-  _globals['_DELETESILENCEREQUEST']._serialized_end=919
-  _globals['_DELETESILENCERESPONSE']._serialized_start=921
-  _globals['_DELETESILENCERESPONSE']._serialized_end=944
-  _globals['_TESTALERTCHANNELSREQUEST']._serialized_start=946
-  _globals['_TESTALERTCHANNELSREQUEST']._serialized_end=1010
-  _globals['_TESTALERTCHANNELSRESPONSE']._serialized_start=1012
-  _globals['_TESTALERTCHANNELSRESPONSE']._serialized_end=1057
-  _globals['_ALERTSERVICE']._serialized_start=1060
-  _globals['_ALERTSERVICE']._serialized_end=1701
+  _globals['_ALERTVIEW']._serialized_start=88
+  _globals['_ALERTVIEW']._serialized_end=205
+  _globals['_ALERTCHANNEL']._serialized_start=207
+  _globals['_ALERTCHANNEL']._serialized_end=307
+  _globals['_LISTALERTSREQUEST']._serialized_start=309
+  _globals['_LISTALERTSREQUEST']._serialized_end=328
+  _globals['_LISTALERTSRESPONSE']._serialized_start=331
+  _globals['_LISTALERTSRESPONSE']._serialized_end=485
+  _globals['_LISTALERTRULESREQUEST']._serialized_start=487
+  _globals['_LISTALERTRULESREQUEST']._serialized_end=510
+  _globals['_LISTALERTRULESRESPONSE']._serialized_start=512
+  _globals['_LISTALERTRULESRESPONSE']._serialized_end=578
+  _globals['_CHANGEALERTRULESREQUEST']._serialized_start=580
+  _globals['_CHANGEALERTRULESREQUEST']._serialized_end=675
+  _globals['_CHANGEALERTRULESRESPONSE']._serialized_start=677
+  _globals['_CHANGEALERTRULESRESPONSE']._serialized_end=703
+  _globals['_CREATESILENCEREQUEST']._serialized_start=705
+  _globals['_CREATESILENCEREQUEST']._serialized_end=794
+  _globals['_CREATESILENCERESPONSE']._serialized_start=796
+  _globals['_CREATESILENCERESPONSE']._serialized_end=831
+  _globals['_DELETESILENCEREQUEST']._serialized_start=833
+  _globals['_DELETESILENCEREQUEST']._serialized_end=887
+  _globals['_DELETESILENCERESPONSE']._serialized_start=889
+  _globals['_DELETESILENCERESPONSE']._serialized_end=912
+  _globals['_TESTALERTCHANNELSREQUEST']._serialized_start=914
+  _globals['_TESTALERTCHANNELSREQUEST']._serialized_end=978
+  _globals['_TESTALERTCHANNELSRESPONSE']._serialized_start=980
+  _globals['_TESTALERTCHANNELSRESPONSE']._serialized_end=1025
+  _globals['_ALERTSERVICE']._serialized_start=1028
+  _globals['_ALERTSERVICE']._serialized_end=1621
 # @@protoc_insertion_point(module_scope)

@@ -36,32 +36,32 @@ class AlertServiceStub:
             channel: A grpc.Channel.
         """
         self.ListAlerts = channel.unary_unary(
-                '/coordinator.api.v1.AlertService/ListAlerts',
+                '/coordinator.v1.AlertService/ListAlerts',
                 request_serializer=coordinator_dot_api_dot_v1_dot_alert__pb2.ListAlertsRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_alert__pb2.ListAlertsResponse.FromString,
                 _registered_method=True)
         self.ListAlertRules = channel.unary_unary(
-                '/coordinator.api.v1.AlertService/ListAlertRules',
+                '/coordinator.v1.AlertService/ListAlertRules',
                 request_serializer=coordinator_dot_api_dot_v1_dot_alert__pb2.ListAlertRulesRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_alert__pb2.ListAlertRulesResponse.FromString,
                 _registered_method=True)
         self.ChangeAlertRules = channel.unary_unary(
-                '/coordinator.api.v1.AlertService/ChangeAlertRules',
+                '/coordinator.v1.AlertService/ChangeAlertRules',
                 request_serializer=coordinator_dot_api_dot_v1_dot_alert__pb2.ChangeAlertRulesRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_alert__pb2.ChangeAlertRulesResponse.FromString,
                 _registered_method=True)
         self.CreateSilence = channel.unary_unary(
-                '/coordinator.api.v1.AlertService/CreateSilence',
+                '/coordinator.v1.AlertService/CreateSilence',
                 request_serializer=coordinator_dot_api_dot_v1_dot_alert__pb2.CreateSilenceRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_alert__pb2.CreateSilenceResponse.FromString,
                 _registered_method=True)
         self.DeleteSilence = channel.unary_unary(
-                '/coordinator.api.v1.AlertService/DeleteSilence',
+                '/coordinator.v1.AlertService/DeleteSilence',
                 request_serializer=coordinator_dot_api_dot_v1_dot_alert__pb2.DeleteSilenceRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_alert__pb2.DeleteSilenceResponse.FromString,
                 _registered_method=True)
         self.TestAlertChannels = channel.unary_unary(
-                '/coordinator.api.v1.AlertService/TestAlertChannels',
+                '/coordinator.v1.AlertService/TestAlertChannels',
                 request_serializer=coordinator_dot_api_dot_v1_dot_alert__pb2.TestAlertChannelsRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_alert__pb2.TestAlertChannelsResponse.FromString,
                 _registered_method=True)
@@ -148,9 +148,9 @@ def add_AlertServiceServicer_to_server(servicer, server):
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'coordinator.api.v1.AlertService', rpc_method_handlers)
+            'coordinator.v1.AlertService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('coordinator.api.v1.AlertService', rpc_method_handlers)
+    server.add_registered_method_handlers('coordinator.v1.AlertService', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
@@ -172,7 +172,7 @@ class AlertService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.AlertService/ListAlerts',
+            '/coordinator.v1.AlertService/ListAlerts',
             coordinator_dot_api_dot_v1_dot_alert__pb2.ListAlertsRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_alert__pb2.ListAlertsResponse.FromString,
             options,
@@ -199,7 +199,7 @@ class AlertService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.AlertService/ListAlertRules',
+            '/coordinator.v1.AlertService/ListAlertRules',
             coordinator_dot_api_dot_v1_dot_alert__pb2.ListAlertRulesRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_alert__pb2.ListAlertRulesResponse.FromString,
             options,
@@ -226,7 +226,7 @@ class AlertService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.AlertService/ChangeAlertRules',
+            '/coordinator.v1.AlertService/ChangeAlertRules',
             coordinator_dot_api_dot_v1_dot_alert__pb2.ChangeAlertRulesRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_alert__pb2.ChangeAlertRulesResponse.FromString,
             options,
@@ -253,7 +253,7 @@ class AlertService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.AlertService/CreateSilence',
+            '/coordinator.v1.AlertService/CreateSilence',
             coordinator_dot_api_dot_v1_dot_alert__pb2.CreateSilenceRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_alert__pb2.CreateSilenceResponse.FromString,
             options,
@@ -280,7 +280,7 @@ class AlertService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.AlertService/DeleteSilence',
+            '/coordinator.v1.AlertService/DeleteSilence',
             coordinator_dot_api_dot_v1_dot_alert__pb2.DeleteSilenceRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_alert__pb2.DeleteSilenceResponse.FromString,
             options,
@@ -307,7 +307,7 @@ class AlertService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.AlertService/TestAlertChannels',
+            '/coordinator.v1.AlertService/TestAlertChannels',
             coordinator_dot_api_dot_v1_dot_alert__pb2.TestAlertChannelsRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_alert__pb2.TestAlertChannelsResponse.FromString,
             options,

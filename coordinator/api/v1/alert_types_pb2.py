@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$coordinator/api/v1/alert_types.proto\x12\x12\x63oordinator.api.v1\"\xac\x01\n\tAlertRule\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\tcondition\x18\x02 \x01(\t\x12\x12\n\nduration_s\x18\x03 \x01(\r\x12\x10\n\x08severity\x18\x04 \x01(\t\x12\x10\n\x08\x63hannels\x18\x05 \x03(\t\x12\r\n\x05scope\x18\x06 \x01(\t\x12\x0f\n\x07summary\x18\x07 \x01(\t\x12\x14\n\x0cinhibited_by\x18\x08 \x03(\t\x12\x10\n\x08\x64isabled\x18\t \x01(\x08\"\xa6\x01\n\x05\x41lert\x12\x0c\n\x04rule\x18\x01 \x01(\t\x12\x0f\n\x07subject\x18\x02 \x01(\t\x12\x11\n\tcondition\x18\x03 \x01(\t\x12\x15\n\rsince_unix_ms\x18\x04 \x01(\x03\x12\x15\n\rfired_unix_ms\x18\x05 \x01(\x03\x12\x1d\n\x15no_data_since_unix_ms\x18\x06 \x01(\x03\x12\x0e\n\x06values\x18\x07 \x01(\t\x12\x0e\n\x05\x63\x61use\x18\xa0\x06 \x01(\t\"^\n\x07Silence\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04rule\x18\x02 \x01(\t\x12\x0f\n\x07subject\x18\x03 \x01(\t\x12\x0f\n\x07\x63omment\x18\x04 \x01(\t\x12\x17\n\x0f\x65xpires_unix_ms\x18\x05 \x01(\x03\"k\n\x0cNotification\x12\x0f\n\x07\x63hannel\x18\x01 \x01(\t\x12\x0c\n\x04rule\x18\x02 \x01(\t\x12\r\n\x05index\x18\x03 \x01(\x04\x12\x10\n\x08severity\x18\x04 \x01(\t\x12\r\n\x05title\x18\x05 \x01(\t\x12\x0c\n\x04\x62ody\x18\x06 \x01(\t\"\xc7\x01\n\nAlertGroup\x12\x0f\n\x07\x63hannel\x18\x01 \x01(\t\x12\x0c\n\x04rule\x18\x02 \x01(\t\x12\x10\n\x08subjects\x18\x03 \x03(\t\x12\x16\n\x0equeued_unix_ms\x18\x04 \x01(\x03\x12\x30\n\x06outbox\x18\x05 \x03(\x0b\x32 .coordinator.api.v1.Notification\x12\r\n\x05\x65rror\x18\x06 \x01(\t\x12\x14\n\x0b\x65\x61rly_count\x18\xa4\x08 \x01(\r\x12\x19\n\x10\x65\x61rlier_subjects\x18\xa5\x08 \x03(\t\"Q\n\x10\x43hangeAlertRules\x12,\n\x05rules\x18\x01 \x03(\x0b\x32\x1d.coordinator.api.v1.AlertRule\x12\x0f\n\x07\x64\x65leted\x18\x02 \x03(\t\"\xb1\x01\n\x0cUpdateAlerts\x12\x0c\n\x04rule\x18\x01 \x01(\t\x12)\n\x06\x61lerts\x18\x02 \x03(\x0b\x32\x19.coordinator.api.v1.Alert\x12:\n\x05\x65nded\x18\x03 \x03(\x0b\x32+.coordinator.api.v1.UpdateAlerts.EndedEntry\x1a,\n\nEndedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x84\x01\n\x11QueueNotification\x12\x36\n\x0cnotification\x18\x01 \x01(\x0b\x32 .coordinator.api.v1.Notification\x12\x10\n\x08subjects\x18\x02 \x03(\t\x12\x12\n\nat_unix_ms\x18\x03 \x01(\x03\x12\x11\n\x08is_early\x18\xa4\x08 \x01(\x08\"[\n\x0eRecordDelivery\x12\x0f\n\x07\x63hannel\x18\x01 \x01(\t\x12\x0c\n\x04rule\x18\x02 \x01(\t\x12\r\n\x05index\x18\x03 \x01(\x04\x12\r\n\x05\x65rror\x18\x04 \x01(\t\x12\x0c\n\x04\x64rop\x18\x05 \x01(\x08\"e\n\rCreateSilence\x12,\n\x07silence\x18\x01 \x01(\x0b\x32\x1b.coordinator.api.v1.Silence\x12\x12\n\nduration_s\x18\x02 \x01(\x01\x12\x12\n\nat_unix_ms\x18\x03 \x01(\x03\"\x1b\n\rDeleteSilence\x12\n\n\x02id\x18\x01 \x01(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$coordinator/api/v1/alert_types.proto\x12\x0e\x63oordinator.v1\"\xac\x01\n\tAlertRule\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\tcondition\x18\x02 \x01(\t\x12\x12\n\nduration_s\x18\x03 \x01(\r\x12\x10\n\x08severity\x18\x04 \x01(\t\x12\x10\n\x08\x63hannels\x18\x05 \x03(\t\x12\r\n\x05scope\x18\x06 \x01(\t\x12\x0f\n\x07summary\x18\x07 \x01(\t\x12\x14\n\x0cinhibited_by\x18\x08 \x03(\t\x12\x10\n\x08\x64isabled\x18\t \x01(\x08\"\xa5\x01\n\x05\x41lert\x12\x0c\n\x04rule\x18\x01 \x01(\t\x12\x0f\n\x07subject\x18\x02 \x01(\t\x12\x11\n\tcondition\x18\x03 \x01(\t\x12\x15\n\rsince_unix_ms\x18\x04 \x01(\x03\x12\x15\n\rfired_unix_ms\x18\x05 \x01(\x03\x12\x1d\n\x15no_data_since_unix_ms\x18\x06 \x01(\x03\x12\x0e\n\x06values\x18\x07 \x01(\t\x12\r\n\x05\x63\x61use\x18\x08 \x01(\t\"^\n\x07Silence\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04rule\x18\x02 \x01(\t\x12\x0f\n\x07subject\x18\x03 \x01(\t\x12\x0f\n\x07\x63omment\x18\x04 \x01(\t\x12\x17\n\x0f\x65xpires_unix_ms\x18\x05 \x01(\x03\"k\n\x0cNotification\x12\x0f\n\x07\x63hannel\x18\x01 \x01(\t\x12\x0c\n\x04rule\x18\x02 \x01(\t\x12\r\n\x05index\x18\x03 \x01(\x04\x12\x10\n\x08severity\x18\x04 \x01(\t\x12\r\n\x05title\x18\x05 \x01(\t\x12\x0c\n\x04\x62ody\x18\x06 \x01(\t\"\xc1\x01\n\nAlertGroup\x12\x0f\n\x07\x63hannel\x18\x01 \x01(\t\x12\x0c\n\x04rule\x18\x02 \x01(\t\x12\x10\n\x08subjects\x18\x03 \x03(\t\x12\x16\n\x0equeued_unix_ms\x18\x04 \x01(\x03\x12,\n\x06outbox\x18\x05 \x03(\x0b\x32\x1c.coordinator.v1.Notification\x12\r\n\x05\x65rror\x18\x06 \x01(\t\x12\x13\n\x0b\x65\x61rly_count\x18\x07 \x01(\r\x12\x18\n\x10\x65\x61rlier_subjects\x18\x08 \x03(\t\"M\n\x10\x43hangeAlertRules\x12(\n\x05rules\x18\x01 \x03(\x0b\x32\x19.coordinator.v1.AlertRule\x12\x0f\n\x07\x64\x65leted\x18\x02 \x03(\t\"\xa9\x01\n\x0cUpdateAlerts\x12\x0c\n\x04rule\x18\x01 \x01(\t\x12%\n\x06\x61lerts\x18\x02 \x03(\x0b\x32\x15.coordinator.v1.Alert\x12\x36\n\x05\x65nded\x18\x03 \x03(\x0b\x32\'.coordinator.v1.UpdateAlerts.EndedEntry\x1a,\n\nEndedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x7f\n\x11QueueNotification\x12\x32\n\x0cnotification\x18\x01 \x01(\x0b\x32\x1c.coordinator.v1.Notification\x12\x10\n\x08subjects\x18\x02 \x03(\t\x12\x12\n\nat_unix_ms\x18\x03 \x01(\x03\x12\x10\n\x08is_early\x18\x04 \x01(\x08\"[\n\x0eRecordDelivery\x12\x0f\n\x07\x63hannel\x18\x01 \x01(\t\x12\x0c\n\x04rule\x18\x02 \x01(\t\x12\r\n\x05index\x18\x03 \x01(\x04\x12\r\n\x05\x65rror\x18\x04 \x01(\t\x12\x0c\n\x04\x64rop\x18\x05 \x01(\x08\"a\n\rCreateSilence\x12(\n\x07silence\x18\x01 \x01(\x0b\x32\x17.coordinator.v1.Silence\x12\x12\n\nduration_s\x18\x02 \x01(\x01\x12\x12\n\nat_unix_ms\x18\x03 \x01(\x03\"\x1b\n\rDeleteSilence\x12\n\n\x02id\x18\x01 \x01(\tb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,28 +33,28 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_UPDATEALERTS_ENDEDENTRY']._loaded_options = None
   _globals['_UPDATEALERTS_ENDEDENTRY']._serialized_options = b'8\001'
-  _globals['_ALERTRULE']._serialized_start=61
-  _globals['_ALERTRULE']._serialized_end=233
-  _globals['_ALERT']._serialized_start=236
-  _globals['_ALERT']._serialized_end=402
-  _globals['_SILENCE']._serialized_start=404
-  _globals['_SILENCE']._serialized_end=498
-  _globals['_NOTIFICATION']._serialized_start=500
-  _globals['_NOTIFICATION']._serialized_end=607
-  _globals['_ALERTGROUP']._serialized_start=610
-  _globals['_ALERTGROUP']._serialized_end=809
-  _globals['_CHANGEALERTRULES']._serialized_start=811
-  _globals['_CHANGEALERTRULES']._serialized_end=892
-  _globals['_UPDATEALERTS']._serialized_start=895
-  _globals['_UPDATEALERTS']._serialized_end=1072
-  _globals['_UPDATEALERTS_ENDEDENTRY']._serialized_start=1028
-  _globals['_UPDATEALERTS_ENDEDENTRY']._serialized_end=1072
-  _globals['_QUEUENOTIFICATION']._serialized_start=1075
-  _globals['_QUEUENOTIFICATION']._serialized_end=1207
-  _globals['_RECORDDELIVERY']._serialized_start=1209
-  _globals['_RECORDDELIVERY']._serialized_end=1300
-  _globals['_CREATESILENCE']._serialized_start=1302
-  _globals['_CREATESILENCE']._serialized_end=1403
-  _globals['_DELETESILENCE']._serialized_start=1405
-  _globals['_DELETESILENCE']._serialized_end=1432
+  _globals['_ALERTRULE']._serialized_start=57
+  _globals['_ALERTRULE']._serialized_end=229
+  _globals['_ALERT']._serialized_start=232
+  _globals['_ALERT']._serialized_end=397
+  _globals['_SILENCE']._serialized_start=399
+  _globals['_SILENCE']._serialized_end=493
+  _globals['_NOTIFICATION']._serialized_start=495
+  _globals['_NOTIFICATION']._serialized_end=602
+  _globals['_ALERTGROUP']._serialized_start=605
+  _globals['_ALERTGROUP']._serialized_end=798
+  _globals['_CHANGEALERTRULES']._serialized_start=800
+  _globals['_CHANGEALERTRULES']._serialized_end=877
+  _globals['_UPDATEALERTS']._serialized_start=880
+  _globals['_UPDATEALERTS']._serialized_end=1049
+  _globals['_UPDATEALERTS_ENDEDENTRY']._serialized_start=1005
+  _globals['_UPDATEALERTS_ENDEDENTRY']._serialized_end=1049
+  _globals['_QUEUENOTIFICATION']._serialized_start=1051
+  _globals['_QUEUENOTIFICATION']._serialized_end=1178
+  _globals['_RECORDDELIVERY']._serialized_start=1180
+  _globals['_RECORDDELIVERY']._serialized_end=1271
+  _globals['_CREATESILENCE']._serialized_start=1273
+  _globals['_CREATESILENCE']._serialized_end=1370
+  _globals['_DELETESILENCE']._serialized_start=1372
+  _globals['_DELETESILENCE']._serialized_end=1399
 # @@protoc_insertion_point(module_scope)

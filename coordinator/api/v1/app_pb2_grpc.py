@@ -37,27 +37,27 @@ class AppServiceStub:
             channel: A grpc.Channel.
         """
         self.GetApp = channel.unary_unary(
-                '/coordinator.api.v1.AppService/GetApp',
+                '/coordinator.v1.AppService/GetApp',
                 request_serializer=coordinator_dot_api_dot_v1_dot_app__pb2.GetAppRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_app__pb2.WorkerApp.FromString,
                 _registered_method=True)
         self.ReloadApp = channel.unary_stream(
-                '/coordinator.api.v1.AppService/ReloadApp',
+                '/coordinator.v1.AppService/ReloadApp',
                 request_serializer=coordinator_dot_api_dot_v1_dot_app__pb2.ReloadAppRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_app__pb2.ReloadProgress.FromString,
                 _registered_method=True)
         self.TryRelease = channel.unary_unary(
-                '/coordinator.api.v1.AppService/TryRelease',
+                '/coordinator.v1.AppService/TryRelease',
                 request_serializer=coordinator_dot_api_dot_v1_dot_release__pb2.Deployment.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_app__pb2.TrialResult.FromString,
                 _registered_method=True)
         self.CheckModels = channel.unary_unary(
-                '/coordinator.api.v1.AppService/CheckModels',
+                '/coordinator.v1.AppService/CheckModels',
                 request_serializer=coordinator_dot_api_dot_v1_dot_app__pb2.CheckModelsRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_app__pb2.CheckModelsResponse.FromString,
                 _registered_method=True)
         self.GetArchive = channel.unary_stream(
-                '/coordinator.api.v1.AppService/GetArchive',
+                '/coordinator.v1.AppService/GetArchive',
                 request_serializer=coordinator_dot_api_dot_v1_dot_app__pb2.GetArchiveRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_app__pb2.ArchivePart.FromString,
                 _registered_method=True)
@@ -133,9 +133,9 @@ def add_AppServiceServicer_to_server(servicer, server):
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'coordinator.api.v1.AppService', rpc_method_handlers)
+            'coordinator.v1.AppService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('coordinator.api.v1.AppService', rpc_method_handlers)
+    server.add_registered_method_handlers('coordinator.v1.AppService', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
@@ -157,7 +157,7 @@ class AppService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.AppService/GetApp',
+            '/coordinator.v1.AppService/GetApp',
             coordinator_dot_api_dot_v1_dot_app__pb2.GetAppRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_app__pb2.WorkerApp.FromString,
             options,
@@ -184,7 +184,7 @@ class AppService:
         return grpc.experimental.unary_stream(
             request,
             target,
-            '/coordinator.api.v1.AppService/ReloadApp',
+            '/coordinator.v1.AppService/ReloadApp',
             coordinator_dot_api_dot_v1_dot_app__pb2.ReloadAppRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_app__pb2.ReloadProgress.FromString,
             options,
@@ -211,7 +211,7 @@ class AppService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.AppService/TryRelease',
+            '/coordinator.v1.AppService/TryRelease',
             coordinator_dot_api_dot_v1_dot_release__pb2.Deployment.SerializeToString,
             coordinator_dot_api_dot_v1_dot_app__pb2.TrialResult.FromString,
             options,
@@ -238,7 +238,7 @@ class AppService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.AppService/CheckModels',
+            '/coordinator.v1.AppService/CheckModels',
             coordinator_dot_api_dot_v1_dot_app__pb2.CheckModelsRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_app__pb2.CheckModelsResponse.FromString,
             options,
@@ -265,7 +265,7 @@ class AppService:
         return grpc.experimental.unary_stream(
             request,
             target,
-            '/coordinator.api.v1.AppService/GetArchive',
+            '/coordinator.v1.AppService/GetArchive',
             coordinator_dot_api_dot_v1_dot_app__pb2.GetArchiveRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_app__pb2.ArchivePart.FromString,
             options,

@@ -24,29 +24,29 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1f\x63oordinator/api/v1/backup.proto\x12\x12\x63oordinator.api.v1\"\x8c\x01\n\x0fScheduledBackup\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x63luster\x18\x02 \x01(\t\x12\x15\n\rtaken_unix_ms\x18\x03 \x01(\x03\x12\x15\n\ris_unfinished\x18\x04 \x01(\x08\x12\x13\n\nis_partial\x18\xd4\x07 \x01(\x08\x12\x17\n\x0eis_beside_data\x18\xd5\x07 \x01(\x08\"&\n\x12ListBackupsRequest\x12\x10\n\x08is_local\x18\x01 \x01(\x08\"K\n\x13ListBackupsResponse\x12\x34\n\x07\x62\x61\x63kups\x18\x01 \x03(\x0b\x32#.coordinator.api.v1.ScheduledBackup\"H\n\x11\x42\x61\x63kupDestination\x12\x11\n\tmaster_id\x18\x01 \x01(\t\x12\x12\n\ninterval_s\x18\x02 \x01(\x01\x12\x0c\n\x04keep\x18\x03 \x01(\r\"1\n\x1dListBackupDestinationsRequest\x12\x10\n\x08is_local\x18\x01 \x01(\x08\"]\n\x1eListBackupDestinationsResponse\x12;\n\x0c\x64\x65stinations\x18\x01 \x03(\x0b\x32%.coordinator.api.v1.BackupDestination\"\x13\n\x11TakeBackupRequest\"I\n\x12TakeBackupResponse\x12\x33\n\x06\x62\x61\x63kup\x18\x01 \x01(\x0b\x32#.coordinator.api.v1.ScheduledBackup2\xcd\x02\n\rBackupService\x12^\n\x0bListBackups\x12&.coordinator.api.v1.ListBackupsRequest\x1a\'.coordinator.api.v1.ListBackupsResponse\x12\x7f\n\x16ListBackupDestinations\x12\x31.coordinator.api.v1.ListBackupDestinationsRequest\x1a\x32.coordinator.api.v1.ListBackupDestinationsResponse\x12[\n\nTakeBackup\x12%.coordinator.api.v1.TakeBackupRequest\x1a&.coordinator.api.v1.TakeBackupResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1f\x63oordinator/api/v1/backup.proto\x12\x0e\x63oordinator.v1\"\x8a\x01\n\x0fScheduledBackup\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x63luster\x18\x02 \x01(\t\x12\x15\n\rtaken_unix_ms\x18\x03 \x01(\x03\x12\x15\n\ris_unfinished\x18\x04 \x01(\x08\x12\x12\n\nis_partial\x18\x05 \x01(\x08\x12\x16\n\x0eis_beside_data\x18\x06 \x01(\x08\"&\n\x12ListBackupsRequest\x12\x10\n\x08is_local\x18\x01 \x01(\x08\"G\n\x13ListBackupsResponse\x12\x30\n\x07\x62\x61\x63kups\x18\x01 \x03(\x0b\x32\x1f.coordinator.v1.ScheduledBackup\"H\n\x11\x42\x61\x63kupDestination\x12\x11\n\tmaster_id\x18\x01 \x01(\t\x12\x12\n\ninterval_s\x18\x02 \x01(\x01\x12\x0c\n\x04keep\x18\x03 \x01(\r\"1\n\x1dListBackupDestinationsRequest\x12\x10\n\x08is_local\x18\x01 \x01(\x08\"Y\n\x1eListBackupDestinationsResponse\x12\x37\n\x0c\x64\x65stinations\x18\x01 \x03(\x0b\x32!.coordinator.v1.BackupDestination\"\x13\n\x11TakeBackupRequest\"E\n\x12TakeBackupResponse\x12/\n\x06\x62\x61\x63kup\x18\x01 \x01(\x0b\x32\x1f.coordinator.v1.ScheduledBackup2\xb5\x02\n\rBackupService\x12V\n\x0bListBackups\x12\".coordinator.v1.ListBackupsRequest\x1a#.coordinator.v1.ListBackupsResponse\x12w\n\x16ListBackupDestinations\x12-.coordinator.v1.ListBackupDestinationsRequest\x1a..coordinator.v1.ListBackupDestinationsResponse\x12S\n\nTakeBackup\x12!.coordinator.v1.TakeBackupRequest\x1a\".coordinator.v1.TakeBackupResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'coordinator.api.v1.backup_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_SCHEDULEDBACKUP']._serialized_start=56
-  _globals['_SCHEDULEDBACKUP']._serialized_end=196
-  _globals['_LISTBACKUPSREQUEST']._serialized_start=198
-  _globals['_LISTBACKUPSREQUEST']._serialized_end=236
-  _globals['_LISTBACKUPSRESPONSE']._serialized_start=238
-  _globals['_LISTBACKUPSRESPONSE']._serialized_end=313
-  _globals['_BACKUPDESTINATION']._serialized_start=315
-  _globals['_BACKUPDESTINATION']._serialized_end=387
-  _globals['_LISTBACKUPDESTINATIONSREQUEST']._serialized_start=389
-  _globals['_LISTBACKUPDESTINATIONSREQUEST']._serialized_end=438
-  _globals['_LISTBACKUPDESTINATIONSRESPONSE']._serialized_start=440
-  _globals['_LISTBACKUPDESTINATIONSRESPONSE']._serialized_end=533
-  _globals['_TAKEBACKUPREQUEST']._serialized_start=535
-  _globals['_TAKEBACKUPREQUEST']._serialized_end=554
-  _globals['_TAKEBACKUPRESPONSE']._serialized_start=556
-  _globals['_TAKEBACKUPRESPONSE']._serialized_end=629
-  _globals['_BACKUPSERVICE']._serialized_start=632
-  _globals['_BACKUPSERVICE']._serialized_end=965
+  _globals['_SCHEDULEDBACKUP']._serialized_start=52
+  _globals['_SCHEDULEDBACKUP']._serialized_end=190
+  _globals['_LISTBACKUPSREQUEST']._serialized_start=192
+  _globals['_LISTBACKUPSREQUEST']._serialized_end=230
+  _globals['_LISTBACKUPSRESPONSE']._serialized_start=232
+  _globals['_LISTBACKUPSRESPONSE']._serialized_end=303
+  _globals['_BACKUPDESTINATION']._serialized_start=305
+  _globals['_BACKUPDESTINATION']._serialized_end=377
+  _globals['_LISTBACKUPDESTINATIONSREQUEST']._serialized_start=379
+  _globals['_LISTBACKUPDESTINATIONSREQUEST']._serialized_end=428
+  _globals['_LISTBACKUPDESTINATIONSRESPONSE']._serialized_start=430
+  _globals['_LISTBACKUPDESTINATIONSRESPONSE']._serialized_end=519
+  _globals['_TAKEBACKUPREQUEST']._serialized_start=521
+  _globals['_TAKEBACKUPREQUEST']._serialized_end=540
+  _globals['_TAKEBACKUPRESPONSE']._serialized_start=542
+  _globals['_TAKEBACKUPRESPONSE']._serialized_end=611
+  _globals['_BACKUPSERVICE']._serialized_start=614
+  _globals['_BACKUPSERVICE']._serialized_end=923
 # @@protoc_insertion_point(module_scope)

@@ -36,17 +36,17 @@ class BackupServiceStub:
             channel: A grpc.Channel.
         """
         self.ListBackups = channel.unary_unary(
-                '/coordinator.api.v1.BackupService/ListBackups',
+                '/coordinator.v1.BackupService/ListBackups',
                 request_serializer=coordinator_dot_api_dot_v1_dot_backup__pb2.ListBackupsRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_backup__pb2.ListBackupsResponse.FromString,
                 _registered_method=True)
         self.ListBackupDestinations = channel.unary_unary(
-                '/coordinator.api.v1.BackupService/ListBackupDestinations',
+                '/coordinator.v1.BackupService/ListBackupDestinations',
                 request_serializer=coordinator_dot_api_dot_v1_dot_backup__pb2.ListBackupDestinationsRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_backup__pb2.ListBackupDestinationsResponse.FromString,
                 _registered_method=True)
         self.TakeBackup = channel.unary_unary(
-                '/coordinator.api.v1.BackupService/TakeBackup',
+                '/coordinator.v1.BackupService/TakeBackup',
                 request_serializer=coordinator_dot_api_dot_v1_dot_backup__pb2.TakeBackupRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_backup__pb2.TakeBackupResponse.FromString,
                 _registered_method=True)
@@ -97,9 +97,9 @@ def add_BackupServiceServicer_to_server(servicer, server):
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'coordinator.api.v1.BackupService', rpc_method_handlers)
+            'coordinator.v1.BackupService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('coordinator.api.v1.BackupService', rpc_method_handlers)
+    server.add_registered_method_handlers('coordinator.v1.BackupService', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
@@ -121,7 +121,7 @@ class BackupService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.BackupService/ListBackups',
+            '/coordinator.v1.BackupService/ListBackups',
             coordinator_dot_api_dot_v1_dot_backup__pb2.ListBackupsRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_backup__pb2.ListBackupsResponse.FromString,
             options,
@@ -148,7 +148,7 @@ class BackupService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.BackupService/ListBackupDestinations',
+            '/coordinator.v1.BackupService/ListBackupDestinations',
             coordinator_dot_api_dot_v1_dot_backup__pb2.ListBackupDestinationsRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_backup__pb2.ListBackupDestinationsResponse.FromString,
             options,
@@ -175,7 +175,7 @@ class BackupService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.BackupService/TakeBackup',
+            '/coordinator.v1.BackupService/TakeBackup',
             coordinator_dot_api_dot_v1_dot_backup__pb2.TakeBackupRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_backup__pb2.TakeBackupResponse.FromString,
             options,

@@ -40,37 +40,37 @@ class BlobServiceStub:
             channel: A grpc.Channel.
         """
         self.OpenBlob = channel.unary_unary(
-                '/coordinator.api.v1.BlobService/OpenBlob',
+                '/coordinator.v1.BlobService/OpenBlob',
                 request_serializer=coordinator_dot_api_dot_v1_dot_blob__pb2.OpenBlobRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_blob__pb2.OpenBlobResponse.FromString,
                 _registered_method=True)
         self.WriteBlobPart = channel.unary_unary(
-                '/coordinator.api.v1.BlobService/WriteBlobPart',
+                '/coordinator.v1.BlobService/WriteBlobPart',
                 request_serializer=coordinator_dot_api_dot_v1_dot_blob__pb2.WriteBlobPartRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_blob__pb2.WriteBlobPartResponse.FromString,
                 _registered_method=True)
         self.FinishBlob = channel.unary_unary(
-                '/coordinator.api.v1.BlobService/FinishBlob',
+                '/coordinator.v1.BlobService/FinishBlob',
                 request_serializer=coordinator_dot_api_dot_v1_dot_blob__pb2.FinishBlobRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_blob__pb2.FinishBlobResponse.FromString,
                 _registered_method=True)
         self.ReadBlobPart = channel.unary_unary(
-                '/coordinator.api.v1.BlobService/ReadBlobPart',
+                '/coordinator.v1.BlobService/ReadBlobPart',
                 request_serializer=coordinator_dot_api_dot_v1_dot_blob__pb2.ReadBlobPartRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_blob__pb2.ReadBlobPartResponse.FromString,
                 _registered_method=True)
         self.NameBlob = channel.unary_unary(
-                '/coordinator.api.v1.BlobService/NameBlob',
+                '/coordinator.v1.BlobService/NameBlob',
                 request_serializer=coordinator_dot_api_dot_v1_dot_blob__pb2.NameBlobRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_blob__pb2.NameBlobResponse.FromString,
                 _registered_method=True)
         self.ListBlobs = channel.unary_unary(
-                '/coordinator.api.v1.BlobService/ListBlobs',
+                '/coordinator.v1.BlobService/ListBlobs',
                 request_serializer=coordinator_dot_api_dot_v1_dot_blob__pb2.ListBlobsRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_blob__pb2.ListBlobsResponse.FromString,
                 _registered_method=True)
         self.ListStoredBlobs = channel.unary_unary(
-                '/coordinator.api.v1.BlobService/ListStoredBlobs',
+                '/coordinator.v1.BlobService/ListStoredBlobs',
                 request_serializer=coordinator_dot_api_dot_v1_dot_blob__pb2.ListStoredBlobsRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_blob__pb2.ListStoredBlobsResponse.FromString,
                 _registered_method=True)
@@ -173,9 +173,9 @@ def add_BlobServiceServicer_to_server(servicer, server):
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'coordinator.api.v1.BlobService', rpc_method_handlers)
+            'coordinator.v1.BlobService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('coordinator.api.v1.BlobService', rpc_method_handlers)
+    server.add_registered_method_handlers('coordinator.v1.BlobService', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
@@ -201,7 +201,7 @@ class BlobService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.BlobService/OpenBlob',
+            '/coordinator.v1.BlobService/OpenBlob',
             coordinator_dot_api_dot_v1_dot_blob__pb2.OpenBlobRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_blob__pb2.OpenBlobResponse.FromString,
             options,
@@ -228,7 +228,7 @@ class BlobService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.BlobService/WriteBlobPart',
+            '/coordinator.v1.BlobService/WriteBlobPart',
             coordinator_dot_api_dot_v1_dot_blob__pb2.WriteBlobPartRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_blob__pb2.WriteBlobPartResponse.FromString,
             options,
@@ -255,7 +255,7 @@ class BlobService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.BlobService/FinishBlob',
+            '/coordinator.v1.BlobService/FinishBlob',
             coordinator_dot_api_dot_v1_dot_blob__pb2.FinishBlobRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_blob__pb2.FinishBlobResponse.FromString,
             options,
@@ -282,7 +282,7 @@ class BlobService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.BlobService/ReadBlobPart',
+            '/coordinator.v1.BlobService/ReadBlobPart',
             coordinator_dot_api_dot_v1_dot_blob__pb2.ReadBlobPartRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_blob__pb2.ReadBlobPartResponse.FromString,
             options,
@@ -309,7 +309,7 @@ class BlobService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.BlobService/NameBlob',
+            '/coordinator.v1.BlobService/NameBlob',
             coordinator_dot_api_dot_v1_dot_blob__pb2.NameBlobRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_blob__pb2.NameBlobResponse.FromString,
             options,
@@ -336,7 +336,7 @@ class BlobService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.BlobService/ListBlobs',
+            '/coordinator.v1.BlobService/ListBlobs',
             coordinator_dot_api_dot_v1_dot_blob__pb2.ListBlobsRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_blob__pb2.ListBlobsResponse.FromString,
             options,
@@ -363,7 +363,7 @@ class BlobService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.BlobService/ListStoredBlobs',
+            '/coordinator.v1.BlobService/ListStoredBlobs',
             coordinator_dot_api_dot_v1_dot_blob__pb2.ListStoredBlobsRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_blob__pb2.ListStoredBlobsResponse.FromString,
             options,

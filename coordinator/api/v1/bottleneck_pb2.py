@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from coordinator.api.v1 import bottleneck_types_pb2 as coordinator_dot_api_dot_v1_dot_bottleneck__types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n#coordinator/api/v1/bottleneck.proto\x12\x12\x63oordinator.api.v1\x1a)coordinator/api/v1/bottleneck_types.proto\"\x18\n\x16ListBottlenecksRequest\"\xd8\x01\n\x17ListBottlenecksResponse\x12\x33\n\x0b\x62ottlenecks\x18\x01 \x03(\x0b\x32\x1e.coordinator.api.v1.Bottleneck\x12\x37\n\tpipelines\x18\x02 \x03(\x0b\x32$.coordinator.api.v1.PipelineAnalysis\x12\x35\n\x0cremediations\x18\x03 \x03(\x0b\x32\x1f.coordinator.api.v1.Remediation\x12\x18\n\x10remediation_mode\x18\x04 \x01(\t\"\xe6\x01\n\nBottleneck\x12\x11\n\tsignature\x18\x01 \x01(\t\x12\r\n\x05scope\x18\x02 \x01(\t\x12\x0f\n\x07subject\x18\x03 \x01(\t\x12\x10\n\x08severity\x18\x04 \x01(\t\x12\r\n\x05state\x18\x05 \x01(\t\x12\x15\n\rsince_unix_ms\x18\x06 \x01(\x03\x12;\n\nindicators\x18\x07 \x03(\x0b\x32\'.coordinator.api.v1.BottleneckIndicator\x12\x0e\n\x06\x61\x64vice\x18\x08 \x01(\t\x12\x10\n\x08withheld\x18\t \x03(\t\x12\x0e\n\x05\x63\x61use\x18\xa0\x06 \x01(\t\"\xbc\x01\n\x13\x42ottleneckIndicator\x12\x11\n\tcondition\x18\x01 \x01(\t\x12\x13\n\x06is_met\x18\x02 \x01(\x08H\x00\x88\x01\x01\x12\x43\n\x06values\x18\x03 \x03(\x0b\x32\x33.coordinator.api.v1.BottleneckIndicator.ValuesEntry\x1a-\n\x0bValuesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x01:\x02\x38\x01\x42\t\n\x07_is_met\"_\n\x10PipelineAnalysis\x12\x0c\n\x04name\x18\x01 \x01(\t\x12-\n\x06stages\x18\x02 \x03(\x0b\x32\x1d.coordinator.api.v1.StageLoad\x12\x0e\n\x06reason\x18\x03 \x01(\t\"\xa8\x01\n\tStageLoad\x12\x0c\n\x04task\x18\x01 \x01(\t\x12\x0c\n\x04pool\x18\x02 \x01(\t\x12\x13\n\x0bis_limiting\x18\x03 \x01(\x08\x12\x14\n\x07wait_ms\x18\x04 \x01(\x01H\x00\x88\x01\x01\x12\x17\n\nservice_ms\x18\x05 \x01(\x01H\x01\x88\x01\x01\x12\x0f\n\x07waiting\x18\x06 \x01(\x04\x12\x0f\n\x07running\x18\x07 \x01(\x04\x42\n\n\x08_wait_msB\r\n\x0b_service_ms2\x7f\n\x11\x42ottleneckService\x12j\n\x0fListBottlenecks\x12*.coordinator.api.v1.ListBottlenecksRequest\x1a+.coordinator.api.v1.ListBottlenecksResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n#coordinator/api/v1/bottleneck.proto\x12\x0e\x63oordinator.v1\x1a)coordinator/api/v1/bottleneck_types.proto\"\x18\n\x16ListBottlenecksRequest\"\xcc\x01\n\x17ListBottlenecksResponse\x12/\n\x0b\x62ottlenecks\x18\x01 \x03(\x0b\x32\x1a.coordinator.v1.Bottleneck\x12\x33\n\tpipelines\x18\x02 \x03(\x0b\x32 .coordinator.v1.PipelineAnalysis\x12\x31\n\x0cremediations\x18\x03 \x03(\x0b\x32\x1b.coordinator.v1.Remediation\x12\x18\n\x10remediation_mode\x18\x04 \x01(\t\"\xe1\x01\n\nBottleneck\x12\x11\n\tsignature\x18\x01 \x01(\t\x12\r\n\x05scope\x18\x02 \x01(\t\x12\x0f\n\x07subject\x18\x03 \x01(\t\x12\x10\n\x08severity\x18\x04 \x01(\t\x12\r\n\x05state\x18\x05 \x01(\t\x12\x15\n\rsince_unix_ms\x18\x06 \x01(\x03\x12\x37\n\nindicators\x18\x07 \x03(\x0b\x32#.coordinator.v1.BottleneckIndicator\x12\x0e\n\x06\x61\x64vice\x18\x08 \x01(\t\x12\x10\n\x08withheld\x18\t \x03(\t\x12\r\n\x05\x63\x61use\x18\n \x01(\t\"\xb8\x01\n\x13\x42ottleneckIndicator\x12\x11\n\tcondition\x18\x01 \x01(\t\x12\x13\n\x06is_met\x18\x02 \x01(\x08H\x00\x88\x01\x01\x12?\n\x06values\x18\x03 \x03(\x0b\x32/.coordinator.v1.BottleneckIndicator.ValuesEntry\x1a-\n\x0bValuesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x01:\x02\x38\x01\x42\t\n\x07_is_met\"[\n\x10PipelineAnalysis\x12\x0c\n\x04name\x18\x01 \x01(\t\x12)\n\x06stages\x18\x02 \x03(\x0b\x32\x19.coordinator.v1.StageLoad\x12\x0e\n\x06reason\x18\x03 \x01(\t\"\xa8\x01\n\tStageLoad\x12\x0c\n\x04task\x18\x01 \x01(\t\x12\x0c\n\x04pool\x18\x02 \x01(\t\x12\x13\n\x0bis_limiting\x18\x03 \x01(\x08\x12\x14\n\x07wait_ms\x18\x04 \x01(\x01H\x00\x88\x01\x01\x12\x17\n\nservice_ms\x18\x05 \x01(\x01H\x01\x88\x01\x01\x12\x0f\n\x07waiting\x18\x06 \x01(\x04\x12\x0f\n\x07running\x18\x07 \x01(\x04\x42\n\n\x08_wait_msB\r\n\x0b_service_ms2w\n\x11\x42ottleneckService\x12\x62\n\x0fListBottlenecks\x12&.coordinator.v1.ListBottlenecksRequest\x1a\'.coordinator.v1.ListBottlenecksResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,20 +34,20 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_BOTTLENECKINDICATOR_VALUESENTRY']._loaded_options = None
   _globals['_BOTTLENECKINDICATOR_VALUESENTRY']._serialized_options = b'8\001'
-  _globals['_LISTBOTTLENECKSREQUEST']._serialized_start=102
-  _globals['_LISTBOTTLENECKSREQUEST']._serialized_end=126
-  _globals['_LISTBOTTLENECKSRESPONSE']._serialized_start=129
-  _globals['_LISTBOTTLENECKSRESPONSE']._serialized_end=345
-  _globals['_BOTTLENECK']._serialized_start=348
-  _globals['_BOTTLENECK']._serialized_end=578
-  _globals['_BOTTLENECKINDICATOR']._serialized_start=581
-  _globals['_BOTTLENECKINDICATOR']._serialized_end=769
-  _globals['_BOTTLENECKINDICATOR_VALUESENTRY']._serialized_start=713
-  _globals['_BOTTLENECKINDICATOR_VALUESENTRY']._serialized_end=758
-  _globals['_PIPELINEANALYSIS']._serialized_start=771
-  _globals['_PIPELINEANALYSIS']._serialized_end=866
-  _globals['_STAGELOAD']._serialized_start=869
-  _globals['_STAGELOAD']._serialized_end=1037
-  _globals['_BOTTLENECKSERVICE']._serialized_start=1039
-  _globals['_BOTTLENECKSERVICE']._serialized_end=1166
+  _globals['_LISTBOTTLENECKSREQUEST']._serialized_start=98
+  _globals['_LISTBOTTLENECKSREQUEST']._serialized_end=122
+  _globals['_LISTBOTTLENECKSRESPONSE']._serialized_start=125
+  _globals['_LISTBOTTLENECKSRESPONSE']._serialized_end=329
+  _globals['_BOTTLENECK']._serialized_start=332
+  _globals['_BOTTLENECK']._serialized_end=557
+  _globals['_BOTTLENECKINDICATOR']._serialized_start=560
+  _globals['_BOTTLENECKINDICATOR']._serialized_end=744
+  _globals['_BOTTLENECKINDICATOR_VALUESENTRY']._serialized_start=688
+  _globals['_BOTTLENECKINDICATOR_VALUESENTRY']._serialized_end=733
+  _globals['_PIPELINEANALYSIS']._serialized_start=746
+  _globals['_PIPELINEANALYSIS']._serialized_end=837
+  _globals['_STAGELOAD']._serialized_start=840
+  _globals['_STAGELOAD']._serialized_end=1008
+  _globals['_BOTTLENECKSERVICE']._serialized_start=1010
+  _globals['_BOTTLENECKSERVICE']._serialized_end=1129
 # @@protoc_insertion_point(module_scope)

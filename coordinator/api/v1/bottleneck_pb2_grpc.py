@@ -36,7 +36,7 @@ class BottleneckServiceStub:
             channel: A grpc.Channel.
         """
         self.ListBottlenecks = channel.unary_unary(
-                '/coordinator.api.v1.BottleneckService/ListBottlenecks',
+                '/coordinator.v1.BottleneckService/ListBottlenecks',
                 request_serializer=coordinator_dot_api_dot_v1_dot_bottleneck__pb2.ListBottlenecksRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_bottleneck__pb2.ListBottlenecksResponse.FromString,
                 _registered_method=True)
@@ -63,9 +63,9 @@ def add_BottleneckServiceServicer_to_server(servicer, server):
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'coordinator.api.v1.BottleneckService', rpc_method_handlers)
+            'coordinator.v1.BottleneckService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('coordinator.api.v1.BottleneckService', rpc_method_handlers)
+    server.add_registered_method_handlers('coordinator.v1.BottleneckService', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
@@ -87,7 +87,7 @@ class BottleneckService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.BottleneckService/ListBottlenecks',
+            '/coordinator.v1.BottleneckService/ListBottlenecks',
             coordinator_dot_api_dot_v1_dot_bottleneck__pb2.ListBottlenecksRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_bottleneck__pb2.ListBottlenecksResponse.FromString,
             options,

@@ -27,19 +27,19 @@ from coordinator.api.v1 import provisioning_types_pb2 as coordinator_dot_api_dot
 from coordinator.api.v1 import scaling_types_pb2 as coordinator_dot_api_dot_v1_dot_scaling__types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n)coordinator/api/v1/bottleneck_types.proto\x12\x12\x63oordinator.api.v1\x1a coordinator/api/v1/catalog.proto\x1a+coordinator/api/v1/provisioning_types.proto\x1a&coordinator/api/v1/scaling_types.proto\"M\n\x10\x41\x63tiveBottleneck\x12\x11\n\tsignature\x18\x01 \x01(\t\x12\x0f\n\x07subject\x18\x02 \x01(\t\x12\x15\n\rsince_unix_ms\x18\x03 \x01(\x03\"j\n\x0bRemediation\x12\x0e\n\x06\x61\x63tion\x18\x01 \x01(\t\x12\x0e\n\x06target\x18\x02 \x01(\t\x12\x13\n\x0b\x64\x65scription\x18\x03 \x01(\t\x12\x12\n\nat_unix_ms\x18\x04 \x01(\x03\x12\x12\n\nis_dry_run\x18\x05 \x01(\x08\"X\n\rSetBottleneck\x12\x11\n\tsignature\x18\x01 \x01(\t\x12\x0f\n\x07subject\x18\x02 \x01(\t\x12\x11\n\tis_active\x18\x03 \x01(\x08\x12\x10\n\x08\x65vidence\x18\x04 \x01(\t\"\xaf\x02\n\tRemediate\x12\x34\n\x0bremediation\x18\x01 \x01(\x0b\x32\x1f.coordinator.api.v1.Remediation\x12\x13\n\x0b\x63ooldown_ms\x18\x02 \x01(\x03\x12\x33\n\nscale_pool\x18\x03 \x01(\x0b\x32\x1d.coordinator.api.v1.ScalePoolH\x00\x12?\n\x10replace_instance\x18\x04 \x01(\x0b\x32#.coordinator.api.v1.ReplaceInstanceH\x00\x12\x1a\n\x10restart_handlers\x18\x05 \x01(\tH\x00\x12;\n\x0e\x63\x61\x63he_switches\x18\x06 \x01(\x0b\x32!.coordinator.api.v1.CacheSwitchesH\x00\x42\x08\n\x06\x65\x66\x66\x65\x63tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n)coordinator/api/v1/bottleneck_types.proto\x12\x0e\x63oordinator.v1\x1a coordinator/api/v1/catalog.proto\x1a+coordinator/api/v1/provisioning_types.proto\x1a&coordinator/api/v1/scaling_types.proto\"M\n\x10\x41\x63tiveBottleneck\x12\x11\n\tsignature\x18\x01 \x01(\t\x12\x0f\n\x07subject\x18\x02 \x01(\t\x12\x15\n\rsince_unix_ms\x18\x03 \x01(\x03\"j\n\x0bRemediation\x12\x0e\n\x06\x61\x63tion\x18\x01 \x01(\t\x12\x0e\n\x06target\x18\x02 \x01(\t\x12\x13\n\x0b\x64\x65scription\x18\x03 \x01(\t\x12\x12\n\nat_unix_ms\x18\x04 \x01(\x03\x12\x12\n\nis_dry_run\x18\x05 \x01(\x08\"X\n\rSetBottleneck\x12\x11\n\tsignature\x18\x01 \x01(\t\x12\x0f\n\x07subject\x18\x02 \x01(\t\x12\x11\n\tis_active\x18\x03 \x01(\x08\x12\x10\n\x08\x65vidence\x18\x04 \x01(\t\"\x9f\x02\n\tRemediate\x12\x30\n\x0bremediation\x18\x01 \x01(\x0b\x32\x1b.coordinator.v1.Remediation\x12\x13\n\x0b\x63ooldown_ms\x18\x02 \x01(\x03\x12/\n\nscale_pool\x18\x03 \x01(\x0b\x32\x19.coordinator.v1.ScalePoolH\x00\x12;\n\x10replace_instance\x18\x04 \x01(\x0b\x32\x1f.coordinator.v1.ReplaceInstanceH\x00\x12\x1a\n\x10restart_handlers\x18\x05 \x01(\tH\x00\x12\x37\n\x0e\x63\x61\x63he_switches\x18\x06 \x01(\x0b\x32\x1d.coordinator.v1.CacheSwitchesH\x00\x42\x08\n\x06\x65\x66\x66\x65\x63tb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'coordinator.api.v1.bottleneck_types_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_ACTIVEBOTTLENECK']._serialized_start=184
-  _globals['_ACTIVEBOTTLENECK']._serialized_end=261
-  _globals['_REMEDIATION']._serialized_start=263
-  _globals['_REMEDIATION']._serialized_end=369
-  _globals['_SETBOTTLENECK']._serialized_start=371
-  _globals['_SETBOTTLENECK']._serialized_end=459
-  _globals['_REMEDIATE']._serialized_start=462
-  _globals['_REMEDIATE']._serialized_end=765
+  _globals['_ACTIVEBOTTLENECK']._serialized_start=180
+  _globals['_ACTIVEBOTTLENECK']._serialized_end=257
+  _globals['_REMEDIATION']._serialized_start=259
+  _globals['_REMEDIATION']._serialized_end=365
+  _globals['_SETBOTTLENECK']._serialized_start=367
+  _globals['_SETBOTTLENECK']._serialized_end=455
+  _globals['_REMEDIATE']._serialized_start=458
+  _globals['_REMEDIATE']._serialized_end=745
 # @@protoc_insertion_point(module_scope)

@@ -36,17 +36,17 @@ class CatalogServiceStub:
             channel: A grpc.Channel.
         """
         self.GetCatalog = channel.unary_unary(
-                '/coordinator.api.v1.CatalogService/GetCatalog',
+                '/coordinator.v1.CatalogService/GetCatalog',
                 request_serializer=coordinator_dot_api_dot_v1_dot_catalog__pb2.GetCatalogRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_catalog__pb2.GetCatalogResponse.FromString,
                 _registered_method=True)
         self.RegisterApp = channel.unary_unary(
-                '/coordinator.api.v1.CatalogService/RegisterApp',
+                '/coordinator.v1.CatalogService/RegisterApp',
                 request_serializer=coordinator_dot_api_dot_v1_dot_catalog__pb2.RegisterAppRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_catalog__pb2.RegisterAppResponse.FromString,
                 _registered_method=True)
         self.DeleteDefinitions = channel.unary_unary(
-                '/coordinator.api.v1.CatalogService/DeleteDefinitions',
+                '/coordinator.v1.CatalogService/DeleteDefinitions',
                 request_serializer=coordinator_dot_api_dot_v1_dot_catalog__pb2.DeleteDefinitionsRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_catalog__pb2.DeleteDefinitionsResponse.FromString,
                 _registered_method=True)
@@ -97,9 +97,9 @@ def add_CatalogServiceServicer_to_server(servicer, server):
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'coordinator.api.v1.CatalogService', rpc_method_handlers)
+            'coordinator.v1.CatalogService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('coordinator.api.v1.CatalogService', rpc_method_handlers)
+    server.add_registered_method_handlers('coordinator.v1.CatalogService', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
@@ -121,7 +121,7 @@ class CatalogService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.CatalogService/GetCatalog',
+            '/coordinator.v1.CatalogService/GetCatalog',
             coordinator_dot_api_dot_v1_dot_catalog__pb2.GetCatalogRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_catalog__pb2.GetCatalogResponse.FromString,
             options,
@@ -148,7 +148,7 @@ class CatalogService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.CatalogService/RegisterApp',
+            '/coordinator.v1.CatalogService/RegisterApp',
             coordinator_dot_api_dot_v1_dot_catalog__pb2.RegisterAppRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_catalog__pb2.RegisterAppResponse.FromString,
             options,
@@ -175,7 +175,7 @@ class CatalogService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.CatalogService/DeleteDefinitions',
+            '/coordinator.v1.CatalogService/DeleteDefinitions',
             coordinator_dot_api_dot_v1_dot_catalog__pb2.DeleteDefinitionsRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_catalog__pb2.DeleteDefinitionsResponse.FromString,
             options,

@@ -36,137 +36,137 @@ class ClusterServiceStub:
             channel: A grpc.Channel.
         """
         self.GetStatus = channel.unary_unary(
-                '/coordinator.api.v1.ClusterService/GetStatus',
+                '/coordinator.v1.ClusterService/GetStatus',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.GetStatusRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.GetStatusResponse.FromString,
                 _registered_method=True)
         self.ListMasters = channel.unary_unary(
-                '/coordinator.api.v1.ClusterService/ListMasters',
+                '/coordinator.v1.ClusterService/ListMasters',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.ListMastersRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.ListMastersResponse.FromString,
                 _registered_method=True)
         self.GetMaster = channel.unary_unary(
-                '/coordinator.api.v1.ClusterService/GetMaster',
+                '/coordinator.v1.ClusterService/GetMaster',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.GetMasterRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.GetMasterResponse.FromString,
                 _registered_method=True)
         self.ListNodes = channel.unary_unary(
-                '/coordinator.api.v1.ClusterService/ListNodes',
+                '/coordinator.v1.ClusterService/ListNodes',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.ListNodesRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.ListNodesResponse.FromString,
                 _registered_method=True)
         self.DrainNode = channel.unary_unary(
-                '/coordinator.api.v1.ClusterService/DrainNode',
+                '/coordinator.v1.ClusterService/DrainNode',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.DrainNodeRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.DrainNodeResponse.FromString,
                 _registered_method=True)
         self.UndrainNode = channel.unary_unary(
-                '/coordinator.api.v1.ClusterService/UndrainNode',
+                '/coordinator.v1.ClusterService/UndrainNode',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.UndrainNodeRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.UndrainNodeResponse.FromString,
                 _registered_method=True)
         self.RemoveNode = channel.unary_unary(
-                '/coordinator.api.v1.ClusterService/RemoveNode',
+                '/coordinator.v1.ClusterService/RemoveNode',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.RemoveNodeRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.RemoveNodeResponse.FromString,
                 _registered_method=True)
         self.SetNodeWeight = channel.unary_unary(
-                '/coordinator.api.v1.ClusterService/SetNodeWeight',
+                '/coordinator.v1.ClusterService/SetNodeWeight',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.SetNodeWeightRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.SetNodeWeightResponse.FromString,
                 _registered_method=True)
         self.ListShards = channel.unary_unary(
-                '/coordinator.api.v1.ClusterService/ListShards',
+                '/coordinator.v1.ClusterService/ListShards',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.ListShardsRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.ListShardsResponse.FromString,
                 _registered_method=True)
         self.LocateKeys = channel.unary_unary(
-                '/coordinator.api.v1.ClusterService/LocateKeys',
+                '/coordinator.v1.ClusterService/LocateKeys',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.LocateKeysRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.LocateKeysResponse.FromString,
                 _registered_method=True)
         self.MoveShard = channel.unary_unary(
-                '/coordinator.api.v1.ClusterService/MoveShard',
+                '/coordinator.v1.ClusterService/MoveShard',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.MoveShardRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.MoveShardResponse.FromString,
                 _registered_method=True)
         self.SplitShard = channel.unary_unary(
-                '/coordinator.api.v1.ClusterService/SplitShard',
+                '/coordinator.v1.ClusterService/SplitShard',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.SplitShardRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.SplitShardResponse.FromString,
                 _registered_method=True)
         self.MergeShards = channel.unary_unary(
-                '/coordinator.api.v1.ClusterService/MergeShards',
+                '/coordinator.v1.ClusterService/MergeShards',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.MergeShardsRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.MergeShardsResponse.FromString,
                 _registered_method=True)
         self.ReleaseShard = channel.unary_unary(
-                '/coordinator.api.v1.ClusterService/ReleaseShard',
+                '/coordinator.v1.ClusterService/ReleaseShard',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.ReleaseShardRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.ReleaseShardResponse.FromString,
                 _registered_method=True)
         self.RecoverShard = channel.unary_unary(
-                '/coordinator.api.v1.ClusterService/RecoverShard',
+                '/coordinator.v1.ClusterService/RecoverShard',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.RecoverShardRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.RecoverShardResponse.FromString,
                 _registered_method=True)
         self.DiscardCopies = channel.unary_unary(
-                '/coordinator.api.v1.ClusterService/DiscardCopies',
+                '/coordinator.v1.ClusterService/DiscardCopies',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.DiscardCopiesRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.DiscardCopiesResponse.FromString,
                 _registered_method=True)
         self.PlanRebalance = channel.unary_unary(
-                '/coordinator.api.v1.ClusterService/PlanRebalance',
+                '/coordinator.v1.ClusterService/PlanRebalance',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.PlanRebalanceRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.PlanRebalanceResponse.FromString,
                 _registered_method=True)
         self.FinishRestore = channel.unary_unary(
-                '/coordinator.api.v1.ClusterService/FinishRestore',
+                '/coordinator.v1.ClusterService/FinishRestore',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.FinishRestoreRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.FinishRestoreResponse.FromString,
                 _registered_method=True)
         self.ChangeSettings = channel.unary_unary(
-                '/coordinator.api.v1.ClusterService/ChangeSettings',
+                '/coordinator.v1.ClusterService/ChangeSettings',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.ChangeSettingsRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.ChangeSettingsResponse.FromString,
                 _registered_method=True)
         self.ListMoves = channel.unary_unary(
-                '/coordinator.api.v1.ClusterService/ListMoves',
+                '/coordinator.v1.ClusterService/ListMoves',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.ListMovesRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.ListMovesResponse.FromString,
                 _registered_method=True)
         self.AbortMove = channel.unary_unary(
-                '/coordinator.api.v1.ClusterService/AbortMove',
+                '/coordinator.v1.ClusterService/AbortMove',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.AbortMoveRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.AbortMoveResponse.FromString,
                 _registered_method=True)
         self.StreamEvents = channel.unary_stream(
-                '/coordinator.api.v1.ClusterService/StreamEvents',
+                '/coordinator.v1.ClusterService/StreamEvents',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.StreamEventsRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.StreamEventsResponse.FromString,
                 _registered_method=True)
         self.TransferLeadership = channel.unary_unary(
-                '/coordinator.api.v1.ClusterService/TransferLeadership',
+                '/coordinator.v1.ClusterService/TransferLeadership',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.TransferLeadershipRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.TransferLeadershipResponse.FromString,
                 _registered_method=True)
         self.ReplaceMaster = channel.unary_unary(
-                '/coordinator.api.v1.ClusterService/ReplaceMaster',
+                '/coordinator.v1.ClusterService/ReplaceMaster',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.ReplaceMasterRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.ReplaceMasterResponse.FromString,
                 _registered_method=True)
         self.AddMaster = channel.unary_unary(
-                '/coordinator.api.v1.ClusterService/AddMaster',
+                '/coordinator.v1.ClusterService/AddMaster',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.AddMasterRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.AddMasterResponse.FromString,
                 _registered_method=True)
         self.RemoveMaster = channel.unary_unary(
-                '/coordinator.api.v1.ClusterService/RemoveMaster',
+                '/coordinator.v1.ClusterService/RemoveMaster',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.RemoveMasterRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.RemoveMasterResponse.FromString,
                 _registered_method=True)
         self.Backup = channel.unary_stream(
-                '/coordinator.api.v1.ClusterService/Backup',
+                '/coordinator.v1.ClusterService/Backup',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.BackupRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.BackupResponse.FromString,
                 _registered_method=True)
@@ -505,9 +505,9 @@ def add_ClusterServiceServicer_to_server(servicer, server):
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'coordinator.api.v1.ClusterService', rpc_method_handlers)
+            'coordinator.v1.ClusterService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('coordinator.api.v1.ClusterService', rpc_method_handlers)
+    server.add_registered_method_handlers('coordinator.v1.ClusterService', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
@@ -529,7 +529,7 @@ class ClusterService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ClusterService/GetStatus',
+            '/coordinator.v1.ClusterService/GetStatus',
             coordinator_dot_api_dot_v1_dot_cluster__pb2.GetStatusRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cluster__pb2.GetStatusResponse.FromString,
             options,
@@ -556,7 +556,7 @@ class ClusterService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ClusterService/ListMasters',
+            '/coordinator.v1.ClusterService/ListMasters',
             coordinator_dot_api_dot_v1_dot_cluster__pb2.ListMastersRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cluster__pb2.ListMastersResponse.FromString,
             options,
@@ -583,7 +583,7 @@ class ClusterService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ClusterService/GetMaster',
+            '/coordinator.v1.ClusterService/GetMaster',
             coordinator_dot_api_dot_v1_dot_cluster__pb2.GetMasterRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cluster__pb2.GetMasterResponse.FromString,
             options,
@@ -610,7 +610,7 @@ class ClusterService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ClusterService/ListNodes',
+            '/coordinator.v1.ClusterService/ListNodes',
             coordinator_dot_api_dot_v1_dot_cluster__pb2.ListNodesRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cluster__pb2.ListNodesResponse.FromString,
             options,
@@ -637,7 +637,7 @@ class ClusterService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ClusterService/DrainNode',
+            '/coordinator.v1.ClusterService/DrainNode',
             coordinator_dot_api_dot_v1_dot_cluster__pb2.DrainNodeRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cluster__pb2.DrainNodeResponse.FromString,
             options,
@@ -664,7 +664,7 @@ class ClusterService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ClusterService/UndrainNode',
+            '/coordinator.v1.ClusterService/UndrainNode',
             coordinator_dot_api_dot_v1_dot_cluster__pb2.UndrainNodeRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cluster__pb2.UndrainNodeResponse.FromString,
             options,
@@ -691,7 +691,7 @@ class ClusterService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ClusterService/RemoveNode',
+            '/coordinator.v1.ClusterService/RemoveNode',
             coordinator_dot_api_dot_v1_dot_cluster__pb2.RemoveNodeRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cluster__pb2.RemoveNodeResponse.FromString,
             options,
@@ -718,7 +718,7 @@ class ClusterService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ClusterService/SetNodeWeight',
+            '/coordinator.v1.ClusterService/SetNodeWeight',
             coordinator_dot_api_dot_v1_dot_cluster__pb2.SetNodeWeightRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cluster__pb2.SetNodeWeightResponse.FromString,
             options,
@@ -745,7 +745,7 @@ class ClusterService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ClusterService/ListShards',
+            '/coordinator.v1.ClusterService/ListShards',
             coordinator_dot_api_dot_v1_dot_cluster__pb2.ListShardsRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cluster__pb2.ListShardsResponse.FromString,
             options,
@@ -772,7 +772,7 @@ class ClusterService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ClusterService/LocateKeys',
+            '/coordinator.v1.ClusterService/LocateKeys',
             coordinator_dot_api_dot_v1_dot_cluster__pb2.LocateKeysRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cluster__pb2.LocateKeysResponse.FromString,
             options,
@@ -799,7 +799,7 @@ class ClusterService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ClusterService/MoveShard',
+            '/coordinator.v1.ClusterService/MoveShard',
             coordinator_dot_api_dot_v1_dot_cluster__pb2.MoveShardRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cluster__pb2.MoveShardResponse.FromString,
             options,
@@ -826,7 +826,7 @@ class ClusterService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ClusterService/SplitShard',
+            '/coordinator.v1.ClusterService/SplitShard',
             coordinator_dot_api_dot_v1_dot_cluster__pb2.SplitShardRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cluster__pb2.SplitShardResponse.FromString,
             options,
@@ -853,7 +853,7 @@ class ClusterService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ClusterService/MergeShards',
+            '/coordinator.v1.ClusterService/MergeShards',
             coordinator_dot_api_dot_v1_dot_cluster__pb2.MergeShardsRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cluster__pb2.MergeShardsResponse.FromString,
             options,
@@ -880,7 +880,7 @@ class ClusterService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ClusterService/ReleaseShard',
+            '/coordinator.v1.ClusterService/ReleaseShard',
             coordinator_dot_api_dot_v1_dot_cluster__pb2.ReleaseShardRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cluster__pb2.ReleaseShardResponse.FromString,
             options,
@@ -907,7 +907,7 @@ class ClusterService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ClusterService/RecoverShard',
+            '/coordinator.v1.ClusterService/RecoverShard',
             coordinator_dot_api_dot_v1_dot_cluster__pb2.RecoverShardRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cluster__pb2.RecoverShardResponse.FromString,
             options,
@@ -934,7 +934,7 @@ class ClusterService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ClusterService/DiscardCopies',
+            '/coordinator.v1.ClusterService/DiscardCopies',
             coordinator_dot_api_dot_v1_dot_cluster__pb2.DiscardCopiesRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cluster__pb2.DiscardCopiesResponse.FromString,
             options,
@@ -961,7 +961,7 @@ class ClusterService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ClusterService/PlanRebalance',
+            '/coordinator.v1.ClusterService/PlanRebalance',
             coordinator_dot_api_dot_v1_dot_cluster__pb2.PlanRebalanceRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cluster__pb2.PlanRebalanceResponse.FromString,
             options,
@@ -988,7 +988,7 @@ class ClusterService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ClusterService/FinishRestore',
+            '/coordinator.v1.ClusterService/FinishRestore',
             coordinator_dot_api_dot_v1_dot_cluster__pb2.FinishRestoreRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cluster__pb2.FinishRestoreResponse.FromString,
             options,
@@ -1015,7 +1015,7 @@ class ClusterService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ClusterService/ChangeSettings',
+            '/coordinator.v1.ClusterService/ChangeSettings',
             coordinator_dot_api_dot_v1_dot_cluster__pb2.ChangeSettingsRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cluster__pb2.ChangeSettingsResponse.FromString,
             options,
@@ -1042,7 +1042,7 @@ class ClusterService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ClusterService/ListMoves',
+            '/coordinator.v1.ClusterService/ListMoves',
             coordinator_dot_api_dot_v1_dot_cluster__pb2.ListMovesRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cluster__pb2.ListMovesResponse.FromString,
             options,
@@ -1069,7 +1069,7 @@ class ClusterService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ClusterService/AbortMove',
+            '/coordinator.v1.ClusterService/AbortMove',
             coordinator_dot_api_dot_v1_dot_cluster__pb2.AbortMoveRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cluster__pb2.AbortMoveResponse.FromString,
             options,
@@ -1096,7 +1096,7 @@ class ClusterService:
         return grpc.experimental.unary_stream(
             request,
             target,
-            '/coordinator.api.v1.ClusterService/StreamEvents',
+            '/coordinator.v1.ClusterService/StreamEvents',
             coordinator_dot_api_dot_v1_dot_cluster__pb2.StreamEventsRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cluster__pb2.StreamEventsResponse.FromString,
             options,
@@ -1123,7 +1123,7 @@ class ClusterService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ClusterService/TransferLeadership',
+            '/coordinator.v1.ClusterService/TransferLeadership',
             coordinator_dot_api_dot_v1_dot_cluster__pb2.TransferLeadershipRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cluster__pb2.TransferLeadershipResponse.FromString,
             options,
@@ -1150,7 +1150,7 @@ class ClusterService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ClusterService/ReplaceMaster',
+            '/coordinator.v1.ClusterService/ReplaceMaster',
             coordinator_dot_api_dot_v1_dot_cluster__pb2.ReplaceMasterRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cluster__pb2.ReplaceMasterResponse.FromString,
             options,
@@ -1177,7 +1177,7 @@ class ClusterService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ClusterService/AddMaster',
+            '/coordinator.v1.ClusterService/AddMaster',
             coordinator_dot_api_dot_v1_dot_cluster__pb2.AddMasterRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cluster__pb2.AddMasterResponse.FromString,
             options,
@@ -1204,7 +1204,7 @@ class ClusterService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ClusterService/RemoveMaster',
+            '/coordinator.v1.ClusterService/RemoveMaster',
             coordinator_dot_api_dot_v1_dot_cluster__pb2.RemoveMasterRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cluster__pb2.RemoveMasterResponse.FromString,
             options,
@@ -1231,7 +1231,7 @@ class ClusterService:
         return grpc.experimental.unary_stream(
             request,
             target,
-            '/coordinator.api.v1.ClusterService/Backup',
+            '/coordinator.v1.ClusterService/Backup',
             coordinator_dot_api_dot_v1_dot_cluster__pb2.BackupRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cluster__pb2.BackupResponse.FromString,
             options,
@@ -1256,7 +1256,7 @@ class BatchServiceStub:
             channel: A grpc.Channel.
         """
         self.CallBatch = channel.unary_unary(
-                '/coordinator.api.v1.BatchService/CallBatch',
+                '/coordinator.v1.BatchService/CallBatch',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.CallBatchRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.CallBatchResponse.FromString,
                 _registered_method=True)
@@ -1283,9 +1283,9 @@ def add_BatchServiceServicer_to_server(servicer, server):
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'coordinator.api.v1.BatchService', rpc_method_handlers)
+            'coordinator.v1.BatchService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('coordinator.api.v1.BatchService', rpc_method_handlers)
+    server.add_registered_method_handlers('coordinator.v1.BatchService', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
@@ -1307,7 +1307,7 @@ class BatchService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.BatchService/CallBatch',
+            '/coordinator.v1.BatchService/CallBatch',
             coordinator_dot_api_dot_v1_dot_cluster__pb2.CallBatchRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cluster__pb2.CallBatchResponse.FromString,
             options,

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n#coordinator/api/v1/connection.proto\x12\x12\x63oordinator.api.v1\"\x89\x01\n\x0e\x43onnectionInfo\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x63\x63ount\x18\x02 \x01(\t\x12\x0e\n\x06scopes\x18\x03 \x03(\t\x12\x19\n\x11\x63onnected_unix_ms\x18\x04 \x01(\x03\x12\x19\n\x11refreshed_unix_ms\x18\x05 \x01(\x03\x12\x12\n\nis_expired\x18\x06 \x01(\x08\"\x83\x01\n\rConnectionRow\x12\x10\n\x08revision\x18\x01 \x01(\t\x12-\n\x05grant\x18\x02 \x01(\x0b\x32\x1e.coordinator.api.v1.OAuthGrant\x12\x31\n\x05links\x18\x03 \x03(\x0b\x32\".coordinator.api.v1.ConnectionLink\"\x96\x02\n\nOAuthGrant\x12\x30\n\x04info\x18\x01 \x01(\x0b\x32\".coordinator.api.v1.ConnectionInfo\x12/\n\x06\x63lient\x18\x02 \x01(\x0b\x32\x1f.coordinator.api.v1.OAuthClient\x12\x14\n\x0c\x61\x63\x63\x65ss_token\x18\x03 \x01(\t\x12\x15\n\rrefresh_token\x18\x04 \x01(\t\x12\x10\n\x08token_id\x18\x05 \x01(\t\x12\x17\n\x0frefresh_unix_ms\x18\x06 \x01(\x03\x12\x17\n\x0f\x65xpires_unix_ms\x18\x07 \x01(\x03\x12\x34\n\nrevocation\x18\x08 \x01(\x0b\x32 .coordinator.api.v1.OAuthRequest\"\xaf\x01\n\x0bOAuthClient\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0e\n\x06secret\x18\x02 \x01(\t\x12\x13\n\x0b\x61uth_method\x18\x03 \x01(\t\x12\x15\n\rauthorize_url\x18\x05 \x01(\t\x12\x11\n\ttoken_url\x18\x06 \x01(\t\x12\x12\n\nrevoke_url\x18\x07 \x01(\t\x12\x0e\n\x06scopes\x18\x08 \x03(\t\x12\x10\n\x08resource\x18\t \x01(\t\x12\x0f\n\x07mcp_url\x18\n \x01(\t\"\x99\x01\n\x0cOAuthRequest\x12\x0b\n\x03url\x18\x01 \x01(\t\x12>\n\x07headers\x18\x02 \x03(\x0b\x32-.coordinator.api.v1.OAuthRequest.HeadersEntry\x12\x0c\n\x04\x62ody\x18\x03 \x01(\t\x1a.\n\x0cHeadersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xe3\x02\n\x0e\x43onnectionLink\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04turn\x18\x02 \x01(\t\x12\r\n\x05state\x18\x03 \x01(\t\x12\x15\n\rcode_verifier\x18\x04 \x01(\t\x12/\n\x06\x63lient\x18\x05 \x01(\x0b\x32\x1f.coordinator.api.v1.OAuthClient\x12\x17\n\x0f\x63reated_unix_ms\x18\x06 \x01(\x03\x12;\n\x08response\x18\x07 \x01(\x0b\x32).coordinator.api.v1.AuthorizationResponse\x12\x19\n\x11\x63onfirmation_code\x18\x08 \x01(\t\x12\x33\n\x0bunconfirmed\x18\t \x01(\x0b\x32\x1e.coordinator.api.v1.OAuthGrant\x12\x0f\n\x07\x66\x61ilure\x18\n \x01(\t\x12\x13\n\x0bwrong_codes\x18\x0b \x01(\r\x12\x14\n\x0cis_confirmed\x18\x0c \x01(\x08\"4\n\x15\x41uthorizationResponse\x12\x0c\n\x04\x63ode\x18\x01 \x01(\t\x12\r\n\x05\x65rror\x18\x02 \x01(\t\"j\n\x0f\x43onnectionWrite\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x19\n\x11\x65xpected_revision\x18\x02 \x01(\t\x12.\n\x03row\x18\x03 \x01(\x0b\x32!.coordinator.api.v1.ConnectionRowb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n#coordinator/api/v1/connection.proto\x12\x0e\x63oordinator.v1\"\x89\x01\n\x0e\x43onnectionInfo\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x63\x63ount\x18\x02 \x01(\t\x12\x0e\n\x06scopes\x18\x03 \x03(\t\x12\x19\n\x11\x63onnected_unix_ms\x18\x04 \x01(\x03\x12\x19\n\x11refreshed_unix_ms\x18\x05 \x01(\x03\x12\x12\n\nis_expired\x18\x06 \x01(\x08\"{\n\rConnectionRow\x12\x10\n\x08revision\x18\x01 \x01(\t\x12)\n\x05grant\x18\x02 \x01(\x0b\x32\x1a.coordinator.v1.OAuthGrant\x12-\n\x05links\x18\x03 \x03(\x0b\x32\x1e.coordinator.v1.ConnectionLink\"\x8a\x02\n\nOAuthGrant\x12,\n\x04info\x18\x01 \x01(\x0b\x32\x1e.coordinator.v1.ConnectionInfo\x12+\n\x06\x63lient\x18\x02 \x01(\x0b\x32\x1b.coordinator.v1.OAuthClient\x12\x14\n\x0c\x61\x63\x63\x65ss_token\x18\x03 \x01(\t\x12\x15\n\rrefresh_token\x18\x04 \x01(\t\x12\x10\n\x08token_id\x18\x05 \x01(\t\x12\x17\n\x0frefresh_unix_ms\x18\x06 \x01(\x03\x12\x17\n\x0f\x65xpires_unix_ms\x18\x07 \x01(\x03\x12\x30\n\nrevocation\x18\x08 \x01(\x0b\x32\x1c.coordinator.v1.OAuthRequest\"\xaf\x01\n\x0bOAuthClient\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0e\n\x06secret\x18\x02 \x01(\t\x12\x13\n\x0b\x61uth_method\x18\x03 \x01(\t\x12\x15\n\rauthorize_url\x18\x04 \x01(\t\x12\x11\n\ttoken_url\x18\x05 \x01(\t\x12\x12\n\nrevoke_url\x18\x06 \x01(\t\x12\x0e\n\x06scopes\x18\x07 \x03(\t\x12\x10\n\x08resource\x18\x08 \x01(\t\x12\x0f\n\x07mcp_url\x18\t \x01(\t\"\x95\x01\n\x0cOAuthRequest\x12\x0b\n\x03url\x18\x01 \x01(\t\x12:\n\x07headers\x18\x02 \x03(\x0b\x32).coordinator.v1.OAuthRequest.HeadersEntry\x12\x0c\n\x04\x62ody\x18\x03 \x01(\t\x1a.\n\x0cHeadersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xd7\x02\n\x0e\x43onnectionLink\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04turn\x18\x02 \x01(\t\x12\r\n\x05state\x18\x03 \x01(\t\x12\x15\n\rcode_verifier\x18\x04 \x01(\t\x12+\n\x06\x63lient\x18\x05 \x01(\x0b\x32\x1b.coordinator.v1.OAuthClient\x12\x17\n\x0f\x63reated_unix_ms\x18\x06 \x01(\x03\x12\x37\n\x08response\x18\x07 \x01(\x0b\x32%.coordinator.v1.AuthorizationResponse\x12\x19\n\x11\x63onfirmation_code\x18\x08 \x01(\t\x12/\n\x0bunconfirmed\x18\t \x01(\x0b\x32\x1a.coordinator.v1.OAuthGrant\x12\x0f\n\x07\x66\x61ilure\x18\n \x01(\t\x12\x13\n\x0bwrong_codes\x18\x0b \x01(\r\x12\x14\n\x0cis_confirmed\x18\x0c \x01(\x08\"4\n\x15\x41uthorizationResponse\x12\x0c\n\x04\x63ode\x18\x01 \x01(\t\x12\r\n\x05\x65rror\x18\x02 \x01(\t\"f\n\x0f\x43onnectionWrite\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x19\n\x11\x65xpected_revision\x18\x02 \x01(\t\x12*\n\x03row\x18\x03 \x01(\x0b\x32\x1d.coordinator.v1.ConnectionRowb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,22 +33,22 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_OAUTHREQUEST_HEADERSENTRY']._loaded_options = None
   _globals['_OAUTHREQUEST_HEADERSENTRY']._serialized_options = b'8\001'
-  _globals['_CONNECTIONINFO']._serialized_start=60
-  _globals['_CONNECTIONINFO']._serialized_end=197
-  _globals['_CONNECTIONROW']._serialized_start=200
-  _globals['_CONNECTIONROW']._serialized_end=331
-  _globals['_OAUTHGRANT']._serialized_start=334
-  _globals['_OAUTHGRANT']._serialized_end=612
-  _globals['_OAUTHCLIENT']._serialized_start=615
-  _globals['_OAUTHCLIENT']._serialized_end=790
-  _globals['_OAUTHREQUEST']._serialized_start=793
-  _globals['_OAUTHREQUEST']._serialized_end=946
-  _globals['_OAUTHREQUEST_HEADERSENTRY']._serialized_start=900
-  _globals['_OAUTHREQUEST_HEADERSENTRY']._serialized_end=946
-  _globals['_CONNECTIONLINK']._serialized_start=949
-  _globals['_CONNECTIONLINK']._serialized_end=1304
-  _globals['_AUTHORIZATIONRESPONSE']._serialized_start=1306
-  _globals['_AUTHORIZATIONRESPONSE']._serialized_end=1358
-  _globals['_CONNECTIONWRITE']._serialized_start=1360
-  _globals['_CONNECTIONWRITE']._serialized_end=1466
+  _globals['_CONNECTIONINFO']._serialized_start=56
+  _globals['_CONNECTIONINFO']._serialized_end=193
+  _globals['_CONNECTIONROW']._serialized_start=195
+  _globals['_CONNECTIONROW']._serialized_end=318
+  _globals['_OAUTHGRANT']._serialized_start=321
+  _globals['_OAUTHGRANT']._serialized_end=587
+  _globals['_OAUTHCLIENT']._serialized_start=590
+  _globals['_OAUTHCLIENT']._serialized_end=765
+  _globals['_OAUTHREQUEST']._serialized_start=768
+  _globals['_OAUTHREQUEST']._serialized_end=917
+  _globals['_OAUTHREQUEST_HEADERSENTRY']._serialized_start=871
+  _globals['_OAUTHREQUEST_HEADERSENTRY']._serialized_end=917
+  _globals['_CONNECTIONLINK']._serialized_start=920
+  _globals['_CONNECTIONLINK']._serialized_end=1263
+  _globals['_AUTHORIZATIONRESPONSE']._serialized_start=1265
+  _globals['_AUTHORIZATIONRESPONSE']._serialized_end=1317
+  _globals['_CONNECTIONWRITE']._serialized_start=1319
+  _globals['_CONNECTIONWRITE']._serialized_end=1421
 # @@protoc_insertion_point(module_scope)

@@ -36,37 +36,37 @@ class CronServiceStub:
             channel: A grpc.Channel.
         """
         self.ListJobs = channel.unary_unary(
-                '/coordinator.api.v1.CronService/ListJobs',
+                '/coordinator.v1.CronService/ListJobs',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cron__pb2.ListJobsRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cron__pb2.ListJobsResponse.FromString,
                 _registered_method=True)
         self.ApplyJobs = channel.unary_unary(
-                '/coordinator.api.v1.CronService/ApplyJobs',
+                '/coordinator.v1.CronService/ApplyJobs',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cron__pb2.ApplyJobsRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cron__pb2.ApplyJobsResponse.FromString,
                 _registered_method=True)
         self.DeleteJob = channel.unary_unary(
-                '/coordinator.api.v1.CronService/DeleteJob',
+                '/coordinator.v1.CronService/DeleteJob',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cron__pb2.DeleteJobRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cron__pb2.DeleteJobResponse.FromString,
                 _registered_method=True)
         self.SetJobPaused = channel.unary_unary(
-                '/coordinator.api.v1.CronService/SetJobPaused',
+                '/coordinator.v1.CronService/SetJobPaused',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cron__pb2.SetJobPausedRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cron__pb2.SetJobPausedResponse.FromString,
                 _registered_method=True)
         self.TriggerJob = channel.unary_unary(
-                '/coordinator.api.v1.CronService/TriggerJob',
+                '/coordinator.v1.CronService/TriggerJob',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cron__pb2.TriggerJobRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cron__pb2.TriggerJobResponse.FromString,
                 _registered_method=True)
         self.CancelLaunches = channel.unary_unary(
-                '/coordinator.api.v1.CronService/CancelLaunches',
+                '/coordinator.v1.CronService/CancelLaunches',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cron__pb2.CancelLaunchesRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cron__pb2.CancelLaunchesResponse.FromString,
                 _registered_method=True)
         self.ListLaunches = channel.unary_unary(
-                '/coordinator.api.v1.CronService/ListLaunches',
+                '/coordinator.v1.CronService/ListLaunches',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cron__pb2.ListLaunchesRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cron__pb2.ListLaunchesResponse.FromString,
                 _registered_method=True)
@@ -165,9 +165,9 @@ def add_CronServiceServicer_to_server(servicer, server):
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'coordinator.api.v1.CronService', rpc_method_handlers)
+            'coordinator.v1.CronService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('coordinator.api.v1.CronService', rpc_method_handlers)
+    server.add_registered_method_handlers('coordinator.v1.CronService', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
@@ -189,7 +189,7 @@ class CronService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.CronService/ListJobs',
+            '/coordinator.v1.CronService/ListJobs',
             coordinator_dot_api_dot_v1_dot_cron__pb2.ListJobsRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cron__pb2.ListJobsResponse.FromString,
             options,
@@ -216,7 +216,7 @@ class CronService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.CronService/ApplyJobs',
+            '/coordinator.v1.CronService/ApplyJobs',
             coordinator_dot_api_dot_v1_dot_cron__pb2.ApplyJobsRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cron__pb2.ApplyJobsResponse.FromString,
             options,
@@ -243,7 +243,7 @@ class CronService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.CronService/DeleteJob',
+            '/coordinator.v1.CronService/DeleteJob',
             coordinator_dot_api_dot_v1_dot_cron__pb2.DeleteJobRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cron__pb2.DeleteJobResponse.FromString,
             options,
@@ -270,7 +270,7 @@ class CronService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.CronService/SetJobPaused',
+            '/coordinator.v1.CronService/SetJobPaused',
             coordinator_dot_api_dot_v1_dot_cron__pb2.SetJobPausedRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cron__pb2.SetJobPausedResponse.FromString,
             options,
@@ -297,7 +297,7 @@ class CronService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.CronService/TriggerJob',
+            '/coordinator.v1.CronService/TriggerJob',
             coordinator_dot_api_dot_v1_dot_cron__pb2.TriggerJobRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cron__pb2.TriggerJobResponse.FromString,
             options,
@@ -324,7 +324,7 @@ class CronService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.CronService/CancelLaunches',
+            '/coordinator.v1.CronService/CancelLaunches',
             coordinator_dot_api_dot_v1_dot_cron__pb2.CancelLaunchesRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cron__pb2.CancelLaunchesResponse.FromString,
             options,
@@ -351,7 +351,7 @@ class CronService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.CronService/ListLaunches',
+            '/coordinator.v1.CronService/ListLaunches',
             coordinator_dot_api_dot_v1_dot_cron__pb2.ListLaunchesRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cron__pb2.ListLaunchesResponse.FromString,
             options,

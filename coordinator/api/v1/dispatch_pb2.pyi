@@ -49,7 +49,7 @@ class _ThrottleScopeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Throttl
     """Not throttled."""
     THROTTLE_SCOPE_USER: _ThrottleScope.ValueType  # 1
     """Those with the same user, name and class."""
-    THROTTLE_SCOPE_INSTANCE: _ThrottleScope.ValueType  # 3
+    THROTTLE_SCOPE_INSTANCE: _ThrottleScope.ValueType  # 2
     """None: only this instance is full. The task keeps its place in the queue."""
 
 class ThrottleScope(_ThrottleScope, metaclass=_ThrottleScopeEnumTypeWrapper):
@@ -59,7 +59,7 @@ THROTTLE_SCOPE_UNSPECIFIED: ThrottleScope.ValueType  # 0
 """Not throttled."""
 THROTTLE_SCOPE_USER: ThrottleScope.ValueType  # 1
 """Those with the same user, name and class."""
-THROTTLE_SCOPE_INSTANCE: ThrottleScope.ValueType  # 3
+THROTTLE_SCOPE_INSTANCE: ThrottleScope.ValueType  # 2
 """None: only this instance is full. The task keeps its place in the queue."""
 Global___ThrottleScope: _TypeAlias = ThrottleScope  # noqa: Y015
 

@@ -36,17 +36,17 @@ class DispatchServiceStub:
             channel: A grpc.Channel.
         """
         self.Attach = channel.stream_stream(
-                '/coordinator.api.v1.DispatchService/Attach',
+                '/coordinator.v1.DispatchService/Attach',
                 request_serializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.InstanceFrame.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.DispatcherFrame.FromString,
                 _registered_method=True)
         self.Deliver = channel.unary_unary(
-                '/coordinator.api.v1.DispatchService/Deliver',
+                '/coordinator.v1.DispatchService/Deliver',
                 request_serializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.DeliverRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.DeliverResponse.FromString,
                 _registered_method=True)
         self.GetTaskStatuses = channel.unary_unary(
-                '/coordinator.api.v1.DispatchService/GetTaskStatuses',
+                '/coordinator.v1.DispatchService/GetTaskStatuses',
                 request_serializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetTaskStatusesRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetTaskStatusesResponse.FromString,
                 _registered_method=True)
@@ -97,9 +97,9 @@ def add_DispatchServiceServicer_to_server(servicer, server):
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'coordinator.api.v1.DispatchService', rpc_method_handlers)
+            'coordinator.v1.DispatchService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('coordinator.api.v1.DispatchService', rpc_method_handlers)
+    server.add_registered_method_handlers('coordinator.v1.DispatchService', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
@@ -121,7 +121,7 @@ class DispatchService:
         return grpc.experimental.stream_stream(
             request_iterator,
             target,
-            '/coordinator.api.v1.DispatchService/Attach',
+            '/coordinator.v1.DispatchService/Attach',
             coordinator_dot_api_dot_v1_dot_dispatch__pb2.InstanceFrame.SerializeToString,
             coordinator_dot_api_dot_v1_dot_dispatch__pb2.DispatcherFrame.FromString,
             options,
@@ -148,7 +148,7 @@ class DispatchService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.DispatchService/Deliver',
+            '/coordinator.v1.DispatchService/Deliver',
             coordinator_dot_api_dot_v1_dot_dispatch__pb2.DeliverRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_dispatch__pb2.DeliverResponse.FromString,
             options,
@@ -175,7 +175,7 @@ class DispatchService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.DispatchService/GetTaskStatuses',
+            '/coordinator.v1.DispatchService/GetTaskStatuses',
             coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetTaskStatusesRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetTaskStatusesResponse.FromString,
             options,

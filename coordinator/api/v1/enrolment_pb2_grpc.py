@@ -36,27 +36,27 @@ class EnrolmentServiceStub:
             channel: A grpc.Channel.
         """
         self.CreateJoinToken = channel.unary_unary(
-                '/coordinator.api.v1.EnrolmentService/CreateJoinToken',
+                '/coordinator.v1.EnrolmentService/CreateJoinToken',
                 request_serializer=coordinator_dot_api_dot_v1_dot_enrolment__pb2.CreateJoinTokenRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_enrolment__pb2.CreateJoinTokenResponse.FromString,
                 _registered_method=True)
         self.ListJoinTokens = channel.unary_unary(
-                '/coordinator.api.v1.EnrolmentService/ListJoinTokens',
+                '/coordinator.v1.EnrolmentService/ListJoinTokens',
                 request_serializer=coordinator_dot_api_dot_v1_dot_enrolment__pb2.ListJoinTokensRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_enrolment__pb2.ListJoinTokensResponse.FromString,
                 _registered_method=True)
         self.RevokeJoinToken = channel.unary_unary(
-                '/coordinator.api.v1.EnrolmentService/RevokeJoinToken',
+                '/coordinator.v1.EnrolmentService/RevokeJoinToken',
                 request_serializer=coordinator_dot_api_dot_v1_dot_enrolment__pb2.RevokeJoinTokenRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_enrolment__pb2.RevokeJoinTokenResponse.FromString,
                 _registered_method=True)
         self.GetWorkerConfig = channel.unary_unary(
-                '/coordinator.api.v1.EnrolmentService/GetWorkerConfig',
+                '/coordinator.v1.EnrolmentService/GetWorkerConfig',
                 request_serializer=coordinator_dot_api_dot_v1_dot_enrolment__pb2.GetWorkerConfigRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_enrolment__pb2.GetWorkerConfigResponse.FromString,
                 _registered_method=True)
         self.ExportMasterFiles = channel.unary_unary(
-                '/coordinator.api.v1.EnrolmentService/ExportMasterFiles',
+                '/coordinator.v1.EnrolmentService/ExportMasterFiles',
                 request_serializer=coordinator_dot_api_dot_v1_dot_enrolment__pb2.ExportMasterFilesRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_enrolment__pb2.ExportMasterFilesResponse.FromString,
                 _registered_method=True)
@@ -131,9 +131,9 @@ def add_EnrolmentServiceServicer_to_server(servicer, server):
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'coordinator.api.v1.EnrolmentService', rpc_method_handlers)
+            'coordinator.v1.EnrolmentService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('coordinator.api.v1.EnrolmentService', rpc_method_handlers)
+    server.add_registered_method_handlers('coordinator.v1.EnrolmentService', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
@@ -155,7 +155,7 @@ class EnrolmentService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.EnrolmentService/CreateJoinToken',
+            '/coordinator.v1.EnrolmentService/CreateJoinToken',
             coordinator_dot_api_dot_v1_dot_enrolment__pb2.CreateJoinTokenRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_enrolment__pb2.CreateJoinTokenResponse.FromString,
             options,
@@ -182,7 +182,7 @@ class EnrolmentService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.EnrolmentService/ListJoinTokens',
+            '/coordinator.v1.EnrolmentService/ListJoinTokens',
             coordinator_dot_api_dot_v1_dot_enrolment__pb2.ListJoinTokensRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_enrolment__pb2.ListJoinTokensResponse.FromString,
             options,
@@ -209,7 +209,7 @@ class EnrolmentService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.EnrolmentService/RevokeJoinToken',
+            '/coordinator.v1.EnrolmentService/RevokeJoinToken',
             coordinator_dot_api_dot_v1_dot_enrolment__pb2.RevokeJoinTokenRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_enrolment__pb2.RevokeJoinTokenResponse.FromString,
             options,
@@ -236,7 +236,7 @@ class EnrolmentService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.EnrolmentService/GetWorkerConfig',
+            '/coordinator.v1.EnrolmentService/GetWorkerConfig',
             coordinator_dot_api_dot_v1_dot_enrolment__pb2.GetWorkerConfigRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_enrolment__pb2.GetWorkerConfigResponse.FromString,
             options,
@@ -263,7 +263,7 @@ class EnrolmentService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.EnrolmentService/ExportMasterFiles',
+            '/coordinator.v1.EnrolmentService/ExportMasterFiles',
             coordinator_dot_api_dot_v1_dot_enrolment__pb2.ExportMasterFilesRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_enrolment__pb2.ExportMasterFilesResponse.FromString,
             options,

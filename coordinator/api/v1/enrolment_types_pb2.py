@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n(coordinator/api/v1/enrolment_types.proto\x12\x12\x63oordinator.api.v1\"\xc2\x01\n\x0fJoinTokenRecord\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\npublic_key\x18\x02 \x01(\x0c\x12\x0f\n\x07node_id\x18\x03 \x01(\t\x12\x11\n\tuses_left\x18\x04 \x01(\r\x12\x17\n\x0f\x65xpires_unix_ms\x18\x05 \x01(\x03\x12;\n\x0b\x63onstraints\x18\x92\x04 \x01(\x0b\x32%.coordinator.api.v1.WorkerConstraints\x12\x15\n\radmits_master\x18Q \x01(\x08\"\x92\x01\n\tEnrolment\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x10\n\x08key_hash\x18\x02 \x01(\x0c\x12\x10\n\x08token_id\x18\x03 \x01(\t\x12\x13\n\nis_revoked\x18\xe6\x01 \x01(\x08\x12;\n\x0b\x63onstraints\x18\x92\x04 \x01(\x0b\x32%.coordinator.api.v1.WorkerConstraints\"\xa7\x01\n\x0f\x43reateJoinToken\x12\x12\n\npublic_key\x18\x01 \x01(\x0c\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x0c\n\x04uses\x18\x03 \x01(\r\x12\r\n\x05ttl_s\x18\x04 \x01(\x01\x12;\n\x0b\x63onstraints\x18\x92\x04 \x01(\x0b\x32%.coordinator.api.v1.WorkerConstraints\x12\x15\n\radmits_master\x18Q \x01(\x08\"\x1d\n\x0fRevokeJoinToken\x12\n\n\x02id\x18\x01 \x01(\t\"\x80\x02\n\x11WorkerConstraints\x12\x14\n\x0cholds_shards\x18\x01 \x01(\x08\x12\r\n\x05pools\x18\x02 \x03(\t\x12\x41\n\x06labels\x18\x03 \x03(\x0b\x32\x31.coordinator.api.v1.WorkerConstraints.LabelsEntry\x12\x0e\n\x06weight\x18\x04 \x01(\x01\x12\x0c\n\x04zone\x18\x05 \x01(\t\x12\x11\n\tdedicated\x18\x06 \x01(\x08\x12\x10\n\x07gateway\x18\xce\x04 \x01(\x08\x12\x11\n\tomits_app\x18\x07 \x01(\x08\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n(coordinator/api/v1/enrolment_types.proto\x12\x0e\x63oordinator.v1\"\xbd\x01\n\x0fJoinTokenRecord\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\npublic_key\x18\x02 \x01(\x0c\x12\x0f\n\x07node_id\x18\x03 \x01(\t\x12\x11\n\tuses_left\x18\x04 \x01(\r\x12\x17\n\x0f\x65xpires_unix_ms\x18\x05 \x01(\x03\x12\x36\n\x0b\x63onstraints\x18\x06 \x01(\x0b\x32!.coordinator.v1.WorkerConstraints\x12\x15\n\radmits_master\x18\x07 \x01(\x08\"\x8c\x01\n\tEnrolment\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x10\n\x08key_hash\x18\x02 \x01(\x0c\x12\x10\n\x08token_id\x18\x03 \x01(\t\x12\x12\n\nis_revoked\x18\x04 \x01(\x08\x12\x36\n\x0b\x63onstraints\x18\x05 \x01(\x0b\x32!.coordinator.v1.WorkerConstraints\"\xa2\x01\n\x0f\x43reateJoinToken\x12\x12\n\npublic_key\x18\x01 \x01(\x0c\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x0c\n\x04uses\x18\x03 \x01(\r\x12\r\n\x05ttl_s\x18\x04 \x01(\x01\x12\x36\n\x0b\x63onstraints\x18\x05 \x01(\x0b\x32!.coordinator.v1.WorkerConstraints\x12\x15\n\radmits_master\x18\x06 \x01(\x08\"\x1d\n\x0fRevokeJoinToken\x12\n\n\x02id\x18\x01 \x01(\t\"\xfb\x01\n\x11WorkerConstraints\x12\x14\n\x0cholds_shards\x18\x01 \x01(\x08\x12\r\n\x05pools\x18\x02 \x03(\t\x12=\n\x06labels\x18\x03 \x03(\x0b\x32-.coordinator.v1.WorkerConstraints.LabelsEntry\x12\x0e\n\x06weight\x18\x04 \x01(\x01\x12\x0c\n\x04zone\x18\x05 \x01(\t\x12\x11\n\tdedicated\x18\x06 \x01(\x08\x12\x0f\n\x07gateway\x18\x07 \x01(\x08\x12\x11\n\tomits_app\x18\x08 \x01(\x08\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,16 +33,16 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_WORKERCONSTRAINTS_LABELSENTRY']._loaded_options = None
   _globals['_WORKERCONSTRAINTS_LABELSENTRY']._serialized_options = b'8\001'
-  _globals['_JOINTOKENRECORD']._serialized_start=65
-  _globals['_JOINTOKENRECORD']._serialized_end=259
-  _globals['_ENROLMENT']._serialized_start=262
-  _globals['_ENROLMENT']._serialized_end=408
-  _globals['_CREATEJOINTOKEN']._serialized_start=411
-  _globals['_CREATEJOINTOKEN']._serialized_end=578
-  _globals['_REVOKEJOINTOKEN']._serialized_start=580
-  _globals['_REVOKEJOINTOKEN']._serialized_end=609
-  _globals['_WORKERCONSTRAINTS']._serialized_start=612
-  _globals['_WORKERCONSTRAINTS']._serialized_end=868
-  _globals['_WORKERCONSTRAINTS_LABELSENTRY']._serialized_start=823
-  _globals['_WORKERCONSTRAINTS_LABELSENTRY']._serialized_end=868
+  _globals['_JOINTOKENRECORD']._serialized_start=61
+  _globals['_JOINTOKENRECORD']._serialized_end=250
+  _globals['_ENROLMENT']._serialized_start=253
+  _globals['_ENROLMENT']._serialized_end=393
+  _globals['_CREATEJOINTOKEN']._serialized_start=396
+  _globals['_CREATEJOINTOKEN']._serialized_end=558
+  _globals['_REVOKEJOINTOKEN']._serialized_start=560
+  _globals['_REVOKEJOINTOKEN']._serialized_end=589
+  _globals['_WORKERCONSTRAINTS']._serialized_start=592
+  _globals['_WORKERCONSTRAINTS']._serialized_end=843
+  _globals['_WORKERCONSTRAINTS_LABELSENTRY']._serialized_start=798
+  _globals['_WORKERCONSTRAINTS_LABELSENTRY']._serialized_end=843
 # @@protoc_insertion_point(module_scope)

@@ -24,31 +24,31 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1d\x63oordinator/api/v1/keys.proto\x12\x12\x63oordinator.api.v1\"-\n\x17RotateSecretsKeyRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\".\n\x18RotateSecretsKeyResponse\x12\x12\n\nkey_number\x18\x01 \x01(\r\"\x17\n\x15GetClusterKeysRequest\"k\n\x16GetClusterKeysResponse\x12-\n\x04keys\x18\x01 \x01(\x0b\x32\x1f.coordinator.api.v1.ClusterKeys\x12\x0e\n\x06\x64igest\x18\x02 \x01(\x0c\x12\x12\n\ncluster_id\x18\x03 \x01(\t\"~\n\x0b\x43lusterKeys\x12\x13\n\x0btask_id_key\x18\x01 \x01(\x0c\x12\x30\n\ngrant_keys\x18\x02 \x03(\x0b\x32\x1c.coordinator.api.v1.GrantKey\x12\x12\n\nis_exposed\x18\x03 \x01(\x08\x12\x14\n\x0csecrets_keys\x18\x04 \x03(\x0c\"O\n\x08GrantKey\x12\x0e\n\x06secret\x18\x01 \x01(\x0c\x12\x1a\n\x12signs_from_unix_ms\x18\x02 \x01(\x03\x12\x17\n\x0f\x65xpires_unix_ms\x18\x03 \x01(\x03\"Q\n\x11UpdateClusterKeys\x12\x13\n\x0btask_id_key\x18\x01 \x01(\x0c\x12\x11\n\tgrant_key\x18\x02 \x01(\x0c\x12\x14\n\x0cgrant_ttl_ms\x18\x03 \x01(\x03\"\x1f\n\rAddSecretsKey\x12\x0e\n\x06secret\x18\x01 \x01(\x0c\"\x8a\x01\n\x05Grant\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0f\n\x07task_id\x18\x02 \x01(\t\x12\x11\n\ttask_name\x18\x03 \x01(\t\x12\x0c\n\x04pool\x18\x07 \x01(\t\x12\x13\n\x0binstance_id\x18\x04 \x01(\t\x12\x17\n\x0f\x65xpires_unix_ms\x18\x05 \x01(\x03\x12\x13\n\ngeneration\x18\xbc\x05 \x01(\x04\x32\xe4\x01\n\nKeyService\x12g\n\x0eGetClusterKeys\x12).coordinator.api.v1.GetClusterKeysRequest\x1a*.coordinator.api.v1.GetClusterKeysResponse\x12m\n\x10RotateSecretsKey\x12+.coordinator.api.v1.RotateSecretsKeyRequest\x1a,.coordinator.api.v1.RotateSecretsKeyResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1d\x63oordinator/api/v1/keys.proto\x12\x0e\x63oordinator.v1\"-\n\x17RotateSecretsKeyRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\".\n\x18RotateSecretsKeyResponse\x12\x12\n\nkey_number\x18\x01 \x01(\r\"\x17\n\x15GetClusterKeysRequest\"g\n\x16GetClusterKeysResponse\x12)\n\x04keys\x18\x01 \x01(\x0b\x32\x1b.coordinator.v1.ClusterKeys\x12\x0e\n\x06\x64igest\x18\x02 \x01(\x0c\x12\x12\n\ncluster_id\x18\x03 \x01(\t\"z\n\x0b\x43lusterKeys\x12\x13\n\x0btask_id_key\x18\x01 \x01(\x0c\x12,\n\ngrant_keys\x18\x02 \x03(\x0b\x32\x18.coordinator.v1.GrantKey\x12\x12\n\nis_exposed\x18\x03 \x01(\x08\x12\x14\n\x0csecrets_keys\x18\x04 \x03(\x0c\"O\n\x08GrantKey\x12\x0e\n\x06secret\x18\x01 \x01(\x0c\x12\x1a\n\x12signs_from_unix_ms\x18\x02 \x01(\x03\x12\x17\n\x0f\x65xpires_unix_ms\x18\x03 \x01(\x03\"Q\n\x11UpdateClusterKeys\x12\x13\n\x0btask_id_key\x18\x01 \x01(\x0c\x12\x11\n\tgrant_key\x18\x02 \x01(\x0c\x12\x14\n\x0cgrant_ttl_ms\x18\x03 \x01(\x03\"\x1f\n\rAddSecretsKey\x12\x0e\n\x06secret\x18\x01 \x01(\x0c\"\x89\x01\n\x05Grant\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0f\n\x07task_id\x18\x02 \x01(\t\x12\x11\n\ttask_name\x18\x03 \x01(\t\x12\x0c\n\x04pool\x18\x04 \x01(\t\x12\x13\n\x0binstance_id\x18\x05 \x01(\t\x12\x17\n\x0f\x65xpires_unix_ms\x18\x06 \x01(\x03\x12\x12\n\ngeneration\x18\x07 \x01(\x04\x32\xd4\x01\n\nKeyService\x12_\n\x0eGetClusterKeys\x12%.coordinator.v1.GetClusterKeysRequest\x1a&.coordinator.v1.GetClusterKeysResponse\x12\x65\n\x10RotateSecretsKey\x12\'.coordinator.v1.RotateSecretsKeyRequest\x1a(.coordinator.v1.RotateSecretsKeyResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'coordinator.api.v1.keys_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_ROTATESECRETSKEYREQUEST']._serialized_start=53
-  _globals['_ROTATESECRETSKEYREQUEST']._serialized_end=98
-  _globals['_ROTATESECRETSKEYRESPONSE']._serialized_start=100
-  _globals['_ROTATESECRETSKEYRESPONSE']._serialized_end=146
-  _globals['_GETCLUSTERKEYSREQUEST']._serialized_start=148
-  _globals['_GETCLUSTERKEYSREQUEST']._serialized_end=171
-  _globals['_GETCLUSTERKEYSRESPONSE']._serialized_start=173
-  _globals['_GETCLUSTERKEYSRESPONSE']._serialized_end=280
-  _globals['_CLUSTERKEYS']._serialized_start=282
-  _globals['_CLUSTERKEYS']._serialized_end=408
-  _globals['_GRANTKEY']._serialized_start=410
-  _globals['_GRANTKEY']._serialized_end=489
-  _globals['_UPDATECLUSTERKEYS']._serialized_start=491
-  _globals['_UPDATECLUSTERKEYS']._serialized_end=572
-  _globals['_ADDSECRETSKEY']._serialized_start=574
-  _globals['_ADDSECRETSKEY']._serialized_end=605
-  _globals['_GRANT']._serialized_start=608
-  _globals['_GRANT']._serialized_end=746
-  _globals['_KEYSERVICE']._serialized_start=749
-  _globals['_KEYSERVICE']._serialized_end=977
+  _globals['_ROTATESECRETSKEYREQUEST']._serialized_start=49
+  _globals['_ROTATESECRETSKEYREQUEST']._serialized_end=94
+  _globals['_ROTATESECRETSKEYRESPONSE']._serialized_start=96
+  _globals['_ROTATESECRETSKEYRESPONSE']._serialized_end=142
+  _globals['_GETCLUSTERKEYSREQUEST']._serialized_start=144
+  _globals['_GETCLUSTERKEYSREQUEST']._serialized_end=167
+  _globals['_GETCLUSTERKEYSRESPONSE']._serialized_start=169
+  _globals['_GETCLUSTERKEYSRESPONSE']._serialized_end=272
+  _globals['_CLUSTERKEYS']._serialized_start=274
+  _globals['_CLUSTERKEYS']._serialized_end=396
+  _globals['_GRANTKEY']._serialized_start=398
+  _globals['_GRANTKEY']._serialized_end=477
+  _globals['_UPDATECLUSTERKEYS']._serialized_start=479
+  _globals['_UPDATECLUSTERKEYS']._serialized_end=560
+  _globals['_ADDSECRETSKEY']._serialized_start=562
+  _globals['_ADDSECRETSKEY']._serialized_end=593
+  _globals['_GRANT']._serialized_start=596
+  _globals['_GRANT']._serialized_end=733
+  _globals['_KEYSERVICE']._serialized_start=736
+  _globals['_KEYSERVICE']._serialized_end=948
 # @@protoc_insertion_point(module_scope)

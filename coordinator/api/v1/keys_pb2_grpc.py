@@ -36,12 +36,12 @@ class KeyServiceStub:
             channel: A grpc.Channel.
         """
         self.GetClusterKeys = channel.unary_unary(
-                '/coordinator.api.v1.KeyService/GetClusterKeys',
+                '/coordinator.v1.KeyService/GetClusterKeys',
                 request_serializer=coordinator_dot_api_dot_v1_dot_keys__pb2.GetClusterKeysRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_keys__pb2.GetClusterKeysResponse.FromString,
                 _registered_method=True)
         self.RotateSecretsKey = channel.unary_unary(
-                '/coordinator.api.v1.KeyService/RotateSecretsKey',
+                '/coordinator.v1.KeyService/RotateSecretsKey',
                 request_serializer=coordinator_dot_api_dot_v1_dot_keys__pb2.RotateSecretsKeyRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_keys__pb2.RotateSecretsKeyResponse.FromString,
                 _registered_method=True)
@@ -80,9 +80,9 @@ def add_KeyServiceServicer_to_server(servicer, server):
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'coordinator.api.v1.KeyService', rpc_method_handlers)
+            'coordinator.v1.KeyService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('coordinator.api.v1.KeyService', rpc_method_handlers)
+    server.add_registered_method_handlers('coordinator.v1.KeyService', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
@@ -104,7 +104,7 @@ class KeyService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.KeyService/GetClusterKeys',
+            '/coordinator.v1.KeyService/GetClusterKeys',
             coordinator_dot_api_dot_v1_dot_keys__pb2.GetClusterKeysRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_keys__pb2.GetClusterKeysResponse.FromString,
             options,
@@ -131,7 +131,7 @@ class KeyService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.KeyService/RotateSecretsKey',
+            '/coordinator.v1.KeyService/RotateSecretsKey',
             coordinator_dot_api_dot_v1_dot_keys__pb2.RotateSecretsKeyRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_keys__pb2.RotateSecretsKeyResponse.FromString,
             options,

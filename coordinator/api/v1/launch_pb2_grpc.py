@@ -36,7 +36,7 @@ class LaunchServiceStub:
             channel: A grpc.Channel.
         """
         self.ReadOutput = channel.unary_stream(
-                '/coordinator.api.v1.LaunchService/ReadOutput',
+                '/coordinator.v1.LaunchService/ReadOutput',
                 request_serializer=coordinator_dot_api_dot_v1_dot_launch__pb2.ReadOutputRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_launch__pb2.ReadOutputResponse.FromString,
                 _registered_method=True)
@@ -63,9 +63,9 @@ def add_LaunchServiceServicer_to_server(servicer, server):
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'coordinator.api.v1.LaunchService', rpc_method_handlers)
+            'coordinator.v1.LaunchService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('coordinator.api.v1.LaunchService', rpc_method_handlers)
+    server.add_registered_method_handlers('coordinator.v1.LaunchService', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
@@ -87,7 +87,7 @@ class LaunchService:
         return grpc.experimental.unary_stream(
             request,
             target,
-            '/coordinator.api.v1.LaunchService/ReadOutput',
+            '/coordinator.v1.LaunchService/ReadOutput',
             coordinator_dot_api_dot_v1_dot_launch__pb2.ReadOutputRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_launch__pb2.ReadOutputResponse.FromString,
             options,

@@ -36,12 +36,12 @@ class LinkServiceStub:
             channel: A grpc.Channel.
         """
         self.GetPeerAddress = channel.unary_unary(
-                '/coordinator.api.v1.LinkService/GetPeerAddress',
+                '/coordinator.v1.LinkService/GetPeerAddress',
                 request_serializer=coordinator_dot_api_dot_v1_dot_link__pb2.GetPeerAddressRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_link__pb2.GetPeerAddressResponse.FromString,
                 _registered_method=True)
         self.Relay = channel.stream_stream(
-                '/coordinator.api.v1.LinkService/Relay',
+                '/coordinator.v1.LinkService/Relay',
                 request_serializer=coordinator_dot_api_dot_v1_dot_link__pb2.RelayRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_link__pb2.RelayResponse.FromString,
                 _registered_method=True)
@@ -80,9 +80,9 @@ def add_LinkServiceServicer_to_server(servicer, server):
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'coordinator.api.v1.LinkService', rpc_method_handlers)
+            'coordinator.v1.LinkService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('coordinator.api.v1.LinkService', rpc_method_handlers)
+    server.add_registered_method_handlers('coordinator.v1.LinkService', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
@@ -104,7 +104,7 @@ class LinkService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.LinkService/GetPeerAddress',
+            '/coordinator.v1.LinkService/GetPeerAddress',
             coordinator_dot_api_dot_v1_dot_link__pb2.GetPeerAddressRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_link__pb2.GetPeerAddressResponse.FromString,
             options,
@@ -131,7 +131,7 @@ class LinkService:
         return grpc.experimental.stream_stream(
             request_iterator,
             target,
-            '/coordinator.api.v1.LinkService/Relay',
+            '/coordinator.v1.LinkService/Relay',
             coordinator_dot_api_dot_v1_dot_link__pb2.RelayRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_link__pb2.RelayResponse.FromString,
             options,

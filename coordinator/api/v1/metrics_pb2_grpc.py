@@ -36,47 +36,47 @@ class MetricsServiceStub:
             channel: A grpc.Channel.
         """
         self.GetMetrics = channel.unary_unary(
-                '/coordinator.api.v1.MetricsService/GetMetrics',
+                '/coordinator.v1.MetricsService/GetMetrics',
                 request_serializer=coordinator_dot_api_dot_v1_dot_metrics__pb2.GetMetricsRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_metrics__pb2.GetMetricsResponse.FromString,
                 _registered_method=True)
         self.QueryMetrics = channel.unary_unary(
-                '/coordinator.api.v1.MetricsService/QueryMetrics',
+                '/coordinator.v1.MetricsService/QueryMetrics',
                 request_serializer=coordinator_dot_api_dot_v1_dot_metrics__pb2.QueryMetricsRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_metrics__pb2.QueryMetricsResponse.FromString,
                 _registered_method=True)
         self.GetLatency = channel.unary_unary(
-                '/coordinator.api.v1.MetricsService/GetLatency',
+                '/coordinator.v1.MetricsService/GetLatency',
                 request_serializer=coordinator_dot_api_dot_v1_dot_metrics__pb2.GetLatencyRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_metrics__pb2.GetLatencyResponse.FromString,
                 _registered_method=True)
         self.GetAvailability = channel.unary_unary(
-                '/coordinator.api.v1.MetricsService/GetAvailability',
+                '/coordinator.v1.MetricsService/GetAvailability',
                 request_serializer=coordinator_dot_api_dot_v1_dot_metrics__pb2.GetAvailabilityRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_metrics__pb2.GetAvailabilityResponse.FromString,
                 _registered_method=True)
         self.GetHistogramChanges = channel.unary_unary(
-                '/coordinator.api.v1.MetricsService/GetHistogramChanges',
+                '/coordinator.v1.MetricsService/GetHistogramChanges',
                 request_serializer=coordinator_dot_api_dot_v1_dot_metrics__pb2.GetHistogramChangesRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_metrics__pb2.GetHistogramChangesResponse.FromString,
                 _registered_method=True)
         self.GetCapacity = channel.unary_unary(
-                '/coordinator.api.v1.MetricsService/GetCapacity',
+                '/coordinator.v1.MetricsService/GetCapacity',
                 request_serializer=coordinator_dot_api_dot_v1_dot_metrics__pb2.GetCapacityRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_metrics__pb2.GetCapacityResponse.FromString,
                 _registered_method=True)
         self.PlanCapacity = channel.unary_unary(
-                '/coordinator.api.v1.MetricsService/PlanCapacity',
+                '/coordinator.v1.MetricsService/PlanCapacity',
                 request_serializer=coordinator_dot_api_dot_v1_dot_metrics__pb2.PlanCapacityRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_metrics__pb2.PlanCapacityResponse.FromString,
                 _registered_method=True)
         self.GetLatestFrames = channel.unary_unary(
-                '/coordinator.api.v1.MetricsService/GetLatestFrames',
+                '/coordinator.v1.MetricsService/GetLatestFrames',
                 request_serializer=coordinator_dot_api_dot_v1_dot_metrics__pb2.GetLatestFramesRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_metrics__pb2.GetLatestFramesResponse.FromString,
                 _registered_method=True)
         self.GetStoredFrames = channel.unary_unary(
-                '/coordinator.api.v1.MetricsService/GetStoredFrames',
+                '/coordinator.v1.MetricsService/GetStoredFrames',
                 request_serializer=coordinator_dot_api_dot_v1_dot_metrics__pb2.GetStoredFramesRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_metrics__pb2.GetStoredFramesResponse.FromString,
                 _registered_method=True)
@@ -199,9 +199,9 @@ def add_MetricsServiceServicer_to_server(servicer, server):
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'coordinator.api.v1.MetricsService', rpc_method_handlers)
+            'coordinator.v1.MetricsService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('coordinator.api.v1.MetricsService', rpc_method_handlers)
+    server.add_registered_method_handlers('coordinator.v1.MetricsService', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
@@ -223,7 +223,7 @@ class MetricsService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.MetricsService/GetMetrics',
+            '/coordinator.v1.MetricsService/GetMetrics',
             coordinator_dot_api_dot_v1_dot_metrics__pb2.GetMetricsRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_metrics__pb2.GetMetricsResponse.FromString,
             options,
@@ -250,7 +250,7 @@ class MetricsService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.MetricsService/QueryMetrics',
+            '/coordinator.v1.MetricsService/QueryMetrics',
             coordinator_dot_api_dot_v1_dot_metrics__pb2.QueryMetricsRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_metrics__pb2.QueryMetricsResponse.FromString,
             options,
@@ -277,7 +277,7 @@ class MetricsService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.MetricsService/GetLatency',
+            '/coordinator.v1.MetricsService/GetLatency',
             coordinator_dot_api_dot_v1_dot_metrics__pb2.GetLatencyRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_metrics__pb2.GetLatencyResponse.FromString,
             options,
@@ -304,7 +304,7 @@ class MetricsService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.MetricsService/GetAvailability',
+            '/coordinator.v1.MetricsService/GetAvailability',
             coordinator_dot_api_dot_v1_dot_metrics__pb2.GetAvailabilityRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_metrics__pb2.GetAvailabilityResponse.FromString,
             options,
@@ -331,7 +331,7 @@ class MetricsService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.MetricsService/GetHistogramChanges',
+            '/coordinator.v1.MetricsService/GetHistogramChanges',
             coordinator_dot_api_dot_v1_dot_metrics__pb2.GetHistogramChangesRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_metrics__pb2.GetHistogramChangesResponse.FromString,
             options,
@@ -358,7 +358,7 @@ class MetricsService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.MetricsService/GetCapacity',
+            '/coordinator.v1.MetricsService/GetCapacity',
             coordinator_dot_api_dot_v1_dot_metrics__pb2.GetCapacityRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_metrics__pb2.GetCapacityResponse.FromString,
             options,
@@ -385,7 +385,7 @@ class MetricsService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.MetricsService/PlanCapacity',
+            '/coordinator.v1.MetricsService/PlanCapacity',
             coordinator_dot_api_dot_v1_dot_metrics__pb2.PlanCapacityRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_metrics__pb2.PlanCapacityResponse.FromString,
             options,
@@ -412,7 +412,7 @@ class MetricsService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.MetricsService/GetLatestFrames',
+            '/coordinator.v1.MetricsService/GetLatestFrames',
             coordinator_dot_api_dot_v1_dot_metrics__pb2.GetLatestFramesRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_metrics__pb2.GetLatestFramesResponse.FromString,
             options,
@@ -439,7 +439,7 @@ class MetricsService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.MetricsService/GetStoredFrames',
+            '/coordinator.v1.MetricsService/GetStoredFrames',
             coordinator_dot_api_dot_v1_dot_metrics__pb2.GetStoredFramesRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_metrics__pb2.GetStoredFramesResponse.FromString,
             options,

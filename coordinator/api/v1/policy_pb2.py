@@ -24,23 +24,23 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1f\x63oordinator/api/v1/policy.proto\x12\x12\x63oordinator.api.v1\"F\n\rAppliedPolicy\x12\x10\n\x08revision\x18\x01 \x01(\x04\x12\x0c\n\x04toml\x18\x02 \x01(\t\x12\x15\n\rremoved_pools\x18\x03 \x03(\t\"\x12\n\x10GetPolicyRequest\"_\n\x11GetPolicyResponse\x12\x32\n\x07\x61pplied\x18\x01 \x01(\x0b\x32!.coordinator.api.v1.AppliedPolicy\x12\x16\n\x0e\x65\x66\x66\x65\x63tive_toml\x18\x02 \x01(\t\"Y\n\x10SetPolicyRequest\x12\x31\n\x06policy\x18\x01 \x01(\x0b\x32!.coordinator.api.v1.AppliedPolicy\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"\x13\n\x11SetPolicyResponse2\xc3\x01\n\rPolicyService\x12X\n\tGetPolicy\x12$.coordinator.api.v1.GetPolicyRequest\x1a%.coordinator.api.v1.GetPolicyResponse\x12X\n\tSetPolicy\x12$.coordinator.api.v1.SetPolicyRequest\x1a%.coordinator.api.v1.SetPolicyResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1f\x63oordinator/api/v1/policy.proto\x12\x0e\x63oordinator.v1\"F\n\rAppliedPolicy\x12\x10\n\x08revision\x18\x01 \x01(\x04\x12\x0c\n\x04toml\x18\x02 \x01(\t\x12\x15\n\rremoved_pools\x18\x03 \x03(\t\"\x12\n\x10GetPolicyRequest\"[\n\x11GetPolicyResponse\x12.\n\x07\x61pplied\x18\x01 \x01(\x0b\x32\x1d.coordinator.v1.AppliedPolicy\x12\x16\n\x0e\x65\x66\x66\x65\x63tive_toml\x18\x02 \x01(\t\"U\n\x10SetPolicyRequest\x12-\n\x06policy\x18\x01 \x01(\x0b\x32\x1d.coordinator.v1.AppliedPolicy\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"\x13\n\x11SetPolicyResponse2\xb3\x01\n\rPolicyService\x12P\n\tGetPolicy\x12 .coordinator.v1.GetPolicyRequest\x1a!.coordinator.v1.GetPolicyResponse\x12P\n\tSetPolicy\x12 .coordinator.v1.SetPolicyRequest\x1a!.coordinator.v1.SetPolicyResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'coordinator.api.v1.policy_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_APPLIEDPOLICY']._serialized_start=55
-  _globals['_APPLIEDPOLICY']._serialized_end=125
-  _globals['_GETPOLICYREQUEST']._serialized_start=127
-  _globals['_GETPOLICYREQUEST']._serialized_end=145
-  _globals['_GETPOLICYRESPONSE']._serialized_start=147
-  _globals['_GETPOLICYRESPONSE']._serialized_end=242
-  _globals['_SETPOLICYREQUEST']._serialized_start=244
-  _globals['_SETPOLICYREQUEST']._serialized_end=333
-  _globals['_SETPOLICYRESPONSE']._serialized_start=335
-  _globals['_SETPOLICYRESPONSE']._serialized_end=354
-  _globals['_POLICYSERVICE']._serialized_start=357
-  _globals['_POLICYSERVICE']._serialized_end=552
+  _globals['_APPLIEDPOLICY']._serialized_start=51
+  _globals['_APPLIEDPOLICY']._serialized_end=121
+  _globals['_GETPOLICYREQUEST']._serialized_start=123
+  _globals['_GETPOLICYREQUEST']._serialized_end=141
+  _globals['_GETPOLICYRESPONSE']._serialized_start=143
+  _globals['_GETPOLICYRESPONSE']._serialized_end=234
+  _globals['_SETPOLICYREQUEST']._serialized_start=236
+  _globals['_SETPOLICYREQUEST']._serialized_end=321
+  _globals['_SETPOLICYRESPONSE']._serialized_start=323
+  _globals['_SETPOLICYRESPONSE']._serialized_end=342
+  _globals['_POLICYSERVICE']._serialized_start=345
+  _globals['_POLICYSERVICE']._serialized_end=524
 # @@protoc_insertion_point(module_scope)

@@ -36,12 +36,12 @@ class PolicyServiceStub:
             channel: A grpc.Channel.
         """
         self.GetPolicy = channel.unary_unary(
-                '/coordinator.api.v1.PolicyService/GetPolicy',
+                '/coordinator.v1.PolicyService/GetPolicy',
                 request_serializer=coordinator_dot_api_dot_v1_dot_policy__pb2.GetPolicyRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_policy__pb2.GetPolicyResponse.FromString,
                 _registered_method=True)
         self.SetPolicy = channel.unary_unary(
-                '/coordinator.api.v1.PolicyService/SetPolicy',
+                '/coordinator.v1.PolicyService/SetPolicy',
                 request_serializer=coordinator_dot_api_dot_v1_dot_policy__pb2.SetPolicyRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_policy__pb2.SetPolicyResponse.FromString,
                 _registered_method=True)
@@ -80,9 +80,9 @@ def add_PolicyServiceServicer_to_server(servicer, server):
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'coordinator.api.v1.PolicyService', rpc_method_handlers)
+            'coordinator.v1.PolicyService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('coordinator.api.v1.PolicyService', rpc_method_handlers)
+    server.add_registered_method_handlers('coordinator.v1.PolicyService', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
@@ -104,7 +104,7 @@ class PolicyService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.PolicyService/GetPolicy',
+            '/coordinator.v1.PolicyService/GetPolicy',
             coordinator_dot_api_dot_v1_dot_policy__pb2.GetPolicyRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_policy__pb2.GetPolicyResponse.FromString,
             options,
@@ -131,7 +131,7 @@ class PolicyService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.PolicyService/SetPolicy',
+            '/coordinator.v1.PolicyService/SetPolicy',
             coordinator_dot_api_dot_v1_dot_policy__pb2.SetPolicyRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_policy__pb2.SetPolicyResponse.FromString,
             options,

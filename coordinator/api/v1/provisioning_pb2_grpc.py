@@ -36,12 +36,12 @@ class ProvisioningServiceStub:
             channel: A grpc.Channel.
         """
         self.ListManagedInstances = channel.unary_unary(
-                '/coordinator.api.v1.ProvisioningService/ListManagedInstances',
+                '/coordinator.v1.ProvisioningService/ListManagedInstances',
                 request_serializer=coordinator_dot_api_dot_v1_dot_provisioning__pb2.ListManagedInstancesRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_provisioning__pb2.ListManagedInstancesResponse.FromString,
                 _registered_method=True)
         self.ReplaceInstance = channel.unary_unary(
-                '/coordinator.api.v1.ProvisioningService/ReplaceInstance',
+                '/coordinator.v1.ProvisioningService/ReplaceInstance',
                 request_serializer=coordinator_dot_api_dot_v1_dot_provisioning__pb2.ReplaceInstanceRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_provisioning__pb2.ReplaceInstanceResponse.FromString,
                 _registered_method=True)
@@ -80,9 +80,9 @@ def add_ProvisioningServiceServicer_to_server(servicer, server):
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'coordinator.api.v1.ProvisioningService', rpc_method_handlers)
+            'coordinator.v1.ProvisioningService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('coordinator.api.v1.ProvisioningService', rpc_method_handlers)
+    server.add_registered_method_handlers('coordinator.v1.ProvisioningService', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
@@ -104,7 +104,7 @@ class ProvisioningService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ProvisioningService/ListManagedInstances',
+            '/coordinator.v1.ProvisioningService/ListManagedInstances',
             coordinator_dot_api_dot_v1_dot_provisioning__pb2.ListManagedInstancesRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_provisioning__pb2.ListManagedInstancesResponse.FromString,
             options,
@@ -131,7 +131,7 @@ class ProvisioningService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ProvisioningService/ReplaceInstance',
+            '/coordinator.v1.ProvisioningService/ReplaceInstance',
             coordinator_dot_api_dot_v1_dot_provisioning__pb2.ReplaceInstanceRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_provisioning__pb2.ReplaceInstanceResponse.FromString,
             options,

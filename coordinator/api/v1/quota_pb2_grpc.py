@@ -36,12 +36,12 @@ class QuotaPolicyServiceStub:
             channel: A grpc.Channel.
         """
         self.GetQuotaPolicy = channel.unary_unary(
-                '/coordinator.api.v1.QuotaPolicyService/GetQuotaPolicy',
+                '/coordinator.v1.QuotaPolicyService/GetQuotaPolicy',
                 request_serializer=coordinator_dot_api_dot_v1_dot_quota__pb2.GetQuotaPolicyRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_quota__pb2.GetQuotaPolicyResponse.FromString,
                 _registered_method=True)
         self.SetQuota = channel.unary_unary(
-                '/coordinator.api.v1.QuotaPolicyService/SetQuota',
+                '/coordinator.v1.QuotaPolicyService/SetQuota',
                 request_serializer=coordinator_dot_api_dot_v1_dot_quota__pb2.SetQuotaRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_quota__pb2.SetQuotaResponse.FromString,
                 _registered_method=True)
@@ -80,9 +80,9 @@ def add_QuotaPolicyServiceServicer_to_server(servicer, server):
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'coordinator.api.v1.QuotaPolicyService', rpc_method_handlers)
+            'coordinator.v1.QuotaPolicyService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('coordinator.api.v1.QuotaPolicyService', rpc_method_handlers)
+    server.add_registered_method_handlers('coordinator.v1.QuotaPolicyService', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
@@ -104,7 +104,7 @@ class QuotaPolicyService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.QuotaPolicyService/GetQuotaPolicy',
+            '/coordinator.v1.QuotaPolicyService/GetQuotaPolicy',
             coordinator_dot_api_dot_v1_dot_quota__pb2.GetQuotaPolicyRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_quota__pb2.GetQuotaPolicyResponse.FromString,
             options,
@@ -131,7 +131,7 @@ class QuotaPolicyService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.QuotaPolicyService/SetQuota',
+            '/coordinator.v1.QuotaPolicyService/SetQuota',
             coordinator_dot_api_dot_v1_dot_quota__pb2.SetQuotaRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_quota__pb2.SetQuotaResponse.FromString,
             options,
@@ -157,22 +157,22 @@ class QuotaServiceStub:
             channel: A grpc.Channel.
         """
         self.ApplyQuota = channel.unary_unary(
-                '/coordinator.api.v1.QuotaService/ApplyQuota',
+                '/coordinator.v1.QuotaService/ApplyQuota',
                 request_serializer=coordinator_dot_api_dot_v1_dot_quota__pb2.ApplyQuotaRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_quota__pb2.ApplyQuotaResponse.FromString,
                 _registered_method=True)
         self.GetQuotaUsage = channel.unary_unary(
-                '/coordinator.api.v1.QuotaService/GetQuotaUsage',
+                '/coordinator.v1.QuotaService/GetQuotaUsage',
                 request_serializer=coordinator_dot_api_dot_v1_dot_quota__pb2.GetQuotaUsageRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_quota__pb2.GetQuotaUsageResponse.FromString,
                 _registered_method=True)
         self.GetUsageHistory = channel.unary_unary(
-                '/coordinator.api.v1.QuotaService/GetUsageHistory',
+                '/coordinator.v1.QuotaService/GetUsageHistory',
                 request_serializer=coordinator_dot_api_dot_v1_dot_quota__pb2.GetUsageHistoryRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_quota__pb2.GetUsageHistoryResponse.FromString,
                 _registered_method=True)
         self.EraseUsageHistory = channel.unary_unary(
-                '/coordinator.api.v1.QuotaService/EraseUsageHistory',
+                '/coordinator.v1.QuotaService/EraseUsageHistory',
                 request_serializer=coordinator_dot_api_dot_v1_dot_quota__pb2.EraseUsageHistoryRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_quota__pb2.EraseUsageHistoryResponse.FromString,
                 _registered_method=True)
@@ -236,9 +236,9 @@ def add_QuotaServiceServicer_to_server(servicer, server):
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'coordinator.api.v1.QuotaService', rpc_method_handlers)
+            'coordinator.v1.QuotaService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('coordinator.api.v1.QuotaService', rpc_method_handlers)
+    server.add_registered_method_handlers('coordinator.v1.QuotaService', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
@@ -261,7 +261,7 @@ class QuotaService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.QuotaService/ApplyQuota',
+            '/coordinator.v1.QuotaService/ApplyQuota',
             coordinator_dot_api_dot_v1_dot_quota__pb2.ApplyQuotaRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_quota__pb2.ApplyQuotaResponse.FromString,
             options,
@@ -288,7 +288,7 @@ class QuotaService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.QuotaService/GetQuotaUsage',
+            '/coordinator.v1.QuotaService/GetQuotaUsage',
             coordinator_dot_api_dot_v1_dot_quota__pb2.GetQuotaUsageRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_quota__pb2.GetQuotaUsageResponse.FromString,
             options,
@@ -315,7 +315,7 @@ class QuotaService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.QuotaService/GetUsageHistory',
+            '/coordinator.v1.QuotaService/GetUsageHistory',
             coordinator_dot_api_dot_v1_dot_quota__pb2.GetUsageHistoryRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_quota__pb2.GetUsageHistoryResponse.FromString,
             options,
@@ -342,7 +342,7 @@ class QuotaService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.QuotaService/EraseUsageHistory',
+            '/coordinator.v1.QuotaService/EraseUsageHistory',
             coordinator_dot_api_dot_v1_dot_quota__pb2.EraseUsageHistoryRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_quota__pb2.EraseUsageHistoryResponse.FromString,
             options,

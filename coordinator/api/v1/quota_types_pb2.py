@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$coordinator/api/v1/quota_types.proto\x12\x12\x63oordinator.api.v1\"\xc4\x01\n\tQuotaRule\x12\r\n\x05scope\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x39\n\x06limits\x18\x03 \x03(\x0b\x32).coordinator.api.v1.QuotaRule.LimitsEntry\x12\x11\n\tunlimited\x18\x04 \x03(\t\x12\x0c\n\x04tier\x18\x05 \x01(\t\x12\x0f\n\x07profile\x18\x06 \x01(\t\x1a-\n\x0bLimitsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x01:\x02\x38\x01\"F\n\x08SetQuota\x12+\n\x04rule\x18\x01 \x01(\x0b\x32\x1d.coordinator.api.v1.QuotaRule\x12\r\n\x05reset\x18\x02 \x01(\x08\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$coordinator/api/v1/quota_types.proto\x12\x0e\x63oordinator.v1\"\xc0\x01\n\tQuotaRule\x12\r\n\x05scope\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x35\n\x06limits\x18\x03 \x03(\x0b\x32%.coordinator.v1.QuotaRule.LimitsEntry\x12\x11\n\tunlimited\x18\x04 \x03(\t\x12\x0c\n\x04tier\x18\x05 \x01(\t\x12\x0f\n\x07profile\x18\x06 \x01(\t\x1a-\n\x0bLimitsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x01:\x02\x38\x01\"B\n\x08SetQuota\x12\'\n\x04rule\x18\x01 \x01(\x0b\x32\x19.coordinator.v1.QuotaRule\x12\r\n\x05reset\x18\x02 \x01(\x08\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,10 +33,10 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_QUOTARULE_LIMITSENTRY']._loaded_options = None
   _globals['_QUOTARULE_LIMITSENTRY']._serialized_options = b'8\001'
-  _globals['_QUOTARULE']._serialized_start=61
-  _globals['_QUOTARULE']._serialized_end=257
-  _globals['_QUOTARULE_LIMITSENTRY']._serialized_start=212
-  _globals['_QUOTARULE_LIMITSENTRY']._serialized_end=257
-  _globals['_SETQUOTA']._serialized_start=259
-  _globals['_SETQUOTA']._serialized_end=329
+  _globals['_QUOTARULE']._serialized_start=57
+  _globals['_QUOTARULE']._serialized_end=249
+  _globals['_QUOTARULE_LIMITSENTRY']._serialized_start=204
+  _globals['_QUOTARULE_LIMITSENTRY']._serialized_end=249
+  _globals['_SETQUOTA']._serialized_start=251
+  _globals['_SETQUOTA']._serialized_end=317
 # @@protoc_insertion_point(module_scope)

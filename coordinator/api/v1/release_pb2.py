@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n coordinator/api/v1/release.proto\x12\x12\x63oordinator.api.v1\"\xc7\x02\n\x07Release\x12\x0e\n\x06number\x18\x01 \x01(\r\x12\x14\n\x0c\x61rchive_hash\x18\x02 \x01(\t\x12\x0b\n\x03llm\x18\x03 \x01(\t\x12\x12\n\nis_removal\x18\x04 \x01(\x08\x12\r\n\x05pools\x18\x05 \x03(\t\x12\x0f\n\x07grace_s\x18\x06 \x01(\x01\x12\x11\n\tis_forced\x18\x07 \x01(\x08\x12\x0f\n\x07\x63opy_of\x18\x08 \x01(\r\x12\x13\n\x0b\x64\x65ployed_by\x18\t \x01(\t\x12\x15\n\rdeployed_from\x18\n \x01(\t\x12\x18\n\x10\x64\x65ployed_unix_ms\x18\x0b \x01(\x03\x12\x16\n\x0eis_rolled_back\x18\x0c \x01(\x08\x12\x15\n\rcontent_since\x18\r \x01(\r\x12<\n\x10variable_changes\x18\x0e \x03(\x0b\x32\".coordinator.api.v1.VariableChange\"=\n\x0eVariableChange\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04pool\x18\x02 \x01(\t\x12\x0f\n\x07release\x18\x03 \x01(\r\"8\n\x0b\x41ppVariable\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04pool\x18\x02 \x01(\t\x12\r\n\x05value\x18\x03 \x01(\t\"\x91\x01\n\nDeployment\x12\x0b\n\x03\x61pp\x18\x01 \x01(\t\x12,\n\x07release\x18\x02 \x01(\x0b\x32\x1b.coordinator.api.v1.Release\x12\x32\n\tvariables\x18\x03 \x03(\x0b\x32\x1f.coordinator.api.v1.AppVariable\x12\x14\n\x0c\x63\x61lls_models\x18\x04 \x01(\x08\"s\n\x0eReleaseHistory\x12\x0b\n\x03\x61pp\x18\x01 \x01(\t\x12-\n\x08releases\x18\x02 \x03(\x0b\x32\x1b.coordinator.api.v1.Release\x12\x11\n\tvariables\x18\x03 \x01(\x0c\x12\x12\n\nkey_number\x18\x04 \x01(\r\"n\n\nAddRelease\x12\x0b\n\x03\x61pp\x18\x01 \x01(\t\x12,\n\x07release\x18\x02 \x01(\x0b\x32\x1b.coordinator.api.v1.Release\x12\x11\n\tvariables\x18\x03 \x01(\x0c\x12\x12\n\nkey_number\x18\x04 \x01(\r\"\xa8\x03\n\tAppReport\x12\x0b\n\x03\x61pp\x18\x01 \x01(\t\x12\x0f\n\x07release\x18\x02 \x01(\r\x12\x18\n\x10\x64\x65ployed_unix_ms\x18\x03 \x01(\x03\x12\x10\n\x08is_ready\x18\x04 \x01(\x08\x12\x16\n\x0e\x66\x61iled_release\x18\x05 \x01(\r\x12\x0f\n\x07version\x18\x06 \x01(\t\x12\x16\n\x0eloaded_unix_ms\x18\x07 \x01(\x03\x12\x1a\n\x12shadowed_variables\x18\x08 \x03(\t\x12\x19\n\x11machine_variables\x18\n \x03(\t\x12\x1a\n\x11last_failed_tasks\x18\x96\x06 \x03(\t\x12\x15\n\rneeds_restart\x18\x0b \x03(\t\x12\x12\n\nhides_disk\x18\x0c \x01(\x08\x12?\n\tlibraries\x18\r \x03(\x0b\x32,.coordinator.api.v1.AppReport.LibrariesEntry\x12\x19\n\x11outdated_attempts\x18\x0e \x01(\r\x1a\x30\n\x0eLibrariesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01J\x04\x08\t\x10\n\"\xb1\x01\n\x0fInstanceRollout\x12\n\n\x02id\x18\x01 \x01(\t\x12/\n\x05state\x18\x02 \x01(\x0e\x32 .coordinator.api.v1.RolloutState\x12\x14\n\x0cis_stateless\x18\x03 \x01(\x08\x12\r\n\x05pools\x18\x04 \x03(\t\x12-\n\x06report\x18\x05 \x01(\x0b\x32\x1d.coordinator.api.v1.AppReport\x12\r\n\x05\x65rror\x18\x06 \x01(\t\"\xc7\x01\n\x0b\x41ppReleases\x12\x0b\n\x03\x61pp\x18\x01 \x01(\t\x12-\n\x08releases\x18\x02 \x03(\x0b\x32\x1b.coordinator.api.v1.Release\x12\x32\n\tvariables\x18\x03 \x03(\x0b\x32\x1f.coordinator.api.v1.AppVariable\x12\x36\n\tinstances\x18\x04 \x03(\x0b\x32#.coordinator.api.v1.InstanceRollout\x12\x10\n\x08warnings\x18\x05 \x03(\t\"\x15\n\x13ListReleasesRequest\"E\n\x14ListReleasesResponse\x12-\n\x04\x61pps\x18\x01 \x03(\x0b\x32\x1f.coordinator.api.v1.AppReleases\"#\n\x14GetDeploymentRequest\x12\x0b\n\x03\x61pp\x18\x01 \x01(\t\"W\n\rDeployRequest\x12\x32\n\ndeployment\x18\x01 \x01(\x0b\x32\x1e.coordinator.api.v1.Deployment\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"\x10\n\x0e\x44\x65ployResponse*\xae\x01\n\x0cRolloutState\x12\x1d\n\x19ROLLOUT_STATE_UNSPECIFIED\x10\x00\x12\x19\n\x15ROLLOUT_STATE_SERVING\x10\x01\x12\x19\n\x15ROLLOUT_STATE_LOADING\x10\x02\x12\x18\n\x14ROLLOUT_STATE_FAILED\x10\x03\x12\x16\n\x12ROLLOUT_STATE_DOWN\x10\x04\x12\x17\n\x13ROLLOUT_STATE_AHEAD\x10\x05\x32\x9f\x02\n\x0eReleaseService\x12\x61\n\x0cListReleases\x12\'.coordinator.api.v1.ListReleasesRequest\x1a(.coordinator.api.v1.ListReleasesResponse\x12Y\n\rGetDeployment\x12(.coordinator.api.v1.GetDeploymentRequest\x1a\x1e.coordinator.api.v1.Deployment\x12O\n\x06\x44\x65ploy\x12!.coordinator.api.v1.DeployRequest\x1a\".coordinator.api.v1.DeployResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n coordinator/api/v1/release.proto\x12\x0e\x63oordinator.v1\"\xc3\x02\n\x07Release\x12\x0e\n\x06number\x18\x01 \x01(\r\x12\x14\n\x0c\x61rchive_hash\x18\x02 \x01(\t\x12\x0b\n\x03llm\x18\x03 \x01(\t\x12\x12\n\nis_removal\x18\x04 \x01(\x08\x12\r\n\x05pools\x18\x05 \x03(\t\x12\x0f\n\x07grace_s\x18\x06 \x01(\x01\x12\x11\n\tis_forced\x18\x07 \x01(\x08\x12\x0f\n\x07\x63opy_of\x18\x08 \x01(\r\x12\x13\n\x0b\x64\x65ployed_by\x18\t \x01(\t\x12\x15\n\rdeployed_from\x18\n \x01(\t\x12\x18\n\x10\x64\x65ployed_unix_ms\x18\x0b \x01(\x03\x12\x16\n\x0eis_rolled_back\x18\x0c \x01(\x08\x12\x15\n\rcontent_since\x18\r \x01(\r\x12\x38\n\x10variable_changes\x18\x0e \x03(\x0b\x32\x1e.coordinator.v1.VariableChange\"=\n\x0eVariableChange\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04pool\x18\x02 \x01(\t\x12\x0f\n\x07release\x18\x03 \x01(\r\"8\n\x0b\x41ppVariable\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04pool\x18\x02 \x01(\t\x12\r\n\x05value\x18\x03 \x01(\t\"\x89\x01\n\nDeployment\x12\x0b\n\x03\x61pp\x18\x01 \x01(\t\x12(\n\x07release\x18\x02 \x01(\x0b\x32\x17.coordinator.v1.Release\x12.\n\tvariables\x18\x03 \x03(\x0b\x32\x1b.coordinator.v1.AppVariable\x12\x14\n\x0c\x63\x61lls_models\x18\x04 \x01(\x08\"o\n\x0eReleaseHistory\x12\x0b\n\x03\x61pp\x18\x01 \x01(\t\x12)\n\x08releases\x18\x02 \x03(\x0b\x32\x17.coordinator.v1.Release\x12\x11\n\tvariables\x18\x03 \x01(\x0c\x12\x12\n\nkey_number\x18\x04 \x01(\r\"j\n\nAddRelease\x12\x0b\n\x03\x61pp\x18\x01 \x01(\t\x12(\n\x07release\x18\x02 \x01(\x0b\x32\x17.coordinator.v1.Release\x12\x11\n\tvariables\x18\x03 \x01(\x0c\x12\x12\n\nkey_number\x18\x04 \x01(\r\"\x9d\x03\n\tAppReport\x12\x0b\n\x03\x61pp\x18\x01 \x01(\t\x12\x0f\n\x07release\x18\x02 \x01(\r\x12\x18\n\x10\x64\x65ployed_unix_ms\x18\x03 \x01(\x03\x12\x10\n\x08is_ready\x18\x04 \x01(\x08\x12\x16\n\x0e\x66\x61iled_release\x18\x05 \x01(\r\x12\x0f\n\x07version\x18\x06 \x01(\t\x12\x16\n\x0eloaded_unix_ms\x18\x07 \x01(\x03\x12\x1a\n\x12shadowed_variables\x18\x08 \x03(\t\x12\x19\n\x11machine_variables\x18\t \x03(\t\x12\x19\n\x11last_failed_tasks\x18\n \x03(\t\x12\x15\n\rneeds_restart\x18\x0b \x03(\t\x12\x12\n\nhides_disk\x18\x0c \x01(\x08\x12;\n\tlibraries\x18\r \x03(\x0b\x32(.coordinator.v1.AppReport.LibrariesEntry\x12\x19\n\x11outdated_attempts\x18\x0e \x01(\r\x1a\x30\n\x0eLibrariesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xa9\x01\n\x0fInstanceRollout\x12\n\n\x02id\x18\x01 \x01(\t\x12+\n\x05state\x18\x02 \x01(\x0e\x32\x1c.coordinator.v1.RolloutState\x12\x14\n\x0cis_stateless\x18\x03 \x01(\x08\x12\r\n\x05pools\x18\x04 \x03(\t\x12)\n\x06report\x18\x05 \x01(\x0b\x32\x19.coordinator.v1.AppReport\x12\r\n\x05\x65rror\x18\x06 \x01(\t\"\xbb\x01\n\x0b\x41ppReleases\x12\x0b\n\x03\x61pp\x18\x01 \x01(\t\x12)\n\x08releases\x18\x02 \x03(\x0b\x32\x17.coordinator.v1.Release\x12.\n\tvariables\x18\x03 \x03(\x0b\x32\x1b.coordinator.v1.AppVariable\x12\x32\n\tinstances\x18\x04 \x03(\x0b\x32\x1f.coordinator.v1.InstanceRollout\x12\x10\n\x08warnings\x18\x05 \x03(\t\"\x15\n\x13ListReleasesRequest\"A\n\x14ListReleasesResponse\x12)\n\x04\x61pps\x18\x01 \x03(\x0b\x32\x1b.coordinator.v1.AppReleases\"#\n\x14GetDeploymentRequest\x12\x0b\n\x03\x61pp\x18\x01 \x01(\t\"S\n\rDeployRequest\x12.\n\ndeployment\x18\x01 \x01(\x0b\x32\x1a.coordinator.v1.Deployment\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"\x10\n\x0e\x44\x65ployResponse*\xae\x01\n\x0cRolloutState\x12\x1d\n\x19ROLLOUT_STATE_UNSPECIFIED\x10\x00\x12\x19\n\x15ROLLOUT_STATE_SERVING\x10\x01\x12\x19\n\x15ROLLOUT_STATE_LOADING\x10\x02\x12\x18\n\x14ROLLOUT_STATE_FAILED\x10\x03\x12\x16\n\x12ROLLOUT_STATE_DOWN\x10\x04\x12\x17\n\x13ROLLOUT_STATE_AHEAD\x10\x05\x32\x87\x02\n\x0eReleaseService\x12Y\n\x0cListReleases\x12#.coordinator.v1.ListReleasesRequest\x1a$.coordinator.v1.ListReleasesResponse\x12Q\n\rGetDeployment\x12$.coordinator.v1.GetDeploymentRequest\x1a\x1a.coordinator.v1.Deployment\x12G\n\x06\x44\x65ploy\x12\x1d.coordinator.v1.DeployRequest\x1a\x1e.coordinator.v1.DeployResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,38 +33,38 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_APPREPORT_LIBRARIESENTRY']._loaded_options = None
   _globals['_APPREPORT_LIBRARIESENTRY']._serialized_options = b'8\001'
-  _globals['_ROLLOUTSTATE']._serialized_start=1932
-  _globals['_ROLLOUTSTATE']._serialized_end=2106
-  _globals['_RELEASE']._serialized_start=57
-  _globals['_RELEASE']._serialized_end=384
-  _globals['_VARIABLECHANGE']._serialized_start=386
-  _globals['_VARIABLECHANGE']._serialized_end=447
-  _globals['_APPVARIABLE']._serialized_start=449
-  _globals['_APPVARIABLE']._serialized_end=505
-  _globals['_DEPLOYMENT']._serialized_start=508
-  _globals['_DEPLOYMENT']._serialized_end=653
-  _globals['_RELEASEHISTORY']._serialized_start=655
-  _globals['_RELEASEHISTORY']._serialized_end=770
-  _globals['_ADDRELEASE']._serialized_start=772
-  _globals['_ADDRELEASE']._serialized_end=882
-  _globals['_APPREPORT']._serialized_start=885
-  _globals['_APPREPORT']._serialized_end=1309
-  _globals['_APPREPORT_LIBRARIESENTRY']._serialized_start=1255
-  _globals['_APPREPORT_LIBRARIESENTRY']._serialized_end=1303
-  _globals['_INSTANCEROLLOUT']._serialized_start=1312
-  _globals['_INSTANCEROLLOUT']._serialized_end=1489
-  _globals['_APPRELEASES']._serialized_start=1492
-  _globals['_APPRELEASES']._serialized_end=1691
-  _globals['_LISTRELEASESREQUEST']._serialized_start=1693
-  _globals['_LISTRELEASESREQUEST']._serialized_end=1714
-  _globals['_LISTRELEASESRESPONSE']._serialized_start=1716
-  _globals['_LISTRELEASESRESPONSE']._serialized_end=1785
-  _globals['_GETDEPLOYMENTREQUEST']._serialized_start=1787
-  _globals['_GETDEPLOYMENTREQUEST']._serialized_end=1822
-  _globals['_DEPLOYREQUEST']._serialized_start=1824
-  _globals['_DEPLOYREQUEST']._serialized_end=1911
-  _globals['_DEPLOYRESPONSE']._serialized_start=1913
-  _globals['_DEPLOYRESPONSE']._serialized_end=1929
-  _globals['_RELEASESERVICE']._serialized_start=2109
-  _globals['_RELEASESERVICE']._serialized_end=2396
+  _globals['_ROLLOUTSTATE']._serialized_start=1869
+  _globals['_ROLLOUTSTATE']._serialized_end=2043
+  _globals['_RELEASE']._serialized_start=53
+  _globals['_RELEASE']._serialized_end=376
+  _globals['_VARIABLECHANGE']._serialized_start=378
+  _globals['_VARIABLECHANGE']._serialized_end=439
+  _globals['_APPVARIABLE']._serialized_start=441
+  _globals['_APPVARIABLE']._serialized_end=497
+  _globals['_DEPLOYMENT']._serialized_start=500
+  _globals['_DEPLOYMENT']._serialized_end=637
+  _globals['_RELEASEHISTORY']._serialized_start=639
+  _globals['_RELEASEHISTORY']._serialized_end=750
+  _globals['_ADDRELEASE']._serialized_start=752
+  _globals['_ADDRELEASE']._serialized_end=858
+  _globals['_APPREPORT']._serialized_start=861
+  _globals['_APPREPORT']._serialized_end=1274
+  _globals['_APPREPORT_LIBRARIESENTRY']._serialized_start=1226
+  _globals['_APPREPORT_LIBRARIESENTRY']._serialized_end=1274
+  _globals['_INSTANCEROLLOUT']._serialized_start=1277
+  _globals['_INSTANCEROLLOUT']._serialized_end=1446
+  _globals['_APPRELEASES']._serialized_start=1449
+  _globals['_APPRELEASES']._serialized_end=1636
+  _globals['_LISTRELEASESREQUEST']._serialized_start=1638
+  _globals['_LISTRELEASESREQUEST']._serialized_end=1659
+  _globals['_LISTRELEASESRESPONSE']._serialized_start=1661
+  _globals['_LISTRELEASESRESPONSE']._serialized_end=1726
+  _globals['_GETDEPLOYMENTREQUEST']._serialized_start=1728
+  _globals['_GETDEPLOYMENTREQUEST']._serialized_end=1763
+  _globals['_DEPLOYREQUEST']._serialized_start=1765
+  _globals['_DEPLOYREQUEST']._serialized_end=1848
+  _globals['_DEPLOYRESPONSE']._serialized_start=1850
+  _globals['_DEPLOYRESPONSE']._serialized_end=1866
+  _globals['_RELEASESERVICE']._serialized_start=2046
+  _globals['_RELEASESERVICE']._serialized_end=2309
 # @@protoc_insertion_point(module_scope)

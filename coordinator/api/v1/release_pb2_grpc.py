@@ -36,17 +36,17 @@ class ReleaseServiceStub:
             channel: A grpc.Channel.
         """
         self.ListReleases = channel.unary_unary(
-                '/coordinator.api.v1.ReleaseService/ListReleases',
+                '/coordinator.v1.ReleaseService/ListReleases',
                 request_serializer=coordinator_dot_api_dot_v1_dot_release__pb2.ListReleasesRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_release__pb2.ListReleasesResponse.FromString,
                 _registered_method=True)
         self.GetDeployment = channel.unary_unary(
-                '/coordinator.api.v1.ReleaseService/GetDeployment',
+                '/coordinator.v1.ReleaseService/GetDeployment',
                 request_serializer=coordinator_dot_api_dot_v1_dot_release__pb2.GetDeploymentRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_release__pb2.Deployment.FromString,
                 _registered_method=True)
         self.Deploy = channel.unary_unary(
-                '/coordinator.api.v1.ReleaseService/Deploy',
+                '/coordinator.v1.ReleaseService/Deploy',
                 request_serializer=coordinator_dot_api_dot_v1_dot_release__pb2.DeployRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_release__pb2.DeployResponse.FromString,
                 _registered_method=True)
@@ -97,9 +97,9 @@ def add_ReleaseServiceServicer_to_server(servicer, server):
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'coordinator.api.v1.ReleaseService', rpc_method_handlers)
+            'coordinator.v1.ReleaseService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('coordinator.api.v1.ReleaseService', rpc_method_handlers)
+    server.add_registered_method_handlers('coordinator.v1.ReleaseService', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
@@ -121,7 +121,7 @@ class ReleaseService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ReleaseService/ListReleases',
+            '/coordinator.v1.ReleaseService/ListReleases',
             coordinator_dot_api_dot_v1_dot_release__pb2.ListReleasesRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_release__pb2.ListReleasesResponse.FromString,
             options,
@@ -148,7 +148,7 @@ class ReleaseService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ReleaseService/GetDeployment',
+            '/coordinator.v1.ReleaseService/GetDeployment',
             coordinator_dot_api_dot_v1_dot_release__pb2.GetDeploymentRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_release__pb2.Deployment.FromString,
             options,
@@ -175,7 +175,7 @@ class ReleaseService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ReleaseService/Deploy',
+            '/coordinator.v1.ReleaseService/Deploy',
             coordinator_dot_api_dot_v1_dot_release__pb2.DeployRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_release__pb2.DeployResponse.FromString,
             options,

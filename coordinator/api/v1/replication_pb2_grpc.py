@@ -36,7 +36,7 @@ class ReplicationServiceStub:
             channel: A grpc.Channel.
         """
         self.Open = channel.stream_stream(
-                '/coordinator.api.v1.ReplicationService/Open',
+                '/coordinator.v1.ReplicationService/Open',
                 request_serializer=coordinator_dot_api_dot_v1_dot_replication__pb2.ShardMessage.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_replication__pb2.ShardMessage.FromString,
                 _registered_method=True)
@@ -64,9 +64,9 @@ def add_ReplicationServiceServicer_to_server(servicer, server):
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'coordinator.api.v1.ReplicationService', rpc_method_handlers)
+            'coordinator.v1.ReplicationService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('coordinator.api.v1.ReplicationService', rpc_method_handlers)
+    server.add_registered_method_handlers('coordinator.v1.ReplicationService', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
@@ -88,7 +88,7 @@ class ReplicationService:
         return grpc.experimental.stream_stream(
             request_iterator,
             target,
-            '/coordinator.api.v1.ReplicationService/Open',
+            '/coordinator.v1.ReplicationService/Open',
             coordinator_dot_api_dot_v1_dot_replication__pb2.ShardMessage.SerializeToString,
             coordinator_dot_api_dot_v1_dot_replication__pb2.ShardMessage.FromString,
             options,

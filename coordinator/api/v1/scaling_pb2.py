@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from coordinator.api.v1 import scaling_types_pb2 as coordinator_dot_api_dot_v1_dot_scaling__types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n coordinator/api/v1/scaling.proto\x12\x12\x63oordinator.api.v1\x1a&coordinator/api/v1/scaling_types.proto\"?\n\x17GetScalingStatusRequest\x12\x0c\n\x04pool\x18\x01 \x01(\t\x12\x16\n\rplanned_pools\x18\xaa\x06 \x03(\t\"\xa9\x01\n\x18GetScalingStatusResponse\x12\x30\n\x05pools\x18\x01 \x03(\x0b\x32!.coordinator.api.v1.ScalingStatus\x12=\n\rshard_workers\x18\x02 \x01(\x0b\x32&.coordinator.api.v1.ShardScalingStatus\x12\x1c\n\x13planned_pool_errors\x18\xaa\x06 \x03(\t\"\xe7\x03\n\rScalingStatus\x12\x0c\n\x04pool\x18\x01 \x01(\t\x12\x0e\n\x06policy\x18\x02 \x01(\t\x12\x15\n\rinstances_min\x18\x03 \x01(\r\x12\x15\n\rinstances_max\x18\x04 \x01(\r\x12\x0e\n\x06paused\x18\x05 \x01(\x08\x12\x0f\n\x07\x64\x65sired\x18\x06 \x01(\r\x12\r\n\x05ready\x18\x07 \x01(\r\x12\x11\n\tunmanaged\x18\x08 \x01(\r\x12\x10\n\x08starting\x18\t \x01(\r\x12\x10\n\x08\x64raining\x18\n \x01(\r\x12\x16\n\x0estart_failures\x18\x0b \x01(\r\x12\x13\n\x0bstart_error\x18\x0c \x01(\t\x12\x1c\n\x14scale_out_at_unix_ms\x18\r \x01(\x03\x12\x1b\n\x13scale_in_at_unix_ms\x18\x0e \x01(\x03\x12\x35\n\x08\x64\x65\x63ision\x18\x0f \x01(\x0b\x32#.coordinator.api.v1.ScalingDecision\x12\x38\n\x0blast_change\x18\x10 \x01(\x0b\x32#.coordinator.api.v1.ScalingDecision\x12\x34\n\x08\x66orecast\x18\x11 \x01(\x0b\x32\".coordinator.api.v1.DemandForecast\x12\x14\n\x0btable_error\x18\xaa\x06 \x01(\t\"\xd3\x01\n\x0e\x44\x65mandForecast\x12\x12\n\x05slots\x18\x01 \x01(\x01H\x00\x88\x01\x01\x12\r\n\x05model\x18\x02 \x01(\t\x12\x0e\n\x06shadow\x18\x03 \x01(\x08\x12>\n\x06\x65rrors\x18\x04 \x03(\x0b\x32..coordinator.api.v1.DemandForecast.ErrorsEntry\x12\x15\n\rabsent_reason\x18\x05 \x01(\t\x1a-\n\x0b\x45rrorsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x01:\x02\x38\x01\x42\x08\n\x06_slots\"(\n\x18GetScalingHistoryRequest\x12\x0c\n\x04pool\x18\x01 \x01(\t\"\x87\x01\n\x19GetScalingHistoryResponse\x12,\n\x05pools\x18\x01 \x03(\x0b\x32\x1d.coordinator.api.v1.PoolScale\x12<\n\x0fshard_decisions\x18\x02 \x03(\x0b\x32#.coordinator.api.v1.ScalingDecision\"I\n\x12SetPoolSizeRequest\x12\x0c\n\x04pool\x18\x01 \x01(\t\x12\x11\n\tinstances\x18\x02 \x01(\x03\x12\x12\n\nrequest_id\x18\x03 \x01(\t\"%\n\x13SetPoolSizeResponse\x12\x0e\n\x06paused\x18\x01 \x01(\x08\"K\n\x17SetScalingPausedRequest\x12\x0c\n\x04pool\x18\x01 \x01(\t\x12\x0e\n\x06paused\x18\x02 \x01(\x08\x12\x12\n\nrequest_id\x18\x03 \x01(\t\"\x1a\n\x18SetScalingPausedResponse\"\xd7\x01\n\x12ShardScalingStatus\x12\x0f\n\x07workers\x18\x01 \x01(\r\x12\x13\n\x0bworkers_max\x18\x02 \x01(\r\x12\x18\n\x0b\x63pu_percent\x18\x03 \x01(\x01H\x00\x88\x01\x01\x12\x0c\n\x04load\x18\x04 \x01(\t\x12\x0c\n\x04hold\x18\x05 \x01(\t\x12\x0e\n\x06\x61\x64vice\x18\x06 \x01(\t\x12\x17\n\x0fstarting_worker\x18\x07 \x01(\t\x12\x13\n\x0bstart_error\x18\x08 \x01(\t\x12\x17\n\x0f\x64rain_candidate\x18\t \x01(\tB\x0e\n\x0c_cpu_percent\"0\n\x1aUnblockShardScalingRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\"\x1d\n\x1bUnblockShardScalingResponse2\xb8\x04\n\x0eScalingService\x12m\n\x10GetScalingStatus\x12+.coordinator.api.v1.GetScalingStatusRequest\x1a,.coordinator.api.v1.GetScalingStatusResponse\x12p\n\x11GetScalingHistory\x12,.coordinator.api.v1.GetScalingHistoryRequest\x1a-.coordinator.api.v1.GetScalingHistoryResponse\x12^\n\x0bSetPoolSize\x12&.coordinator.api.v1.SetPoolSizeRequest\x1a\'.coordinator.api.v1.SetPoolSizeResponse\x12m\n\x10SetScalingPaused\x12+.coordinator.api.v1.SetScalingPausedRequest\x1a,.coordinator.api.v1.SetScalingPausedResponse\x12v\n\x13UnblockShardScaling\x12..coordinator.api.v1.UnblockShardScalingRequest\x1a/.coordinator.api.v1.UnblockShardScalingResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n coordinator/api/v1/scaling.proto\x12\x0e\x63oordinator.v1\x1a&coordinator/api/v1/scaling_types.proto\">\n\x17GetScalingStatusRequest\x12\x0c\n\x04pool\x18\x01 \x01(\t\x12\x15\n\rplanned_pools\x18\x02 \x03(\t\"\xa0\x01\n\x18GetScalingStatusResponse\x12,\n\x05pools\x18\x01 \x03(\x0b\x32\x1d.coordinator.v1.ScalingStatus\x12\x39\n\rshard_workers\x18\x02 \x01(\x0b\x32\".coordinator.v1.ShardScalingStatus\x12\x1b\n\x13planned_pool_errors\x18\x03 \x03(\t\"\xda\x03\n\rScalingStatus\x12\x0c\n\x04pool\x18\x01 \x01(\t\x12\x0e\n\x06policy\x18\x02 \x01(\t\x12\x15\n\rinstances_min\x18\x03 \x01(\r\x12\x15\n\rinstances_max\x18\x04 \x01(\r\x12\x0e\n\x06paused\x18\x05 \x01(\x08\x12\x0f\n\x07\x64\x65sired\x18\x06 \x01(\r\x12\r\n\x05ready\x18\x07 \x01(\r\x12\x11\n\tunmanaged\x18\x08 \x01(\r\x12\x10\n\x08starting\x18\t \x01(\r\x12\x10\n\x08\x64raining\x18\n \x01(\r\x12\x16\n\x0estart_failures\x18\x0b \x01(\r\x12\x13\n\x0bstart_error\x18\x0c \x01(\t\x12\x1c\n\x14scale_out_at_unix_ms\x18\r \x01(\x03\x12\x1b\n\x13scale_in_at_unix_ms\x18\x0e \x01(\x03\x12\x31\n\x08\x64\x65\x63ision\x18\x0f \x01(\x0b\x32\x1f.coordinator.v1.ScalingDecision\x12\x34\n\x0blast_change\x18\x10 \x01(\x0b\x32\x1f.coordinator.v1.ScalingDecision\x12\x30\n\x08\x66orecast\x18\x11 \x01(\x0b\x32\x1e.coordinator.v1.DemandForecast\x12\x13\n\x0btable_error\x18\x12 \x01(\t\"\xcf\x01\n\x0e\x44\x65mandForecast\x12\x12\n\x05slots\x18\x01 \x01(\x01H\x00\x88\x01\x01\x12\r\n\x05model\x18\x02 \x01(\t\x12\x0e\n\x06shadow\x18\x03 \x01(\x08\x12:\n\x06\x65rrors\x18\x04 \x03(\x0b\x32*.coordinator.v1.DemandForecast.ErrorsEntry\x12\x15\n\rabsent_reason\x18\x05 \x01(\t\x1a-\n\x0b\x45rrorsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x01:\x02\x38\x01\x42\x08\n\x06_slots\"(\n\x18GetScalingHistoryRequest\x12\x0c\n\x04pool\x18\x01 \x01(\t\"\x7f\n\x19GetScalingHistoryResponse\x12(\n\x05pools\x18\x01 \x03(\x0b\x32\x19.coordinator.v1.PoolScale\x12\x38\n\x0fshard_decisions\x18\x02 \x03(\x0b\x32\x1f.coordinator.v1.ScalingDecision\"I\n\x12SetPoolSizeRequest\x12\x0c\n\x04pool\x18\x01 \x01(\t\x12\x11\n\tinstances\x18\x02 \x01(\x03\x12\x12\n\nrequest_id\x18\x03 \x01(\t\"%\n\x13SetPoolSizeResponse\x12\x0e\n\x06paused\x18\x01 \x01(\x08\"K\n\x17SetScalingPausedRequest\x12\x0c\n\x04pool\x18\x01 \x01(\t\x12\x0e\n\x06paused\x18\x02 \x01(\x08\x12\x12\n\nrequest_id\x18\x03 \x01(\t\"\x1a\n\x18SetScalingPausedResponse\"\xd7\x01\n\x12ShardScalingStatus\x12\x0f\n\x07workers\x18\x01 \x01(\r\x12\x13\n\x0bworkers_max\x18\x02 \x01(\r\x12\x18\n\x0b\x63pu_percent\x18\x03 \x01(\x01H\x00\x88\x01\x01\x12\x0c\n\x04load\x18\x04 \x01(\t\x12\x0c\n\x04hold\x18\x05 \x01(\t\x12\x0e\n\x06\x61\x64vice\x18\x06 \x01(\t\x12\x17\n\x0fstarting_worker\x18\x07 \x01(\t\x12\x13\n\x0bstart_error\x18\x08 \x01(\t\x12\x17\n\x0f\x64rain_candidate\x18\t \x01(\tB\x0e\n\x0c_cpu_percent\"0\n\x1aUnblockShardScalingRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\"\x1d\n\x1bUnblockShardScalingResponse2\x90\x04\n\x0eScalingService\x12\x65\n\x10GetScalingStatus\x12\'.coordinator.v1.GetScalingStatusRequest\x1a(.coordinator.v1.GetScalingStatusResponse\x12h\n\x11GetScalingHistory\x12(.coordinator.v1.GetScalingHistoryRequest\x1a).coordinator.v1.GetScalingHistoryResponse\x12V\n\x0bSetPoolSize\x12\".coordinator.v1.SetPoolSizeRequest\x1a#.coordinator.v1.SetPoolSizeResponse\x12\x65\n\x10SetScalingPaused\x12\'.coordinator.v1.SetScalingPausedRequest\x1a(.coordinator.v1.SetScalingPausedResponse\x12n\n\x13UnblockShardScaling\x12*.coordinator.v1.UnblockShardScalingRequest\x1a+.coordinator.v1.UnblockShardScalingResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,34 +34,34 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_DEMANDFORECAST_ERRORSENTRY']._loaded_options = None
   _globals['_DEMANDFORECAST_ERRORSENTRY']._serialized_options = b'8\001'
-  _globals['_GETSCALINGSTATUSREQUEST']._serialized_start=96
-  _globals['_GETSCALINGSTATUSREQUEST']._serialized_end=159
-  _globals['_GETSCALINGSTATUSRESPONSE']._serialized_start=162
-  _globals['_GETSCALINGSTATUSRESPONSE']._serialized_end=331
-  _globals['_SCALINGSTATUS']._serialized_start=334
-  _globals['_SCALINGSTATUS']._serialized_end=821
-  _globals['_DEMANDFORECAST']._serialized_start=824
-  _globals['_DEMANDFORECAST']._serialized_end=1035
-  _globals['_DEMANDFORECAST_ERRORSENTRY']._serialized_start=980
-  _globals['_DEMANDFORECAST_ERRORSENTRY']._serialized_end=1025
-  _globals['_GETSCALINGHISTORYREQUEST']._serialized_start=1037
-  _globals['_GETSCALINGHISTORYREQUEST']._serialized_end=1077
-  _globals['_GETSCALINGHISTORYRESPONSE']._serialized_start=1080
-  _globals['_GETSCALINGHISTORYRESPONSE']._serialized_end=1215
-  _globals['_SETPOOLSIZEREQUEST']._serialized_start=1217
-  _globals['_SETPOOLSIZEREQUEST']._serialized_end=1290
-  _globals['_SETPOOLSIZERESPONSE']._serialized_start=1292
-  _globals['_SETPOOLSIZERESPONSE']._serialized_end=1329
-  _globals['_SETSCALINGPAUSEDREQUEST']._serialized_start=1331
-  _globals['_SETSCALINGPAUSEDREQUEST']._serialized_end=1406
-  _globals['_SETSCALINGPAUSEDRESPONSE']._serialized_start=1408
-  _globals['_SETSCALINGPAUSEDRESPONSE']._serialized_end=1434
-  _globals['_SHARDSCALINGSTATUS']._serialized_start=1437
-  _globals['_SHARDSCALINGSTATUS']._serialized_end=1652
-  _globals['_UNBLOCKSHARDSCALINGREQUEST']._serialized_start=1654
-  _globals['_UNBLOCKSHARDSCALINGREQUEST']._serialized_end=1702
-  _globals['_UNBLOCKSHARDSCALINGRESPONSE']._serialized_start=1704
-  _globals['_UNBLOCKSHARDSCALINGRESPONSE']._serialized_end=1733
-  _globals['_SCALINGSERVICE']._serialized_start=1736
-  _globals['_SCALINGSERVICE']._serialized_end=2304
+  _globals['_GETSCALINGSTATUSREQUEST']._serialized_start=92
+  _globals['_GETSCALINGSTATUSREQUEST']._serialized_end=154
+  _globals['_GETSCALINGSTATUSRESPONSE']._serialized_start=157
+  _globals['_GETSCALINGSTATUSRESPONSE']._serialized_end=317
+  _globals['_SCALINGSTATUS']._serialized_start=320
+  _globals['_SCALINGSTATUS']._serialized_end=794
+  _globals['_DEMANDFORECAST']._serialized_start=797
+  _globals['_DEMANDFORECAST']._serialized_end=1004
+  _globals['_DEMANDFORECAST_ERRORSENTRY']._serialized_start=949
+  _globals['_DEMANDFORECAST_ERRORSENTRY']._serialized_end=994
+  _globals['_GETSCALINGHISTORYREQUEST']._serialized_start=1006
+  _globals['_GETSCALINGHISTORYREQUEST']._serialized_end=1046
+  _globals['_GETSCALINGHISTORYRESPONSE']._serialized_start=1048
+  _globals['_GETSCALINGHISTORYRESPONSE']._serialized_end=1175
+  _globals['_SETPOOLSIZEREQUEST']._serialized_start=1177
+  _globals['_SETPOOLSIZEREQUEST']._serialized_end=1250
+  _globals['_SETPOOLSIZERESPONSE']._serialized_start=1252
+  _globals['_SETPOOLSIZERESPONSE']._serialized_end=1289
+  _globals['_SETSCALINGPAUSEDREQUEST']._serialized_start=1291
+  _globals['_SETSCALINGPAUSEDREQUEST']._serialized_end=1366
+  _globals['_SETSCALINGPAUSEDRESPONSE']._serialized_start=1368
+  _globals['_SETSCALINGPAUSEDRESPONSE']._serialized_end=1394
+  _globals['_SHARDSCALINGSTATUS']._serialized_start=1397
+  _globals['_SHARDSCALINGSTATUS']._serialized_end=1612
+  _globals['_UNBLOCKSHARDSCALINGREQUEST']._serialized_start=1614
+  _globals['_UNBLOCKSHARDSCALINGREQUEST']._serialized_end=1662
+  _globals['_UNBLOCKSHARDSCALINGRESPONSE']._serialized_start=1664
+  _globals['_UNBLOCKSHARDSCALINGRESPONSE']._serialized_end=1693
+  _globals['_SCALINGSERVICE']._serialized_start=1696
+  _globals['_SCALINGSERVICE']._serialized_end=2224
 # @@protoc_insertion_point(module_scope)

@@ -36,27 +36,27 @@ class ScalingServiceStub:
             channel: A grpc.Channel.
         """
         self.GetScalingStatus = channel.unary_unary(
-                '/coordinator.api.v1.ScalingService/GetScalingStatus',
+                '/coordinator.v1.ScalingService/GetScalingStatus',
                 request_serializer=coordinator_dot_api_dot_v1_dot_scaling__pb2.GetScalingStatusRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_scaling__pb2.GetScalingStatusResponse.FromString,
                 _registered_method=True)
         self.GetScalingHistory = channel.unary_unary(
-                '/coordinator.api.v1.ScalingService/GetScalingHistory',
+                '/coordinator.v1.ScalingService/GetScalingHistory',
                 request_serializer=coordinator_dot_api_dot_v1_dot_scaling__pb2.GetScalingHistoryRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_scaling__pb2.GetScalingHistoryResponse.FromString,
                 _registered_method=True)
         self.SetPoolSize = channel.unary_unary(
-                '/coordinator.api.v1.ScalingService/SetPoolSize',
+                '/coordinator.v1.ScalingService/SetPoolSize',
                 request_serializer=coordinator_dot_api_dot_v1_dot_scaling__pb2.SetPoolSizeRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_scaling__pb2.SetPoolSizeResponse.FromString,
                 _registered_method=True)
         self.SetScalingPaused = channel.unary_unary(
-                '/coordinator.api.v1.ScalingService/SetScalingPaused',
+                '/coordinator.v1.ScalingService/SetScalingPaused',
                 request_serializer=coordinator_dot_api_dot_v1_dot_scaling__pb2.SetScalingPausedRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_scaling__pb2.SetScalingPausedResponse.FromString,
                 _registered_method=True)
         self.UnblockShardScaling = channel.unary_unary(
-                '/coordinator.api.v1.ScalingService/UnblockShardScaling',
+                '/coordinator.v1.ScalingService/UnblockShardScaling',
                 request_serializer=coordinator_dot_api_dot_v1_dot_scaling__pb2.UnblockShardScalingRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_scaling__pb2.UnblockShardScalingResponse.FromString,
                 _registered_method=True)
@@ -131,9 +131,9 @@ def add_ScalingServiceServicer_to_server(servicer, server):
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'coordinator.api.v1.ScalingService', rpc_method_handlers)
+            'coordinator.v1.ScalingService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('coordinator.api.v1.ScalingService', rpc_method_handlers)
+    server.add_registered_method_handlers('coordinator.v1.ScalingService', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
@@ -155,7 +155,7 @@ class ScalingService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ScalingService/GetScalingStatus',
+            '/coordinator.v1.ScalingService/GetScalingStatus',
             coordinator_dot_api_dot_v1_dot_scaling__pb2.GetScalingStatusRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_scaling__pb2.GetScalingStatusResponse.FromString,
             options,
@@ -182,7 +182,7 @@ class ScalingService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ScalingService/GetScalingHistory',
+            '/coordinator.v1.ScalingService/GetScalingHistory',
             coordinator_dot_api_dot_v1_dot_scaling__pb2.GetScalingHistoryRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_scaling__pb2.GetScalingHistoryResponse.FromString,
             options,
@@ -209,7 +209,7 @@ class ScalingService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ScalingService/SetPoolSize',
+            '/coordinator.v1.ScalingService/SetPoolSize',
             coordinator_dot_api_dot_v1_dot_scaling__pb2.SetPoolSizeRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_scaling__pb2.SetPoolSizeResponse.FromString,
             options,
@@ -236,7 +236,7 @@ class ScalingService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ScalingService/SetScalingPaused',
+            '/coordinator.v1.ScalingService/SetScalingPaused',
             coordinator_dot_api_dot_v1_dot_scaling__pb2.SetScalingPausedRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_scaling__pb2.SetScalingPausedResponse.FromString,
             options,
@@ -263,7 +263,7 @@ class ScalingService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ScalingService/UnblockShardScaling',
+            '/coordinator.v1.ScalingService/UnblockShardScaling',
             coordinator_dot_api_dot_v1_dot_scaling__pb2.UnblockShardScalingRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_scaling__pb2.UnblockShardScalingResponse.FromString,
             options,

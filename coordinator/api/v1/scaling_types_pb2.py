@@ -25,35 +25,35 @@ _sym_db = _symbol_database.Default()
 from coordinator.api.v1 import enrolment_types_pb2 as coordinator_dot_api_dot_v1_dot_enrolment__types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n&coordinator/api/v1/scaling_types.proto\x12\x12\x63oordinator.api.v1\x1a(coordinator/api/v1/enrolment_types.proto\"\xb3\x01\n\x0fScalingDecision\x12\x12\n\nat_unix_ms\x18\x01 \x01(\x03\x12\x0e\n\x06\x62\x65\x66ore\x18\x02 \x01(\r\x12\r\n\x05\x61\x66ter\x18\x03 \x01(\r\x12\x0e\n\x06wanted\x18\x04 \x01(\r\x12\x0c\n\x04rule\x18\x05 \x01(\t\x12\x0e\n\x06reason\x18\x06 \x01(\t\x12\r\n\x05limit\x18\x07 \x01(\t\x12\x30\n\x06inputs\x18\x08 \x03(\x0b\x32 .coordinator.api.v1.ScalingInput\"+\n\x0cScalingInput\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x01\"\xbb\x01\n\tPoolScale\x12\x0c\n\x04pool\x18\x01 \x01(\t\x12\x0f\n\x07\x64\x65sired\x18\x02 \x01(\r\x12\x0e\n\x06paused\x18\x03 \x01(\x08\x12\x10\n\x08revision\x18\x04 \x01(\x04\x12\x1a\n\x12scaled_out_unix_ms\x18\x05 \x01(\x03\x12\x19\n\x11scaled_in_unix_ms\x18\x06 \x01(\x03\x12\x36\n\tdecisions\x18\x07 \x03(\x0b\x32#.coordinator.api.v1.ScalingDecision\"\x86\x01\n\tScalePool\x12\x0c\n\x04pool\x18\x01 \x01(\t\x12\x1e\n\x11\x65xpected_revision\x18\x02 \x01(\x04H\x00\x88\x01\x01\x12\x35\n\x08\x64\x65\x63ision\x18\x03 \x01(\x0b\x32#.coordinator.api.v1.ScalingDecisionB\x14\n\x12_expected_revision\"0\n\x10SetScalingPaused\x12\x0c\n\x04pool\x18\x01 \x01(\t\x12\x0e\n\x06paused\x18\x02 \x01(\x08\"\x1f\n\x0f\x44\x65letePoolScale\x12\x0c\n\x04pool\x18\x01 \x01(\t\"\xa2\x01\n\nShardScale\x12\x10\n\x08revision\x18\x01 \x01(\x04\x12\x33\n\x05start\x18\x02 \x01(\x0b\x32$.coordinator.api.v1.ShardWorkerStart\x12\x15\n\radded_workers\x18\x03 \x03(\t\x12\x36\n\tdecisions\x18\x04 \x03(\x0b\x32#.coordinator.api.v1.ScalingDecision\"N\n\x10ShardWorkerStart\x12\x11\n\tworker_id\x18\x01 \x01(\t\x12\x18\n\x10\x64\x65\x61\x64line_unix_ms\x18\x02 \x01(\x03\x12\r\n\x05\x65rror\x18\x03 \x01(\t\"\x98\x01\n\x10StartShardWorker\x12\x19\n\x11\x65xpected_revision\x18\x01 \x01(\x04\x12\x32\n\x05token\x18\x02 \x01(\x0b\x32#.coordinator.api.v1.CreateJoinToken\x12\x35\n\x08\x64\x65\x63ision\x18\x03 \x01(\x0b\x32#.coordinator.api.v1.ScalingDecision\"y\n\x16ReportShardWorkerStart\x12\x11\n\tworker_id\x18\x01 \x01(\t\x12<\n\x07outcome\x18\x02 \x01(\x0e\x32+.coordinator.api.v1.ShardWorkerStartOutcome\x12\x0e\n\x06reason\x18\x03 \x01(\t\"\x17\n\x15\x43learShardWorkerStart*\xbc\x01\n\x17ShardWorkerStartOutcome\x12*\n&SHARD_WORKER_START_OUTCOME_UNSPECIFIED\x10\x00\x12%\n!SHARD_WORKER_START_OUTCOME_FAILED\x10\x01\x12(\n$SHARD_WORKER_START_OUTCOME_RECOVERED\x10\x02\x12$\n SHARD_WORKER_START_OUTCOME_ENDED\x10\x03\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n&coordinator/api/v1/scaling_types.proto\x12\x0e\x63oordinator.v1\x1a(coordinator/api/v1/enrolment_types.proto\"\xaf\x01\n\x0fScalingDecision\x12\x12\n\nat_unix_ms\x18\x01 \x01(\x03\x12\x0e\n\x06\x62\x65\x66ore\x18\x02 \x01(\r\x12\r\n\x05\x61\x66ter\x18\x03 \x01(\r\x12\x0e\n\x06wanted\x18\x04 \x01(\r\x12\x0c\n\x04rule\x18\x05 \x01(\t\x12\x0e\n\x06reason\x18\x06 \x01(\t\x12\r\n\x05limit\x18\x07 \x01(\t\x12,\n\x06inputs\x18\x08 \x03(\x0b\x32\x1c.coordinator.v1.ScalingInput\"+\n\x0cScalingInput\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x01\"\xb7\x01\n\tPoolScale\x12\x0c\n\x04pool\x18\x01 \x01(\t\x12\x0f\n\x07\x64\x65sired\x18\x02 \x01(\r\x12\x0e\n\x06paused\x18\x03 \x01(\x08\x12\x10\n\x08revision\x18\x04 \x01(\x04\x12\x1a\n\x12scaled_out_unix_ms\x18\x05 \x01(\x03\x12\x19\n\x11scaled_in_unix_ms\x18\x06 \x01(\x03\x12\x32\n\tdecisions\x18\x07 \x03(\x0b\x32\x1f.coordinator.v1.ScalingDecision\"\x82\x01\n\tScalePool\x12\x0c\n\x04pool\x18\x01 \x01(\t\x12\x1e\n\x11\x65xpected_revision\x18\x02 \x01(\x04H\x00\x88\x01\x01\x12\x31\n\x08\x64\x65\x63ision\x18\x03 \x01(\x0b\x32\x1f.coordinator.v1.ScalingDecisionB\x14\n\x12_expected_revision\"0\n\x10SetScalingPaused\x12\x0c\n\x04pool\x18\x01 \x01(\t\x12\x0e\n\x06paused\x18\x02 \x01(\x08\"\x1f\n\x0f\x44\x65letePoolScale\x12\x0c\n\x04pool\x18\x01 \x01(\t\"\x9a\x01\n\nShardScale\x12\x10\n\x08revision\x18\x01 \x01(\x04\x12/\n\x05start\x18\x02 \x01(\x0b\x32 .coordinator.v1.ShardWorkerStart\x12\x15\n\radded_workers\x18\x03 \x03(\t\x12\x32\n\tdecisions\x18\x04 \x03(\x0b\x32\x1f.coordinator.v1.ScalingDecision\"N\n\x10ShardWorkerStart\x12\x11\n\tworker_id\x18\x01 \x01(\t\x12\x18\n\x10\x64\x65\x61\x64line_unix_ms\x18\x02 \x01(\x03\x12\r\n\x05\x65rror\x18\x03 \x01(\t\"\x90\x01\n\x10StartShardWorker\x12\x19\n\x11\x65xpected_revision\x18\x01 \x01(\x04\x12.\n\x05token\x18\x02 \x01(\x0b\x32\x1f.coordinator.v1.CreateJoinToken\x12\x31\n\x08\x64\x65\x63ision\x18\x03 \x01(\x0b\x32\x1f.coordinator.v1.ScalingDecision\"u\n\x16ReportShardWorkerStart\x12\x11\n\tworker_id\x18\x01 \x01(\t\x12\x38\n\x07outcome\x18\x02 \x01(\x0e\x32\'.coordinator.v1.ShardWorkerStartOutcome\x12\x0e\n\x06reason\x18\x03 \x01(\t\"\x17\n\x15\x43learShardWorkerStart*\xbc\x01\n\x17ShardWorkerStartOutcome\x12*\n&SHARD_WORKER_START_OUTCOME_UNSPECIFIED\x10\x00\x12%\n!SHARD_WORKER_START_OUTCOME_FAILED\x10\x01\x12(\n$SHARD_WORKER_START_OUTCOME_RECOVERED\x10\x02\x12$\n SHARD_WORKER_START_OUTCOME_ENDED\x10\x03\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'coordinator.api.v1.scaling_types_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_SHARDWORKERSTARTOUTCOME']._serialized_start=1290
-  _globals['_SHARDWORKERSTARTOUTCOME']._serialized_end=1478
-  _globals['_SCALINGDECISION']._serialized_start=105
-  _globals['_SCALINGDECISION']._serialized_end=284
-  _globals['_SCALINGINPUT']._serialized_start=286
-  _globals['_SCALINGINPUT']._serialized_end=329
-  _globals['_POOLSCALE']._serialized_start=332
-  _globals['_POOLSCALE']._serialized_end=519
-  _globals['_SCALEPOOL']._serialized_start=522
-  _globals['_SCALEPOOL']._serialized_end=656
-  _globals['_SETSCALINGPAUSED']._serialized_start=658
-  _globals['_SETSCALINGPAUSED']._serialized_end=706
-  _globals['_DELETEPOOLSCALE']._serialized_start=708
-  _globals['_DELETEPOOLSCALE']._serialized_end=739
-  _globals['_SHARDSCALE']._serialized_start=742
-  _globals['_SHARDSCALE']._serialized_end=904
-  _globals['_SHARDWORKERSTART']._serialized_start=906
-  _globals['_SHARDWORKERSTART']._serialized_end=984
-  _globals['_STARTSHARDWORKER']._serialized_start=987
-  _globals['_STARTSHARDWORKER']._serialized_end=1139
-  _globals['_REPORTSHARDWORKERSTART']._serialized_start=1141
-  _globals['_REPORTSHARDWORKERSTART']._serialized_end=1262
-  _globals['_CLEARSHARDWORKERSTART']._serialized_start=1264
-  _globals['_CLEARSHARDWORKERSTART']._serialized_end=1287
+  _globals['_SHARDWORKERSTARTOUTCOME']._serialized_start=1254
+  _globals['_SHARDWORKERSTARTOUTCOME']._serialized_end=1442
+  _globals['_SCALINGDECISION']._serialized_start=101
+  _globals['_SCALINGDECISION']._serialized_end=276
+  _globals['_SCALINGINPUT']._serialized_start=278
+  _globals['_SCALINGINPUT']._serialized_end=321
+  _globals['_POOLSCALE']._serialized_start=324
+  _globals['_POOLSCALE']._serialized_end=507
+  _globals['_SCALEPOOL']._serialized_start=510
+  _globals['_SCALEPOOL']._serialized_end=640
+  _globals['_SETSCALINGPAUSED']._serialized_start=642
+  _globals['_SETSCALINGPAUSED']._serialized_end=690
+  _globals['_DELETEPOOLSCALE']._serialized_start=692
+  _globals['_DELETEPOOLSCALE']._serialized_end=723
+  _globals['_SHARDSCALE']._serialized_start=726
+  _globals['_SHARDSCALE']._serialized_end=880
+  _globals['_SHARDWORKERSTART']._serialized_start=882
+  _globals['_SHARDWORKERSTART']._serialized_end=960
+  _globals['_STARTSHARDWORKER']._serialized_start=963
+  _globals['_STARTSHARDWORKER']._serialized_end=1107
+  _globals['_REPORTSHARDWORKERSTART']._serialized_start=1109
+  _globals['_REPORTSHARDWORKERSTART']._serialized_end=1226
+  _globals['_CLEARSHARDWORKERSTART']._serialized_start=1228
+  _globals['_CLEARSHARDWORKERSTART']._serialized_end=1251
 # @@protoc_insertion_point(module_scope)

@@ -26,45 +26,45 @@ from coordinator.api.v1 import catalog_pb2 as coordinator_dot_api_dot_v1_dot_cat
 from coordinator.api.v1 import task_pb2 as coordinator_dot_api_dot_v1_dot_task__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!coordinator/api/v1/schedule.proto\x12\x12\x63oordinator.api.v1\x1a coordinator/api/v1/catalog.proto\x1a\x1d\x63oordinator/api/v1/task.proto\"u\n\x0eScheduleTiming\x12\x0e\n\x04\x63ron\x18\x01 \x01(\tH\x00\x12\x12\n\x08\x65very_ms\x18\x02 \x01(\x03H\x00\x12\x14\n\nat_unix_ms\x18\x03 \x01(\x03H\x00\x12\x10\n\x08timezone\x18\x04 \x01(\t\x12\x0f\n\x07is_loop\x18\x05 \x01(\x08\x42\x06\n\x04kind\"\x86\x02\n\x12ScheduleDefinition\x12\x0c\n\x04task\x18\x01 \x01(\t\x12\x11\n\targuments\x18\x02 \x01(\t\x12\x32\n\x06timing\x18\x03 \x01(\x0b\x32\".coordinator.api.v1.ScheduleTiming\x12\x32\n\x08priority\x18\x04 \x01(\x0e\x32 .coordinator.api.v1.TaskPriority\x12\x36\n\x0cpriority_max\x18\x05 \x01(\x0e\x32 .coordinator.api.v1.TaskPriority\x12\x17\n\x0f\x63hanged_unix_ms\x18\x06 \x01(\x03\x12\x16\n\rinstance_pool\x18\xd5\x05 \x01(\t\"\xf2\x01\n\x0bScheduleRun\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x13\n\x0b\x64ue_unix_ms\x18\x02 \x01(\x03\x12\x17\n\x0f\x63laimed_unix_ms\x18\x03 \x01(\x03\x12\x18\n\x10\x66inished_unix_ms\x18\x05 \x01(\x03\x12,\n\x05state\x18\x06 \x01(\x0e\x32\x1d.coordinator.api.v1.TaskState\x12\r\n\x05\x65rror\x18\x07 \x01(\t\x12\x19\n\x11\x64\x65\x66inition_digest\x18\x08 \x01(\x0c\x12\x32\n\x06timing\x18\t \x01(\x0b\x32\".coordinator.api.v1.ScheduleTiming\"\xaf\x02\n\x0eScheduleStatus\x12\x32\n\x06timing\x18\x01 \x01(\x0b\x32\".coordinator.api.v1.ScheduleTiming\x12\x14\n\x0cnext_unix_ms\x18\x02 \x01(\x03\x12\x11\n\tis_paused\x18\x03 \x01(\x08\x12\x0c\n\x04runs\x18\x04 \x01(\x04\x12\x31\n\x08last_run\x18\x05 \x01(\x0b\x32\x1f.coordinator.api.v1.ScheduleRun\x12\x12\n\nlast_error\x18\x06 \x01(\t\x12\x1a\n\x12last_error_unix_ms\x18\x07 \x01(\x03\x12\x38\n\x08\x66inished\x18\x08 \x01(\x0b\x32&.coordinator.api.v1.ScheduleDefinition\x12\x15\n\rtimer_unix_ms\x18\t \x01(\x03\"\x8c\x01\n\x0cScheduleInfo\x12\x0c\n\x04name\x18\x01 \x01(\t\x12:\n\ndefinition\x18\x02 \x01(\x0b\x32&.coordinator.api.v1.ScheduleDefinition\x12\x32\n\x06status\x18\x03 \x01(\x0b\x32\".coordinator.api.v1.ScheduleStatus\"\x9e\x01\n\x12PutScheduleRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12:\n\ndefinition\x18\x03 \x01(\x0b\x32&.coordinator.api.v1.ScheduleDefinition\x12\r\n\x05pause\x18\x04 \x01(\x08\x12\x12\n\nrequest_id\x18\x05 \x01(\t\x12\r\n\x05token\x18\x06 \x01(\t\"I\n\x13PutScheduleResponse\x12\x32\n\x08schedule\x18\x01 \x01(\x0b\x32 .coordinator.api.v1.ScheduleInfo\"A\n\x14ListSchedulesRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\r\n\x05token\x18\x03 \x01(\t\"L\n\x15ListSchedulesResponse\x12\x33\n\tschedules\x18\x01 \x03(\x0b\x32 .coordinator.api.v1.ScheduleInfo\"\x98\x01\n\x16\x43hangeSchedulesRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0b\n\x03\x61ll\x18\x03 \x01(\x08\x12\x32\n\x06\x61\x63tion\x18\x04 \x01(\x0e\x32\".coordinator.api.v1.ScheduleAction\x12\x12\n\nrequest_id\x18\x05 \x01(\t\x12\r\n\x05token\x18\x06 \x01(\t\"(\n\x17\x43hangeSchedulesResponse\x12\r\n\x05\x63ount\x18\x01 \x01(\r\")\n\x0bScheduleKey\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\"j\n\x15\x43ountSchedulesRequest\x12\r\n\x05tasks\x18\x01 \x03(\t\x12\x12\n\nfirst_hash\x18\x02 \x01(\x04\x12.\n\x05\x61\x66ter\x18\x03 \x01(\x0b\x32\x1f.coordinator.api.v1.ScheduleKey\"o\n\rScheduleCount\x12\x0c\n\x04task\x18\x01 \x01(\t\x12\x0f\n\x07is_loop\x18\x02 \x01(\x08\x12\r\n\x05\x63ount\x18\x03 \x01(\x04\x12\x30\n\x07\x65xample\x18\x04 \x01(\x0b\x32\x1f.coordinator.api.v1.ScheduleKey\"\x8d\x01\n\x16\x43ountSchedulesResponse\x12\x31\n\x06\x63ounts\x18\x01 \x03(\x0b\x32!.coordinator.api.v1.ScheduleCount\x12\x11\n\tlast_hash\x18\x02 \x01(\x04\x12-\n\x04next\x18\x03 \x01(\x0b\x32\x1f.coordinator.api.v1.ScheduleKey*\x84\x01\n\x0eScheduleAction\x12\x1f\n\x1bSCHEDULE_ACTION_UNSPECIFIED\x10\x00\x12\x1a\n\x16SCHEDULE_ACTION_DELETE\x10\x01\x12\x19\n\x15SCHEDULE_ACTION_PAUSE\x10\x02\x12\x1a\n\x16SCHEDULE_ACTION_RESUME\x10\x03\x32\xac\x03\n\x0fScheduleService\x12^\n\x0bPutSchedule\x12&.coordinator.api.v1.PutScheduleRequest\x1a\'.coordinator.api.v1.PutScheduleResponse\x12\x64\n\rListSchedules\x12(.coordinator.api.v1.ListSchedulesRequest\x1a).coordinator.api.v1.ListSchedulesResponse\x12j\n\x0f\x43hangeSchedules\x12*.coordinator.api.v1.ChangeSchedulesRequest\x1a+.coordinator.api.v1.ChangeSchedulesResponse\x12g\n\x0e\x43ountSchedules\x12).coordinator.api.v1.CountSchedulesRequest\x1a*.coordinator.api.v1.CountSchedulesResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!coordinator/api/v1/schedule.proto\x12\x0e\x63oordinator.v1\x1a coordinator/api/v1/catalog.proto\x1a\x1d\x63oordinator/api/v1/task.proto\"u\n\x0eScheduleTiming\x12\x0e\n\x04\x63ron\x18\x01 \x01(\tH\x00\x12\x12\n\x08\x65very_ms\x18\x02 \x01(\x03H\x00\x12\x14\n\nat_unix_ms\x18\x03 \x01(\x03H\x00\x12\x10\n\x08timezone\x18\x04 \x01(\t\x12\x0f\n\x07is_loop\x18\x05 \x01(\x08\x42\x06\n\x04kind\"\xf9\x01\n\x12ScheduleDefinition\x12\x0c\n\x04task\x18\x01 \x01(\t\x12\x11\n\targuments\x18\x02 \x01(\t\x12.\n\x06timing\x18\x03 \x01(\x0b\x32\x1e.coordinator.v1.ScheduleTiming\x12.\n\x08priority\x18\x04 \x01(\x0e\x32\x1c.coordinator.v1.TaskPriority\x12\x32\n\x0cpriority_max\x18\x05 \x01(\x0e\x32\x1c.coordinator.v1.TaskPriority\x12\x17\n\x0f\x63hanged_unix_ms\x18\x06 \x01(\x03\x12\x15\n\rinstance_pool\x18\x07 \x01(\t\"\xea\x01\n\x0bScheduleRun\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x13\n\x0b\x64ue_unix_ms\x18\x02 \x01(\x03\x12\x17\n\x0f\x63laimed_unix_ms\x18\x03 \x01(\x03\x12\x18\n\x10\x66inished_unix_ms\x18\x04 \x01(\x03\x12(\n\x05state\x18\x05 \x01(\x0e\x32\x19.coordinator.v1.TaskState\x12\r\n\x05\x65rror\x18\x06 \x01(\t\x12\x19\n\x11\x64\x65\x66inition_digest\x18\x07 \x01(\x0c\x12.\n\x06timing\x18\x08 \x01(\x0b\x32\x1e.coordinator.v1.ScheduleTiming\"\xa3\x02\n\x0eScheduleStatus\x12.\n\x06timing\x18\x01 \x01(\x0b\x32\x1e.coordinator.v1.ScheduleTiming\x12\x14\n\x0cnext_unix_ms\x18\x02 \x01(\x03\x12\x11\n\tis_paused\x18\x03 \x01(\x08\x12\x0c\n\x04runs\x18\x04 \x01(\x04\x12-\n\x08last_run\x18\x05 \x01(\x0b\x32\x1b.coordinator.v1.ScheduleRun\x12\x12\n\nlast_error\x18\x06 \x01(\t\x12\x1a\n\x12last_error_unix_ms\x18\x07 \x01(\x03\x12\x34\n\x08\x66inished\x18\x08 \x01(\x0b\x32\".coordinator.v1.ScheduleDefinition\x12\x15\n\rtimer_unix_ms\x18\t \x01(\x03\"\x84\x01\n\x0cScheduleInfo\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x36\n\ndefinition\x18\x02 \x01(\x0b\x32\".coordinator.v1.ScheduleDefinition\x12.\n\x06status\x18\x03 \x01(\x0b\x32\x1e.coordinator.v1.ScheduleStatus\"\x9a\x01\n\x12PutScheduleRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x36\n\ndefinition\x18\x03 \x01(\x0b\x32\".coordinator.v1.ScheduleDefinition\x12\r\n\x05pause\x18\x04 \x01(\x08\x12\x12\n\nrequest_id\x18\x05 \x01(\t\x12\r\n\x05token\x18\x06 \x01(\t\"E\n\x13PutScheduleResponse\x12.\n\x08schedule\x18\x01 \x01(\x0b\x32\x1c.coordinator.v1.ScheduleInfo\"A\n\x14ListSchedulesRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\r\n\x05token\x18\x03 \x01(\t\"H\n\x15ListSchedulesResponse\x12/\n\tschedules\x18\x01 \x03(\x0b\x32\x1c.coordinator.v1.ScheduleInfo\"\x94\x01\n\x16\x43hangeSchedulesRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0b\n\x03\x61ll\x18\x03 \x01(\x08\x12.\n\x06\x61\x63tion\x18\x04 \x01(\x0e\x32\x1e.coordinator.v1.ScheduleAction\x12\x12\n\nrequest_id\x18\x05 \x01(\t\x12\r\n\x05token\x18\x06 \x01(\t\"(\n\x17\x43hangeSchedulesResponse\x12\r\n\x05\x63ount\x18\x01 \x01(\r\")\n\x0bScheduleKey\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\"f\n\x15\x43ountSchedulesRequest\x12\r\n\x05tasks\x18\x01 \x03(\t\x12\x12\n\nfirst_hash\x18\x02 \x01(\x04\x12*\n\x05\x61\x66ter\x18\x03 \x01(\x0b\x32\x1b.coordinator.v1.ScheduleKey\"k\n\rScheduleCount\x12\x0c\n\x04task\x18\x01 \x01(\t\x12\x0f\n\x07is_loop\x18\x02 \x01(\x08\x12\r\n\x05\x63ount\x18\x03 \x01(\x04\x12,\n\x07\x65xample\x18\x04 \x01(\x0b\x32\x1b.coordinator.v1.ScheduleKey\"\x85\x01\n\x16\x43ountSchedulesResponse\x12-\n\x06\x63ounts\x18\x01 \x03(\x0b\x32\x1d.coordinator.v1.ScheduleCount\x12\x11\n\tlast_hash\x18\x02 \x01(\x04\x12)\n\x04next\x18\x03 \x01(\x0b\x32\x1b.coordinator.v1.ScheduleKey*\x84\x01\n\x0eScheduleAction\x12\x1f\n\x1bSCHEDULE_ACTION_UNSPECIFIED\x10\x00\x12\x1a\n\x16SCHEDULE_ACTION_DELETE\x10\x01\x12\x19\n\x15SCHEDULE_ACTION_PAUSE\x10\x02\x12\x1a\n\x16SCHEDULE_ACTION_RESUME\x10\x03\x32\x8c\x03\n\x0fScheduleService\x12V\n\x0bPutSchedule\x12\".coordinator.v1.PutScheduleRequest\x1a#.coordinator.v1.PutScheduleResponse\x12\\\n\rListSchedules\x12$.coordinator.v1.ListSchedulesRequest\x1a%.coordinator.v1.ListSchedulesResponse\x12\x62\n\x0f\x43hangeSchedules\x12&.coordinator.v1.ChangeSchedulesRequest\x1a\'.coordinator.v1.ChangeSchedulesResponse\x12_\n\x0e\x43ountSchedules\x12%.coordinator.v1.CountSchedulesRequest\x1a&.coordinator.v1.CountSchedulesResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'coordinator.api.v1.schedule_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_SCHEDULEACTION']._serialized_start=2187
-  _globals['_SCHEDULEACTION']._serialized_end=2319
-  _globals['_SCHEDULETIMING']._serialized_start=122
-  _globals['_SCHEDULETIMING']._serialized_end=239
-  _globals['_SCHEDULEDEFINITION']._serialized_start=242
-  _globals['_SCHEDULEDEFINITION']._serialized_end=504
-  _globals['_SCHEDULERUN']._serialized_start=507
-  _globals['_SCHEDULERUN']._serialized_end=749
-  _globals['_SCHEDULESTATUS']._serialized_start=752
-  _globals['_SCHEDULESTATUS']._serialized_end=1055
-  _globals['_SCHEDULEINFO']._serialized_start=1058
-  _globals['_SCHEDULEINFO']._serialized_end=1198
-  _globals['_PUTSCHEDULEREQUEST']._serialized_start=1201
-  _globals['_PUTSCHEDULEREQUEST']._serialized_end=1359
-  _globals['_PUTSCHEDULERESPONSE']._serialized_start=1361
-  _globals['_PUTSCHEDULERESPONSE']._serialized_end=1434
-  _globals['_LISTSCHEDULESREQUEST']._serialized_start=1436
-  _globals['_LISTSCHEDULESREQUEST']._serialized_end=1501
-  _globals['_LISTSCHEDULESRESPONSE']._serialized_start=1503
-  _globals['_LISTSCHEDULESRESPONSE']._serialized_end=1579
-  _globals['_CHANGESCHEDULESREQUEST']._serialized_start=1582
-  _globals['_CHANGESCHEDULESREQUEST']._serialized_end=1734
-  _globals['_CHANGESCHEDULESRESPONSE']._serialized_start=1736
-  _globals['_CHANGESCHEDULESRESPONSE']._serialized_end=1776
-  _globals['_SCHEDULEKEY']._serialized_start=1778
-  _globals['_SCHEDULEKEY']._serialized_end=1819
-  _globals['_COUNTSCHEDULESREQUEST']._serialized_start=1821
-  _globals['_COUNTSCHEDULESREQUEST']._serialized_end=1927
-  _globals['_SCHEDULECOUNT']._serialized_start=1929
-  _globals['_SCHEDULECOUNT']._serialized_end=2040
-  _globals['_COUNTSCHEDULESRESPONSE']._serialized_start=2043
-  _globals['_COUNTSCHEDULESRESPONSE']._serialized_end=2184
-  _globals['_SCHEDULESERVICE']._serialized_start=2322
-  _globals['_SCHEDULESERVICE']._serialized_end=2750
+  _globals['_SCHEDULEACTION']._serialized_start=2110
+  _globals['_SCHEDULEACTION']._serialized_end=2242
+  _globals['_SCHEDULETIMING']._serialized_start=118
+  _globals['_SCHEDULETIMING']._serialized_end=235
+  _globals['_SCHEDULEDEFINITION']._serialized_start=238
+  _globals['_SCHEDULEDEFINITION']._serialized_end=487
+  _globals['_SCHEDULERUN']._serialized_start=490
+  _globals['_SCHEDULERUN']._serialized_end=724
+  _globals['_SCHEDULESTATUS']._serialized_start=727
+  _globals['_SCHEDULESTATUS']._serialized_end=1018
+  _globals['_SCHEDULEINFO']._serialized_start=1021
+  _globals['_SCHEDULEINFO']._serialized_end=1153
+  _globals['_PUTSCHEDULEREQUEST']._serialized_start=1156
+  _globals['_PUTSCHEDULEREQUEST']._serialized_end=1310
+  _globals['_PUTSCHEDULERESPONSE']._serialized_start=1312
+  _globals['_PUTSCHEDULERESPONSE']._serialized_end=1381
+  _globals['_LISTSCHEDULESREQUEST']._serialized_start=1383
+  _globals['_LISTSCHEDULESREQUEST']._serialized_end=1448
+  _globals['_LISTSCHEDULESRESPONSE']._serialized_start=1450
+  _globals['_LISTSCHEDULESRESPONSE']._serialized_end=1522
+  _globals['_CHANGESCHEDULESREQUEST']._serialized_start=1525
+  _globals['_CHANGESCHEDULESREQUEST']._serialized_end=1673
+  _globals['_CHANGESCHEDULESRESPONSE']._serialized_start=1675
+  _globals['_CHANGESCHEDULESRESPONSE']._serialized_end=1715
+  _globals['_SCHEDULEKEY']._serialized_start=1717
+  _globals['_SCHEDULEKEY']._serialized_end=1758
+  _globals['_COUNTSCHEDULESREQUEST']._serialized_start=1760
+  _globals['_COUNTSCHEDULESREQUEST']._serialized_end=1862
+  _globals['_SCHEDULECOUNT']._serialized_start=1864
+  _globals['_SCHEDULECOUNT']._serialized_end=1971
+  _globals['_COUNTSCHEDULESRESPONSE']._serialized_start=1974
+  _globals['_COUNTSCHEDULESRESPONSE']._serialized_end=2107
+  _globals['_SCHEDULESERVICE']._serialized_start=2245
+  _globals['_SCHEDULESERVICE']._serialized_end=2641
 # @@protoc_insertion_point(module_scope)

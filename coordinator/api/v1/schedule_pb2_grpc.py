@@ -37,22 +37,22 @@ class ScheduleServiceStub:
             channel: A grpc.Channel.
         """
         self.PutSchedule = channel.unary_unary(
-                '/coordinator.api.v1.ScheduleService/PutSchedule',
+                '/coordinator.v1.ScheduleService/PutSchedule',
                 request_serializer=coordinator_dot_api_dot_v1_dot_schedule__pb2.PutScheduleRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_schedule__pb2.PutScheduleResponse.FromString,
                 _registered_method=True)
         self.ListSchedules = channel.unary_unary(
-                '/coordinator.api.v1.ScheduleService/ListSchedules',
+                '/coordinator.v1.ScheduleService/ListSchedules',
                 request_serializer=coordinator_dot_api_dot_v1_dot_schedule__pb2.ListSchedulesRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_schedule__pb2.ListSchedulesResponse.FromString,
                 _registered_method=True)
         self.ChangeSchedules = channel.unary_unary(
-                '/coordinator.api.v1.ScheduleService/ChangeSchedules',
+                '/coordinator.v1.ScheduleService/ChangeSchedules',
                 request_serializer=coordinator_dot_api_dot_v1_dot_schedule__pb2.ChangeSchedulesRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_schedule__pb2.ChangeSchedulesResponse.FromString,
                 _registered_method=True)
         self.CountSchedules = channel.unary_unary(
-                '/coordinator.api.v1.ScheduleService/CountSchedules',
+                '/coordinator.v1.ScheduleService/CountSchedules',
                 request_serializer=coordinator_dot_api_dot_v1_dot_schedule__pb2.CountSchedulesRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_schedule__pb2.CountSchedulesResponse.FromString,
                 _registered_method=True)
@@ -116,9 +116,9 @@ def add_ScheduleServiceServicer_to_server(servicer, server):
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'coordinator.api.v1.ScheduleService', rpc_method_handlers)
+            'coordinator.v1.ScheduleService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('coordinator.api.v1.ScheduleService', rpc_method_handlers)
+    server.add_registered_method_handlers('coordinator.v1.ScheduleService', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
@@ -141,7 +141,7 @@ class ScheduleService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ScheduleService/PutSchedule',
+            '/coordinator.v1.ScheduleService/PutSchedule',
             coordinator_dot_api_dot_v1_dot_schedule__pb2.PutScheduleRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_schedule__pb2.PutScheduleResponse.FromString,
             options,
@@ -168,7 +168,7 @@ class ScheduleService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ScheduleService/ListSchedules',
+            '/coordinator.v1.ScheduleService/ListSchedules',
             coordinator_dot_api_dot_v1_dot_schedule__pb2.ListSchedulesRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_schedule__pb2.ListSchedulesResponse.FromString,
             options,
@@ -195,7 +195,7 @@ class ScheduleService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ScheduleService/ChangeSchedules',
+            '/coordinator.v1.ScheduleService/ChangeSchedules',
             coordinator_dot_api_dot_v1_dot_schedule__pb2.ChangeSchedulesRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_schedule__pb2.ChangeSchedulesResponse.FromString,
             options,
@@ -222,7 +222,7 @@ class ScheduleService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.ScheduleService/CountSchedules',
+            '/coordinator.v1.ScheduleService/CountSchedules',
             coordinator_dot_api_dot_v1_dot_schedule__pb2.CountSchedulesRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_schedule__pb2.CountSchedulesResponse.FromString,
             options,

@@ -36,7 +36,7 @@ class SessionServiceStub:
             channel: A grpc.Channel.
         """
         self.Open = channel.stream_stream(
-                '/coordinator.api.v1.SessionService/Open',
+                '/coordinator.v1.SessionService/Open',
                 request_serializer=coordinator_dot_api_dot_v1_dot_session__pb2.OpenRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_session__pb2.OpenResponse.FromString,
                 _registered_method=True)
@@ -63,9 +63,9 @@ def add_SessionServiceServicer_to_server(servicer, server):
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'coordinator.api.v1.SessionService', rpc_method_handlers)
+            'coordinator.v1.SessionService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('coordinator.api.v1.SessionService', rpc_method_handlers)
+    server.add_registered_method_handlers('coordinator.v1.SessionService', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
@@ -87,7 +87,7 @@ class SessionService:
         return grpc.experimental.stream_stream(
             request_iterator,
             target,
-            '/coordinator.api.v1.SessionService/Open',
+            '/coordinator.v1.SessionService/Open',
             coordinator_dot_api_dot_v1_dot_session__pb2.OpenRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_session__pb2.OpenResponse.FromString,
             options,

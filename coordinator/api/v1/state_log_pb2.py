@@ -24,17 +24,17 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\"coordinator/api/v1/state_log.proto\x12\x12\x63oordinator.api.v1\"r\n\x07LogHead\x12\n\n\x02id\x18\x01 \x01(\x04\x12\r\n\x05\x66irst\x18\x02 \x01(\x04\x12\x0b\n\x03\x65nd\x18\x03 \x01(\x04\x12\x14\n\x0c\x66irst_offset\x18\x04 \x01(\x04\x12\x12\n\nend_offset\x18\x05 \x01(\x04\x12\x15\n\rrow_bytes_max\x18\x06 \x01(\x04\"9\n\x06LogRow\x12\x0e\n\x06values\x18\x01 \x03(\x0c\x12\x0b\n\x03\x65nd\x18\x02 \x01(\x04\x12\x12\n\nend_offset\x18\x03 \x01(\x04\"q\n\tLogTotals\x12\x0f\n\x07next_id\x18\x01 \x01(\x04\x12\x12\n\nlive_bytes\x18\x02 \x01(\x03\x12\x13\n\x0bstored_rows\x18\x03 \x01(\x03\x12\x14\n\x0cstored_bytes\x18\x04 \x01(\x03\x12\x14\n\x0ctrash_ranges\x18\x05 \x01(\x03\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\"coordinator/api/v1/state_log.proto\x12\x0e\x63oordinator.v1\"r\n\x07LogHead\x12\n\n\x02id\x18\x01 \x01(\x04\x12\r\n\x05\x66irst\x18\x02 \x01(\x04\x12\x0b\n\x03\x65nd\x18\x03 \x01(\x04\x12\x14\n\x0c\x66irst_offset\x18\x04 \x01(\x04\x12\x12\n\nend_offset\x18\x05 \x01(\x04\x12\x15\n\rrow_bytes_max\x18\x06 \x01(\x04\"9\n\x06LogRow\x12\x0e\n\x06values\x18\x01 \x03(\x0c\x12\x0b\n\x03\x65nd\x18\x02 \x01(\x04\x12\x12\n\nend_offset\x18\x03 \x01(\x04\"q\n\tLogTotals\x12\x0f\n\x07next_id\x18\x01 \x01(\x04\x12\x12\n\nlive_bytes\x18\x02 \x01(\x03\x12\x13\n\x0bstored_rows\x18\x03 \x01(\x03\x12\x14\n\x0cstored_bytes\x18\x04 \x01(\x03\x12\x14\n\x0ctrash_ranges\x18\x05 \x01(\x03\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'coordinator.api.v1.state_log_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_LOGHEAD']._serialized_start=58
-  _globals['_LOGHEAD']._serialized_end=172
-  _globals['_LOGROW']._serialized_start=174
-  _globals['_LOGROW']._serialized_end=231
-  _globals['_LOGTOTALS']._serialized_start=233
-  _globals['_LOGTOTALS']._serialized_end=346
+  _globals['_LOGHEAD']._serialized_start=54
+  _globals['_LOGHEAD']._serialized_end=168
+  _globals['_LOGROW']._serialized_start=170
+  _globals['_LOGROW']._serialized_end=227
+  _globals['_LOGTOTALS']._serialized_start=229
+  _globals['_LOGTOTALS']._serialized_end=342
 # @@protoc_insertion_point(module_scope)

@@ -37,47 +37,47 @@ class StateServiceStub:
             channel: A grpc.Channel.
         """
         self.Write = channel.unary_unary(
-                '/coordinator.api.v1.StateService/Write',
+                '/coordinator.v1.StateService/Write',
                 request_serializer=coordinator_dot_api_dot_v1_dot_state__pb2.WriteRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_state__pb2.WriteResponse.FromString,
                 _registered_method=True)
         self.Read = channel.unary_unary(
-                '/coordinator.api.v1.StateService/Read',
+                '/coordinator.v1.StateService/Read',
                 request_serializer=coordinator_dot_api_dot_v1_dot_state__pb2.ReadRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_state__pb2.ReadResponse.FromString,
                 _registered_method=True)
         self.Scan = channel.unary_unary(
-                '/coordinator.api.v1.StateService/Scan',
+                '/coordinator.v1.StateService/Scan',
                 request_serializer=coordinator_dot_api_dot_v1_dot_state__pb2.ScanRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_state__pb2.ScanResponse.FromString,
                 _registered_method=True)
         self.DescribeUser = channel.unary_unary(
-                '/coordinator.api.v1.StateService/DescribeUser',
+                '/coordinator.v1.StateService/DescribeUser',
                 request_serializer=coordinator_dot_api_dot_v1_dot_state__pb2.DescribeUserRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_state__pb2.DescribeUserResponse.FromString,
                 _registered_method=True)
         self.Execute = channel.unary_unary(
-                '/coordinator.api.v1.StateService/Execute',
+                '/coordinator.v1.StateService/Execute',
                 request_serializer=coordinator_dot_api_dot_v1_dot_state__pb2.ExecuteRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_state__pb2.ExecuteResponse.FromString,
                 _registered_method=True)
         self.Pipeline = channel.stream_stream(
-                '/coordinator.api.v1.StateService/Pipeline',
+                '/coordinator.v1.StateService/Pipeline',
                 request_serializer=coordinator_dot_api_dot_v1_dot_state__pb2.PipelineRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_state__pb2.PipelineResponse.FromString,
                 _registered_method=True)
         self.ListUsers = channel.unary_unary(
-                '/coordinator.api.v1.StateService/ListUsers',
+                '/coordinator.v1.StateService/ListUsers',
                 request_serializer=coordinator_dot_api_dot_v1_dot_state__pb2.ListUsersRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_state__pb2.ListUsersResponse.FromString,
                 _registered_method=True)
         self.ExportUsers = channel.unary_stream(
-                '/coordinator.api.v1.StateService/ExportUsers',
+                '/coordinator.v1.StateService/ExportUsers',
                 request_serializer=coordinator_dot_api_dot_v1_dot_state__pb2.ExportUsersRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_state__pb2.ExportUsersResponse.FromString,
                 _registered_method=True)
         self.ImportUsers = channel.unary_unary(
-                '/coordinator.api.v1.StateService/ImportUsers',
+                '/coordinator.v1.StateService/ImportUsers',
                 request_serializer=coordinator_dot_api_dot_v1_dot_state__pb2.ImportUsersRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_state__pb2.ImportUsersResponse.FromString,
                 _registered_method=True)
@@ -202,9 +202,9 @@ def add_StateServiceServicer_to_server(servicer, server):
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'coordinator.api.v1.StateService', rpc_method_handlers)
+            'coordinator.v1.StateService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('coordinator.api.v1.StateService', rpc_method_handlers)
+    server.add_registered_method_handlers('coordinator.v1.StateService', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
@@ -227,7 +227,7 @@ class StateService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.StateService/Write',
+            '/coordinator.v1.StateService/Write',
             coordinator_dot_api_dot_v1_dot_state__pb2.WriteRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_state__pb2.WriteResponse.FromString,
             options,
@@ -254,7 +254,7 @@ class StateService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.StateService/Read',
+            '/coordinator.v1.StateService/Read',
             coordinator_dot_api_dot_v1_dot_state__pb2.ReadRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_state__pb2.ReadResponse.FromString,
             options,
@@ -281,7 +281,7 @@ class StateService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.StateService/Scan',
+            '/coordinator.v1.StateService/Scan',
             coordinator_dot_api_dot_v1_dot_state__pb2.ScanRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_state__pb2.ScanResponse.FromString,
             options,
@@ -308,7 +308,7 @@ class StateService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.StateService/DescribeUser',
+            '/coordinator.v1.StateService/DescribeUser',
             coordinator_dot_api_dot_v1_dot_state__pb2.DescribeUserRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_state__pb2.DescribeUserResponse.FromString,
             options,
@@ -335,7 +335,7 @@ class StateService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.StateService/Execute',
+            '/coordinator.v1.StateService/Execute',
             coordinator_dot_api_dot_v1_dot_state__pb2.ExecuteRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_state__pb2.ExecuteResponse.FromString,
             options,
@@ -362,7 +362,7 @@ class StateService:
         return grpc.experimental.stream_stream(
             request_iterator,
             target,
-            '/coordinator.api.v1.StateService/Pipeline',
+            '/coordinator.v1.StateService/Pipeline',
             coordinator_dot_api_dot_v1_dot_state__pb2.PipelineRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_state__pb2.PipelineResponse.FromString,
             options,
@@ -389,7 +389,7 @@ class StateService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.StateService/ListUsers',
+            '/coordinator.v1.StateService/ListUsers',
             coordinator_dot_api_dot_v1_dot_state__pb2.ListUsersRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_state__pb2.ListUsersResponse.FromString,
             options,
@@ -416,7 +416,7 @@ class StateService:
         return grpc.experimental.unary_stream(
             request,
             target,
-            '/coordinator.api.v1.StateService/ExportUsers',
+            '/coordinator.v1.StateService/ExportUsers',
             coordinator_dot_api_dot_v1_dot_state__pb2.ExportUsersRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_state__pb2.ExportUsersResponse.FromString,
             options,
@@ -443,7 +443,7 @@ class StateService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.StateService/ImportUsers',
+            '/coordinator.v1.StateService/ImportUsers',
             coordinator_dot_api_dot_v1_dot_state__pb2.ImportUsersRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_state__pb2.ImportUsersResponse.FromString,
             options,

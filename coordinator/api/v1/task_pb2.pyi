@@ -44,9 +44,9 @@ class _TaskStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskState.V
     """Final: cancelled by a caller."""
     TASK_STATE_EXPIRED: _TaskState.ValueType  # 6
     """Final: its deadline or time to live passed."""
-    TASK_STATE_FORWARDED: _TaskState.ValueType  # 8
+    TASK_STATE_FORWARDED: _TaskState.ValueType  # 7
     """Final for this stage: the item continues as `next_task_id`."""
-    TASK_STATE_TAKEN: _TaskState.ValueType  # 640
+    TASK_STATE_TAKEN: _TaskState.ValueType  # 8
     """Part of the turn of `taker_id`. It gets that task's outcome, or waits again if that task commits without it."""
 
 class TaskState(_TaskState, metaclass=_TaskStateEnumTypeWrapper):
@@ -66,9 +66,9 @@ TASK_STATE_CANCELLED: TaskState.ValueType  # 5
 """Final: cancelled by a caller."""
 TASK_STATE_EXPIRED: TaskState.ValueType  # 6
 """Final: its deadline or time to live passed."""
-TASK_STATE_FORWARDED: TaskState.ValueType  # 8
+TASK_STATE_FORWARDED: TaskState.ValueType  # 7
 """Final for this stage: the item continues as `next_task_id`."""
-TASK_STATE_TAKEN: TaskState.ValueType  # 640
+TASK_STATE_TAKEN: TaskState.ValueType  # 8
 """Part of the turn of `taker_id`. It gets that task's outcome, or waits again if that task commits without it."""
 Global___TaskState: _TypeAlias = TaskState  # noqa: Y015
 
@@ -96,13 +96,13 @@ class _AttemptOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Attemp
     """Returned through no fault of the task, such as a shutdown, state conflict or throttle. Uses up no attempt."""
     ATTEMPT_OUTCOME_CRASHED: _AttemptOutcome.ValueType  # 8
     """The handler process died or was killed. Retried. It uses up an attempt only if the task ran alone."""
-    ATTEMPT_OUTCOME_SUSPENDED: _AttemptOutcome.ValueType  # 600
+    ATTEMPT_OUTCOME_SUSPENDED: _AttemptOutcome.ValueType  # 9
     """The handler left memory during a long wait. Uses up no attempt."""
-    ATTEMPT_OUTCOME_INTERRUPTED: _AttemptOutcome.ValueType  # 640
+    ATTEMPT_OUTCOME_INTERRUPTED: _AttemptOutcome.ValueType  # 10
     """Stopped for a newer message. Uses up no attempt."""
-    ATTEMPT_OUTCOME_PAUSED: _AttemptOutcome.ValueType  # 9
+    ATTEMPT_OUTCOME_PAUSED: _AttemptOutcome.ValueType  # 11
     """A replay did not repeat the recorded calls, and has had no new effect. Uses up no attempt."""
-    ATTEMPT_OUTCOME_OUTAGE: _AttemptOutcome.ValueType  # 10
+    ATTEMPT_OUTCOME_OUTAGE: _AttemptOutcome.ValueType  # 12
     """A provider is unavailable. Uses up no attempt."""
 
 class AttemptOutcome(_AttemptOutcome, metaclass=_AttemptOutcomeEnumTypeWrapper):
@@ -126,13 +126,13 @@ ATTEMPT_OUTCOME_RELEASED: AttemptOutcome.ValueType  # 7
 """Returned through no fault of the task, such as a shutdown, state conflict or throttle. Uses up no attempt."""
 ATTEMPT_OUTCOME_CRASHED: AttemptOutcome.ValueType  # 8
 """The handler process died or was killed. Retried. It uses up an attempt only if the task ran alone."""
-ATTEMPT_OUTCOME_SUSPENDED: AttemptOutcome.ValueType  # 600
+ATTEMPT_OUTCOME_SUSPENDED: AttemptOutcome.ValueType  # 9
 """The handler left memory during a long wait. Uses up no attempt."""
-ATTEMPT_OUTCOME_INTERRUPTED: AttemptOutcome.ValueType  # 640
+ATTEMPT_OUTCOME_INTERRUPTED: AttemptOutcome.ValueType  # 10
 """Stopped for a newer message. Uses up no attempt."""
-ATTEMPT_OUTCOME_PAUSED: AttemptOutcome.ValueType  # 9
+ATTEMPT_OUTCOME_PAUSED: AttemptOutcome.ValueType  # 11
 """A replay did not repeat the recorded calls, and has had no new effect. Uses up no attempt."""
-ATTEMPT_OUTCOME_OUTAGE: AttemptOutcome.ValueType  # 10
+ATTEMPT_OUTCOME_OUTAGE: AttemptOutcome.ValueType  # 12
 """A provider is unavailable. Uses up no attempt."""
 Global___AttemptOutcome: _TypeAlias = AttemptOutcome  # noqa: Y015
 

@@ -43,137 +43,137 @@ class TaskServiceStub:
             channel: A grpc.Channel.
         """
         self.SubmitTasks = channel.unary_unary(
-                '/coordinator.api.v1.TaskService/SubmitTasks',
+                '/coordinator.v1.TaskService/SubmitTasks',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.SubmitTasksRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.SubmitTasksResponse.FromString,
                 _registered_method=True)
         self.ScreenTurns = channel.unary_unary(
-                '/coordinator.api.v1.TaskService/ScreenTurns',
+                '/coordinator.v1.TaskService/ScreenTurns',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.ScreenTurnsRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.ScreenTurnsResponse.FromString,
                 _registered_method=True)
         self.GetTask = channel.unary_unary(
-                '/coordinator.api.v1.TaskService/GetTask',
+                '/coordinator.v1.TaskService/GetTask',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.GetTaskRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.GetTaskResponse.FromString,
                 _registered_method=True)
         self.ReadJournal = channel.unary_unary(
-                '/coordinator.api.v1.TaskService/ReadJournal',
+                '/coordinator.v1.TaskService/ReadJournal',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.ReadJournalRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.ReadJournalResponse.FromString,
                 _registered_method=True)
         self.WaitTasks = channel.unary_stream(
-                '/coordinator.api.v1.TaskService/WaitTasks',
+                '/coordinator.v1.TaskService/WaitTasks',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.WaitTasksRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.WaitTasksResponse.FromString,
                 _registered_method=True)
         self.StreamTask = channel.unary_stream(
-                '/coordinator.api.v1.TaskService/StreamTask',
+                '/coordinator.v1.TaskService/StreamTask',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.StreamTaskRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.StreamTaskResponse.FromString,
                 _registered_method=True)
         self.FollowTasks = channel.stream_stream(
-                '/coordinator.api.v1.TaskService/FollowTasks',
+                '/coordinator.v1.TaskService/FollowTasks',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.FollowTasksRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.FollowTasksResponse.FromString,
                 _registered_method=True)
         self.CancelTask = channel.unary_unary(
-                '/coordinator.api.v1.TaskService/CancelTask',
+                '/coordinator.v1.TaskService/CancelTask',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.CancelTaskRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.CancelTaskResponse.FromString,
                 _registered_method=True)
         self.SignalTask = channel.unary_unary(
-                '/coordinator.api.v1.TaskService/SignalTask',
+                '/coordinator.v1.TaskService/SignalTask',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.SignalTaskRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.SignalTaskResponse.FromString,
                 _registered_method=True)
         self.ListTasks = channel.unary_unary(
-                '/coordinator.api.v1.TaskService/ListTasks',
+                '/coordinator.v1.TaskService/ListTasks',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.ListTasksRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.ListTasksResponse.FromString,
                 _registered_method=True)
         self.ResolveDeadLetters = channel.unary_unary(
-                '/coordinator.api.v1.TaskService/ResolveDeadLetters',
+                '/coordinator.v1.TaskService/ResolveDeadLetters',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.ResolveDeadLettersRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.ResolveDeadLettersResponse.FromString,
                 _registered_method=True)
         self.ListThreads = channel.unary_unary(
-                '/coordinator.api.v1.TaskService/ListThreads',
+                '/coordinator.v1.TaskService/ListThreads',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.ListThreadsRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.ListThreadsResponse.FromString,
                 _registered_method=True)
         self.ReadThread = channel.unary_unary(
-                '/coordinator.api.v1.TaskService/ReadThread',
+                '/coordinator.v1.TaskService/ReadThread',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.ReadThreadRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.ReadThreadResponse.FromString,
                 _registered_method=True)
         self.SearchThreads = channel.unary_unary(
-                '/coordinator.api.v1.TaskService/SearchThreads',
+                '/coordinator.v1.TaskService/SearchThreads',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.SearchThreadsRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.SearchThreadsResponse.FromString,
                 _registered_method=True)
         self.UpdateThread = channel.unary_unary(
-                '/coordinator.api.v1.TaskService/UpdateThread',
+                '/coordinator.v1.TaskService/UpdateThread',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.UpdateThreadRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.UpdateThreadResponse.FromString,
                 _registered_method=True)
         self.DeleteThread = channel.unary_unary(
-                '/coordinator.api.v1.TaskService/DeleteThread',
+                '/coordinator.v1.TaskService/DeleteThread',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.DeleteThreadRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.DeleteThreadResponse.FromString,
                 _registered_method=True)
         self.SetSecret = channel.unary_unary(
-                '/coordinator.api.v1.TaskService/SetSecret',
+                '/coordinator.v1.TaskService/SetSecret',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.SetSecretRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.SetSecretResponse.FromString,
                 _registered_method=True)
         self.ListSecrets = channel.unary_unary(
-                '/coordinator.api.v1.TaskService/ListSecrets',
+                '/coordinator.v1.TaskService/ListSecrets',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.ListSecretsRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.ListSecretsResponse.FromString,
                 _registered_method=True)
         self.DeleteSecret = channel.unary_unary(
-                '/coordinator.api.v1.TaskService/DeleteSecret',
+                '/coordinator.v1.TaskService/DeleteSecret',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.DeleteSecretRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.DeleteSecretResponse.FromString,
                 _registered_method=True)
         self.ReencryptSecrets = channel.unary_unary(
-                '/coordinator.api.v1.TaskService/ReencryptSecrets',
+                '/coordinator.v1.TaskService/ReencryptSecrets',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.ReencryptSecretsRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.ReencryptSecretsResponse.FromString,
                 _registered_method=True)
         self.ListConnections = channel.unary_unary(
-                '/coordinator.api.v1.TaskService/ListConnections',
+                '/coordinator.v1.TaskService/ListConnections',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.ListConnectionsRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.ListConnectionsResponse.FromString,
                 _registered_method=True)
         self.DeleteConnection = channel.unary_unary(
-                '/coordinator.api.v1.TaskService/DeleteConnection',
+                '/coordinator.v1.TaskService/DeleteConnection',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.DeleteConnectionRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.DeleteConnectionResponse.FromString,
                 _registered_method=True)
         self.ReceiveAuthorization = channel.unary_unary(
-                '/coordinator.api.v1.TaskService/ReceiveAuthorization',
+                '/coordinator.v1.TaskService/ReceiveAuthorization',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.ReceiveAuthorizationRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.ReceiveAuthorizationResponse.FromString,
                 _registered_method=True)
         self.ListResidents = channel.unary_unary(
-                '/coordinator.api.v1.TaskService/ListResidents',
+                '/coordinator.v1.TaskService/ListResidents',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.ListResidentsRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.ListResidentsResponse.FromString,
                 _registered_method=True)
         self.RestartResident = channel.unary_unary(
-                '/coordinator.api.v1.TaskService/RestartResident',
+                '/coordinator.v1.TaskService/RestartResident',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.RestartResidentRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.RestartResidentResponse.FromString,
                 _registered_method=True)
         self.GetPoolStats = channel.unary_unary(
-                '/coordinator.api.v1.TaskService/GetPoolStats',
+                '/coordinator.v1.TaskService/GetPoolStats',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.GetPoolStatsRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.GetPoolStatsResponse.FromString,
                 _registered_method=True)
         self.SyncLoop = channel.unary_unary(
-                '/coordinator.api.v1.TaskService/SyncLoop',
+                '/coordinator.v1.TaskService/SyncLoop',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.SyncLoopRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.SyncLoopResponse.FromString,
                 _registered_method=True)
@@ -521,9 +521,9 @@ def add_TaskServiceServicer_to_server(servicer, server):
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'coordinator.api.v1.TaskService', rpc_method_handlers)
+            'coordinator.v1.TaskService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('coordinator.api.v1.TaskService', rpc_method_handlers)
+    server.add_registered_method_handlers('coordinator.v1.TaskService', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
@@ -552,7 +552,7 @@ class TaskService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.TaskService/SubmitTasks',
+            '/coordinator.v1.TaskService/SubmitTasks',
             coordinator_dot_api_dot_v1_dot_task__pb2.SubmitTasksRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.SubmitTasksResponse.FromString,
             options,
@@ -579,7 +579,7 @@ class TaskService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.TaskService/ScreenTurns',
+            '/coordinator.v1.TaskService/ScreenTurns',
             coordinator_dot_api_dot_v1_dot_task__pb2.ScreenTurnsRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.ScreenTurnsResponse.FromString,
             options,
@@ -606,7 +606,7 @@ class TaskService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.TaskService/GetTask',
+            '/coordinator.v1.TaskService/GetTask',
             coordinator_dot_api_dot_v1_dot_task__pb2.GetTaskRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.GetTaskResponse.FromString,
             options,
@@ -633,7 +633,7 @@ class TaskService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.TaskService/ReadJournal',
+            '/coordinator.v1.TaskService/ReadJournal',
             coordinator_dot_api_dot_v1_dot_task__pb2.ReadJournalRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.ReadJournalResponse.FromString,
             options,
@@ -660,7 +660,7 @@ class TaskService:
         return grpc.experimental.unary_stream(
             request,
             target,
-            '/coordinator.api.v1.TaskService/WaitTasks',
+            '/coordinator.v1.TaskService/WaitTasks',
             coordinator_dot_api_dot_v1_dot_task__pb2.WaitTasksRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.WaitTasksResponse.FromString,
             options,
@@ -687,7 +687,7 @@ class TaskService:
         return grpc.experimental.unary_stream(
             request,
             target,
-            '/coordinator.api.v1.TaskService/StreamTask',
+            '/coordinator.v1.TaskService/StreamTask',
             coordinator_dot_api_dot_v1_dot_task__pb2.StreamTaskRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.StreamTaskResponse.FromString,
             options,
@@ -714,7 +714,7 @@ class TaskService:
         return grpc.experimental.stream_stream(
             request_iterator,
             target,
-            '/coordinator.api.v1.TaskService/FollowTasks',
+            '/coordinator.v1.TaskService/FollowTasks',
             coordinator_dot_api_dot_v1_dot_task__pb2.FollowTasksRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.FollowTasksResponse.FromString,
             options,
@@ -741,7 +741,7 @@ class TaskService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.TaskService/CancelTask',
+            '/coordinator.v1.TaskService/CancelTask',
             coordinator_dot_api_dot_v1_dot_task__pb2.CancelTaskRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.CancelTaskResponse.FromString,
             options,
@@ -768,7 +768,7 @@ class TaskService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.TaskService/SignalTask',
+            '/coordinator.v1.TaskService/SignalTask',
             coordinator_dot_api_dot_v1_dot_task__pb2.SignalTaskRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.SignalTaskResponse.FromString,
             options,
@@ -795,7 +795,7 @@ class TaskService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.TaskService/ListTasks',
+            '/coordinator.v1.TaskService/ListTasks',
             coordinator_dot_api_dot_v1_dot_task__pb2.ListTasksRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.ListTasksResponse.FromString,
             options,
@@ -822,7 +822,7 @@ class TaskService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.TaskService/ResolveDeadLetters',
+            '/coordinator.v1.TaskService/ResolveDeadLetters',
             coordinator_dot_api_dot_v1_dot_task__pb2.ResolveDeadLettersRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.ResolveDeadLettersResponse.FromString,
             options,
@@ -849,7 +849,7 @@ class TaskService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.TaskService/ListThreads',
+            '/coordinator.v1.TaskService/ListThreads',
             coordinator_dot_api_dot_v1_dot_task__pb2.ListThreadsRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.ListThreadsResponse.FromString,
             options,
@@ -876,7 +876,7 @@ class TaskService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.TaskService/ReadThread',
+            '/coordinator.v1.TaskService/ReadThread',
             coordinator_dot_api_dot_v1_dot_task__pb2.ReadThreadRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.ReadThreadResponse.FromString,
             options,
@@ -903,7 +903,7 @@ class TaskService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.TaskService/SearchThreads',
+            '/coordinator.v1.TaskService/SearchThreads',
             coordinator_dot_api_dot_v1_dot_task__pb2.SearchThreadsRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.SearchThreadsResponse.FromString,
             options,
@@ -930,7 +930,7 @@ class TaskService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.TaskService/UpdateThread',
+            '/coordinator.v1.TaskService/UpdateThread',
             coordinator_dot_api_dot_v1_dot_task__pb2.UpdateThreadRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.UpdateThreadResponse.FromString,
             options,
@@ -957,7 +957,7 @@ class TaskService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.TaskService/DeleteThread',
+            '/coordinator.v1.TaskService/DeleteThread',
             coordinator_dot_api_dot_v1_dot_task__pb2.DeleteThreadRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.DeleteThreadResponse.FromString,
             options,
@@ -984,7 +984,7 @@ class TaskService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.TaskService/SetSecret',
+            '/coordinator.v1.TaskService/SetSecret',
             coordinator_dot_api_dot_v1_dot_task__pb2.SetSecretRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.SetSecretResponse.FromString,
             options,
@@ -1011,7 +1011,7 @@ class TaskService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.TaskService/ListSecrets',
+            '/coordinator.v1.TaskService/ListSecrets',
             coordinator_dot_api_dot_v1_dot_task__pb2.ListSecretsRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.ListSecretsResponse.FromString,
             options,
@@ -1038,7 +1038,7 @@ class TaskService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.TaskService/DeleteSecret',
+            '/coordinator.v1.TaskService/DeleteSecret',
             coordinator_dot_api_dot_v1_dot_task__pb2.DeleteSecretRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.DeleteSecretResponse.FromString,
             options,
@@ -1065,7 +1065,7 @@ class TaskService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.TaskService/ReencryptSecrets',
+            '/coordinator.v1.TaskService/ReencryptSecrets',
             coordinator_dot_api_dot_v1_dot_task__pb2.ReencryptSecretsRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.ReencryptSecretsResponse.FromString,
             options,
@@ -1092,7 +1092,7 @@ class TaskService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.TaskService/ListConnections',
+            '/coordinator.v1.TaskService/ListConnections',
             coordinator_dot_api_dot_v1_dot_task__pb2.ListConnectionsRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.ListConnectionsResponse.FromString,
             options,
@@ -1119,7 +1119,7 @@ class TaskService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.TaskService/DeleteConnection',
+            '/coordinator.v1.TaskService/DeleteConnection',
             coordinator_dot_api_dot_v1_dot_task__pb2.DeleteConnectionRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.DeleteConnectionResponse.FromString,
             options,
@@ -1146,7 +1146,7 @@ class TaskService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.TaskService/ReceiveAuthorization',
+            '/coordinator.v1.TaskService/ReceiveAuthorization',
             coordinator_dot_api_dot_v1_dot_task__pb2.ReceiveAuthorizationRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.ReceiveAuthorizationResponse.FromString,
             options,
@@ -1173,7 +1173,7 @@ class TaskService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.TaskService/ListResidents',
+            '/coordinator.v1.TaskService/ListResidents',
             coordinator_dot_api_dot_v1_dot_task__pb2.ListResidentsRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.ListResidentsResponse.FromString,
             options,
@@ -1200,7 +1200,7 @@ class TaskService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.TaskService/RestartResident',
+            '/coordinator.v1.TaskService/RestartResident',
             coordinator_dot_api_dot_v1_dot_task__pb2.RestartResidentRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.RestartResidentResponse.FromString,
             options,
@@ -1227,7 +1227,7 @@ class TaskService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.TaskService/GetPoolStats',
+            '/coordinator.v1.TaskService/GetPoolStats',
             coordinator_dot_api_dot_v1_dot_task__pb2.GetPoolStatsRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.GetPoolStatsResponse.FromString,
             options,
@@ -1254,7 +1254,7 @@ class TaskService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.TaskService/SyncLoop',
+            '/coordinator.v1.TaskService/SyncLoop',
             coordinator_dot_api_dot_v1_dot_task__pb2.SyncLoopRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.SyncLoopResponse.FromString,
             options,

@@ -25,29 +25,29 @@ _sym_db = _symbol_database.Default()
 from coordinator.api.v1 import token_types_pb2 as coordinator_dot_api_dot_v1_dot_token__types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1e\x63oordinator/api/v1/token.proto\x12\x12\x63oordinator.api.v1\x1a$coordinator/api/v1/token_types.proto\"X\n\x12\x43reateTokenRequest\x12.\n\x05token\x18\x01 \x01(\x0b\x32\x1f.coordinator.api.v1.CreateToken\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"\x15\n\x13\x43reateTokenResponse\"\x13\n\x11ListTokensRequest\"?\n\x12ListTokensResponse\x12)\n\x06tokens\x18\x01 \x03(\x0b\x32\x19.coordinator.api.v1.Token\"6\n\x12RevokeTokenRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"\x15\n\x13RevokeTokenResponse\")\n\x11SyncTokensRequest\x12\x14\n\x0cknown_digest\x18\x01 \x01(\x0c\"O\n\x12SyncTokensResponse\x12)\n\x06tokens\x18\x01 \x03(\x0b\x32\x19.coordinator.api.v1.Token\x12\x0e\n\x06\x64igest\x18\x02 \x01(\x0c\x32\x88\x03\n\x0cTokenService\x12^\n\x0b\x43reateToken\x12&.coordinator.api.v1.CreateTokenRequest\x1a\'.coordinator.api.v1.CreateTokenResponse\x12[\n\nListTokens\x12%.coordinator.api.v1.ListTokensRequest\x1a&.coordinator.api.v1.ListTokensResponse\x12^\n\x0bRevokeToken\x12&.coordinator.api.v1.RevokeTokenRequest\x1a\'.coordinator.api.v1.RevokeTokenResponse\x12[\n\nSyncTokens\x12%.coordinator.api.v1.SyncTokensRequest\x1a&.coordinator.api.v1.SyncTokensResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1e\x63oordinator/api/v1/token.proto\x12\x0e\x63oordinator.v1\x1a$coordinator/api/v1/token_types.proto\"T\n\x12\x43reateTokenRequest\x12*\n\x05token\x18\x01 \x01(\x0b\x32\x1b.coordinator.v1.CreateToken\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"\x15\n\x13\x43reateTokenResponse\"\x13\n\x11ListTokensRequest\";\n\x12ListTokensResponse\x12%\n\x06tokens\x18\x01 \x03(\x0b\x32\x15.coordinator.v1.Token\"6\n\x12RevokeTokenRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"\x15\n\x13RevokeTokenResponse\")\n\x11SyncTokensRequest\x12\x14\n\x0cknown_digest\x18\x01 \x01(\x0c\"K\n\x12SyncTokensResponse\x12%\n\x06tokens\x18\x01 \x03(\x0b\x32\x15.coordinator.v1.Token\x12\x0e\n\x06\x64igest\x18\x02 \x01(\x0c\x32\xe8\x02\n\x0cTokenService\x12V\n\x0b\x43reateToken\x12\".coordinator.v1.CreateTokenRequest\x1a#.coordinator.v1.CreateTokenResponse\x12S\n\nListTokens\x12!.coordinator.v1.ListTokensRequest\x1a\".coordinator.v1.ListTokensResponse\x12V\n\x0bRevokeToken\x12\".coordinator.v1.RevokeTokenRequest\x1a#.coordinator.v1.RevokeTokenResponse\x12S\n\nSyncTokens\x12!.coordinator.v1.SyncTokensRequest\x1a\".coordinator.v1.SyncTokensResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'coordinator.api.v1.token_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_CREATETOKENREQUEST']._serialized_start=92
-  _globals['_CREATETOKENREQUEST']._serialized_end=180
-  _globals['_CREATETOKENRESPONSE']._serialized_start=182
-  _globals['_CREATETOKENRESPONSE']._serialized_end=203
-  _globals['_LISTTOKENSREQUEST']._serialized_start=205
-  _globals['_LISTTOKENSREQUEST']._serialized_end=224
-  _globals['_LISTTOKENSRESPONSE']._serialized_start=226
-  _globals['_LISTTOKENSRESPONSE']._serialized_end=289
-  _globals['_REVOKETOKENREQUEST']._serialized_start=291
-  _globals['_REVOKETOKENREQUEST']._serialized_end=345
-  _globals['_REVOKETOKENRESPONSE']._serialized_start=347
-  _globals['_REVOKETOKENRESPONSE']._serialized_end=368
-  _globals['_SYNCTOKENSREQUEST']._serialized_start=370
-  _globals['_SYNCTOKENSREQUEST']._serialized_end=411
-  _globals['_SYNCTOKENSRESPONSE']._serialized_start=413
-  _globals['_SYNCTOKENSRESPONSE']._serialized_end=492
-  _globals['_TOKENSERVICE']._serialized_start=495
-  _globals['_TOKENSERVICE']._serialized_end=887
+  _globals['_CREATETOKENREQUEST']._serialized_start=88
+  _globals['_CREATETOKENREQUEST']._serialized_end=172
+  _globals['_CREATETOKENRESPONSE']._serialized_start=174
+  _globals['_CREATETOKENRESPONSE']._serialized_end=195
+  _globals['_LISTTOKENSREQUEST']._serialized_start=197
+  _globals['_LISTTOKENSREQUEST']._serialized_end=216
+  _globals['_LISTTOKENSRESPONSE']._serialized_start=218
+  _globals['_LISTTOKENSRESPONSE']._serialized_end=277
+  _globals['_REVOKETOKENREQUEST']._serialized_start=279
+  _globals['_REVOKETOKENREQUEST']._serialized_end=333
+  _globals['_REVOKETOKENRESPONSE']._serialized_start=335
+  _globals['_REVOKETOKENRESPONSE']._serialized_end=356
+  _globals['_SYNCTOKENSREQUEST']._serialized_start=358
+  _globals['_SYNCTOKENSREQUEST']._serialized_end=399
+  _globals['_SYNCTOKENSRESPONSE']._serialized_start=401
+  _globals['_SYNCTOKENSRESPONSE']._serialized_end=476
+  _globals['_TOKENSERVICE']._serialized_start=479
+  _globals['_TOKENSERVICE']._serialized_end=839
 # @@protoc_insertion_point(module_scope)

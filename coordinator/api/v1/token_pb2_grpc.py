@@ -36,22 +36,22 @@ class TokenServiceStub:
             channel: A grpc.Channel.
         """
         self.CreateToken = channel.unary_unary(
-                '/coordinator.api.v1.TokenService/CreateToken',
+                '/coordinator.v1.TokenService/CreateToken',
                 request_serializer=coordinator_dot_api_dot_v1_dot_token__pb2.CreateTokenRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_token__pb2.CreateTokenResponse.FromString,
                 _registered_method=True)
         self.ListTokens = channel.unary_unary(
-                '/coordinator.api.v1.TokenService/ListTokens',
+                '/coordinator.v1.TokenService/ListTokens',
                 request_serializer=coordinator_dot_api_dot_v1_dot_token__pb2.ListTokensRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_token__pb2.ListTokensResponse.FromString,
                 _registered_method=True)
         self.RevokeToken = channel.unary_unary(
-                '/coordinator.api.v1.TokenService/RevokeToken',
+                '/coordinator.v1.TokenService/RevokeToken',
                 request_serializer=coordinator_dot_api_dot_v1_dot_token__pb2.RevokeTokenRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_token__pb2.RevokeTokenResponse.FromString,
                 _registered_method=True)
         self.SyncTokens = channel.unary_unary(
-                '/coordinator.api.v1.TokenService/SyncTokens',
+                '/coordinator.v1.TokenService/SyncTokens',
                 request_serializer=coordinator_dot_api_dot_v1_dot_token__pb2.SyncTokensRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_token__pb2.SyncTokensResponse.FromString,
                 _registered_method=True)
@@ -114,9 +114,9 @@ def add_TokenServiceServicer_to_server(servicer, server):
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'coordinator.api.v1.TokenService', rpc_method_handlers)
+            'coordinator.v1.TokenService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('coordinator.api.v1.TokenService', rpc_method_handlers)
+    server.add_registered_method_handlers('coordinator.v1.TokenService', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
@@ -138,7 +138,7 @@ class TokenService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.TokenService/CreateToken',
+            '/coordinator.v1.TokenService/CreateToken',
             coordinator_dot_api_dot_v1_dot_token__pb2.CreateTokenRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_token__pb2.CreateTokenResponse.FromString,
             options,
@@ -165,7 +165,7 @@ class TokenService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.TokenService/ListTokens',
+            '/coordinator.v1.TokenService/ListTokens',
             coordinator_dot_api_dot_v1_dot_token__pb2.ListTokensRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_token__pb2.ListTokensResponse.FromString,
             options,
@@ -192,7 +192,7 @@ class TokenService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.TokenService/RevokeToken',
+            '/coordinator.v1.TokenService/RevokeToken',
             coordinator_dot_api_dot_v1_dot_token__pb2.RevokeTokenRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_token__pb2.RevokeTokenResponse.FromString,
             options,
@@ -219,7 +219,7 @@ class TokenService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.TokenService/SyncTokens',
+            '/coordinator.v1.TokenService/SyncTokens',
             coordinator_dot_api_dot_v1_dot_token__pb2.SyncTokensRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_token__pb2.SyncTokensResponse.FromString,
             options,

@@ -24,19 +24,19 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$coordinator/api/v1/token_types.proto\x12\x12\x63oordinator.api.v1\"\xaf\x01\n\x05Token\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04role\x18\x02 \x01(\t\x12\x13\n\x0bsecret_hash\x18\x03 \x01(\x0c\x12\x17\n\x0f\x63reated_unix_ms\x18\x04 \x01(\x03\x12\x17\n\x0f\x65xpires_unix_ms\x18\x05 \x01(\x03\x12.\n\x05scope\x18\xfe\x03 \x01(\x0b\x32\x1e.coordinator.api.v1.TokenScope\x12\x13\n\npublic_key\x18\xff\x03 \x01(\x0c\"o\n\nTokenScope\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\r\n\x05tasks\x18\x02 \x03(\t\x12\x14\n\x0cpriority_max\x18\x03 \x01(\t\x12\x15\n\rallow_no_user\x18\x04 \x01(\x08\x12\x17\n\x0f\x61llow_schedules\x18\x05 \x01(\x08\"\x92\x01\n\x0b\x43reateToken\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04role\x18\x02 \x01(\t\x12\x13\n\x0bsecret_hash\x18\x03 \x01(\x0c\x12\r\n\x05ttl_s\x18\x04 \x01(\x01\x12.\n\x05scope\x18\xfe\x03 \x01(\x0b\x32\x1e.coordinator.api.v1.TokenScope\x12\x13\n\npublic_key\x18\xff\x03 \x01(\x0c\"\x1b\n\x0bRevokeToken\x12\x0c\n\x04name\x18\x01 \x01(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$coordinator/api/v1/token_types.proto\x12\x0e\x63oordinator.v1\"\xa9\x01\n\x05Token\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04role\x18\x02 \x01(\t\x12\x13\n\x0bsecret_hash\x18\x03 \x01(\x0c\x12\x17\n\x0f\x63reated_unix_ms\x18\x04 \x01(\x03\x12\x17\n\x0f\x65xpires_unix_ms\x18\x05 \x01(\x03\x12)\n\x05scope\x18\x06 \x01(\x0b\x32\x1a.coordinator.v1.TokenScope\x12\x12\n\npublic_key\x18\x07 \x01(\x0c\"o\n\nTokenScope\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\r\n\x05tasks\x18\x02 \x03(\t\x12\x14\n\x0cpriority_max\x18\x03 \x01(\t\x12\x15\n\rallow_no_user\x18\x04 \x01(\x08\x12\x17\n\x0f\x61llow_schedules\x18\x05 \x01(\x08\"\x8c\x01\n\x0b\x43reateToken\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04role\x18\x02 \x01(\t\x12\x13\n\x0bsecret_hash\x18\x03 \x01(\x0c\x12\r\n\x05ttl_s\x18\x04 \x01(\x01\x12)\n\x05scope\x18\x05 \x01(\x0b\x32\x1a.coordinator.v1.TokenScope\x12\x12\n\npublic_key\x18\x06 \x01(\x0c\"\x1b\n\x0bRevokeToken\x12\x0c\n\x04name\x18\x01 \x01(\tb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'coordinator.api.v1.token_types_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_TOKEN']._serialized_start=61
-  _globals['_TOKEN']._serialized_end=236
-  _globals['_TOKENSCOPE']._serialized_start=238
-  _globals['_TOKENSCOPE']._serialized_end=349
-  _globals['_CREATETOKEN']._serialized_start=352
-  _globals['_CREATETOKEN']._serialized_end=498
-  _globals['_REVOKETOKEN']._serialized_start=500
-  _globals['_REVOKETOKEN']._serialized_end=527
+  _globals['_TOKEN']._serialized_start=57
+  _globals['_TOKEN']._serialized_end=226
+  _globals['_TOKENSCOPE']._serialized_start=228
+  _globals['_TOKENSCOPE']._serialized_end=339
+  _globals['_CREATETOKEN']._serialized_start=342
+  _globals['_CREATETOKEN']._serialized_end=482
+  _globals['_REVOKETOKEN']._serialized_start=484
+  _globals['_REVOKETOKEN']._serialized_end=511
 # @@protoc_insertion_point(module_scope)

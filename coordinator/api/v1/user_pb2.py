@@ -27,7 +27,7 @@ from coordinator.api.v1 import state_pb2 as coordinator_dot_api_dot_v1_dot_state
 from coordinator.api.v1 import thread_pb2 as coordinator_dot_api_dot_v1_dot_thread__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1d\x63oordinator/api/v1/user.proto\x12\x12\x63oordinator.api.v1\x1a!coordinator/api/v1/schedule.proto\x1a\x1e\x63oordinator/api/v1/state.proto\x1a\x1f\x63oordinator/api/v1/thread.proto\"J\n\x0eUserGeneration\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x12\n\nis_erasing\x18\x02 \x01(\x08\x12\x14\n\x0ckeeps_access\x18\x03 \x01(\x08\"[\n\x10\x45raseUserRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\r\n\x05\x61\x62ove\x18\x02 \x01(\x04\x12\x14\n\x0ckeeps_access\x18\x03 \x01(\x08\x12\x14\n\x0cneeds_bucket\x18\x04 \x01(\x08\"\xd6\x01\n\x11\x45raseUserResponse\x12\x12\n\ngeneration\x18\x01 \x01(\x04\x12\x16\n\x0e\x62ucket_problem\x18\x02 \x01(\t\x12Z\n\x13revocation_problems\x18\x03 \x03(\x0b\x32=.coordinator.api.v1.EraseUserResponse.RevocationProblemsEntry\x1a\x39\n\x17RevocationProblemsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"9\n\x15\x45raseUserCacheRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x12\n\ngeneration\x18\x02 \x01(\x04\"\x18\n\x16\x45raseUserCacheResponse\";\n\x17PurgeUserRemainsRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x12\n\ngeneration\x18\x02 \x01(\x04\"*\n\x18PurgeUserRemainsResponse\x12\x0e\n\x06places\x18\x01 \x03(\t\"\"\n\x12SuspendUserRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\"\x15\n\x13SuspendUserResponse\"!\n\x11ResumeUserRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\"\x14\n\x12ResumeUserResponse\"!\n\x11\x45xportUserRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\"\xf2\x02\n\x12\x45xportUserResponse\x12\'\n\x05items\x18\x01 \x03(\x0b\x32\x18.coordinator.api.v1.Item\x12\x0f\n\x07log_key\x18\x02 \x01(\t\x12(\n\x03log\x18\x03 \x01(\x0b\x32\x1b.coordinator.api.v1.LogPage\x12H\n\tschedules\x18\x04 \x03(\x0b\x32\x35.coordinator.api.v1.ExportUserResponse.SchedulesEntry\x12\x12\n\tworkspace\x18\xea\x08 \x03(\t\x12\x10\n\x08resident\x18\x06 \x01(\t\x12.\n\x06thread\x18\x05 \x01(\x0b\x32\x1e.coordinator.api.v1.ThreadPage\x1aX\n\x0eSchedulesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x35\n\x05value\x18\x02 \x01(\x0b\x32&.coordinator.api.v1.ScheduleDefinition:\x02\x38\x01\x32\xdb\x04\n\x0bUserService\x12X\n\tEraseUser\x12$.coordinator.api.v1.EraseUserRequest\x1a%.coordinator.api.v1.EraseUserResponse\x12g\n\x0e\x45raseUserCache\x12).coordinator.api.v1.EraseUserCacheRequest\x1a*.coordinator.api.v1.EraseUserCacheResponse\x12m\n\x10PurgeUserRemains\x12+.coordinator.api.v1.PurgeUserRemainsRequest\x1a,.coordinator.api.v1.PurgeUserRemainsResponse\x12]\n\nExportUser\x12%.coordinator.api.v1.ExportUserRequest\x1a&.coordinator.api.v1.ExportUserResponse0\x01\x12^\n\x0bSuspendUser\x12&.coordinator.api.v1.SuspendUserRequest\x1a\'.coordinator.api.v1.SuspendUserResponse\x12[\n\nResumeUser\x12%.coordinator.api.v1.ResumeUserRequest\x1a&.coordinator.api.v1.ResumeUserResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1d\x63oordinator/api/v1/user.proto\x12\x0e\x63oordinator.v1\x1a!coordinator/api/v1/schedule.proto\x1a\x1e\x63oordinator/api/v1/state.proto\x1a\x1f\x63oordinator/api/v1/thread.proto\"J\n\x0eUserGeneration\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x12\n\nis_erasing\x18\x02 \x01(\x08\x12\x14\n\x0ckeeps_access\x18\x03 \x01(\x08\"[\n\x10\x45raseUserRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\r\n\x05\x61\x62ove\x18\x02 \x01(\x04\x12\x14\n\x0ckeeps_access\x18\x03 \x01(\x08\x12\x14\n\x0cneeds_bucket\x18\x04 \x01(\x08\"\xd2\x01\n\x11\x45raseUserResponse\x12\x12\n\ngeneration\x18\x01 \x01(\x04\x12\x16\n\x0e\x62ucket_problem\x18\x02 \x01(\t\x12V\n\x13revocation_problems\x18\x03 \x03(\x0b\x32\x39.coordinator.v1.EraseUserResponse.RevocationProblemsEntry\x1a\x39\n\x17RevocationProblemsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"9\n\x15\x45raseUserCacheRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x12\n\ngeneration\x18\x02 \x01(\x04\"\x18\n\x16\x45raseUserCacheResponse\";\n\x17PurgeUserRemainsRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x12\n\ngeneration\x18\x02 \x01(\x04\"*\n\x18PurgeUserRemainsResponse\x12\x0e\n\x06places\x18\x01 \x03(\t\"\"\n\x12SuspendUserRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\"\x15\n\x13SuspendUserResponse\"!\n\x11ResumeUserRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\"\x14\n\x12ResumeUserResponse\"!\n\x11\x45xportUserRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\"\xdd\x02\n\x12\x45xportUserResponse\x12#\n\x05items\x18\x01 \x03(\x0b\x32\x14.coordinator.v1.Item\x12\x0f\n\x07log_key\x18\x02 \x01(\t\x12$\n\x03log\x18\x03 \x01(\x0b\x32\x17.coordinator.v1.LogPage\x12\x44\n\tschedules\x18\x04 \x03(\x0b\x32\x31.coordinator.v1.ExportUserResponse.SchedulesEntry\x12\x11\n\tworkspace\x18\x05 \x03(\t\x12\x10\n\x08resident\x18\x06 \x01(\t\x12*\n\x06thread\x18\x07 \x01(\x0b\x32\x1a.coordinator.v1.ThreadPage\x1aT\n\x0eSchedulesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x31\n\x05value\x18\x02 \x01(\x0b\x32\".coordinator.v1.ScheduleDefinition:\x02\x38\x01\x32\xab\x04\n\x0bUserService\x12P\n\tEraseUser\x12 .coordinator.v1.EraseUserRequest\x1a!.coordinator.v1.EraseUserResponse\x12_\n\x0e\x45raseUserCache\x12%.coordinator.v1.EraseUserCacheRequest\x1a&.coordinator.v1.EraseUserCacheResponse\x12\x65\n\x10PurgeUserRemains\x12\'.coordinator.v1.PurgeUserRemainsRequest\x1a(.coordinator.v1.PurgeUserRemainsResponse\x12U\n\nExportUser\x12!.coordinator.v1.ExportUserRequest\x1a\".coordinator.v1.ExportUserResponse0\x01\x12V\n\x0bSuspendUser\x12\".coordinator.v1.SuspendUserRequest\x1a#.coordinator.v1.SuspendUserResponse\x12S\n\nResumeUser\x12!.coordinator.v1.ResumeUserRequest\x1a\".coordinator.v1.ResumeUserResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -38,36 +38,36 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_ERASEUSERRESPONSE_REVOCATIONPROBLEMSENTRY']._serialized_options = b'8\001'
   _globals['_EXPORTUSERRESPONSE_SCHEDULESENTRY']._loaded_options = None
   _globals['_EXPORTUSERRESPONSE_SCHEDULESENTRY']._serialized_options = b'8\001'
-  _globals['_USERGENERATION']._serialized_start=153
-  _globals['_USERGENERATION']._serialized_end=227
-  _globals['_ERASEUSERREQUEST']._serialized_start=229
-  _globals['_ERASEUSERREQUEST']._serialized_end=320
-  _globals['_ERASEUSERRESPONSE']._serialized_start=323
-  _globals['_ERASEUSERRESPONSE']._serialized_end=537
-  _globals['_ERASEUSERRESPONSE_REVOCATIONPROBLEMSENTRY']._serialized_start=480
-  _globals['_ERASEUSERRESPONSE_REVOCATIONPROBLEMSENTRY']._serialized_end=537
-  _globals['_ERASEUSERCACHEREQUEST']._serialized_start=539
-  _globals['_ERASEUSERCACHEREQUEST']._serialized_end=596
-  _globals['_ERASEUSERCACHERESPONSE']._serialized_start=598
-  _globals['_ERASEUSERCACHERESPONSE']._serialized_end=622
-  _globals['_PURGEUSERREMAINSREQUEST']._serialized_start=624
-  _globals['_PURGEUSERREMAINSREQUEST']._serialized_end=683
-  _globals['_PURGEUSERREMAINSRESPONSE']._serialized_start=685
-  _globals['_PURGEUSERREMAINSRESPONSE']._serialized_end=727
-  _globals['_SUSPENDUSERREQUEST']._serialized_start=729
-  _globals['_SUSPENDUSERREQUEST']._serialized_end=763
-  _globals['_SUSPENDUSERRESPONSE']._serialized_start=765
-  _globals['_SUSPENDUSERRESPONSE']._serialized_end=786
-  _globals['_RESUMEUSERREQUEST']._serialized_start=788
-  _globals['_RESUMEUSERREQUEST']._serialized_end=821
-  _globals['_RESUMEUSERRESPONSE']._serialized_start=823
-  _globals['_RESUMEUSERRESPONSE']._serialized_end=843
-  _globals['_EXPORTUSERREQUEST']._serialized_start=845
-  _globals['_EXPORTUSERREQUEST']._serialized_end=878
-  _globals['_EXPORTUSERRESPONSE']._serialized_start=881
-  _globals['_EXPORTUSERRESPONSE']._serialized_end=1251
-  _globals['_EXPORTUSERRESPONSE_SCHEDULESENTRY']._serialized_start=1163
-  _globals['_EXPORTUSERRESPONSE_SCHEDULESENTRY']._serialized_end=1251
-  _globals['_USERSERVICE']._serialized_start=1254
-  _globals['_USERSERVICE']._serialized_end=1857
+  _globals['_USERGENERATION']._serialized_start=149
+  _globals['_USERGENERATION']._serialized_end=223
+  _globals['_ERASEUSERREQUEST']._serialized_start=225
+  _globals['_ERASEUSERREQUEST']._serialized_end=316
+  _globals['_ERASEUSERRESPONSE']._serialized_start=319
+  _globals['_ERASEUSERRESPONSE']._serialized_end=529
+  _globals['_ERASEUSERRESPONSE_REVOCATIONPROBLEMSENTRY']._serialized_start=472
+  _globals['_ERASEUSERRESPONSE_REVOCATIONPROBLEMSENTRY']._serialized_end=529
+  _globals['_ERASEUSERCACHEREQUEST']._serialized_start=531
+  _globals['_ERASEUSERCACHEREQUEST']._serialized_end=588
+  _globals['_ERASEUSERCACHERESPONSE']._serialized_start=590
+  _globals['_ERASEUSERCACHERESPONSE']._serialized_end=614
+  _globals['_PURGEUSERREMAINSREQUEST']._serialized_start=616
+  _globals['_PURGEUSERREMAINSREQUEST']._serialized_end=675
+  _globals['_PURGEUSERREMAINSRESPONSE']._serialized_start=677
+  _globals['_PURGEUSERREMAINSRESPONSE']._serialized_end=719
+  _globals['_SUSPENDUSERREQUEST']._serialized_start=721
+  _globals['_SUSPENDUSERREQUEST']._serialized_end=755
+  _globals['_SUSPENDUSERRESPONSE']._serialized_start=757
+  _globals['_SUSPENDUSERRESPONSE']._serialized_end=778
+  _globals['_RESUMEUSERREQUEST']._serialized_start=780
+  _globals['_RESUMEUSERREQUEST']._serialized_end=813
+  _globals['_RESUMEUSERRESPONSE']._serialized_start=815
+  _globals['_RESUMEUSERRESPONSE']._serialized_end=835
+  _globals['_EXPORTUSERREQUEST']._serialized_start=837
+  _globals['_EXPORTUSERREQUEST']._serialized_end=870
+  _globals['_EXPORTUSERRESPONSE']._serialized_start=873
+  _globals['_EXPORTUSERRESPONSE']._serialized_end=1222
+  _globals['_EXPORTUSERRESPONSE_SCHEDULESENTRY']._serialized_start=1138
+  _globals['_EXPORTUSERRESPONSE_SCHEDULESENTRY']._serialized_end=1222
+  _globals['_USERSERVICE']._serialized_start=1225
+  _globals['_USERSERVICE']._serialized_end=1780
 # @@protoc_insertion_point(module_scope)

@@ -36,32 +36,32 @@ class UserServiceStub:
             channel: A grpc.Channel.
         """
         self.EraseUser = channel.unary_unary(
-                '/coordinator.api.v1.UserService/EraseUser',
+                '/coordinator.v1.UserService/EraseUser',
                 request_serializer=coordinator_dot_api_dot_v1_dot_user__pb2.EraseUserRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_user__pb2.EraseUserResponse.FromString,
                 _registered_method=True)
         self.EraseUserCache = channel.unary_unary(
-                '/coordinator.api.v1.UserService/EraseUserCache',
+                '/coordinator.v1.UserService/EraseUserCache',
                 request_serializer=coordinator_dot_api_dot_v1_dot_user__pb2.EraseUserCacheRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_user__pb2.EraseUserCacheResponse.FromString,
                 _registered_method=True)
         self.PurgeUserRemains = channel.unary_unary(
-                '/coordinator.api.v1.UserService/PurgeUserRemains',
+                '/coordinator.v1.UserService/PurgeUserRemains',
                 request_serializer=coordinator_dot_api_dot_v1_dot_user__pb2.PurgeUserRemainsRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_user__pb2.PurgeUserRemainsResponse.FromString,
                 _registered_method=True)
         self.ExportUser = channel.unary_stream(
-                '/coordinator.api.v1.UserService/ExportUser',
+                '/coordinator.v1.UserService/ExportUser',
                 request_serializer=coordinator_dot_api_dot_v1_dot_user__pb2.ExportUserRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_user__pb2.ExportUserResponse.FromString,
                 _registered_method=True)
         self.SuspendUser = channel.unary_unary(
-                '/coordinator.api.v1.UserService/SuspendUser',
+                '/coordinator.v1.UserService/SuspendUser',
                 request_serializer=coordinator_dot_api_dot_v1_dot_user__pb2.SuspendUserRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_user__pb2.SuspendUserResponse.FromString,
                 _registered_method=True)
         self.ResumeUser = channel.unary_unary(
-                '/coordinator.api.v1.UserService/ResumeUser',
+                '/coordinator.v1.UserService/ResumeUser',
                 request_serializer=coordinator_dot_api_dot_v1_dot_user__pb2.ResumeUserRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_user__pb2.ResumeUserResponse.FromString,
                 _registered_method=True)
@@ -148,9 +148,9 @@ def add_UserServiceServicer_to_server(servicer, server):
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'coordinator.api.v1.UserService', rpc_method_handlers)
+            'coordinator.v1.UserService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('coordinator.api.v1.UserService', rpc_method_handlers)
+    server.add_registered_method_handlers('coordinator.v1.UserService', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
@@ -172,7 +172,7 @@ class UserService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.UserService/EraseUser',
+            '/coordinator.v1.UserService/EraseUser',
             coordinator_dot_api_dot_v1_dot_user__pb2.EraseUserRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_user__pb2.EraseUserResponse.FromString,
             options,
@@ -199,7 +199,7 @@ class UserService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.UserService/EraseUserCache',
+            '/coordinator.v1.UserService/EraseUserCache',
             coordinator_dot_api_dot_v1_dot_user__pb2.EraseUserCacheRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_user__pb2.EraseUserCacheResponse.FromString,
             options,
@@ -226,7 +226,7 @@ class UserService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.UserService/PurgeUserRemains',
+            '/coordinator.v1.UserService/PurgeUserRemains',
             coordinator_dot_api_dot_v1_dot_user__pb2.PurgeUserRemainsRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_user__pb2.PurgeUserRemainsResponse.FromString,
             options,
@@ -253,7 +253,7 @@ class UserService:
         return grpc.experimental.unary_stream(
             request,
             target,
-            '/coordinator.api.v1.UserService/ExportUser',
+            '/coordinator.v1.UserService/ExportUser',
             coordinator_dot_api_dot_v1_dot_user__pb2.ExportUserRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_user__pb2.ExportUserResponse.FromString,
             options,
@@ -280,7 +280,7 @@ class UserService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.UserService/SuspendUser',
+            '/coordinator.v1.UserService/SuspendUser',
             coordinator_dot_api_dot_v1_dot_user__pb2.SuspendUserRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_user__pb2.SuspendUserResponse.FromString,
             options,
@@ -307,7 +307,7 @@ class UserService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.UserService/ResumeUser',
+            '/coordinator.v1.UserService/ResumeUser',
             coordinator_dot_api_dot_v1_dot_user__pb2.ResumeUserRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_user__pb2.ResumeUserResponse.FromString,
             options,

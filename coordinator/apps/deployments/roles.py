@@ -7,12 +7,12 @@ _OPERATOR = frozenset({Role.OPERATOR})
 _OPERATOR_AND_WORKERS = _OPERATOR | frozenset(WORKER_ROLES)
 
 ROLES = {
-    "/coordinator.api.v1.AppService/GetApp": _OPERATOR,
-    "/coordinator.api.v1.AppService/ReloadApp": _OPERATOR,
-    "/coordinator.api.v1.AppService/TryRelease": _OPERATOR,
-    "/coordinator.api.v1.AppService/CheckModels": _OPERATOR,
-    "/coordinator.api.v1.AppService/GetArchive": _OPERATOR_AND_WORKERS,
-    "/coordinator.api.v1.ReleaseService/ListReleases": READERS,
-    "/coordinator.api.v1.ReleaseService/GetDeployment": _OPERATOR_AND_WORKERS,
-    "/coordinator.api.v1.ReleaseService/Deploy": _OPERATOR,
+    "/coordinator.v1.AppService/GetApp": _OPERATOR,
+    "/coordinator.v1.AppService/ReloadApp": _OPERATOR,
+    "/coordinator.v1.AppService/TryRelease": _OPERATOR,
+    "/coordinator.v1.AppService/CheckModels": _OPERATOR,
+    "/coordinator.v1.AppService/GetArchive": _OPERATOR_AND_WORKERS,
+    "/coordinator.v1.ReleaseService/ListReleases": READERS,
+    "/coordinator.v1.ReleaseService/GetDeployment": _OPERATOR_AND_WORKERS,
+    "/coordinator.v1.ReleaseService/Deploy": _OPERATOR,
 }

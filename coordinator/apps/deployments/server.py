@@ -170,7 +170,7 @@ def _resume_problems(master: Master, state: State) -> Iterator[str]:
 
 
 PART = ServerPart(
-    services=[Service("coordinator.api.v1.ReleaseService", ReleaseService, add_ReleaseServiceServicer_to_server)],
+    services=[Service("coordinator.v1.ReleaseService", ReleaseService, add_ReleaseServiceServicer_to_server)],
     diagnose=_diagnose,
     notes=_notes,
     resume_problems=_resume_problems,

@@ -7,8 +7,8 @@ from coordinator.common.tls.certificates import WORKER_ROLES
 
 # Arguments and errors are user data, so readers have no access. An instance must forward a token.
 ROLES = {
-    f"/coordinator.api.v1.ScheduleService/{method}": SUBMITTERS | frozenset(WORKER_ROLES)
+    f"/coordinator.v1.ScheduleService/{method}": SUBMITTERS | frozenset(WORKER_ROLES)
     for method in ("PutSchedule", "ListSchedules", "ChangeSchedules")
 }
 # It reads the schedules of all users, which no worker needs.
-ROLES["/coordinator.api.v1.ScheduleService/CountSchedules"] = SUBMITTERS
+ROLES["/coordinator.v1.ScheduleService/CountSchedules"] = SUBMITTERS

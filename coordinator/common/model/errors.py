@@ -102,6 +102,13 @@ class Refused(DefiniteError):
         return self.STATUS_BY_REASON[self.reason]
 
 
+OTHER_VERSION_ADVICE = (
+    "check the address and version. If it runs code from before 0.1.0, use that code to let waiting tasks finish and "
+    "to export the users, and import them into a new cluster"
+)
+"""What to do about a daemon that does not speak this code's protocol."""
+
+
 def reused_request_id(request_id: str) -> Refused:
     """Return the refusal of a request that has the id of a different one."""
     return Refused(

@@ -16,6 +16,7 @@ from google.protobuf.message import DecodeError
 from coordinator.api.v1 import cluster_pb2
 from coordinator.common.model import errors
 from coordinator.common.model.errors import (
+    OTHER_VERSION_ADVICE,
     CoordinatorError,
     IndefiniteError,
     InvalidRequest,
@@ -149,9 +150,7 @@ def _error_of_status(status: grpc.StatusCode, details: str, address: str) -> Coo
         case grpc.StatusCode.DEADLINE_EXCEEDED:
             return errors.TimedOut(f"{address} did not answer within the deadline")
         case grpc.StatusCode.UNIMPLEMENTED:
-            return errors.InvalidRequest(
-                f"{address} does not implement this RPC{suffix}; check the address and version"
-            )
+            return errors.InvalidRequest(f"{address} does not implement this RPC{suffix}; {OTHER_VERSION_ADVICE}")
         case grpc.StatusCode.INVALID_ARGUMENT | grpc.StatusCode.OUT_OF_RANGE:
             return errors.InvalidRequest(f"{address} refused the request{suffix}")
         case grpc.StatusCode.RESOURCE_EXHAUSTED if _TOO_LARGE in details:

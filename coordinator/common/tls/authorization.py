@@ -24,8 +24,8 @@ _STATE_SIZES = STATE_CONTENTS | {Role.READER}
 # An instance needs a grant for each operation (worker_agent/cluster/state/service.py).
 _STATE_OPERATIONS = STATE_CONTENTS | {Role.INSTANCE}
 
-_CLUSTER = "/coordinator.api.v1.ClusterService/"
-_STATE = "/coordinator.api.v1.StateService/"
+_CLUSTER = "/coordinator.v1.ClusterService/"
+_STATE = "/coordinator.v1.StateService/"
 
 _CORE_ROLES: dict[str, frozenset[Role]] = {
     _CLUSTER + "GetStatus": EVERYBODY,
@@ -66,24 +66,24 @@ _CORE_ROLES: dict[str, frozenset[Role]] = {
     _STATE + "ExportUsers": frozenset({Role.OPERATOR}),
     _STATE + "ImportUsers": frozenset({Role.OPERATOR}),
     # Each call in a batch is authorized separately.
-    "/coordinator.api.v1.BatchService/CallBatch": EVERYBODY,
-    "/coordinator.api.v1.ReplicationService/Open": frozenset({Role.WORKER}),
-    "/coordinator.api.v1.LinkService/GetPeerAddress": frozenset(WORKER_ROLES),
-    "/coordinator.api.v1.LinkService/Relay": EVERYBODY,
-    "/coordinator.api.v1.SessionService/Open": frozenset(WORKER_ROLES),
+    "/coordinator.v1.BatchService/CallBatch": EVERYBODY,
+    "/coordinator.v1.ReplicationService/Open": frozenset({Role.WORKER}),
+    "/coordinator.v1.LinkService/GetPeerAddress": frozenset(WORKER_ROLES),
+    "/coordinator.v1.LinkService/Relay": EVERYBODY,
+    "/coordinator.v1.SessionService/Open": frozenset(WORKER_ROLES),
     "/grpc.health.v1.Health/Check": EVERYBODY,
     "/grpc.health.v1.Health/List": EVERYBODY,
     "/grpc.health.v1.Health/Watch": EVERYBODY,
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": READERS,
 }
 _SERVED_BY_INSTANCES = (
-    "/coordinator.api.v1.AppService/GetApp",
-    "/coordinator.api.v1.AppService/ReloadApp",
-    "/coordinator.api.v1.AppService/TryRelease",
-    "/coordinator.api.v1.AppService/CheckModels",
-    "/coordinator.api.v1.DaemonAccessService/",
-    "/coordinator.api.v1.UserService/EraseUserCache",
-    "/coordinator.api.v1.UserService/PurgeUserRemains",
+    "/coordinator.v1.AppService/GetApp",
+    "/coordinator.v1.AppService/ReloadApp",
+    "/coordinator.v1.AppService/TryRelease",
+    "/coordinator.v1.AppService/CheckModels",
+    "/coordinator.v1.DaemonAccessService/",
+    "/coordinator.v1.UserService/EraseUserCache",
+    "/coordinator.v1.UserService/PurgeUserRemains",
     "/grpc.",
 )
 _AUDITED = (

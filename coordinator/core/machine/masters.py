@@ -35,9 +35,14 @@ def set_members(draft: Draft, command: command_pb2.SetMembers) -> None:
     draft.record("master", "cluster", f"the masters are {', '.join(names)}")
 
 
-_TAG = bytes((0x82, 0x05))
-_MEMBERS_TAG = bytes((0x8A, 0x05))
-"""The wire tags of `Command.admit_master` and `set_members` (fields 80 and 81), verified by tests."""
+def _wire_tag(command: command_pb2.Command) -> bytes:
+    """Return the tag of a command's operation, which must be empty."""
+    empty_length = b"\x00"
+    return command.SerializeToString().removesuffix(empty_length)
+
+
+_TAG = _wire_tag(command_pb2.Command(admit_master=command_pb2.AdmitMaster()))
+_MEMBERS_TAG = _wire_tag(command_pb2.Command(set_members=command_pb2.SetMembers()))
 
 
 def admission(payload: bytes) -> tuple[str, str] | None:

@@ -2,7 +2,7 @@
 
 from coordinator.common.tls.authorization import OPERATORS, READERS
 
-_BACKUPS = "/coordinator.api.v1.BackupService/"
+_BACKUPS = "/coordinator.v1.BackupService/"
 
 ROLES = {
     _BACKUPS + "ListBackups": READERS,

@@ -38,7 +38,7 @@ class BackupService(BackupServiceServicer):
 
 
 PART = ServerPart(
-    services=[Service("coordinator.api.v1.BackupService", BackupService, add_BackupServiceServicer_to_server)],
+    services=[Service("coordinator.v1.BackupService", BackupService, add_BackupServiceServicer_to_server)],
     tasks=[lambda master: master.shared(BackupScheduler).remember_destinations()],
     leader_tasks=[
         lambda master: master.shared(BackupScheduler).run(),

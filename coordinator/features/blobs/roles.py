@@ -2,7 +2,7 @@
 
 from coordinator.common.tls.certificates import WORKER_ROLES, Role
 
-_BLOBS = "/coordinator.api.v1.BlobService/"
+_BLOBS = "/coordinator.v1.BlobService/"
 # Blobs are user data, so readers and masters get nothing. An instance must send a grant or a token with each call.
 _CLIENTS = frozenset({Role.OPERATOR, Role.SERVICE})
 _CALLERS = _CLIENTS | frozenset(WORKER_ROLES)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from coordinator.common.tls.authorization import OPERATORS, READERS, SUBMITTERS
 
-_CRON = "/coordinator.api.v1.CronService/"
-READ_OUTPUT = "/coordinator.api.v1.LaunchService/ReadOutput"
+_CRON = "/coordinator.v1.CronService/"
+READ_OUTPUT = "/coordinator.v1.LaunchService/ReadOutput"
 """The gRPC method that reads a run's output, which is restricted because a run can print secrets.
 
 The roles allowed to call it also see the output tails in the launch history.

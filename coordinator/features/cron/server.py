@@ -15,7 +15,7 @@ def _register_metrics(context: MetricsContext) -> None:
 
 
 PART = ServerPart(
-    services=[Service("coordinator.api.v1.CronService", CronService, add_CronServiceServicer_to_server)],
+    services=[Service("coordinator.v1.CronService", CronService, add_CronServiceServicer_to_server)],
     register_metrics=_register_metrics,
     problems=status.problems,
     drain_problems=status.drain_problems,

@@ -2,7 +2,7 @@
 
 from coordinator.common.tls.authorization import OPERATORS, READERS
 
-_METRICS = "/coordinator.api.v1.MetricsService/"
+_METRICS = "/coordinator.v1.MetricsService/"
 
 ROLES = {
     _METRICS + "GetMetrics": READERS,

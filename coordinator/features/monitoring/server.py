@@ -183,9 +183,7 @@ def _fill_masters(views: Iterable[cluster_pb2.Master], master: Master) -> None:
 
 PART = ServerPart(
     services=[
-        Service(
-            "coordinator.api.v1.MetricsService", MetricsService, metrics_pb2_grpc.add_MetricsServiceServicer_to_server
-        )
+        Service("coordinator.v1.MetricsService", MetricsService, metrics_pb2_grpc.add_MetricsServiceServicer_to_server)
     ],
     tasks=[
         lambda master: master.shared(Monitor).follow(),

@@ -2,6 +2,6 @@
 
 from coordinator.common.tls.authorization import OPERATORS, READERS
 
-_POLICY = "/coordinator.api.v1.PolicyService/"
+_POLICY = "/coordinator.v1.PolicyService/"
 
 ROLES = {_POLICY + "GetPolicy": READERS, _POLICY + "SetPolicy": OPERATORS}

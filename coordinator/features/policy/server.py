@@ -70,7 +70,7 @@ async def _warn_of_ignored_tables(master: Master) -> None:
 
 
 PART = ServerPart(
-    services=[Service("coordinator.api.v1.PolicyService", PolicyService, add_PolicyServiceServicer_to_server)],
+    services=[Service("coordinator.v1.PolicyService", PolicyService, add_PolicyServiceServicer_to_server)],
     tasks=[_warn_of_ignored_tables],
     problems=lambda state, now_ms: stored_policy(state).problems,
 )

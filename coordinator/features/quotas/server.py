@@ -62,7 +62,7 @@ async def _log_user_budget(master: Master) -> None:
 PART = ServerPart(
     leader_tasks=[_log_user_budget],
     services=[
-        Service("coordinator.api.v1.QuotaPolicyService", QuotaPolicyService, add_QuotaPolicyServiceServicer_to_server)
+        Service("coordinator.v1.QuotaPolicyService", QuotaPolicyService, add_QuotaPolicyServiceServicer_to_server)
     ],
     cache_digests={
         digests.QUOTA_POLICY: lambda master, state, _: master.shared(QuotaPolicyService).encode(state).digest

@@ -5,8 +5,8 @@ from __future__ import annotations
 from coordinator.common.tls.authorization import OPERATORS, READERS, SUBMITTERS
 from coordinator.common.tls.certificates import WORKER_ROLES, Role
 
-_TASKS = "/coordinator.api.v1.TaskService/"
-_CATALOG = "/coordinator.api.v1.CatalogService/"
+_TASKS = "/coordinator.v1.TaskService/"
+_CATALOG = "/coordinator.v1.CatalogService/"
 _WORKERS = frozenset(WORKER_ROLES)
 # Payloads and logs are user data, so readers only get lists and statistics. Workers forward every call.
 _CALLERS = SUBMITTERS | _WORKERS
@@ -39,9 +39,9 @@ ROLES = {
     _TASKS + "RestartResident": OPERATORS | _WORKERS,
     _TASKS + "GetPoolStats": READERS,
     _TASKS + "SyncLoop": frozenset({Role.WORKER}),
-    "/coordinator.api.v1.DispatchService/Attach": _WORKERS,
-    "/coordinator.api.v1.DispatchService/Deliver": frozenset({Role.WORKER}),
-    "/coordinator.api.v1.DispatchService/GetTaskStatuses": frozenset({Role.WORKER}),
+    "/coordinator.v1.DispatchService/Attach": _WORKERS,
+    "/coordinator.v1.DispatchService/Deliver": frozenset({Role.WORKER}),
+    "/coordinator.v1.DispatchService/GetTaskStatuses": frozenset({Role.WORKER}),
     _CATALOG + "GetCatalog": READERS | _WORKERS,
     _CATALOG + "RegisterApp": _WORKERS,
     _CATALOG + "DeleteDefinitions": OPERATORS,

@@ -150,7 +150,7 @@ def _fill_status(response: cluster_pb2.GetStatusResponse, state: State) -> None:
 
 
 PART = ServerPart(
-    services=[Service("coordinator.api.v1.CatalogService", CatalogService, add_CatalogServiceServicer_to_server)],
+    services=[Service("coordinator.v1.CatalogService", CatalogService, add_CatalogServiceServicer_to_server)],
     cache_digests={
         digests.CATALOG: lambda master, state, node_id: master.shared(CatalogService).instance_digest(state, node_id)
     },

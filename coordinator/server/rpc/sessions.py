@@ -32,7 +32,7 @@ from coordinator.core.control import interface
 from coordinator.core.machine.state import State
 from coordinator.server.rpc.session_constraints import check_hello, confine_report
 
-PROTOCOL_VERSION = 2
+PROTOCOL_VERSION = 1
 OUTGOING_MAX = 4_096
 """Send queue limit per worker: 4 MiB at 1 KiB per message."""
 HELLO_TIMEOUT_S = 5.0

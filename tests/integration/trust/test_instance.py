@@ -146,7 +146,7 @@ def client_as(cluster: LocalCluster, caller: Credentials) -> ClusterClient:
 def in_session(joined: Joined) -> Iterator[Any]:
     """Open an instance's session without starting the worker, and yield the leader's first answer."""
     node = types_pb2.Node(id=joined.id, incarnation="1", is_stateless=True, weight=1)
-    hello = session_pb2.Hello(node=node, cluster_name=joined.cluster.config.name, protocol_version=2)
+    hello = session_pb2.Hello(node=node, cluster_name=joined.cluster.config.name, protocol_version=1)
     outbox: queue.SimpleQueue[Any] = queue.SimpleQueue()
     outbox.put(session_pb2.OpenRequest(hello=hello))
     with connect(address_of(joined.cluster, "m1"), joined.credentials) as channel:
@@ -221,7 +221,7 @@ def test_an_instance_may_not_choose_its_role_labels_or_weight(cluster: LocalClus
     lies: list[Any] = [{"is_stateless": False}, {"labels": {"secrets": "yes"}}, {"weight": 1000}, {"zone": "z"}]
     for lie in lies:
         node = types_pb2.Node(id="liar", incarnation="1", **{"is_stateless": True, "weight": 1, **lie})
-        hello = session_pb2.Hello(node=node, cluster_name=cluster.config.name, protocol_version=2)
+        hello = session_pb2.Hello(node=node, cluster_name=cluster.config.name, protocol_version=1)
         with connect(address_of(cluster, "m1"), joined.credentials) as channel:
             [answer] = SessionServiceStub(channel).Open(iter([session_pb2.OpenRequest(hello=hello)]), timeout=WAIT_S)
         assert "but was admitted with" in answer.farewell.reason
@@ -259,12 +259,12 @@ async def test_the_peer_port_checks_the_role_for_each_call(cluster: LocalCluster
     address, links = address_of(cluster, "w1")[0], Links(instance.credentials, LINK_METHODS)
     for method in ("ReplicationService/Open", "DispatchService/Deliver", "DispatchService/GetTaskStatuses"):
         with pytest.raises(Forbidden, match="its role is instance"):
-            await links.call(address, f"/coordinator.api.v1.{method}", bytes, InstanceFrame())
-    await links.call(address, "/coordinator.api.v1.TaskService/SubmitTasks", bytes, SubmitTasksRequest(is_routed=True))
+            await links.call(address, f"/coordinator.v1.{method}", bytes, InstanceFrame())
+    await links.call(address, "/coordinator.v1.TaskService/SubmitTasks", bytes, SubmitTasksRequest(is_routed=True))
     charge = quota_pb2.QuotaOperation(reservation_id=f"{instance.id}/1", reserve=quota_pb2.ReserveQuota(user="bob"))
     charged = await links.call(
         address,
-        "/coordinator.api.v1.QuotaService/ApplyQuota",
+        "/coordinator.v1.QuotaService/ApplyQuota",
         quota_pb2.ApplyQuotaResponse.FromString,
         quota_pb2.ApplyQuotaRequest(operations=[charge]),
     )

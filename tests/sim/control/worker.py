@@ -104,7 +104,7 @@ class FakeWorker:
         hello = session_pb2.Hello(
             node=self.world.node_proto(self),
             cluster_name=self.world.config.name,
-            protocol_version=2,
+            protocol_version=1,
             applied_generation=self.generation,
             launches=list(self._unsaid.values()),
         )

@@ -91,7 +91,7 @@ def operations(actions: list[interface.Action]) -> list[str]:
 def hello(name: str, incarnation: str = "1", address: str = "", weight: float = 1.0) -> session_pb2.Hello:
     """Build a worker's Hello."""
     node = types_pb2.Node(id=name, incarnation=incarnation, weight=weight, grpc_address=address or f"{name}:1")
-    return session_pb2.Hello(node=node, cluster_name="cluster", protocol_version=2)
+    return session_pb2.Hello(node=node, cluster_name="cluster", protocol_version=1)
 
 
 def heartbeat(session: int, name: str, sequence: int = 1) -> interface.HeartbeatReceived:

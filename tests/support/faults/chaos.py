@@ -135,7 +135,7 @@ class Clients:
     async def _register(self, node_id: str) -> None:
         node = types_pb2.Node(id=node_id, weight=1.0, incarnation="i1", grpc_address="127.0.0.1:1")
         name = self._cluster.config.name
-        hello = session_pb2.Hello(node=node, cluster_name=name, protocol_version=2)
+        hello = session_pb2.Hello(node=node, cluster_name=name, protocol_version=1)
         identity = Identity(name, Role.WORKER, node_id)
         files = issue(self._cluster.certificates, identity, datetime.datetime.now(datetime.UTC))
         credentials = Credentials(identity, files)

@@ -70,7 +70,7 @@ class FakeWorker:
         self._stream.send(request)
 
     def _say_hello(self) -> None:
-        hello = session_pb2.Hello(node=self._node, cluster_name=self._config.name, protocol_version=2)
+        hello = session_pb2.Hello(node=self._node, cluster_name=self._config.name, protocol_version=1)
         self._say(session_pb2.OpenRequest(hello=hello))
 
     def _on_response(self, response: session_pb2.OpenResponse) -> None:

@@ -25,7 +25,7 @@ from coordinator.common.tls.interceptor import caller_of
 from worker_agent.common.link.calls import WINDOW_BYTES, Call
 from worker_agent.common.link.client import CONNECT_S, Links
 
-OPEN_METHOD = "/coordinator.api.v1.ReplicationService/Open"
+OPEN_METHOD = "/coordinator.v1.ReplicationService/Open"
 QUEUE_BYTES_MAX = 64 << 20
 QUEUE_STALL_S = 3.0
 """A peer is disconnected if its queue is both this large and stalled this long; it then catches up from the log.

@@ -46,6 +46,7 @@ from typing import assert_never
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.common.model import Monotonic
 from coordinator.common.model.clock import NO_LEASE
+from coordinator.common.model.errors import OTHER_VERSION_ADVICE
 from coordinator.common.model.slowness import SLOWDOWN_MAX, Lateness, bounded
 from coordinator.common.runtime.backoff import backoff_s
 from worker_agent.cluster.session.interface import (
@@ -79,7 +80,7 @@ from worker_agent.cluster.session.interface import (
 from worker_agent.cluster.session.stats import StatsFilter
 from worker_agent.cluster.session.transit import DelayEstimator
 
-PROTOCOL_VERSION = 2
+PROTOCOL_VERSION = 1
 TIMEOUT_FACTOR_MAX = 8
 
 
@@ -477,6 +478,8 @@ class WorkerSession:
     def _on_stream_ended(self, now: Monotonic, code: str, reason: str) -> None:
         if self._phase is Phase.LEAVING:
             self._end(0, f"left; {self._address} closed the session")
+        elif code == "UNIMPLEMENTED":
+            self._fail(now, f"{self._address} serves no sessions of this version; {OTHER_VERSION_ADVICE}")
         elif self._phase is Phase.DIALING:
             self._fail(now, reason or code)
         else:

@@ -26,7 +26,7 @@ from coordinator.common.tls.certificates import WORKER_ROLES
 from coordinator.common.tls.interceptor import caller_of
 from worker_agent.common.link.client import CONNECT_S, Links
 
-RELAY_METHOD = "/coordinator.api.v1.LinkService/Relay"
+RELAY_METHOD = "/coordinator.v1.LinkService/Relay"
 RELAYED_MAX = 64
 """The connections that one worker or client may have relayed here."""
 RETRY_S = 1.0

@@ -6,7 +6,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import grpc from "@grpc/grpc-js";
 import { loadSync } from "@grpc/proto-loader";
 
-const PACKAGE = "coordinator.api.v1";
+const PACKAGE = "coordinator.v1";
 const ATTEMPT_MS = 5_000;
 const GIVE_UP_MS = 120_000;
 const BACKOFF_MS_MIN = 100;

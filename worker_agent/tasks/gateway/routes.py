@@ -216,7 +216,7 @@ class TaskRoutes:
         """Return the caller's token, and a router that has only its authority."""
         secret = bearer_secret(request)
         with audited(request, method):
-            token = await self._verifier.authorize(secret, f"/coordinator.api.v1.TaskService/{method}")
+            token = await self._verifier.authorize(secret, f"/coordinator.v1.TaskService/{method}")
         # The user tokens of one service share its name, but not its share of the port.
         admit_caller(request, f"{token.name}/{token.scope.user}" if token.scope.user else token.name)
         credential = task_pb2.TaskCredential(token=secret)

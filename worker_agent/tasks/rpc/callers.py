@@ -203,7 +203,7 @@ class Callers:
             # Like a service's token, it has no say in ids and parents.
             return Caller("token", _name(peer), issued_ms=math.inf if is_call else None, is_webhook=True)
         if credential.HasField("token"):
-            token = await self._tokens.authorize(credential.token, f"/coordinator.api.v1.TaskService/{method}")
+            token = await self._tokens.authorize(credential.token, f"/coordinator.v1.TaskService/{method}")
             issued_ms: float | None = None  # An operator's token also reaches a suspended user.
             if token.scope.user:
                 issued_ms = token.created_ms

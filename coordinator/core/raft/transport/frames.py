@@ -17,7 +17,7 @@ FRAME_BYTES_MAX = 16 << 20
 """Maximum frame size after the handshake. It fits a full AppendEntries batch plus the largest command."""
 HELLO_BYTES_MAX = 4 << 10
 """Maximum frame size before the handshake, so that an unidentified client cannot make a master buffer 16 MiB."""
-PROTOCOL_VERSION = 2
+PROTOCOL_VERSION = 1
 
 Message = dict[str, Any]
 """A PySyncObj message: `type` plus fields (see `__onMessageReceived` in pysyncobj/syncobj.py)."""

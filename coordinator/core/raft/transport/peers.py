@@ -40,7 +40,7 @@ from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
 from coordinator.api.v1 import peer_pb2
-from coordinator.common.model.errors import ConfigError
+from coordinator.common.model.errors import OTHER_VERSION_ADVICE, ConfigError
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.shielding import shield
 from coordinator.common.runtime.sockets import accept_forever, disconnect, listen
@@ -354,8 +354,8 @@ class PeerTransport(Transport):  # type: ignore[misc]
     def check_hello(self, hello: peer_pb2.PeerHello, expected_id: str, certified: Identity | None) -> Node:
         """Validate a hello and return the peer, or raise ProtocolViolation. `expected_id` is "" on inbound links."""
         if hello.protocol_version != PROTOCOL_VERSION:
-            version = hello.protocol_version
-            raise ProtocolViolation(f"peer uses protocol {version}, this master uses {PROTOCOL_VERSION}")
+            mismatch = f"peer uses protocol {hello.protocol_version}, this master uses {PROTOCOL_VERSION}"
+            raise ProtocolViolation(f"{mismatch}; {OTHER_VERSION_ADVICE}")
         if hello.cluster_name != self._cluster_name:
             raise ProtocolViolation(f"peer belongs to cluster {hello.cluster_name!r}, expected {self._cluster_name!r}")
         if hello.to_id != self.self_id:

@@ -38,7 +38,7 @@ from coordinator.common.tls.interceptor import AuthorizationInterceptor
 from coordinator.common.tls.policy import AccessRules, is_trusted
 from coordinator.features.auth.access.client import fetch_policy, renew_certificate
 
-SERVICE_NAME = "coordinator.api.v1.DaemonAccessService"
+SERVICE_NAME = "coordinator.v1.DaemonAccessService"
 POLICY_FILE = "access-policy.bin"
 POLL_S = 1.0
 FILES_POLL_S = 5.0

@@ -2,8 +2,8 @@
 
 from coordinator.common.tls.authorization import EVERYBODY, OPERATORS, READERS
 
-_ACCESS = "/coordinator.api.v1.AccessService/"
-_DAEMON = "/coordinator.api.v1.DaemonAccessService/"
+_ACCESS = "/coordinator.v1.AccessService/"
+_DAEMON = "/coordinator.v1.DaemonAccessService/"
 
 ROLES = {
     _ACCESS + "GetAccessPolicy": EVERYBODY,

@@ -93,6 +93,6 @@ def _require_tls(context: Call) -> Peer:
 
 
 PART = ServerPart(
-    services=[Service("coordinator.api.v1.AccessService", AccessService, add_AccessServiceServicer_to_server)],
+    services=[Service("coordinator.v1.AccessService", AccessService, add_AccessServiceServicer_to_server)],
     cache_digests={digests.ACCESS_POLICY: lambda master, state, _: master.shared(AccessService).encode(state).digest},
 )

@@ -3,7 +3,7 @@
 from coordinator.common.tls.authorization import OPERATORS
 from coordinator.common.tls.certificates import WORKER_ROLES, Role
 
-_SERVICE = "/coordinator.api.v1.EnrolmentService/"
+_SERVICE = "/coordinator.v1.EnrolmentService/"
 
 ROLES = {
     _SERVICE + "CreateJoinToken": OPERATORS,

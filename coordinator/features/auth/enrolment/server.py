@@ -160,6 +160,6 @@ async def _join(master: Master, body: bytes, peer: str) -> bytes:
 
 
 PART = ServerPart(
-    services=[Service("coordinator.api.v1.EnrolmentService", EnrolmentService, add_EnrolmentServiceServicer_to_server)],
+    services=[Service("coordinator.v1.EnrolmentService", EnrolmentService, add_EnrolmentServiceServicer_to_server)],
     http_posts={JOIN_PATH: handle_join},
 )

@@ -4,6 +4,6 @@ from coordinator.common.tls.authorization import OPERATORS
 from coordinator.common.tls.certificates import Role
 
 ROLES = {
-    "/coordinator.api.v1.KeyService/GetClusterKeys": frozenset({Role.WORKER}),
-    "/coordinator.api.v1.KeyService/RotateSecretsKey": OPERATORS,
+    "/coordinator.v1.KeyService/GetClusterKeys": frozenset({Role.WORKER}),
+    "/coordinator.v1.KeyService/RotateSecretsKey": OPERATORS,
 }

@@ -59,6 +59,6 @@ def _digest(state: State) -> bytes:
 
 
 PART = ServerPart(
-    services=[Service("coordinator.api.v1.KeyService", KeyService, add_KeyServiceServicer_to_server)],
+    services=[Service("coordinator.v1.KeyService", KeyService, add_KeyServiceServicer_to_server)],
     cache_digests={digests.CLUSTER_KEYS: lambda master, state, _: _digest(state)},
 )

@@ -3,7 +3,7 @@
 from coordinator.common.tls.authorization import OPERATORS
 from coordinator.common.tls.certificates import Role
 
-_TOKENS = "/coordinator.api.v1.TokenService/"
+_TOKENS = "/coordinator.v1.TokenService/"
 
 ROLES = {
     _TOKENS + "CreateToken": OPERATORS,

@@ -55,8 +55,6 @@ class TokenService(token_pb2_grpc.TokenServiceServicer):
 
 
 PART = ServerPart(
-    services=[
-        Service("coordinator.api.v1.TokenService", TokenService, token_pb2_grpc.add_TokenServiceServicer_to_server)
-    ],
+    services=[Service("coordinator.v1.TokenService", TokenService, token_pb2_grpc.add_TokenServiceServicer_to_server)],
     cache_digests={digests.TOKENS: lambda master, state, _: master.shared(TokenService).encode(state).digest},
 )

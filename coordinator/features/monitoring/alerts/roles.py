@@ -2,7 +2,7 @@
 
 from coordinator.common.tls.authorization import OPERATORS, READERS
 
-_ALERTS = "/coordinator.api.v1.AlertService/"
+_ALERTS = "/coordinator.v1.AlertService/"
 
 ROLES = {
     _ALERTS + "ListAlerts": READERS,

@@ -85,7 +85,7 @@ def _problems(state: State, now_ms: WallMs) -> Iterator[str]:
 
 
 PART = ServerPart(
-    services=[Service("coordinator.api.v1.AlertService", AlertService, add_AlertServiceServicer_to_server)],
+    services=[Service("coordinator.v1.AlertService", AlertService, add_AlertServiceServicer_to_server)],
     leader_tasks=[publish_cron_metrics, evaluate_rules, deliver_notifications],
     register_metrics=_register_metrics,
     problems=_problems,

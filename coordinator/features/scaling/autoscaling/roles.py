@@ -2,7 +2,7 @@
 
 from coordinator.common.tls.authorization import OPERATORS, READERS
 
-_SCALING = "/coordinator.api.v1.ScalingService/"
+_SCALING = "/coordinator.v1.ScalingService/"
 
 ROLES = {
     _SCALING + "GetScalingStatus": READERS,

@@ -135,7 +135,7 @@ def _diagnose(master: Master, state: State) -> list[Problem]:
 
 
 PART = ServerPart(
-    services=[Service("coordinator.api.v1.ScalingService", ScalingService, add_ScalingServiceServicer_to_server)],
+    services=[Service("coordinator.v1.ScalingService", ScalingService, add_ScalingServiceServicer_to_server)],
     leader_tasks=[lambda master: master.shared(ScalingLeader).run()],
     diagnose=_diagnose,
 )

@@ -2,4 +2,4 @@
 
 from coordinator.common.tls.authorization import READERS
 
-ROLES = {"/coordinator.api.v1.BottleneckService/ListBottlenecks": READERS}
+ROLES = {"/coordinator.v1.BottleneckService/ListBottlenecks": READERS}

@@ -89,6 +89,6 @@ def _service(master: Master) -> BottleneckService:
 
 
 PART = ServerPart(
-    services=[Service("coordinator.api.v1.BottleneckService", _service, add_BottleneckServiceServicer_to_server)],
+    services=[Service("coordinator.v1.BottleneckService", _service, add_BottleneckServiceServicer_to_server)],
     leader_tasks=[lambda master: _service(master).lead()],
 )

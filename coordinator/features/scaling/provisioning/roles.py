@@ -2,6 +2,6 @@
 
 from coordinator.common.tls.authorization import OPERATORS, READERS
 
-_SERVICE = "/coordinator.api.v1.ProvisioningService/"
+_SERVICE = "/coordinator.v1.ProvisioningService/"
 
 ROLES = {_SERVICE + "ListManagedInstances": READERS, _SERVICE + "ReplaceInstance": OPERATORS}

@@ -38,7 +38,7 @@ class ProvisioningService(rpc.ProvisioningServiceServicer):
 PART = ServerPart(
     services=[
         Service(
-            "coordinator.api.v1.ProvisioningService", ProvisioningService, rpc.add_ProvisioningServiceServicer_to_server
+            "coordinator.v1.ProvisioningService", ProvisioningService, rpc.add_ProvisioningServiceServicer_to_server
         )
     ],
     diagnose=lambda master, state: [Problem(text, is_critical=True) for text in problems(state)],

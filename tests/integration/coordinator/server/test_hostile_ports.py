@@ -341,7 +341,7 @@ async def ask(channel: aio.Channel, method: MethodDescriptor, body: bytes) -> gr
     return grpc.StatusCode.OK
 
 
-@pytest.mark.parametrize("method", METHODS, ids=lambda method: method.full_name.removeprefix("coordinator.api.v1."))
+@pytest.mark.parametrize("method", METHODS, ids=lambda method: method.full_name.removeprefix("coordinator.v1."))
 async def test_arbitrary_request_bytes_get_a_specific_status(cluster: LocalCluster, method: MethodDescriptor) -> None:
     """Random bytes, deep nesting and random fields each get a specific status and log no internal error."""
     rng = random.Random(method.full_name)

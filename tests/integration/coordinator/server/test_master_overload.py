@@ -22,7 +22,7 @@ from tests.support.waiting import WAIT_S
 from tools.benchmarks.raft.ours import job_id, job_spec
 
 JOBS = 100
-PAUSE = "/coordinator.api.v1.CronService/SetJobPaused"
+PAUSE = "/coordinator.v1.CronService/SetJobPaused"
 
 
 @pytest.fixture(scope="module")
@@ -78,7 +78,7 @@ async def test_a_batch_grants_no_rights(cluster: LocalCluster, masters: Masters)
             assert await error_codes(PAUSE) == ["Forbidden", "InvalidRequest"]
         for method in ("ClusterService/Backup", "BatchService/CallBatch", "Unknown"):
             with pytest.raises(InvalidRequest, match="cannot be batched"):
-                await error_codes(f"/coordinator.api.v1.{method}")
+                await error_codes(f"/coordinator.v1.{method}")
     finally:
         await service.close()
 

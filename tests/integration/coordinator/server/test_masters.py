@@ -235,7 +235,7 @@ def test_health_is_served_over_http_and_grpc(cluster: LocalCluster) -> None:
     def grpc_health() -> object:
         options = tls.channel_options(cluster.config.name, Role.MASTER)
         with grpc.secure_channel(alive.grpc_address, shown, options=options) as channel:
-            request = health_pb2.HealthCheckRequest(service="coordinator.api.v1.ClusterService")
+            request = health_pb2.HealthCheckRequest(service="coordinator.v1.ClusterService")
             stub: Any = health_pb2_grpc.HealthStub(channel)
             return stub.Check(request, timeout=WAIT_S).status
 

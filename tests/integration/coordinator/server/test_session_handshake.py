@@ -46,7 +46,7 @@ async def test_worker_gets_a_welcome_and_lease_grants(stub: Any) -> None:
     ("changes", "words"),
     [
         ({"cluster_name": "other"}, "belongs to cluster 'other'"),
-        ({"protocol_version": 1}, "session protocol 1,"),
+        ({"protocol_version": 2}, "session protocol 2,"),
         ({"node": types_pb2.Node(incarnation="i1")}, "has no id"),
         ({"node": types_pb2.Node(id="w1")}, "no incarnation"),
     ],

@@ -69,7 +69,7 @@ async def stub(config: ClusterConfig, master: MasterDaemon) -> AsyncIterator[Any
 def hello(worker_id: str = "w1", **changes: Any) -> session_pb2.OpenRequest:
     """Return a valid Hello, with the given fields overridden."""
     node = types_pb2.Node(id=worker_id, weight=1.0, incarnation="i1", grpc_address="127.0.0.1:7301")
-    fields: dict[str, Any] = {"node": node, "cluster_name": "local", "protocol_version": 2, **changes}
+    fields: dict[str, Any] = {"node": node, "cluster_name": "local", "protocol_version": 1, **changes}
     return session_pb2.OpenRequest(hello=session_pb2.Hello(**fields))
 
 

@@ -195,7 +195,7 @@ def test_grpcurl(cluster: Cluster) -> None:
         return subprocess.check_output([program, *tls.split(), *arguments.split()], cwd="certificates", text=True)
 
     master, worker = cluster.ports["m1", "GRPC"].address, cluster.ports["w1", "GRPC"].target
-    assert json.loads(grpcurl(f"{master} coordinator.api.v1.ClusterService/GetStatus"))["shards"] == 2
+    assert json.loads(grpcurl(f"{master} coordinator.v1.ClusterService/GetStatus"))["shards"] == 2
     assert "rpc Write" in grpcurl(f"localhost:{worker} describe")
     assert "StateService" in grpcurl(f"-authority worker.cluster.coordinator 127.0.0.2:{worker} list")
 

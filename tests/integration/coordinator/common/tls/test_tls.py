@@ -42,18 +42,18 @@ from worker_agent.cluster.replication.transport import OPEN_METHOD
 NOW = datetime.datetime.now(datetime.UTC)
 HEALTH = "/grpc.health.v1.Health/Check"
 OF_WORKERS = tuple(
-    f"/coordinator.api.v1.{name}Service/"
+    f"/coordinator.v1.{name}Service/"
     for name in ("Launch", "Task", "Dispatch", "Quota", "State", "Link", "Schedule", "Blob", "User", "App")
 )
 STREAMS_IN = (
-    "/coordinator.api.v1.SessionService/Open",
+    "/coordinator.v1.SessionService/Open",
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
 )
 STREAMS_OUT = (
-    "/coordinator.api.v1.AppService/GetArchive",
-    "/coordinator.api.v1.AppService/ReloadApp",
-    "/coordinator.api.v1.ClusterService/StreamEvents",
-    "/coordinator.api.v1.LaunchService/ReadOutput",
+    "/coordinator.v1.AppService/GetArchive",
+    "/coordinator.v1.AppService/ReloadApp",
+    "/coordinator.v1.ClusterService/StreamEvents",
+    "/coordinator.v1.LaunchService/ReadOutput",
     "/grpc.health.v1.Health/Watch",
 )
 
@@ -227,11 +227,11 @@ async def test_session_id_must_match_the_certificate(cluster: LocalCluster, tmp_
     leader = cluster.client().status().leader_id
     address = next(one.grpc_address for one in cluster.config.masters if one.id == leader)
     said = session_pb2.Hello(
-        node=types_pb2.Node(id="w1", weight=1.0, incarnation="i"), cluster_name="local", protocol_version=2
+        node=types_pb2.Node(id="w1", weight=1.0, incarnation="i"), cluster_name="local", protocol_version=1
     )
     channel: Any
     async with open_channel(address, channel_options(), shown) as channel:
-        stream = channel.stream_stream("/coordinator.api.v1.SessionService/Open")(timeout=WAIT_S)
+        stream = channel.stream_stream("/coordinator.v1.SessionService/Open")(timeout=WAIT_S)
         await stream.write(session_pb2.OpenRequest(hello=said).SerializeToString())
         with pytest.raises(aio.AioRpcError) as caught:
             await stream.read()

@@ -277,7 +277,7 @@ async def until_cut(reader: asyncio.StreamReader) -> None:
             await reader.read()
 
 
-def hello(from_id: str = "m2", to_id: str = "m1", cluster_name: str = CLUSTER_NAME, version: int = 2) -> bytes:
+def hello(from_id: str = "m2", to_id: str = "m1", cluster_name: str = CLUSTER_NAME, version: int = 1) -> bytes:
     """Return an encoded hello frame."""
     return pack(
         peer_pb2.PeerFrame(
@@ -294,7 +294,7 @@ BEFORE_HELLO = {
     "huge": (FRAME_BYTES_MAX).to_bytes(4, "big"),
     "random": random.Random(1).randbytes(5_000),
     "other cluster": hello(cluster_name="other"),
-    "other version": hello(version=1),
+    "other version": hello(version=2),
     "stranger": hello(from_id="m9"),
     "itself": hello(from_id="m1"),
     "wrong door": hello(to_id="m3"),

@@ -72,8 +72,8 @@ async def test_revocation_ends_open_streams(cluster: LocalCluster, tmp_path: Pat
     async with to_master, to_worker, asyncio.timeout(WAIT_S):
         follow = cluster_pb2.StreamEventsRequest(follow=True).SerializeToString()
         streams = [
-            to_worker.stream_stream("/coordinator.api.v1.StateService/Pipeline")(),
-            to_master.unary_stream("/coordinator.api.v1.ClusterService/StreamEvents")(follow),
+            to_worker.stream_stream("/coordinator.v1.StateService/Pipeline")(),
+            to_master.unary_stream("/coordinator.v1.ClusterService/StreamEvents")(follow),
         ]
         await (replication := links.call(address_of(cluster, "w1")[0], OPEN_METHOD, bytes, metadata=metadata))
         for stream in streams:

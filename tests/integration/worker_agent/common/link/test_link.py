@@ -31,7 +31,7 @@ from worker_agent.common.link.calls import MESSAGE, OPEN, PIECE, WINDOW_BYTES, C
 from worker_agent.common.link.client import Links
 from worker_agent.common.link.server import LinkServer
 
-GET, FOLLOW = METHODS = [f"/coordinator.api.v1.TaskService/{name}" for name in ("GetTask", "FollowTasks")]
+GET, FOLLOW = METHODS = [f"/coordinator.v1.TaskService/{name}" for name in ("GetTask", "FollowTasks")]
 MEBIBYTE = Item(value=bytes(1 << 20))
 
 

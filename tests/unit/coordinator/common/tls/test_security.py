@@ -315,7 +315,7 @@ def test_role_table_matches_the_rules_for_every_method() -> None:
                 expected = role in (Role.OPERATOR, Role.MASTER) or name not in changes
             assert authorization.is_allowed(role, method) is expected, (role, method)
         assert not authorization.is_allowed(None, method)
-    assert not authorization.is_allowed(Role.OPERATOR, "/coordinator.api.v1.ClusterService/Unknown")
+    assert not authorization.is_allowed(Role.OPERATOR, "/coordinator.v1.ClusterService/Unknown")
 
 
 def test_credentials_can_be_pickled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,10 +9,7 @@ from coordinator.common.model.errors import CorruptData
 from coordinator.core.machine import snapshot
 from coordinator.core.machine.snapshot import FORMAT_VERSION, PIECE_ITEMS, _pieces, decode_snapshot, encode_snapshot
 from coordinator.core.machine.validate import validate
-from coordinator.features.cron.machine.tables import LAUNCH_TIMES, LAUNCHES
-from coordinator.features.cron.model import LaunchState
 from tests.unit.coordinator.core.machine.test_machine import BALANCE, cluster, commit, job
-from tools.dev.environment import ROOT
 
 
 def test_snapshots_round_trip_byte_for_byte() -> None:
@@ -49,17 +46,6 @@ def test_snapshots_are_read_in_small_pieces(monkeypatch: pytest.MonkeyPatch) -> 
         for corrupted in (data[:-1], data + b"\x08", data + b"\xff", b"\x0b" + data):
             with pytest.raises(CorruptData, match="cannot be decoded"):
                 decode_snapshot(corrupted)
-
-
-def test_a_snapshot_of_the_first_format_still_loads() -> None:
-    """A snapshot written by the first version of the software is read, and keeps every invariant."""
-    data = (ROOT / "tests" / "data" / "snapshot_v1.bin").read_bytes()
-    state = decode_snapshot(data)
-    validate(state)
-    assert sorted(state.nodes) == ["a", "b", "c"]
-    assert (state.shards[1].primary, state.shards[1].joining) == ("a", ("c",))
-    assert LAUNCHES.of(state)[("j", LAUNCH_TIMES.of(state)["j"][0])].state is LaunchState.COMMITTED
-    assert "r1" in state.results
 
 
 def test_a_snapshot_of_a_newer_format_is_refused() -> None:

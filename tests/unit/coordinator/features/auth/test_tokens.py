@@ -21,7 +21,7 @@ from coordinator.features.auth.tokens.model import hash_secret, new_secret
 from coordinator.features.auth.tokens.user_tokens import _signing_key, mint_user_token, public_key
 from tests.support.fakes.tokens import Tokens
 
-SUBMIT = "/coordinator.api.v1.TaskService/SubmitTasks"
+SUBMIT = "/coordinator.v1.TaskService/SubmitTasks"
 
 
 @pytest.fixture

@@ -252,7 +252,7 @@ def test_hello_includes_the_identity_and_unacked_launches(driver: Driver) -> Non
     assert isinstance(action, Send)
     hello = action.request.hello
     assert (hello.node.id, hello.node.incarnation, hello.cluster_name) == ("w1", "first", "prod")
-    assert (hello.protocol_version, hello.applied_generation, list(hello.launches)) == (2, 0, [launch])
+    assert (hello.protocol_version, hello.applied_generation, list(hello.launches)) == (1, 0, [launch])
 
 
 def test_welcome_asks_for_all_reports_and_sends_the_first_heartbeat(driver: Driver) -> None:
