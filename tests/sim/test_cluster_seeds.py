@@ -22,7 +22,6 @@ from coordinator.api.v1 import command_pb2
 from coordinator.common.model import Monotonic, Move, MovePhase, Shard
 from coordinator.common.model.node import count_copies
 from coordinator.core.control.shards.moves import MoveControl
-from coordinator.core.machine import nodes
 from tests.sim.cluster.faults import TIMES, Plan
 from tests.sim.cluster.world import RESTORED_S_MAX, run_seed
 from tests.sim.raft import faults
@@ -80,9 +79,8 @@ def test_cluster_campaign(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.parametrize("seed", of_the_suite(16, default=1, full=2))
-def test_seed_with_shared_machines(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_seed_with_shared_machines(seed: int) -> None:
     """Five workers on three machines lose no write, and end with each shard's replicas on different machines."""
-    monkeypatch.setattr(nodes, "SHARED_MACHINES_VERSION", 1)  # The simulated leader never raises the version.
     plan = Plan.of_seed(seed)
     workers = replace(plan.workers, replicas=3, min_in_sync=2) if seed % 2 else plan.workers
     state = run_seed(seed, replace(plan, workers=workers, first_workers=(("w2", "w1"), ("w4", "w3")))).newest_state()

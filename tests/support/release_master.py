@@ -14,12 +14,13 @@ from coordinator.common.model import Monotonic, WallMs
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.core.control.feature import ControlPart, LeaderContext, Subscription
 from coordinator.core.control.interface import Event, ProposalEnded, Propose, Reaction
+from coordinator.core.machine import machine
 from coordinator.core.machine.feature import MachinePart
 from coordinator.core.serving import Master, ServerPart
 from coordinator.features.cron.machine import jobs, part
 from coordinator.server.main import main
 
-NEW_VERSION = 1_000
+NEW_VERSION = machine.CLUSTER_VERSION + 1
 JOB = "yearly"
 
 
@@ -61,5 +62,6 @@ if __name__ == "__main__":
     older = {name: handler for name, handler in part.PART.handlers[1].items() if name != "set_job_paused"}
     part.PART = replace(part.PART, handlers={**part.PART.handlers, 1: older})
     if sys.argv.pop(1) == "new":
+        machine.CLUSTER_VERSION = NEW_VERSION
         features.FEATURES += (features.Feature("pauser", "__main__:MACHINE", "__main__:CONTROL", "__main__:SERVER"),)
     main()

@@ -62,7 +62,7 @@ def _release_numbers(source: State | Draft) -> Map[str, int]:
 
 
 PART = MachinePart(
-    handlers={5: {"add_release": _add_release}},
+    handlers={1: {"add_release": _add_release}},
     tables=(HISTORIES,),
     indexes=(replace(RELEASE_NUMBERS, build=_release_numbers),),
 )

@@ -12,7 +12,7 @@ from contextlib import suppress
 
 from coordinator.api import records
 from coordinator.cli.serve.release import settle_release
-from coordinator.cli.serve.workers import awaits_upgrade, staying_worker_ids
+from coordinator.cli.serve.workers import staying_worker_ids
 from coordinator.cli.status import survival_text
 from coordinator.client import ClusterClient
 from coordinator.common.config.addresses import join_address, split_address
@@ -47,7 +47,7 @@ def describe_serving(machine: Machine, cluster: MachineCluster, client: ClusterC
     except CoordinatorError:
         raise NotServing("waiting for an answer from the leader; see `clusterctl masters list`") from None
     _require_master(machine, cluster, status)
-    worker_ids = [worker.id] if awaits_upgrade(status) else staying_worker_ids(machine, cluster)
+    worker_ids = staying_worker_ids(machine, cluster)
     _require_app(worker_ids, status)
     # A worker is "starting" until the app's startup hooks have run, and they may yet fail.
     connected = {view.node.id for view in views if view.connected and view.metrics.health in SERVING}

@@ -25,17 +25,11 @@ from coordinator.common.runtime.cgroups import read_cgroup_limits, usable_cores
 from coordinator.common.runtime.endpoints import worker_endpoints
 from coordinator.common.runtime.files import remove_tree
 from coordinator.common.runtime.sockets import listen
-from coordinator.core.machine.nodes import SHARED_MACHINES_VERSION
 from coordinator.local.daemons import Daemon
 from coordinator.local.machine import Machine, MachineCluster
 from coordinator.local.quickstart import check_ports
 
 CAN_SHARE_SOCKETS = os.name == "posix"
-
-
-def awaits_upgrade(status: records.GetStatusResponse) -> bool:
-    """Return whether another machine's master may be too old to know that workers can share a machine."""
-    return status.cluster_version < SHARED_MACHINES_VERSION and len(status.masters) > 1
 
 
 def staying_worker_ids(machine: Machine, cluster: MachineCluster) -> list[str]:
@@ -102,21 +96,11 @@ class FurtherWorkers:
             daemon.descriptors = descriptors
 
     def start(self) -> None:
-        """Start the workers that have not been started, unless they are new and the masters may not be ready."""
-        waiting = [each.id for each in self._roster if each.id not in self._started]
-        for worker_id in waiting:
-            has_run = (self._cluster.data_directory / worker_id).exists()
-            if has_run or self._may_add_workers():
-                self._cluster.process(worker_id).start()
-                self._started.add(worker_id)
-
-    def _may_add_workers(self) -> bool:
-        if not self._cluster.config.masters_changed:
-            return True  # The only master is this machine's. Starting now spares a new cluster its first moves.
-        try:
-            return not awaits_upgrade(self._client.status())
-        except CoordinatorError:
-            return False
+        """Start the workers that have not been started."""
+        for worker in self._roster:
+            if worker.id not in self._started:
+                self._cluster.process(worker.id).start()
+                self._started.add(worker.id)
 
     def retire(self) -> None:
         """Advance the removal of each retiring worker by one step: drain it, stop it, or unregister and delete it."""

@@ -54,7 +54,7 @@ class Node:
     first_worker: str = ""
     """The id of its machine's first worker; empty if it is that one. Invariant: it never changes."""
     is_new: bool = False
-    """Whether it has never been admitted. Not set for a worker that registered before cluster version 8."""
+    """Whether it has never been admitted."""
 
     @property
     def machine(self) -> str:
@@ -64,8 +64,7 @@ class Node:
     @property
     def awaits_first_admission(self) -> bool:
         """Whether it is joining, and is not a member that returns after a restart or an expired session."""
-        has_never_changed_state = self.state_since_ms == self.registered_ms  # All that older records tell.
-        return self.state is NodeState.JOINING and (self.is_new or has_never_changed_state)
+        return self.state is NodeState.JOINING and self.is_new
 
     @property
     def is_suspect(self) -> bool:

@@ -37,6 +37,8 @@ from coordinator.core.machine.state import CachedResult, Change, State, Transiti
 
 logger = logging.getLogger(__name__)
 
+CLUSTER_VERSION = 1
+"""The highest cluster version that this software can apply. A release that adds or changes a command raises it."""
 RESULTS_KEPT = 65_536
 """Maximum number of command results that are cached by request id to deduplicate retries.
 
@@ -48,8 +50,6 @@ EVICTIONS_PER_COMMAND_MAX = 1_000
 stall the masters for 0.25 s.
 """
 REQUEST_ID_LENGTH_MAX = 200
-ORIGINS_VERSION = 8
-"""The first cluster version that checks `Command.origin`, to refuse a request that reuses another request's id."""
 BATCH_COMMANDS_MAX = 1_000
 """Maximum number of commands in one batch, which is one log entry.
 
@@ -89,6 +89,7 @@ _VERSION_1: dict[str, Handler] = {
     "remove_node": nodes.remove_node,
     "assign_shards": moves.assign_shards,
     "start_move": moves.start_move,
+    "start_moves": moves.start_moves,
     "promote_replica": moves.promote_replica,
     "cut_over": moves.cut_over,
     "remove_replica": moves.remove_replica,
@@ -105,14 +106,7 @@ _VERSION_1: dict[str, Handler] = {
     "admit_master": masters.admit_master,
     "set_members": masters.set_members,
 }
-_CORE = MachinePart(handlers={1: _VERSION_1, 3: {}, 6: {"start_moves": moves.start_moves}, 7: {}, 8: {}})
-
-_PROPOSED_FROM_VERSION_3 = frozenset({"add_secrets_key", "reset_watermark", "set_node_slow"})
-"""Operations that may be proposed only from cluster version 3, although their handlers have an earlier version.
-
-They were registered under versions that were already in use, so some masters of version 2 do not know them. Existing
-logs have them at those versions, where they must still apply. Do not add to this set.
-"""
+_CORE = MachinePart(handlers={1: _VERSION_1})
 
 
 @cache
@@ -128,7 +122,7 @@ def handlers() -> Mapping[str, tuple[int, Handler]]:
 
 def supported_version() -> int:
     """Return the highest cluster version that this software can apply."""
-    return max(version for part in (_CORE, *machine_parts()) for version in part.handlers)
+    return CLUSTER_VERSION
 
 
 def require_supported(version: int) -> None:
@@ -140,26 +134,13 @@ def require_supported(version: int) -> None:
         )
 
 
-def version_to_propose(operation: str) -> int:
-    """Return the lowest cluster version at which every master knows an operation."""
-    if operation in _PROPOSED_FROM_VERSION_3:
-        return 3
-    version, _ = handlers().get(operation, (0, None))
-    return version
-
-
 def refusal_if_disabled(command: command_pb2.Command, cluster_version: int) -> Refused | None:
     """Return a refusal if the command needs a higher cluster version.
 
     Call this before proposing: once the command is in the log, it stops every master that does not know it.
     """
     operation = command.WhichOneof("operation") or ""
-    if operation == "set_node_slow" and not command.set_node_slow.is_slow:
-        # Always allow clearing: every master that has marked the worker as slow knows this command.
-        return None
-    required = version_to_propose(operation)
-    if operation == "register_node" and command.register_node.node.first_worker:
-        required = nodes.SHARED_MACHINES_VERSION
+    required, _ = handlers().get(operation, (0, None))
     if required <= cluster_version:
         return None
     return _version_refusal(operation, required, cluster_version)
@@ -226,7 +207,7 @@ def _apply_one(
 ) -> tuple[Draft, command_pb2.CommandResult]:
     """Apply one non-batch command and return its draft and result. `time_ms` must not precede the state's time."""
     draft = Draft(before, index, time_ms, cause)
-    origin = command.origin if command.HasField("origin") and before.cluster_version >= ORIGINS_VERSION else None
+    origin = command.origin if command.HasField("origin") else None
     first_use = before.results.get(origin.request_id) if origin else None
     if origin and first_use and first_use.conflicts_with(origin):
         return draft, _refusal(reused_request_id(origin.request_id))

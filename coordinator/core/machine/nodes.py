@@ -21,10 +21,6 @@ from coordinator.core.machine.quarantine import retract_loss
 from coordinator.core.machine.shard_index import shards_naming
 
 NAME_LENGTH_MAX = 63
-SHARED_MACHINES_VERSION = 6
-"""The cluster version from which a machine may have several workers."""
-NEW_WORKERS_VERSION = 8
-"""The first cluster version at which a worker is flagged `Node.is_new` from its registration until its admission."""
 SLOW_REMEMBERED_MS = 3_600_000
 """Milliseconds after a worker is marked as slow in which a new mark increments `slow_count` without a reset."""
 
@@ -61,12 +57,10 @@ def register_node(draft: Draft, command: command_pb2.RegisterNode) -> None:
     check_name("worker id", reported.id)
     check_weight(reported.weight)
     if not reported.incarnation:
-        raise Refused(RefusalReason.INVALID, f"worker {reported.id} sent no incarnation; upgrade the worker")
+        raise Refused(RefusalReason.INVALID, f"worker {reported.id} sent no incarnation")
     before = draft.nodes.get(reported.id)
     if before is not None:
         reported = replace(reported, first_worker=before.first_worker)
-    elif draft.cluster_version < SHARED_MACHINES_VERSION:
-        reported = replace(reported, first_worker="")
     if before is None or before.state is NodeState.LEFT:
         node = replace(
             reported,
@@ -74,7 +68,7 @@ def register_node(draft: Draft, command: command_pb2.RegisterNode) -> None:
             drain_requested=False,
             suspect_since_ms=UNSET_MS,
             registered_ms=draft.time_ms,
-            is_new=draft.cluster_version >= NEW_WORKERS_VERSION,
+            is_new=True,
             stopped_ms=UNSET_MS,
             configured_weight=reported.weight,
         )

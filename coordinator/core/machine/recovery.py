@@ -17,9 +17,6 @@ from coordinator.core.machine.draft import Draft
 from coordinator.core.machine.moves import end_move, precondition, require_epoch, roll_back
 from coordinator.core.machine.restoring import base_sequence_at
 
-COUNTED_FROM_VERSION = 7
-"""The first cluster version at which recoveries that may lose data are counted in `State.lossy_recoveries`."""
-
 
 def recover_shard(draft: Draft, command: command_pb2.RecoverShard) -> None:
     """Replace a shard's replica set with one worker that starts from the given copies, or empty without any."""
@@ -66,7 +63,7 @@ def recover_shard(draft: Draft, command: command_pb2.RecoverShard) -> None:
             recovery=Recovery(epoch, tuple(copy.path for copy in command.copies)),
         )
     )
-    if not command.is_lossless and draft.cluster_version >= COUNTED_FROM_VERSION:
+    if not command.is_lossless:
         draft.lossy_recoveries += 1
     source = f"from its copy at sequence {start[0]}" if command.copies else "with an empty store"
     loss = "no acknowledged write is lost" if command.is_lossless else "an operator accepted data loss"

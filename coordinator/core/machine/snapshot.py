@@ -179,7 +179,7 @@ def _build(message: snapshot_pb2.Snapshot) -> State:
     shards = Map((shard.id, shard_from_proto(shard)) for shard in message.shards)
     return State(
         cluster_id=message.cluster_id,
-        cluster_version=message.cluster_version or 1,
+        cluster_version=message.cluster_version,
         index=message.index,
         time_ms=WallMs(message.time_unix_ms),
         settings=settings_from_proto(message.settings),

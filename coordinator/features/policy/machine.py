@@ -73,4 +73,4 @@ def _set_policy(draft: Draft, command: AppliedPolicy) -> None:
     draft.record("config", "policy", f"applied revision {command.revision} of the configuration")
 
 
-PART = MachinePart(handlers={4: {"set_policy": _set_policy}}, tables=[POLICY])
+PART = MachinePart(handlers={1: {"set_policy": _set_policy}}, tables=[POLICY])

@@ -84,4 +84,4 @@ def _check_effective_limits(draft: Draft, subject: Subject) -> None:
             )
 
 
-PART = MachinePart(handlers={2: {"set_quota": set_quota}}, tables=[RULES])
+PART = MachinePart(handlers={1: {"set_quota": set_quota}}, tables=[RULES])

@@ -242,10 +242,7 @@ def _validate(state: State) -> None:
 
 
 PART = MachinePart(
-    handlers={
-        1: {"register_app": _register_app},
-        2: {"delete_definitions": _delete_definitions},
-    },
+    handlers={1: {"register_app": _register_app, "delete_definitions": _delete_definitions}},
     tables=(TASKS, PIPELINES, POOLS, INSTANCES),
     on_node_removed=_remove_instance,
     forget_workers=_forget_workers,

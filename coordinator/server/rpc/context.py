@@ -51,7 +51,7 @@ LEADER_POLL_S = 0.02
 LEADER_WAIT_S = 3.0
 """How long a call waits for an election to end before it is refused with NoLeader."""
 VERSION_WAIT_S = 2.0
-"""A new cluster starts at version 1 and is raised once its first leader has reached every master."""
+"""How long a call waits for the cluster version to rise. The leader raises it once it has reached every master."""
 REQUEST_ID_BYTES_MAX = 200
 
 

@@ -21,7 +21,6 @@ from coordinator.core.control.interface import Action, Applied, Event, ProposalE
 from coordinator.core.control.proposals import Proposals
 from coordinator.core.control.shards.memory_pressure import MetricsOf
 from coordinator.core.control.shards.stats import StatsTracker
-from coordinator.core.machine.machine import version_to_propose
 from coordinator.core.machine.shard_summary import summarize_shards
 from coordinator.core.machine.state import State
 from coordinator.core.placement.exchange import (
@@ -188,7 +187,7 @@ class BusyShardControl:
 
 def _is_settled(state: State, now_ms: WallMs) -> bool:
     """Return whether no move, drain, failover or upgrade is under way, or has just ended."""
-    if state.moves or state.cluster_version < version_to_propose("start_moves"):
+    if state.moves:
         return False
     # A worker that was drained or lost long ago holds nothing, and is no reason to wait.
     holders = [state.nodes[name] for name in summarize_shards(state).holders if name in state.nodes]

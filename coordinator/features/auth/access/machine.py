@@ -77,7 +77,7 @@ def _revoke(draft: Draft, command: Revocation) -> None:
 def _revoke_removed(draft: Draft, node_id: str) -> None:
     # Skip autoscaled instances: deleting the enrolment ends their access, and a revocation for each would grow the
     # table without limit.
-    if draft.cluster_version >= 2 and not any(part.manages_node(draft, node_id) for part in machine_parts()):
+    if not any(part.manages_node(draft, node_id) for part in machine_parts()):
         REVOCATIONS.put(draft, Revocation(role=Role.WORKER.value, id=node_id, revoked_unix_ms=draft.time_ms))
         expose_grant_key(draft)
 
@@ -92,7 +92,7 @@ def _set_trust_bundle(draft: Draft, command: SetTrustBundle) -> None:
 
 
 PART = MachinePart(
-    handlers={2: {"revoke_certificates": _revoke, "set_trust_bundle": _set_trust_bundle}},
+    handlers={1: {"revoke_certificates": _revoke, "set_trust_bundle": _set_trust_bundle}},
     tables=(REVOCATIONS, TRUST_BUNDLES),
     on_node_removed=_revoke_removed,
 )

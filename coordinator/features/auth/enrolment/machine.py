@@ -176,7 +176,7 @@ def _find_problem(command: CreateJoinToken) -> str:
 
 
 PART = MachinePart(
-    handlers={2: {"create_join_token": _create_token, "revoke_join_token": _revoke_token, "enrol_node": _enrol}},
+    handlers={1: {"create_join_token": _create_token, "revoke_join_token": _revoke_token, "enrol_node": _enrol}},
     tables=(JOIN_TOKENS, ENROLMENTS),
     on_node_removed=forget_node,
     forget_workers=_forget_workers,

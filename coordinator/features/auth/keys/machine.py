@@ -73,5 +73,5 @@ def _add_secrets_key(draft: Draft, command: AddSecretsKey) -> None:
 
 
 PART = MachinePart(
-    handlers={2: {"update_cluster_keys": _update_keys, "add_secrets_key": _add_secrets_key}}, tables=(CLUSTER_KEYS,)
+    handlers={1: {"update_cluster_keys": _update_keys, "add_secrets_key": _add_secrets_key}}, tables=(CLUSTER_KEYS,)
 )

@@ -19,7 +19,6 @@ from coordinator.core.machine.feature import MachinePart
 from coordinator.core.machine.state import RowChanged, State
 from coordinator.core.machine.table import Table
 
-CLUSTER_VERSION = 2
 RULES_MAX = 200
 SILENCES_MAX = 100
 SILENCE_S_MAX = 365 * DAY_S
@@ -148,7 +147,7 @@ def validate(state: State) -> None:
 
 PART = MachinePart(
     handlers={
-        CLUSTER_VERSION: {
+        1: {
             "change_alert_rules": change_alert_rules,
             "update_alerts": update_alerts,
             "queue_notification": queue_notification,

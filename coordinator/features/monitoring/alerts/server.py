@@ -20,7 +20,7 @@ from coordinator.core.serving import Master, MetricsContext, ServerPart, Service
 from coordinator.features.monitoring.alerts.cron_metrics import MissedLaunches, publish_cron_metrics
 from coordinator.features.monitoring.alerts.delivery import deliver_notifications
 from coordinator.features.monitoring.alerts.evaluation import Evaluation
-from coordinator.features.monitoring.alerts.machine import ALERTS, CLUSTER_VERSION, RULES
+from coordinator.features.monitoring.alerts.machine import ALERTS, RULES
 from coordinator.features.monitoring.alerts.observation import observe
 from coordinator.features.monitoring.alerts.problems import alert_problems
 from coordinator.features.monitoring.alerts.rules import find_problems
@@ -36,8 +36,6 @@ async def evaluate_rules(master: Master) -> None:
     while True:
         await asyncio.sleep(settings.interval_s)
         state = await master.read(CONSISTENCY_STALE, None)
-        if state.cluster_version < CLUSTER_VERSION:
-            continue
         try:
             for commands in Evaluation(state, settings, master.clock.wall_ms()).run(partial(observe, monitor, state)):
                 for command in commands:

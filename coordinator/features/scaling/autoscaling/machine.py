@@ -16,8 +16,6 @@ from coordinator.core.machine.state import RowChanged, State
 from coordinator.core.machine.table import Table
 from coordinator.features.scaling.autoscaling.model import Decision, PoolScale
 
-CLUSTER_VERSION = 2
-
 
 class PoolScaleChanged(RowChanged[PoolScale]):
     """A pool's scaling state was created, updated or deleted."""
@@ -67,8 +65,6 @@ def _delete(draft: Draft, command: scaling_types_pb2.DeletePoolScale) -> None:
 
 
 PART = MachinePart(
-    handlers={
-        CLUSTER_VERSION: {"scale_pool": scale_pool, "set_scaling_paused": _set_paused, "delete_pool_scale": _delete}
-    },
+    handlers={1: {"scale_pool": scale_pool, "set_scaling_paused": _set_paused, "delete_pool_scale": _delete}},
     tables=[POOL_SCALES],
 )

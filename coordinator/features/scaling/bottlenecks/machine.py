@@ -19,7 +19,6 @@ from coordinator.features.scaling.autoscaling.machine import scale_pool
 from coordinator.features.scaling.provisioning.machine import mark_for_replacement
 from coordinator.features.tasks.catalog import INSTANCES
 
-CLUSTER_VERSION = 2
 SCALE_OUT, RESTART, TUNE_CACHE = "scale_out", "restart", "tune_cache"
 
 
@@ -94,7 +93,7 @@ def _forget_workers(draft: Draft) -> None:
 
 
 PART: MachinePart = MachinePart(
-    handlers={CLUSTER_VERSION: {"set_bottleneck": _set_bottleneck, "remediate": _remediate}},
+    handlers={1: {"set_bottleneck": _set_bottleneck, "remediate": _remediate}},
     tables=[BOTTLENECKS, REMEDIATIONS],
     on_node_removed=lambda draft, node_id: REMEDIATIONS.delete(draft, (TUNE_CACHE, node_id)),
     forget_workers=_forget_workers,

@@ -14,7 +14,7 @@ from coordinator.core.serving import Call, Master, ServerPart, Service, require_
 from coordinator.features.monitoring.monitor import Monitor
 from coordinator.features.policy.machine import effective_config
 from coordinator.features.scaling.bottlenecks.detector import Detector
-from coordinator.features.scaling.bottlenecks.machine import CLUSTER_VERSION, REMEDIATIONS
+from coordinator.features.scaling.bottlenecks.machine import REMEDIATIONS
 from coordinator.features.scaling.bottlenecks.pipelines import analyze_pipelines
 from coordinator.features.scaling.bottlenecks.remediation import plan_remediations
 from coordinator.features.scaling.bottlenecks.settings import SIGNATURES
@@ -80,7 +80,7 @@ class BottleneckService(BottleneckServiceServicer):
             ),
             *(Command(cause=f"bottlenecks/{each.subject}/{state.index}", set_bottleneck=each) for each in transitions),
         ]
-        if commands and state.cluster_version >= CLUSTER_VERSION:
+        if commands:
             await master.submit_all([(command, "") for command in commands[:COMMANDS_MAX]], None)
 
 

@@ -104,7 +104,7 @@ def _validate(state: State) -> None:
 
 
 PART = MachinePart(
-    handlers={2: {"update_instances": _update_instances, "replace_instance": mark_for_replacement}},
+    handlers={1: {"update_instances": _update_instances, "replace_instance": mark_for_replacement}},
     tables=(MANAGED_POOLS, MANAGED_INSTANCES),
     manages_node=lambda draft, node_id: node_id in MANAGED_INSTANCES.of(draft),
     forget_workers=_forget_workers,

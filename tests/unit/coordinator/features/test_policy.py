@@ -2,7 +2,6 @@
 
 import pytest
 
-from coordinator.api.v1.command_pb2 import SetClusterVersion
 from coordinator.api.v1.policy_pb2 import AppliedPolicy
 from coordinator.common.config.scaling import PoolScalingSettings, ScalingSettings
 from coordinator.common.config.settings import ClusterConfig
@@ -26,7 +25,6 @@ def policy(text: str) -> Policy:
 def driver() -> MachineDriver:
     driver = MachineDriver()
     driver.bootstrap()
-    driver.accept(set_cluster_version=SetClusterVersion(version=4))
     return driver
 
 

@@ -23,7 +23,7 @@ from coordinator.features.scaling.autoscaling.deciding.inputs import ScalingInpu
 from coordinator.features.scaling.autoscaling.leader.fleets import FleetCache
 from coordinator.features.scaling.autoscaling.leader.forecasts import PoolForecasts
 from coordinator.features.scaling.autoscaling.leader.surroundings import SurroundingsMeter
-from coordinator.features.scaling.autoscaling.machine import CLUSTER_VERSION, POOL_SCALES, require_scale
+from coordinator.features.scaling.autoscaling.machine import POOL_SCALES, require_scale
 from coordinator.features.scaling.autoscaling.model import Decision
 from coordinator.features.scaling.autoscaling.pool_names import find_unknown_pools
 from coordinator.features.scaling.autoscaling.requests import commit_decision
@@ -84,8 +84,6 @@ class ScalingLeader:
             self._follow_settings(state)
             if not self._autoscalers and not POOL_SCALES.of(state):
                 await asyncio.sleep(UNSCALED_PAUSE_S)
-                continue
-            if state.cluster_version < CLUSTER_VERSION:
                 continue
             is_in_grace = self._master.clock.monotonic() < grace_ends_s
             await self._run_round(state, reconciler, is_in_grace=is_in_grace)

@@ -11,7 +11,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.core.machine.shard_summary import shards_with_problems
 from coordinator.core.machine.state import State
 from coordinator.core.placement.plan import Plan
-from coordinator.features.scaling.autoscaling.shard_workers.machine import CLUSTER_VERSION, shard_scale, shard_workers
+from coordinator.features.scaling.autoscaling.shard_workers.machine import shard_scale, shard_workers
 from coordinator.features.tasks.catalog import INSTANCES, RELEASE_NUMBERS
 
 MACHINES_MIN = 3
@@ -98,8 +98,6 @@ def _obstacle_to_moves(seen: Observation) -> Hold | None:
     state = seen.state
     if state.settings.is_on_hold:
         return Hold("restore", "the restored cluster is on hold; see `clusterctl status`")
-    if state.cluster_version < CLUSTER_VERSION:
-        return Hold("upgrade", "waiting until every master is upgraded")
     if state.settings.rebalance_paused:
         return Hold("rebalancing paused", "no shard would move to a new worker; run `clusterctl rebalance resume`")
     if seen.is_damped:

@@ -29,7 +29,6 @@ from coordinator.core.machine.table import Table
 from coordinator.features.auth.enrolment.machine import add_token, forget_node
 from coordinator.features.scaling.autoscaling.model import DECISIONS_KEPT, Decision
 
-CLUSTER_VERSION = 9
 _ONLY_KEY = ""
 
 
@@ -126,7 +125,7 @@ def _save(draft: Draft, scale: ShardScale, decision: Decision) -> None:
 
 PART = MachinePart(
     handlers={
-        CLUSTER_VERSION: {
+        1: {
             "start_shard_worker": _start,
             "report_shard_worker_start": _report,
             "clear_shard_worker_start": _clear,

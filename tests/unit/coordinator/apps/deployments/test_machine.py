@@ -15,7 +15,6 @@ APP = "shop:app"
 def driver() -> MachineDriver:
     """Ann has deployed release 1."""
     driver = MachineDriver()
-    driver.accept(set_cluster_version={"version": 5})
     driver.accept(add_release=AddRelease(app=APP, release=Release(number=1, deployed_by="ann"), variables=b"old"))
     return driver
 

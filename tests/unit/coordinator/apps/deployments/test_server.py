@@ -35,7 +35,6 @@ def caller(role: Role, constraints: WorkerConstraints | None = None) -> Mock:
 @pytest.fixture
 def driver() -> MachineDriver:
     driver = MachineDriver()
-    driver.accept(set_cluster_version={"version": 5})
     driver.accept(update_cluster_keys={"task_id_key": b"a" * 32, "grant_key": b"b" * 32})
     return driver
 

@@ -41,7 +41,6 @@ class Scene(ControlDriver):
     ) -> None:
         machine = MachineDriver()
         machine.bootstrap(shards=shards or 8 * workers, replicas=replicas)
-        machine.accept(set_cluster_version=command_pb2.SetClusterVersion(version=6))
         self.names = [node.id for node in named(workers)]
         for name in self.names:
             machine.add_worker(name)

@@ -390,13 +390,12 @@ def test_discovery_never_removes_an_admitted_worker(healthy: frozenset[str] | No
 
 @pytest.mark.parametrize("healthy", [None, frozenset[str]()], ids=["Consul is down", "Consul has lost it"])
 @pytest.mark.parametrize("incarnation", ["1", "2"], ids=["paused", "restarted"])
-@pytest.mark.parametrize(("version", "was_admitted"), [(7, True), (8, True), (8, False)])
+@pytest.mark.parametrize("was_admitted", [True, False])
 def test_only_the_first_admission_needs_discovery(
-    healthy: frozenset[str] | None, incarnation: str, version: int, was_admitted: bool
+    healthy: frozenset[str] | None, incarnation: str, was_admitted: bool
 ) -> None:
     """A member returns without Consul, even to another leader. A new worker gains nothing by returning."""
     scene = Scene(needs_discovery=True)
-    scene.machine.accept(set_cluster_version={"version": version})
     scene.begin()
     scene.tell(DiscoveryReported(frozenset({"w1"}) if was_admitted else healthy))
     scene.join(1, "w1")

@@ -103,18 +103,15 @@ def test_a_request_id_is_applied_once() -> None:
     assert second.changes == ()
 
 
-@pytest.mark.parametrize("version", [7, 8])
-def test_a_request_id_belongs_to_its_first_request(version: int) -> None:
-    """Each command of a different request is refused, unless the first result has no fingerprint."""
+def test_a_request_id_belongs_to_its_first_request() -> None:
+    """Each command of a different request is refused."""
     driver = cluster()
-    driver.accept(set_cluster_version={"version": version})
     first = command_pb2.RequestIdentity(request_id="r1", fingerprint=b"first")
     other = command_pb2.RequestIdentity(request_id="r1", fingerprint=b"other")
     result = driver.run(request_id="r1/a", origin=first, barrier={}).result
-    driver.accept(set_cluster_version={"version": 8})
     assert driver.run(request_id="r1/a", origin=first, barrier={}).result == result
     for request_id in ("r1", "r1/a", "r1/b"):
-        assert driver.run(request_id=request_id, origin=other, barrier={}).result.HasField("refusal") == (version == 8)
+        assert driver.run(request_id=request_id, origin=other, barrier={}).result.HasField("refusal")
 
 
 def test_remembered_results_are_bounded_by_count_and_age(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,13 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
+from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.common.config.settings import PlacementSettings, SessionSettings
 from coordinator.common.model import Monotonic, MoveKind, Node, NodeState
 from coordinator.core.control.assignment import build_assignment
 from coordinator.core.control.damping import Damping
 from coordinator.core.control.slow.diagnosis import find_slow_workers
-from coordinator.core.machine.machine import refusal_if_disabled
 from coordinator.core.machine.restarts import count_under_replicated
 from coordinator.core.machine.state import State
 from coordinator.core.placement import Planner
@@ -58,7 +57,6 @@ def started(names: str) -> MachineDriver:
     driver = MachineDriver()
     settings = types_pb2.Settings(replicas=4, replicas_max=4)
     driver.accept(bootstrap_cluster={"cluster_id": "c1", "shards": 1, "settings": settings})
-    driver.accept(set_cluster_version={"version": 6})
     for name in names.split():
         record = types_pb2.Node(id=name, incarnation="1", weight=1, first_worker=node(name).first_worker)
         driver.accept(register_node={"node": record})
@@ -148,13 +146,6 @@ def test_both_ends_of_a_move_within_a_machine_are_one_copy(is_aborted: bool) -> 
     else:
         driver.accept(cut_over={"move_id": move_id, "expected_epoch": driver.shard(1).epoch, "removes_source": True})
     assert driver.shard(1).in_sync == (("a",) if is_aborted else ("a2",))
-
-
-def test_a_further_worker_waits_for_the_last_masters_upgrade() -> None:
-    """An older master would take it for another machine."""
-    command = command_pb2.Command(register_node=command_pb2.RegisterNode(node=types_pb2.Node(first_worker="a")))
-    assert refusal_if_disabled(command, 5)
-    assert not refusal_if_disabled(command, 6)
 
 
 def test_one_large_machine_is_no_mass_failure() -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import datetime
 import json
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -52,17 +51,15 @@ def test_a_joined_worker_needs_its_enrolment(tmp_path: Path) -> None:
         assert not policy.may_have_joined(peer)
 
 
-@pytest.mark.parametrize(("version", "revoked"), [(1, []), (2, ["w1"])])
-def test_removal_revokes_once_all_masters_are_upgraded(version: int, revoked: list[str]) -> None:
-    """At version 1 the state stays identical to that of an older master."""
+def test_removal_revokes_a_workers_certificates() -> None:
+    """A worker that has only left is no member, but is not revoked."""
     driver = MachineDriver()
     driver.bootstrap()
-    driver.state = replace(driver.state, cluster_version=version)
     driver.add_worker("w1")
     driver.accept(leave_node=command_pb2.LeaveNode(node_id="w1"))
     assert not build_policy(driver.state).members
     driver.accept(remove_node=command_pb2.RemoveNode(node_id="w1"))
-    assert [row.id for row in build_policy(driver.state).revocations] == revoked
+    assert [row.id for row in build_policy(driver.state).revocations] == ["w1"]
 
 
 def test_audit_details_omit_secrets() -> None:

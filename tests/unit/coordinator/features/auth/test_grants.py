@@ -1,6 +1,5 @@
 """Grants, the rotation of their key, and what they allow in the shards."""
 
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -49,7 +48,6 @@ def test_a_revocation_replaces_only_the_grant_key() -> None:
     """The old key gets an expiry, the other keys stay, and all survive a snapshot."""
     driver = MachineDriver()
     driver.bootstrap()
-    driver.state = replace(driver.state, cluster_version=2)
     driver.accept(update_cluster_keys=UpdateClusterKeys(task_id_key=b"a" * 32, grant_key=b"b" * 32))
     driver.accept(add_secrets_key=AddSecretsKey(secret=b"s" * 32))
     driver.accept(revoke_certificates=Revocation(role="worker", id="w1"))

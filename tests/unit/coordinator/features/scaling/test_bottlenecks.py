@@ -12,7 +12,6 @@ import pytest
 from coordinator.api.v1.bottleneck_pb2 import Bottleneck
 from coordinator.api.v1.bottleneck_types_pb2 import Remediate
 from coordinator.api.v1.catalog_pb2 import AppInstance, CacheSwitches, RegisterApp, RegisterAppRequest
-from coordinator.api.v1.command_pb2 import SetClusterVersion
 from coordinator.api.v1.provisioning_types_pb2 import ManagedPool, UpdateInstances
 from coordinator.api.v1.scaling_types_pb2 import ScalePool, ScalingDecision, SetScalingPaused
 from coordinator.common.config.loader import parse, render
@@ -58,7 +57,6 @@ class Fleet(MachineDriver):
     def __init__(self, **settings: Any) -> None:
         super().__init__()
         self.bootstrap()
-        self.accept(set_cluster_version=SetClusterVersion(version=2))
         self.accept(scale_pool=ScalePool(pool="gpt", decision=ScalingDecision(after=2)))
         self.join("w1")
         self.join("w2")

@@ -44,8 +44,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, webhook: Webhook) -> Itera
     ):
         running.start()
         running.wait_ready()
-        client = running.client()
-        wait_until(lambda: client.status().cluster_version >= 2, "the cluster version is raised")
         yield running
         assert not any(SECRET in running.process(master).log.read_text() for master in running.master_ids)
 

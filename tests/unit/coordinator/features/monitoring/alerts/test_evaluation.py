@@ -29,7 +29,6 @@ class Fleet(MachineDriver):
     def __init__(self, **cpu_percent: float) -> None:
         super().__init__()
         self.bootstrap()
-        self.accept(set_cluster_version={"version": 2})
         for name in ("w1", "w2"):
             self.add_worker(name)
         self.settings = AlertSettings(channels=tuple(ChannelSettings(name, "json://host") for name in PAGE))

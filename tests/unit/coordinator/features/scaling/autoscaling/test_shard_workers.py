@@ -7,7 +7,7 @@ import pytest
 from immutables import Map
 
 from coordinator.api.v1.catalog_pb2 import AppInstance
-from coordinator.api.v1.command_pb2 import LeaveNode, RegisterNode, SetClusterVersion
+from coordinator.api.v1.command_pb2 import LeaveNode, RegisterNode
 from coordinator.api.v1.enrolment_types_pb2 import CreateJoinToken, Enrolment
 from coordinator.api.v1.release_pb2 import AppReport
 from coordinator.api.v1.scaling_types_pb2 import ClearShardWorkerStart, ReportShardWorkerStart, StartShardWorker
@@ -30,7 +30,7 @@ from coordinator.features.scaling.autoscaling.shard_workers.deciding import (
     new_worker_id,
 )
 from coordinator.features.scaling.autoscaling.shard_workers.holds import Observation, find_hold
-from coordinator.features.scaling.autoscaling.shard_workers.machine import CLUSTER_VERSION, shard_scale
+from coordinator.features.scaling.autoscaling.shard_workers.machine import shard_scale
 from coordinator.features.scaling.provisioning.model import is_instance_id
 from coordinator.features.scaling.provisioning.settings import ProvisionerSettings, ShardProvisionerSettings
 from coordinator.features.tasks.catalog import INSTANCES, RELEASE_NUMBERS
@@ -50,7 +50,6 @@ class Ring(MachineDriver):
     def __init__(self, *, workers: int = 3, shards: int = 24) -> None:
         super().__init__()
         self.bootstrap(shards=shards, replicas=1)
-        self.accept(set_cluster_version=SetClusterVersion(version=CLUSTER_VERSION))
         for number in range(workers):
             self.add_worker(f"w{number}")
         for shard_id in self.state.shards:

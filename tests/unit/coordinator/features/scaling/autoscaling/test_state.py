@@ -5,7 +5,6 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator.api.v1.command_pb2 import SetClusterVersion
 from coordinator.api.v1.scaling_types_pb2 import DeletePoolScale, ScalePool, SetScalingPaused
 from coordinator.common.config.loader import parse, render
 from coordinator.common.config.scaling import PoolScalingSettings, ScalingRule, ScalingSettings
@@ -27,8 +26,6 @@ def resize(size: int, revision: int | None = None) -> ScalePool:
 @pytest.fixture
 def driver() -> MachineDriver:
     driver = MachineDriver()
-    assert "needs cluster version 2" in driver.refuse(scale_pool=resize(0, 0)).message
-    driver.accept(set_cluster_version=SetClusterVersion(version=2))
     driver.accept(scale_pool=resize(0, 0))
     return driver
 

@@ -6,7 +6,6 @@ import itertools
 import queue
 import random
 import threading
-from dataclasses import replace
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
@@ -34,7 +33,6 @@ class Fleet(MachineDriver):
     def __init__(self, size: int = 0) -> None:
         super().__init__()
         self.bootstrap(shards=1)
-        self.state = replace(self.state, cluster_version=2)
         self.listed: dict[str, str] = {}
         self.metrics: dict[str, NodeMetrics] = {}
         self.started: list[str] = []
