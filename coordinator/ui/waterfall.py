@@ -5,7 +5,6 @@ Entries are shortened before they are cached, so neither the cache nor a page gr
 
 from __future__ import annotations
 
-import json
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -17,6 +16,7 @@ from coordinator.api.v1.task_pb2 import JournalEntry
 from coordinator.common.console.formatting import word
 from coordinator.features.tasks.children import ENTRY_PREFIX
 from coordinator.features.tasks.cli.formatting import call_usage_text
+from coordinator.features.tasks.entry_details import EntryDetails, WakeCause
 from coordinator.features.tasks.history import Step, is_shown, shorten
 from coordinator.features.tasks.model_calls import ModelMessage
 
@@ -69,25 +69,35 @@ def entry_row(entry: JournalEntry, chars_max: int = TEXT_CHARS_MAX) -> Row | Non
         if entry.child_id:
             return replace(row, kind="child", name=name.removeprefix(ENTRY_PREFIX), link=entry.child_id)
         if entry.kind == "wait":
-            return replace(row, kind="wait", end_ms=0, path=shorten(json.loads(entry.key)[0]))
+            return replace(row, kind="wait", end_ms=0, path=shorten(_details(entry).path))
         if entry.kind == "wake":
-            path, *_, outcome = json.loads(entry.key)
-            expired = "" if name == "ctx.sleep" else "timed out"
-            note = "signalled" if outcome[1:] else "a task ended" if outcome else expired
-            row = replace(row, kind="wait", note=note, path=shorten(path.removesuffix("e")))
+            details = _details(entry)
+            note = _wake_note(name, details.woken_by)
+            row = replace(row, kind="wait", note=note, path=shorten(details.path.removesuffix("e")))
             texts = [("signal", entry.value)] * (note == "signalled")
-        elif entry.kind == "failure" and (path := json.loads(entry.key)[0]).endswith("e"):
+        elif entry.kind == "failure" and (path := _details(entry).path).endswith("e"):
             row, texts = replace(row, kind="wait", note="cancelled", path=shorten(path.removesuffix("e"))), []
         elif entry.kind == "failure":
             row, texts = replace(row, state="failed"), [("error", Step.from_entry(0, entry).error)]
         elif name == "ctx.result":
             row = replace(row, kind="wait")
         else:
-            row = replace(row, role=shorten(json.loads(entry.key)[1]))
+            row = replace(row, role=_details(entry).role)
             if row.role == "work":  # Its value is a framework's checkpoint, and not its result.
                 texts = []
     is_cut = any(len(text) > chars_max for _, text in texts)
     return replace(row, texts=[(label, shorten(text, chars_max)) for label, text in texts], is_cut=is_cut)
+
+
+def _details(entry: JournalEntry) -> EntryDetails:
+    return EntryDetails.from_json(entry.key)
+
+
+def _wake_note(name: str, cause: WakeCause | None) -> str:
+    """Return the words for how a wait has ended."""
+    if cause is None:
+        return "" if name == "ctx.sleep" else "timed out"
+    return "a task ended" if cause.signal_id is None else "signalled"
 
 
 def _call_row(row: Row, step: Step, chars_max: int) -> Row:

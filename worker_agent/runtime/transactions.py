@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import json
 import random
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -31,7 +30,12 @@ from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.runtime.replay.entries.records import CallRecord
 from worker_agent.runtime.replay.scopes import CallScope
 from worker_agent.runtime.replay.state.attempt import TransactionAttempt
-from worker_agent.runtime.replay.state.stored import StoredTransaction, decode_transaction, entry_name
+from worker_agent.runtime.replay.state.stored import (
+    StoredTransaction,
+    decode_transaction,
+    encode_transaction,
+    entry_name,
+)
 from worker_agent.runtime.replay.writer import INLINE_CHARS_MAX
 from worker_agent.runtime.values.blobs import TaskBlobs, store_changes
 from worker_agent.runtime.values.payloads import ResultType
@@ -157,7 +161,7 @@ class Transaction:
             name="",
             role="effect",
             began_after=self._began_after,
-            value=json.dumps(stored),
+            value=encode_transaction(stored),
         )
         if not await self._write(attempt.number, attempt.changes, record):
             return False

@@ -9,8 +9,9 @@ import asyncio
 import json
 from typing import Any
 
+from coordinator.features.tasks.entry_details import Role
 from worker_agent.runtime.invoke import ignore_outcome
-from worker_agent.runtime.replay.entries.records import CallRecord, Role
+from worker_agent.runtime.replay.entries.records import CallRecord
 from worker_agent.runtime.replay.fatal import RequiredRequests
 from worker_agent.runtime.replay.journal import Journal
 from worker_agent.runtime.replay.order import Order

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
 
-from worker_agent.runtime.replay.entries.records import Role
+from coordinator.features.tasks.entry_details import Role
 
 
 @dataclass(eq=False, slots=True, kw_only=True)

@@ -10,6 +10,7 @@ from coordinator.common.model import SystemClock
 from coordinator.common.model.scope import Scope
 from coordinator.features.auth.tokens.model import Token
 from coordinator.features.tasks.client import AsyncTaskHandle
+from coordinator.features.tasks.entry_details import EntryDetails
 from coordinator.ui.cache import ReadCache
 from coordinator.ui.routing import View
 from coordinator.ui.security import User
@@ -33,8 +34,13 @@ async def test_the_arguments_lack_the_list_of_unset_fields() -> None:
 
 async def test_the_timeline_names_and_hides_steps_as_a_conversation_does() -> None:
     entries = [
-        JournalEntry(index=1, kind="step", name="ctx.now", key='["/a.1", "time"]'),
-        JournalEntry(index=2, kind="step", name="a__toolset.call_tool:book", key='["/b.1", "effect"]'),
+        JournalEntry(index=1, kind="step", name="ctx.now", key=EntryDetails(path="/a.1", role="time").to_json()),
+        JournalEntry(
+            index=2,
+            kind="step",
+            name="a__toolset.call_tool:book",
+            key=EntryDetails(path="/b.1", role="effect").to_json(),
+        ),
     ]
     cluster = cluster_with(TaskInfo(id="x"))
     cluster.task_router.read_journal.return_value = ReadJournalResponse(entries=entries, count=len(entries))

@@ -9,6 +9,7 @@ import pytest
 from coordinator.api.records import AttemptInfo, TaskInfo
 from coordinator.api.v1.task_pb2 import JournalEntry
 from coordinator.common.model.usage import Usage
+from coordinator.features.tasks.entry_details import EntryDetails, WakeCause
 from coordinator.features.tasks.model_calls import ModelCall, ModelMessage
 from coordinator.ui.pages.task import Window
 from coordinator.ui.transcript import without_bookkeeping
@@ -30,11 +31,12 @@ def suspended_task() -> tuple[TaskInfo, list[Row]]:
         AttemptInfo(number=number, started_unix_ms=start_ms, finished_unix_ms=start_ms + 100, outcome="suspended")
         for number, start_ms in ((1, 100), (2, 900))
     ]
+    signalled = EntryDetails(path="/w.1e", role="time", woken_by=WakeCause("yes", signal_id="id"))
     return TaskInfo(state="waiting", submitted_unix_ms=50, attempts=attempts), [
         row("step", "ctx.submit fetch", 1, 110, 111, child_id="kid"),
-        row("wait", "ctx.wait_for yes", 1, 150, key='["/w.1"]'),
-        row("wake", "ctx.wait_for yes", 2, 150, 910, key='["/w.1e", ["yes", "id"]]', value="true"),
-        row("wait", "ctx.sleep", 2, 950, key='["/w.2"]'),
+        row("wait", "ctx.wait_for yes", 1, 150, key=EntryDetails(path="/w.1", role="time").to_json()),
+        row("wake", "ctx.wait_for yes", 2, 150, 910, key=signalled.to_json(), value="true"),
+        row("wait", "ctx.sleep", 2, 950, key=EntryDetails(path="/w.2", role="time").to_json()),
     ]
 
 
@@ -69,11 +71,15 @@ def test_steps_outlive_the_record_of_their_attempt() -> None:
 
 
 def test_bookkeeping_is_known_by_its_role_and_not_by_its_name() -> None:
-    assert not without_bookkeeping([row("step", "charge", key='["/a.1", "bookkeeping"]')])
-    assert without_bookkeeping([row("step", "langgraph checkpoint", key='["/a.1", "effect"]')])
-    assert without_bookkeeping([row("step", "node plan", key='["/notes/a/1", "work"]')])
+    assert not without_bookkeeping([row("step", "charge", key=EntryDetails(path="/a.1", role="bookkeeping").to_json())])
+    assert without_bookkeeping(
+        [row("step", "langgraph checkpoint", key=EntryDetails(path="/a.1", role="effect").to_json())]
+    )
+    assert without_bookkeeping([row("step", "node plan", key=EntryDetails(path="/notes/a/1", role="work").to_json())])
     failure = '{"type": "KeyError", "message": ""}'
-    assert without_bookkeeping([row("failure", "save", key='["/a.1", "bookkeeping"]', value=failure)])
+    assert without_bookkeeping(
+        [row("failure", "save", key=EntryDetails(path="/a.1", role="bookkeeping").to_json(), value=failure)]
+    )
 
 
 def test_a_model_call_has_its_prompt_reply_tokens_and_cost() -> None:

@@ -12,15 +12,13 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
-from typing import Any, Literal, NamedTuple, TypeAlias
+from typing import TypeAlias
 
+import msgspec
+
+from coordinator.features.tasks.entry_details import EntryDetails, FileChanges, RecordedRequest, Role, WakeCause
 from worker_agent.common.protocol.requests import Checkpoint, EntryKind, JournalEntry
 
-Role: TypeAlias = Literal["effect", "model", "read", "time", "bookkeeping", "work"]
-"""The kind of call. A "model" call has no effect in the world. A random value counts as a "time".
-
-"work" is the note of a framework's finished node or tool call. A replay treats it as "bookkeeping", but people see it.
-"""
 Logs: TypeAlias = dict[str, list[str]]
 """JSON values to append to a user's logs, by key."""
 
@@ -36,41 +34,7 @@ EARLY_COMMIT = "commit before an action"
 compact_json = json.JSONEncoder(separators=(",", ":")).encode
 
 
-class FileChanges(NamedTuple):
-    """What a step has changed, as the root references of the workspace's versions before and after it."""
-
-    number: int
-    """The position of this change among all file changes of the task."""
-    origin: str
-    """The committed version that the attempt began with."""
-    befores: list[str]
-    after: str
-
-
-class WakeCause(NamedTuple):
-    """The signal or the task that has ended a wait."""
-
-    name: str
-    """The signal's name, or the task's id."""
-    signal_id: str | None = None
-    sender: str = ""
-
-
-class RecordedRequest(NamedTuple):
-    """The digests of a `ctx.llm` request and its position among such calls, as stored in its journal entry."""
-
-    position: int
-    """The call's position, from 1, among the calls of `ctx.llm` in its scope, in the order in which they began."""
-    conversation: str
-    occurrence: int
-    """The call's position, from 1, among the calls in its scope that have the same `conversation` digest."""
-    system: str
-    options: str
-    has_twin: bool
-    """Whether another call with the same conversation had begun when this one ended."""
-
-
-class AcceptedRequest(NamedTuple):
+class AcceptedRequest(msgspec.Struct, frozen=True):
     """A changed request of `ctx.llm` for which an operator has allowed the recorded reply to be reused."""
 
     number: int
@@ -161,23 +125,22 @@ def depth(path: str) -> int:
 
 
 def to_entry(record: CallRecord, stored_value: str) -> JournalEntry:
-    """Return a record's stored form. Whatever `JournalEntry` has no field for goes into its key, as a JSON array."""
-    output_ranges = _to_ranges(record.output) if record.output else []
-    details: Sequence[Any]
-    if record.kind != "wake" or record.woken_by is None:
-        details = record.file_changes
-    elif record.woken_by.signal_id is None:
-        details = [record.woken_by.name]
-    else:
-        details = record.woken_by
-    key = [record.path, record.role, record.began_after, record.number, record.is_ordered, output_ranges, details]
-    if record.inputs:
-        key.append(record.inputs)
-        if record.request:
-            key.append(record.request)
+    """Return a record's stored form."""
+    details = EntryDetails(
+        path=record.path,
+        role=record.role,
+        number=record.number,
+        began_after=record.began_after,
+        is_ordered=record.is_ordered,
+        output_ranges=_to_ranges(record.output) if record.output else [],
+        file_changes=record.file_changes,
+        woken_by=record.woken_by,
+        inputs=dict(record.inputs) if record.inputs else None,
+        request=record.request,
+    )
     return JournalEntry(
         kind=record.kind,
-        key=compact_json(key),
+        key=details.to_json(),
         name=record.name,
         value=stored_value,
         started_unix_ms=record.started_ms,
@@ -187,28 +150,24 @@ def to_entry(record: CallRecord, stored_value: str) -> JournalEntry:
 
 def from_entry(entry: JournalEntry) -> CallRecord:
     """Decode a stored journal entry into a `CallRecord`. This is the inverse of `to_entry`."""
-    path, role, began_after, number, is_ordered, output_ranges, details, *optional = json.loads(entry.key)
-    record = CallRecord(
+    details = EntryDetails.from_json(entry.key)
+    return CallRecord(
         entry.kind,
-        path=path,
+        path=details.path,
         name=entry.name,
-        role=role,
-        began_after=began_after,
-        number=number,
-        is_ordered=is_ordered,
+        role=details.role,
+        began_after=details.began_after,
+        number=details.number,
+        is_ordered=details.is_ordered,
         value=entry.value,
         started_ms=entry.started_unix_ms,
         finished_ms=entry.finished_unix_ms,
-        inputs=optional[0] if optional else None,
-        request=RecordedRequest(*optional[1]) if len(optional) > 1 else None,
+        output=[index for start, stop in details.output_ranges for index in range(start, stop)],
+        file_changes=details.file_changes,
+        woken_by=details.woken_by,
+        inputs=details.inputs,
+        request=details.request,
     )
-    if output_ranges:
-        record.output = [index for start, stop in output_ranges for index in range(start, stop)]
-    if details and entry.kind == "wake":
-        record.woken_by = WakeCause(*details)
-    elif details:
-        record.file_changes = [FileChanges(*each) for each in details]
-    return record
 
 
 def _to_ranges(indexes: Sequence[int]) -> list[tuple[int, int]]:

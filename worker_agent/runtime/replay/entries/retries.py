@@ -7,8 +7,9 @@ if a call that began after it has succeeded, in the same enclosing step or handl
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Sequence
-from typing import NamedTuple
+from collections.abc import Collection
+
+import msgspec
 
 from worker_agent.runtime.replay.entries.records import (
     HANDLER_PATH,
@@ -20,15 +21,15 @@ from worker_agent.runtime.replay.entries.records import (
 )
 
 
-class Revision(NamedTuple):
+class Revision(msgspec.Struct, kw_only=True, omit_defaults=True):
     """A change to earlier entries, which it names by their numbers."""
 
-    dropped: list[int]
-    released: list[int]
+    dropped: list[int] = []
+    released: list[int] = []
     """The numbers of the entries that a replay no longer has to match. It uses them if it makes the same calls."""
-    confirmed: Sequence[int] = ()
+    confirmed: list[int] = []
     """The numbers of released model calls that a replay has repeated unchanged, so that their replies are valid."""
-    accepted: Sequence[AcceptedRequest] = ()
+    accepted: list[AcceptedRequest] = []
 
 
 def forget_failures(records: Collection[CallRecord]) -> Revision | None:
@@ -40,7 +41,7 @@ def forget_failures(records: Collection[CallRecord]) -> Revision | None:
     failures = _uncompensated_failures(records)
     if not failures:
         return None
-    revision = Revision(dropped=[each.number for each in failures], released=[])
+    revision = Revision(dropped=[each.number for each in failures])
     first_failure = min(revision.dropped)
     first_failure_in: dict[str, int] = {}
     for failure in failures:

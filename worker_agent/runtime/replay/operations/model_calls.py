@@ -30,12 +30,15 @@ from dataclasses import replace
 from enum import Enum, auto
 from typing import NamedTuple
 
+import msgspec
+
 from coordinator.features.tasks.differences import Difference, difference_id
+from coordinator.features.tasks.entry_details import RecordedRequest
 from worker_agent.common.protocol.requests import Invocation
 from worker_agent.errors import NonDeterministic
 from worker_agent.runtime.replay.entries.differences import ADVICE
 from worker_agent.runtime.replay.entries.identity import CallIdentity, ModelRequest, differing_inputs
-from worker_agent.runtime.replay.entries.records import AcceptedRequest, CallRecord, RecordedRequest, parent_path
+from worker_agent.runtime.replay.entries.records import AcceptedRequest, CallRecord, parent_path
 from worker_agent.runtime.replay.journal import Journal
 from worker_agent.runtime.replay.scopes import CallScope
 from worker_agent.runtime.replay.state.actions import STREAM_INPUT
@@ -192,7 +195,8 @@ class ModelCalls:
     def note_twins(self, call: CallRecord, scope: CallScope) -> None:
         """Set `has_twin` in an ending call's request: whether another call in its scope has the same conversation."""
         assert call.request
-        call.request = call.request._replace(has_twin=scope.occurrences[call.request.conversation] > 1)
+        has_twin = scope.occurrences[call.request.conversation] > 1
+        call.request = msgspec.structs.replace(call.request, has_twin=has_twin)
 
     def explain(self, missing: CallRecord, location: str) -> Difference | None:
         """Return how a model call differs from an entry that the replay has not matched, if one took its position."""

@@ -15,10 +15,11 @@ from functools import partial
 from typing import NamedTuple, Protocol
 
 from coordinator.common.model.errors import InvalidRequest
+from coordinator.features.tasks.entry_details import WakeCause
 from worker_agent.common.protocol.requests import ForgetReads, JournalEntry, Now, Signal
 from worker_agent.runtime.replay.commits import Commits
 from worker_agent.runtime.replay.entries.identity import digest
-from worker_agent.runtime.replay.entries.records import CallRecord, WakeCause
+from worker_agent.runtime.replay.entries.records import CallRecord
 from worker_agent.runtime.replay.fatal import Fatal, RequiredRequests
 from worker_agent.runtime.replay.matching import Matcher
 from worker_agent.runtime.replay.operations.questions import Question, Questions

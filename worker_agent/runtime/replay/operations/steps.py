@@ -18,6 +18,7 @@ from typing import Any
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.blobs.reference import VALUE_BYTES_MAX
 from coordinator.features.tasks.differences import Difference
+from coordinator.features.tasks.entry_details import Role
 from worker_agent.common.protocol.requests import Checkpoint, JournalEntry, Runtime, StartStep
 from worker_agent.errors import NonDeterministic, Throttled
 from worker_agent.runtime.invoke import current_caller
@@ -26,7 +27,7 @@ from worker_agent.runtime.replay.emitter import Emitter
 from worker_agent.runtime.replay.entries.failures import mark_restart, raise_copy
 from worker_agent.runtime.replay.entries.files import StepFiles
 from worker_agent.runtime.replay.entries.identity import CallIdentity, without_paths
-from worker_agent.runtime.replay.entries.records import CallRecord, Logs, Role
+from worker_agent.runtime.replay.entries.records import CallRecord, Logs
 from worker_agent.runtime.replay.fatal import Fatal, RequiredRequests
 from worker_agent.runtime.replay.journal import Journal
 from worker_agent.runtime.replay.matching import Inspector, Matcher, now_ms

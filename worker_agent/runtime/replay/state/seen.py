@@ -44,7 +44,6 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass, field
-from typing import NamedTuple
 
 import msgspec
 
@@ -77,8 +76,8 @@ class OwnRead(msgspec.Struct):
         return self.entry_number
 
 
-class InnerRead(NamedTuple):
-    """A value that a step or a transaction has seen. It is stored as a JSON array, so keep the order of the fields."""
+class InnerRead(msgspec.Struct, frozen=True):
+    """A value that a step or a transaction has seen. The journal stores it as a JSON object."""
 
     step_name: str
     value_digest: str
@@ -102,7 +101,7 @@ class SeenValues:
     `recorded` is `Journal.values`, to which `remember` adds.
     """
 
-    def __init__(self, recorded: Mapping[str, CallRecord], remember: Callable[[str, InnerRead], object]) -> None:
+    def __init__(self, recorded: Mapping[str, CallRecord], remember: Callable[[str, object], object]) -> None:
         self.own_reads: dict[str, OwnRead] = {}
         self.versions = FetchedVersions()
         self.last_commits: dict[str, int] = {}
@@ -129,7 +128,8 @@ class SeenValues:
         """Record a read inside a step."""
         earlier = self._step_read(key)
         if earlier is None or self._precedes_full_commit(earlier):  # Rules 1 and 3.
-            self._remember(_step_read_name(key), InnerRead(step_name, digest(text), self._commits_passed))
+            read = InnerRead(step_name, digest(text), self._commits_passed)
+            self._remember(_step_read_name(key), msgspec.to_builtins(read))
 
     def reads_of_transaction(
         self, name: str, texts: Mapping[str, str | None], changes: Changes
@@ -214,7 +214,7 @@ class SeenValues:
         record = self._recorded.get(_step_read_name(key))
         if record is None:
             return None
-        read = InnerRead(*json.loads(record.value))
+        read = InnerRead(**json.loads(record.value))
         return None if self._has_ended(key, read, record.number) else read
 
     def _transaction_read(self, key: str) -> InnerRead | None:

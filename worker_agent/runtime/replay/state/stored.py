@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from typing import NamedTuple
+
+import msgspec
 
 from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.runtime.replay.entries.records import PART, CallRecord
@@ -13,7 +14,7 @@ from worker_agent.runtime.replay.state.seen import InnerRead, SeenValues
 _PREFIX = "transaction "
 
 
-class StoredTransaction(NamedTuple):
+class StoredTransaction(msgspec.Struct, frozen=True):
     """Proves that a transaction has been stored, even if the attempt ended before its step was recorded."""
 
     result: str
@@ -27,10 +28,14 @@ def entry_name(step_path: str) -> str:
     return _PREFIX + digest(step_path.rpartition(PART)[2])
 
 
+def encode_transaction(stored: StoredTransaction) -> str:
+    """Return the value of a transaction's journal entry."""
+    return json.dumps(msgspec.to_builtins(stored))
+
+
 def decode_transaction(record: CallRecord) -> StoredTransaction:
     """Decode the result and the reads in a transaction's journal entry."""
-    result, reads = json.loads(record.value)
-    return StoredTransaction(result, {key: InnerRead(*read) if read else None for key, read in reads.items()})
+    return msgspec.convert(json.loads(record.value), StoredTransaction)
 
 
 def load_transactions(recorded: Mapping[str, CallRecord], seen: SeenValues) -> None:

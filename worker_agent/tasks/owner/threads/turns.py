@@ -20,6 +20,7 @@ from coordinator.apps.threads.controls import ControlKind
 from coordinator.apps.threads.spans import Coverage
 from coordinator.common.model.errors import Overloaded, QueueFull
 from coordinator.features.blobs.reference import parse_reference
+from coordinator.features.tasks.entry_details import EntryDetails
 from coordinator.features.tasks.model import chat_error, state_name
 from worker_agent.cluster.state.writes import Accept, Refuse
 from worker_agent.tasks.owner import drafts
@@ -206,12 +207,11 @@ def _finished_steps(home: Home, row: TaskRow, *, after: int) -> list[str]:
     names = []
     for stored in journal.read_log(home, row, STEPS, after=after):
         # An instance can send anything.
-        with suppress(DecodeError, msgspec.DecodeError, ValueError, TypeError, RecursionError):
+        with suppress(DecodeError, ValueError, RecursionError):
             entry = JournalEntry.FromString(stored)
-            _path, role, *details = msgspec.json.decode(entry.key)  # See runtime/replay/entries/records.py.
+            details = EntryDetails.from_json(entry.key)
             # Only `ctx.step` records its inputs. An adapter's steps store their results, or carry out no call.
-            has_inputs = any(isinstance(each, dict) for each in details)
-            if entry.kind == "step" and role == "effect" and has_inputs:
+            if entry.kind == "step" and details.role == "effect" and details.inputs:
                 names.append(entry.name[:_STEP_NAME_CHARS_MAX])
     return names[:_STEP_NAMES_MAX]
 
