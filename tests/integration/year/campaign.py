@@ -63,10 +63,10 @@ class Year:
     def _heavy_user(self) -> User:
         return self._users[0]
 
-    def run(self) -> None:
-        """Live through the year, and check the result."""
+    def run(self, previous_release: Path) -> None:
+        """Live through the year, beginning on the previous release, and check the result."""
         first_noon = (datetime.now(UTC) + timedelta(days=1)).replace(hour=12, minute=1, second=0)
-        self._operator.install()
+        self._operator.install(previous_release)
         self._site.jump_to(first_noon)
         for_each(self._users, self._talk.sign_up)
         for_each(self._users[1::DAILY_REMINDER_EVERY], self._talk.ask_for_daily_reminder)
@@ -208,4 +208,4 @@ class Year:
 if __name__ == "__main__":
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with prepared_site(Path(sys.argv[1])) as prepared:
-        Year(prepared).run()
+        Year(prepared).run(previous_release=Path(sys.argv[2]))

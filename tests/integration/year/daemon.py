@@ -5,8 +5,6 @@ These timers run on the monotonic clock, which does not jump. In a real month ea
 
 import runpy
 import sys
-from pathlib import Path
-from typing import TYPE_CHECKING
 
 MASTER = "coordinator.server.main"
 WORKER = "worker_agent.main"
@@ -19,14 +17,9 @@ def shorten_master_timers() -> None:
 
 
 def shorten_worker_timers() -> None:
+    from worker_agent.cluster.blobs import collector
+    from worker_agent.cluster.session import cluster_clock
     from worker_agent.tasks.owner import host
-
-    if TYPE_CHECKING or (Path(host.__file__).parents[2] / "cluster").is_dir():
-        from worker_agent.cluster.blobs import collector
-        from worker_agent.cluster.session import cluster_clock
-    else:  # The layout of the previous release, which runs this file too.
-        from worker_agent.data.blobs import collector
-        from worker_agent.session import cluster_clock
 
     # The masters see a jump up to two seconds apart. A worker that followed each leader at once could go forward, back
     # and forward again, and would rightly run a daily schedule twice.

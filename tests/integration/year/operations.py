@@ -11,10 +11,13 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
+import coordinator
 from tests.integration.year.site import Site
 from tests.support.forking import run_clusterctl
 from tests.support.waiting import WAIT_S, wait_until
-from tools.dev.environment import ROOT
+
+CURRENT_RELEASE = Path(coordinator.__file__).parents[1]
+"""The code that this process runs."""
 
 TOKEN_DAYS = 88
 """A token ends a few days after a visit of the operator, so that one visit falls into the week of its alert."""
@@ -60,7 +63,7 @@ class Operator:
 
     # Software
 
-    def install(self) -> None:
+    def install(self, previous: Path) -> None:
         """Start the previous release."""
         site = self._site
         site.write_app(self._deployments)
@@ -68,7 +71,7 @@ class Operator:
         for daemon_id in site.daemon_ids:
             role = "master" if daemon_id in site.cluster.master_ids else "worker"
             clusterctl("certs", "issue", "--role", role, "--id", daemon_id, "--days", str(CERTIFICATE_DAYS))
-            site.install(daemon_id, site.directory / "previous")
+            site.install(daemon_id, previous)
         site.cluster.start()
         self._wait_serving()
         self._tokens.append(self._create_token("website-0"))
@@ -77,7 +80,7 @@ class Operator:
     def upgrade(self) -> None:
         """Restart one daemon after the other on the current release."""
         for daemon_id in self._site.daemon_ids:
-            self._site.install(daemon_id, ROOT)
+            self._site.install(daemon_id, CURRENT_RELEASE)
             assert not self._site.cluster.stop([daemon_id])
             self._site.cluster.start([daemon_id])
             clusterctl("wait")

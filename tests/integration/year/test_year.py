@@ -11,28 +11,21 @@ import pytest
 
 from tests.integration.year.site import Clock
 from tests.support.faults.faketime import faketime_variables
-from tests.support.old_sources import extract_sources
+from tests.support.releases import prepare_upgrade
 from tests.support.waiting import WAIT_S
 
 pytestmark = [pytest.mark.campaign, pytest.mark.timeout(30 * WAIT_S)]
 
-PREVIOUS = "aeeb9792"
-"""The release on which the year begins. The `BASELINE` of test_upgrade.py has no channels, and so no such assistant.
-
-This commit is recent, so the upgrade tests a rolling restart under load more than a change of formats. Replace it with
-the tag of the last release once there is one. The upgrade also replaces the assistant, so both releases of that must
-run the same steps, or a turn that moves between them is rightly paused.
-"""
-
 
 def test_nothing_is_lost_or_stuck_and_only_user_data_grows(tmp_path: Path, faketime: Path) -> None:
     """Users chat through deployments, an upgrade, backups, a restore, erasures, and expiring credentials."""
-    (tmp_path / "previous").mkdir()
-    extract_sources(PREVIOUS, tmp_path / "previous")
+    code = prepare_upgrade(tmp_path / "code")
     clock = Clock(tmp_path)
     clock.create()
     variables = os.environ | faketime_variables(faketime.with_name("libfaketimeMT.so.1")) | clock.variables
-    command = [sys.executable, "-m", "tests.integration.year.campaign", str(tmp_path)]
+    # The campaign runs the new code, because it restores backups of the new cluster version.
+    variables["PYTHONPATH"] = os.pathsep.join([str(code.new), variables["PYTHONPATH"]])
+    command = [sys.executable, "-P", "-m", "tests.integration.year.campaign", str(tmp_path), str(code.old)]
     with subprocess.Popen(command, env=variables) as campaign:
         try:
             assert campaign.wait() == 0

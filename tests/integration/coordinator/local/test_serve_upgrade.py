@@ -1,4 +1,4 @@
-"""An upgrade of the package under `clusterctl serve`, from an earlier commit."""
+"""An upgrade of the package under `clusterctl serve`."""
 
 from __future__ import annotations
 
@@ -9,15 +9,13 @@ from pathlib import Path
 import pytest
 
 from coordinator.client import connect
-from tests.support.old_sources import extract_sources
+from tests.support.releases import prepare_upgrade
 from tests.support.servers.scripted_model import scripted_model
 from tests.support.serving import Served, loopback_hosts
 from tests.support.waiting import WAIT_S, wait_until
 
 pytestmark = [pytest.mark.full, pytest.mark.skipif(sys.platform != "linux", reason="needs 127.0.0.0/8")]
 
-BASELINE = "0ecb082a"
-"""The earlier commit. Replace it with the tag of the last release once there is one."""
 APP = """
 import secrets
 from worker_agent import App, Context
@@ -26,7 +24,7 @@ app = App()
 
 @app.task(serial="thread")
 async def chat(ctx: Context, message: str) -> str:
-    reply = await ctx.llm.chat(message)
+    reply = await ctx.llm.reply()
     if message == "book it":
         await ctx.wait_for("booking")
     return reply.text
@@ -46,12 +44,12 @@ async def remember(ctx: Context, note: str) -> None:
 
 
 def test_a_machine_serves_under_an_older_leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """That leader has no releases. A machine without its data may start, but only while the others have a leader."""
+    """A machine without its data may start, but only while the others have a leader."""
     monkeypatch.setenv("CLUSTER__PLACEMENT__SHARDS", "4")
-    (tmp_path / "previous").mkdir()
-    prefix = ["env", f"PYTHONPATH={extract_sources(BASELINE, tmp_path / 'previous')}"]
-    first, second = (Served(tmp_path / host, host, prefix, workers=0) for host in loopback_hosts(2))
-    upgraded = Served(second.directory, second.host)
+    code = prepare_upgrade(tmp_path / "code")
+    prefix = ["env", f"PYTHONPATH={code.old}"]
+    first, second = (Served(tmp_path / host, host, prefix) for host in loopback_hosts(2))
+    upgraded = Served(second.directory, second.host, ["env", f"PYTHONPATH={code.new}"])
     try:
         first.start("--app", "worker_agent.examples.agent:app", "--host", first.host)
         first.wait_serving()
@@ -61,7 +59,7 @@ def test_a_machine_serves_under_an_older_leader(tmp_path: Path, monkeypatch: pyt
         second.wait_serving()
         assert second.stop() == 0
         upgraded.start()
-        assert "release  unknown" in upgraded.wait_serving()
+        upgraded.wait_serving()
 
         assert upgraded.stop() == 0
         shutil.rmtree(upgraded.directory / "data")
@@ -79,19 +77,17 @@ def test_a_machine_serves_under_an_older_leader(tmp_path: Path, monkeypatch: pyt
 
 def test_waiting_tasks_threads_and_state_outlast_an_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The new code starts on the old directory. No step or model call is repeated, and the token stays valid."""
-    (tmp_path / "previous").mkdir()
-    previous = extract_sources(BASELINE, tmp_path / "previous")
+    code = prepare_upgrade(tmp_path / "code")
     (tmp_path / "shop.py").write_text(APP)
     (host,) = loopback_hosts(1)
-    old = Served(tmp_path / "one", host, prefix=["env", f"PYTHONPATH={previous}"], workers=0)
-    new = Served(tmp_path / "one", host)
+    old = Served(tmp_path / "one", host, prefix=["env", f"PYTHONPATH={code.old}"])
+    new = Served(tmp_path / "one", host, prefix=["env", f"PYTHONPATH={code.new}"])
     with scripted_model() as model:
         for name, value in model.environment.items():
             monkeypatch.setenv(name, value)
         try:
             old.start("--app", "shop:app", "--host", host)
             old.wait_serving()
-            assert not (old.directory / "worker.env").exists(), "the new code has run"
             with connect(config=old.config) as client:
                 client.tasks.submit("remember", {"note": "first"}, user="ann").result(WAIT_S)
                 order = client.tasks.submit("order", user="ann")
@@ -101,9 +97,9 @@ def test_waiting_tasks_threads_and_state_outlast_an_upgrade(tmp_path: Path, monk
                 receipt_id = next(order.stream(WAIT_S))
 
                 assert old.stop() == 0
-                (tmp_path / "shop.py").write_text(APP.replace("ctx.llm.chat(message)", "ctx.llm.reply()"))
                 new.start()
                 new.wait_serving()
+                wait_until(lambda: client.status().cluster_version == code.new_cluster_version, "the version rises")
 
                 order.signal("approval", True)
                 booking.signal("booking", True)

@@ -60,10 +60,7 @@ def _chat(client: ClusterClient, user: str, done: threading.Event) -> Iterator[N
         yield
         if done.is_set():
             break
-    if hasattr(client.state, "pages") and next(client.state.scan(user)).is_log:
-        assert [json.loads(each) for page in client.state.pages(user, "history") for each in page.values] == history
-    else:  # The example of an earlier release stores a list.
-        assert json.loads(_read(client, user, "history")) == history
+    assert [json.loads(each) for page in client.state.pages(user, "history") for each in page.values] == history
 
 
 def _query_masters(client: ClusterClient, name: str, done: threading.Event) -> Iterator[None]:
