@@ -27,6 +27,7 @@ from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.discovery.consul_access import load_access
 from coordinator.common.model.errors import ConfigError, Forbidden, IndefiniteError
 from coordinator.common.rpc.locator import quickstart_config, state_directory
+from coordinator.common.runtime.data_format import check_format
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.constraints import require_value
 from coordinator.common.tls.credentials import PLAINTEXT, daemon_credentials
@@ -100,6 +101,7 @@ def join(
     if masters and (dry_run or session.config_path):
         raise click.UsageError("--join cannot be combined with --config or --dry-run")
     worker = _local_worker(node, directory)
+    check_format(worker.data_directory / node)
     if worker.config.exists() and worker.joined_id() is None:
         raise LocalError(f"joining would overwrite {worker.config}; choose another --dir")
     if masters:

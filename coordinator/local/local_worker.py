@@ -37,6 +37,7 @@ class LocalWorker:
         self.directory = directory
         self.config = directory / "cluster.toml"
         self.certificates = directory / "certificates"
+        self.data_directory = directory / "data"
         self.log = directory / "worker.log"
         self._operator_file = directory / "operator.json"
         self._app_file = directory / "app-directory"
@@ -63,7 +64,7 @@ class LocalWorker:
         workers[self.id] = replace(worker_settings(cluster, self.id), **options)
         config = replace(
             cluster,
-            data_directory="data",
+            data_directory=self.data_directory.name,
             alerts=cluster.alerts.without_secrets(),
             security=replace(cluster.security, directory=self.certificates.name),
             workers=tuple(workers[name] for name in sorted(workers)),

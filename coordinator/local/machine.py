@@ -20,6 +20,7 @@ from coordinator.common.config.env_file import read_env_file, with_variables
 from coordinator.common.config.loader import CONFIG_NAME, master_settings, parse, render, validate, worker_settings
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import ClusterConfig, MasterSettings, PlacementSettings, WorkerSettings
+from coordinator.common.runtime.data_format import check_formats
 from coordinator.common.runtime.files import make_private_directory, read_if_exists, write_durably
 from coordinator.features.tasks.settings import TaskSettings
 from coordinator.local.daemons import Daemon, Process
@@ -164,7 +165,9 @@ class Machine:
 
 
 def load_config(directory: Path, marker_name: str = MARKER_NAME) -> ClusterConfig | None:
-    """Return the saved configuration, or None before the setup is complete. Raises LocalError, ConfigError, OSError."""
+    """Return the saved configuration, or None before the setup is complete. Raises CoordinatorError or OSError."""
+    # First, because another release's configuration may have options that this one lacks.
+    check_formats(directory / ClusterConfig().data_directory)
     names = {path.name for path in directory.iterdir()} - {"lost+found", ENV_NAME} if directory.exists() else set()
     if RECOVERING_NAME in names:
         raise LocalError(f"the restore into {directory} is unfinished; repeat `clusterctl restore cluster`")
@@ -172,7 +175,11 @@ def load_config(directory: Path, marker_name: str = MARKER_NAME) -> ClusterConfi
         raise LocalError(f"{directory} is not empty and has no {marker_name}; choose another with --dir")
     # Not `load`: this may be written back, and must not gain environment overrides or absolute paths.
     content = read_if_exists(path := directory / CONFIG_NAME)
-    return None if content is None else parse(content.decode("utf-8-sig", "replace"), str(path))
+    if content is None:
+        return None
+    config = parse(content.decode("utf-8-sig", "replace"), str(path))
+    check_formats(directory / config.data_directory)
+    return config
 
 
 def save_config(directory: Path, config: ClusterConfig) -> None:

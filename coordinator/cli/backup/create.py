@@ -28,6 +28,7 @@ from coordinator.common.model.errors import (
 )
 from coordinator.common.rpc.retry import may_retry
 from coordinator.common.runtime.build import build_version
+from coordinator.common.runtime.data_format import check_format
 from coordinator.common.runtime.lock import DirectoryLock, DirectoryLocked
 from coordinator.core.machine.backup import decode_backup, encode_backup
 from coordinator.core.machine.state import State
@@ -146,6 +147,7 @@ def back_up_directory(directory: Path, path: Path, recipients: Sequence[Recipien
     if recipients:  # The working copy is not encrypted, so keep it in memory, or else on the disk that it comes from.
         parent = MEMORY_DIRECTORY if MEMORY_DIRECTORY.is_dir() else directory.parent
     try:
+        check_format(directory)
         with tempfile.TemporaryDirectory(prefix=f".{path.name}.", dir=parent) as scratch:
             _copy_stopped(directory, copy := Path(scratch) / directory.name)
             try:

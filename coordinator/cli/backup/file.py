@@ -3,14 +3,14 @@
 A masters-only file is the output of `coordinator.core.machine.backup.encode_backup`. A full file wraps that and adds
 the user state (all numbers are big-endian):
 
-    file  = "FCFULL" | version u16 | frame with the masters' state | one frame per ExportUsersResponse
+    file  = "FCBACK" | version u16 | frame with the masters' state | one frame per ExportUsersResponse
     frame = length u32 | inverted length u32 | checksum u64 | payload
 
 Each checksum is the XXH3-64 of the payload, seeded with the previous checksum, so missing or reordered frames are
 detected. Users are ordered by key hash. A frame with `through_hash` ends a section, which is the snapshot of one
 shard. A file is complete only if its sections cover the whole hash space, so truncation is detected at any offset.
 
-Each payload is compressed with Zstandard, except in version 1. A *partial* backup has frames with `gaps`.
+Each payload is compressed with Zstandard. A *partial* backup has frames with `gaps`.
 
 Either kind of file may be encrypted with age. An encrypted stream cannot seek, so a section whose export was
 interrupted stays in the file. It ends with a frame whose payload is one zero byte, and readers skip it.
@@ -35,7 +35,13 @@ from coordinator.cli.backup import encryption
 from coordinator.cli.backup.encryption import Identity, Recipient
 from coordinator.cli.backup.gaps import missing_shards, summarize_gaps
 from coordinator.common.model import HASH_SPACE, key_hash
-from coordinator.common.model.errors import CoordinatorError, CorruptData, InvalidRequest, OutcomeUnknown
+from coordinator.common.model.errors import (
+    CoordinatorError,
+    CorruptData,
+    InvalidRequest,
+    OutcomeUnknown,
+    UpgradeRequired,
+)
 from coordinator.common.model.keys import is_reserved
 from coordinator.common.runtime.compression import zstd
 from coordinator.common.runtime.files import replace_file, sync_directory, sync_file, touch_private
@@ -43,9 +49,10 @@ from coordinator.core.machine.backup import MAGIC as MASTERS_MAGIC
 from coordinator.core.machine.backup import Backup, decode_backup
 from coordinator.features.backups.location import PARTIAL_SUFFIX
 
-_MAGIC = b"FCFULL"
-_PREFIX = _MAGIC + struct.pack(">H", 2)
-_UNCOMPRESSED_PREFIX = _MAGIC + struct.pack(">H", 1)
+_MAGIC = b"FCBACK"
+_PREFIX = _MAGIC + struct.pack(">H", 1)
+_UNRELEASED_MAGICS = (b"FCFULL", b"FCBKUP")
+"""How full and masters-only backups began before the first release."""
 _FRAME = struct.Struct(">IIQ")
 _LENGTH_MASK = 0xFFFF_FFFF
 _ABANDONED = b"\0"
@@ -83,7 +90,6 @@ class BackupFile:
     """Empty for a masters-only backup."""
     users: int = 0
     keys: int = 0
-    is_compressed: bool = False
     gaps: tuple[state_pb2.ExportGap, ...] = ()
     """What it lacks, because the only copy was corrupt or unavailable."""
     is_authentic: bool = False
@@ -138,7 +144,7 @@ class UserReader:
                 if self._frames is None or self._frames.offset > section.offset:
                     self.close()
                     file = self._opened.enter_context(_open(path, self._backup.identities))
-                    self._frames = _FrameReader(file, path, is_compressed=self._backup.is_compressed)
+                    self._frames = _FrameReader(file, path)
                 self._frames.skip_to(section)
                 for batch in self._frames.section():
                     yield [page for page in batch.users if lo <= key_hash(page.user) < hi]
@@ -182,6 +188,7 @@ def read_backup(path: Path, report: Report = ignore_progress, identity_path: Pat
     Raises:
         CorruptData: The file is truncated, corrupt or not a backup.
         InvalidRequest: The file cannot be read, or the private keys in `identity_path` do not fit it.
+        UpgradeRequired: The file is from before the first release.
     """
     return _verify(path, encryption.read_identities(identity_path) if identity_path else (), report)
 
@@ -189,13 +196,14 @@ def read_backup(path: Path, report: Report = ignore_progress, identity_path: Pat
 def _verify(path: Path, identities: Sequence[Identity], report: Report) -> BackupFile:
     with _open(path, identities) as file:
         prefix = file.read(len(_PREFIX))
+        if prefix.startswith(_UNRELEASED_MAGICS):
+            raise UpgradeRequired.of_unreleased_data(path)
         if not prefix.startswith(_MAGIC):
             rest = file.read() if prefix.startswith(MASTERS_MAGIC) else b""
             return BackupFile(path, decode_backup(prefix + rest, str(path)), identities)
-        is_compressed = prefix != _UNCOMPRESSED_PREFIX
-        if is_compressed and not _PREFIX.startswith(prefix):
+        if not _PREFIX.startswith(prefix):
             raise CorruptData(f"{path}: unsupported backup format version; use a newer clusterctl")
-        frames = _FrameReader(file, path, is_compressed=is_compressed, offset=len(prefix))
+        frames = _FrameReader(file, path, offset=len(prefix))
         masters = decode_backup(frames.read(), str(path))
         sections: list[Section] = []
         gaps: list[state_pb2.ExportGap] = []
@@ -228,7 +236,6 @@ def _verify(path: Path, identities: Sequence[Identity], report: Report) -> Backu
         sections=tuple(sections),
         users=users,
         keys=keys,
-        is_compressed=is_compressed,
         gaps=tuple(gaps),
     )
 
@@ -295,7 +302,6 @@ def _open(path: Path, identities: Sequence[Identity]) -> Iterator[BinaryIO]:
 class _FrameReader:
     file: BinaryIO
     path: Path
-    is_compressed: bool
     offset: int = 0
     checksum: int = 0
 
@@ -313,7 +319,7 @@ class _FrameReader:
             if xxh3_64_intdigest(payload, self.checksum) == checksum:
                 self.checksum = checksum
                 with suppress(zstd.ZstdError):
-                    return zstd.decompress(payload) if self.is_compressed else payload
+                    return zstd.decompress(payload)
         raise CorruptData(f"{self.path}: checksum mismatch at offset {offset}; use another backup")
 
     def section(self) -> Iterator[state_pb2.ExportUsersResponse]:

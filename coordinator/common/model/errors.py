@@ -39,7 +39,7 @@
     │   └── TimedOut              no response before the deadline
     ├── TaskError                 a task finished without a result: TaskFailed, TaskCancelled or TaskExpired
     ├── ErasureIncomplete         a part of the cluster may still hold a user's data; erase the user again
-    ├── UpgradeRequired           the log or a snapshot needs newer software; the daemon must stop
+    ├── UpgradeRequired           the data was written by another release; the daemon must stop
     ├── MasterRemoved             this master is no longer a member; the daemon must stop
     └── CorruptData               data on disk is corrupt and must not be used
 
@@ -368,12 +368,13 @@ class UpgradeRequired(CoordinatorError):
     """The data was written by another release, in a format that this one does not support."""
 
     @classmethod
-    def of_directory(cls, directory: object) -> UpgradeRequired:
-        """Return the error for a data directory of format 1."""
+    def of_unreleased_data(cls, path: object) -> UpgradeRequired:
+        """Return the error for a data directory or a backup from before the first release."""
         return cls(
-            f"{directory} was written by an earlier version, which stored tasks in a form that this one cannot read. "
-            "Your data is intact. Run the cluster with that version and save each user with `clusterctl users export`. "
-            "Then move all data directories away, and run this version's `clusterctl users import`"
+            f"{path} was written before release 0.1.0, in a format that this release cannot read. Nothing was changed. "
+            "With the code that wrote it, run its cluster, let the waiting tasks finish, and save each user with "
+            "`clusterctl users export`. Then start this release on new directories, and run `clusterctl users import`. "
+            "See tools/docs/operate/old-data.md"
         )
 
 

@@ -1,4 +1,4 @@
-"""Allow only one daemon per data directory.
+"""Allow only one daemon per data directory, and only one that reads its format.
 
 The operating system releases the lock when the process exits, even after a crash. The lock file is never deleted. It
 contains the holder's process id, for error messages.
@@ -15,6 +15,7 @@ from typing import BinaryIO
 import filelock
 
 from coordinator.common.model.errors import DefiniteError
+from coordinator.common.runtime.data_format import check_format, record_format
 from coordinator.common.runtime.files import make_private_directory
 
 FILE_NAME = "lock"
@@ -27,7 +28,7 @@ class DirectoryLocked(DefiniteError):
 
 
 class DirectoryLock:
-    """An exclusive lock on a directory, usable as a context manager."""
+    """An exclusive lock on a daemon's data directory, usable as a context manager."""
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / FILE_NAME
@@ -38,8 +39,10 @@ class DirectoryLock:
 
         Raises:
             DirectoryLocked: The lock is already held.
+            UpgradeRequired, CorruptData: The directory has another format, and is unchanged.
             OSError: The directory cannot be created or written.
         """
+        check_format(self._path.parent)
         make_private_directory(self._path.parent)
         # Mode "w" would erase the current holder's process id.
         file = os.fdopen(os.open(self._path, os.O_RDWR | os.O_CREAT, 0o644), "r+b")
@@ -53,6 +56,11 @@ class DirectoryLock:
                 f"directory {self._path.parent} is in use by another daemon"
                 f"{f' (process {holder})' if holder else ''}; stop it, or use a different data_directory"
             ) from None
+        try:
+            record_format(self._path.parent)
+        except OSError:
+            file.close()
+            raise
         self._file = file
         # The process id is informational, so a full disk must not prevent locking.
         with contextlib.suppress(OSError):

@@ -1,6 +1,6 @@
 """Encode the masters' state as a backup, and derive a new cluster's initial state from one. No I/O.
 
-Format: "FCBKUP" | version u16 | header length u32 | body length u64 | crc32 u32 | header | body. The header is a
+Format: "FCMAST" | version u16 | header length u32 | body length u64 | crc32 u32 | header | body. The header is a
 `BackupHeader`, the body is a `Snapshot`, and the checksum covers both. All numbers are big-endian.
 
 A restored cluster must never be mistaken for the original, or for another restore of the same file:
@@ -61,8 +61,8 @@ ID_LEAP = 10**6
 NONCE_DIGITS = 16
 """Number of hex digits in a restored cluster's ID that differ between restores."""
 _TIME_DIGITS = 8
-MAGIC = b"FCBKUP"
-_VERSION = 2
+MAGIC = b"FCMAST"
+_VERSION = 1
 _HEADER = struct.Struct(">6sHIQI")
 _DIGEST_DIGITS = 16
 
@@ -112,9 +112,7 @@ def decode_backup(data: bytes, name: str) -> Backup:
     if len(data) < _HEADER.size:
         raise CorruptData(f"{name}: truncated after {len(data)} bytes; use another backup")
     _, version, header_bytes, body_bytes, checksum = _HEADER.unpack_from(data)
-    if version < _VERSION:
-        raise CorruptData(f"{name}: version {version} of the format is from before release 0.1; use a later backup")
-    if version > _VERSION:
+    if version != _VERSION:
         raise CorruptData(f"{name}: version {version} of the format, but {_VERSION} is supported; upgrade `clusterctl`")
     found, wanted = len(data) - _HEADER.size, header_bytes + body_bytes
     if found != wanted:

@@ -1,7 +1,7 @@
 """Encode and decode snapshots. Equal states encode to equal bytes on every master.
 
-A round trip preserves both the state and its encoding. Older format versions still load. A newer one raises
-`CorruptData`, because guessing could lose data.
+A round trip preserves both the state and its encoding. Another format version raises `CorruptData`,
+because guessing could lose data.
 """
 
 from __future__ import annotations
@@ -127,9 +127,9 @@ def decode_snapshot(data: bytes) -> State:
         message = _read(data)
     except (DecodeError, IndexError) as error:
         raise CorruptData(f"the snapshot cannot be decoded: {error}") from None
-    if not 1 <= message.format_version <= FORMAT_VERSION:
+    if message.format_version != FORMAT_VERSION:
         raise CorruptData(
-            f"the snapshot has format version {message.format_version}, this software reads 1 to {FORMAT_VERSION}; "
+            f"the snapshot has format version {message.format_version}, this software reads {FORMAT_VERSION}; "
             f"run the version that wrote it, or a newer one"
         )
     require_supported(message.cluster_version)

@@ -31,6 +31,7 @@ from coordinator.common.config.settings import (
 )
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.build import build_version
+from coordinator.common.runtime.data_format import record_format
 from coordinator.local import local_cluster
 from coordinator.local.daemons import Daemon
 from tests.support.fakes.leader import FakeMaster, FakeSession
@@ -535,6 +536,7 @@ async def test_a_corrupted_file_stops_the_agent(tmp_path: Path, start_process: S
     """The agent exits with status 1 and one line that names the corrupt file and the remedy."""
     path = tmp_path / "data" / "w1" / "assignment.bin"
     path.parent.mkdir(parents=True)
+    record_format(path.parent)
     path.write_bytes(b"half a fi")
     status, errors = await ended(start_process())
     assert status == 1

@@ -1,12 +1,10 @@
-"""Freeze a data directory, a backup and an export of a commit: `python -m tests.support.frozen.make COMMIT`."""
+"""Freeze a data directory, a backup and an export of this code: `python -m tests.support.frozen.make`."""
 
 from __future__ import annotations
 
 import gzip
 import json
-import os
 import shutil
-import subprocess
 import sys
 import tarfile
 import tempfile
@@ -19,7 +17,6 @@ from tests.support.access import clusterctl
 from tests.support.app_cluster import start_all
 from tests.support.backups import backup_bytes
 from tests.support.frozen.cluster import FROZEN, PHOTO, WRITTEN_AT, shop_cluster
-from tests.support.old_sources import extract_sources
 from tests.support.servers.scripted_model import scripted_model
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
@@ -52,8 +49,7 @@ def fill(client: ClusterClient) -> dict[str, str]:
 
 
 def write(scratch: Path) -> None:
-    """Write the files to `scratch`/output. This process and its daemons must run the commit's code."""
-    assert Path(coordinator.__file__).is_relative_to(scratch), f"{coordinator.__file__} is not the commit's code"
+    """Write the files to `scratch`/output."""
     output = scratch / "output"
     output.mkdir()
     with scripted_model() as model, shop_cluster(scratch, model, release="old", now=WRITTEN_AT) as cluster:
@@ -84,23 +80,19 @@ def check_publishable(path: Path, scratch: Path) -> None:
             sys.exit(f"{path.name} contains {private!r}; leave out what stores it")
 
 
-def main(commit: str) -> None:
-    """Run `write` on the commit's code, and keep its files."""
-    target = FROZEN / commit
+def main() -> None:
+    """Write the files, check them, and keep them under this code's version."""
+    target = FROZEN / coordinator.__version__
     if target.exists():
-        sys.exit(f"{target} exists, and frozen data must not change; name another commit")
+        sys.exit(f"{target} exists; delete it first, but only if that release is not published yet")
     with tempfile.TemporaryDirectory() as name:
         scratch = Path(name).resolve()
-        sources = scratch / "sources"
-        sources.mkdir()
-        extract_sources(commit, sources)
-        variables = os.environ | {"PYTHONPATH": f"{sources}{os.pathsep}{ROOT}"}
-        code = "from tests.support.frozen.make import Path, write; write(Path.cwd())"
-        subprocess.run([sys.executable, "-P", "-c", code], cwd=scratch, env=variables, check=True)
+        write(scratch)
         for path in (scratch / "output").iterdir():
             check_publishable(path, scratch)
+            path.chmod(0o644)
         shutil.copytree(scratch / "output", target)
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    main()

@@ -42,7 +42,7 @@ async def deliver(ctx: Context) -> str:
 
 @app.task(serial="thread")
 async def chat(ctx: Context, message: str) -> str:
-    reply = await ctx.llm.reply()  # The oldest data was written when this was ctx.llm.chat(message).
+    reply = await ctx.llm.reply()
     if message == "book it" and not await ctx.wait_for("booking", senders="user", prompt="Book the trip?"):
         return "not booked"
     return reply.text
@@ -59,3 +59,15 @@ async def read_motto(ctx: Context) -> bool:
         return await ctx.secrets.get("motto") == "not a secret"
 
     return await ctx.step("read", is_intact)
+
+
+@app.task(serial=True)
+async def note(ctx: Context, text: str) -> str:
+    async with ctx.workspace() as workspace:
+        await workspace.write("notes.md", text + "\n", append=True)
+        return (await workspace.read("notes.md")).decode()
+
+
+@app.task
+async def announce(ctx: Context) -> None:
+    await ctx.threads.get("news").say("**Sale**", is_notice=True, is_markdown=True)

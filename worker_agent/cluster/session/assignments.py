@@ -17,17 +17,16 @@ import struct
 import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass
-from pathlib import PurePath
 
 from google.protobuf.message import DecodeError
 
 from coordinator.api.v1 import session_pb2
 from coordinator.common.model.codec import fork_from_proto, recovery_from_proto
-from coordinator.common.model.errors import CorruptData, UpgradeRequired
+from coordinator.common.model.errors import CorruptData
 from worker_agent.cluster.replication.interface import ReplicaRole, ShardView
 
-MAGIC = b"WASSIGN2"
-"""The first bytes of the assignment file. The final digit is the format version of the whole data directory."""
+MAGIC = b"WASSIGN1"
+"""The first bytes of the assignment file. The final digit is its format version."""
 _HEADER = struct.Struct(">8sIII")
 """The assignment file's header: MAGIC, cluster ID length, assignment length, and CRC-32 of the ID and assignment."""
 _ROLES = {role.value: role for role in ReplicaRole}
@@ -225,9 +224,7 @@ def encode(stored: Stored) -> bytes:
 
 
 def decode(content: bytes, name: str) -> Stored:
-    """Parse the assignment file. Raises CorruptData or UpgradeRequired, with `name` as the file's path."""
-    if content.startswith(b"WASSIGN1"):
-        raise UpgradeRequired.of_directory(PurePath(name).parent)
+    """Parse the assignment file. Raises CorruptData, with `name` as the file's path."""
     advice = f"{name} is corrupt; move the file away to start the worker without its stored assignment"
     if len(content) < _HEADER.size:
         raise CorruptData(f"{advice} ({len(content)} bytes, shorter than the header)")

@@ -41,7 +41,7 @@ class DiskIdentity:
         self.cluster_id = ""
         """The id of the cluster to which this data directory belongs; empty until it is known."""
         self.masters: list[str] = []
-        """Sorted ids of the initial masters. Empty if an older version wrote the file."""
+        """Sorted ids of the initial masters. Empty until they are set."""
         self.disk_id = new_disk_id()
         self.is_voter = (directory / VOTE_NAME).exists()
         self.voter_from = 0
@@ -57,7 +57,7 @@ class DiskIdentity:
             if checksum != _checksum(body):
                 raise ValueError("checksum")
             self.cluster_id, self.disk_id, self.is_voter = body["cluster_id"], body["disk_id"], body["is_voter"]
-            self.masters, self.voter_from = body.get("masters", []), body.get("voter_from", 0)
+            self.masters, self.voter_from = body["masters"], body["voter_from"]
         except (ValueError, KeyError, TypeError, AttributeError):
             raise CorruptData(f"{self._path}, offset 0: corrupt identity file; {ADVICE}") from None
 

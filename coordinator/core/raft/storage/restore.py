@@ -3,8 +3,8 @@
 The snapshot ends with two no-op entries, and the new cluster's log continues from them. All masters get the same
 snapshot, so any of them can be elected.
 
-The write order is identity, term, snapshot. After an interrupted restore, the master finds a term without a log and
-refuses to start (journal.py). A second restore also fails, because the directory is not empty.
+The write order is format, identity, term, snapshot. After an interrupted restore, the master finds a term without a log
+and refuses to start (journal.py). A second restore also fails, because the directory is not empty.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from coordinator.common.model.errors import RefusalReason, Refused
+from coordinator.common.runtime.data_format import FORMAT_NAME, check_format, record_format
 from coordinator.common.runtime.files import make_private_directory, write_durably
 from coordinator.core.machine.state import State
 from coordinator.core.raft.protocol.entry import NO_OP
@@ -21,7 +22,7 @@ from coordinator.core.raft.storage.identity import DiskIdentity
 from coordinator.core.raft.storage.journal import RaftLog
 from coordinator.core.raft.storage.snapshot import Snapshot, encode_file
 
-IGNORED_NAMES = frozenset({"lock", "lost+found"})
+IGNORED_NAMES = frozenset({"lock", FORMAT_NAME, "lost+found"})
 """Names that may exist in a data directory that has no state."""
 
 
@@ -41,7 +42,9 @@ def require_empty(directory: Path) -> None:
 def restore_data_directory(directory: Path, owner: str, masters: Iterable[str], state: State, term: int) -> None:
     """Create the data directory of `owner`, given as "<cluster name>/<master id>". Raises Refused or OSError."""
     require_empty(directory)
+    check_format(directory)
     make_private_directory(directory)
+    record_format(directory)
     identity = DiskIdentity(directory)
     identity.set_cluster_id(state.cluster_id)
     identity.set_masters(masters)

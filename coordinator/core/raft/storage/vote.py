@@ -11,13 +11,11 @@ import zlib
 from pathlib import Path
 from typing import Any
 
-from coordinator.common.model.errors import CorruptData, UpgradeRequired
+from coordinator.common.model.errors import CorruptData
 from coordinator.common.runtime.files import write_durably
 from coordinator.core.raft.storage.files import ADVICE, has_snapshot
 
 VOTE_NAME = "vote.json"
-FORMAT = 2
-"""The format version of the whole data directory. Format 1 did not record its version."""
 
 
 def owner_of(directory: Path) -> str:
@@ -49,13 +47,11 @@ class VoteFile:
             body = json.loads(content)
             checksum = body.pop("crc32")
             self.term, self.voted_for, stored_owner = body["term"], body["voted_for"], body["owner"]
-            self.log_end = body.get("log_end", 0)
+            self.log_end = body["log_end"]
         except (ValueError, KeyError, TypeError, AttributeError):
             raise CorruptData(f"{path}, offset 0: corrupt vote file; {ADVICE}") from None
         if checksum != self._checksum(body):
             raise CorruptData(f"{path}, offset 0: checksum mismatch; {ADVICE}")
-        if "format" not in body:
-            raise UpgradeRequired.of_directory(path.parent)
         if stored_owner != owner:
             raise CorruptData(
                 f"{path}: this directory belongs to {stored_owner}, not to {owner}; give each master its own"
@@ -64,7 +60,6 @@ class VoteFile:
     def store(self, term: int, voted_for: str | None, log_end: int) -> None:
         """Durably replace the file's contents."""
         body: dict[str, Any] = {"owner": self._owner, "term": term, "voted_for": voted_for, "log_end": log_end}
-        body["format"] = FORMAT
         body["crc32"] = self._checksum(body)
         write_durably(self._path, json.dumps(body).encode())
         self.term = term

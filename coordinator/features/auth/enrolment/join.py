@@ -38,6 +38,7 @@ from coordinator.common.model.errors import (
     Unauthenticated,
     Unreachable,
 )
+from coordinator.common.runtime.data_format import check_format
 from coordinator.common.runtime.files import make_private_directory, read_if_exists, write_durably
 from coordinator.common.tls import certificates, credentials, tls
 from coordinator.common.tls.certificates import CertificateFiles, Role
@@ -84,6 +85,8 @@ def join_cluster(
     masters = _split_addresses(addresses)
     token = JoinToken.decode(token_text) if token_text else None
     directory = directory.expanduser().absolute()
+    data_directory = directory / "data"
+    check_format(data_directory / node_id)
     path, files = directory / STATE_FILE, certificates.leaf_files(directory / "certificates", Role.WORKER, node_id)
     saved = _read_saved(path, node_id)
     if token is None and not saved.token_id:
@@ -113,7 +116,7 @@ def join_cluster(
     if saved != _read_saved(path, node_id):  # A full disk must not prevent a restart.
         saved.write(path)
     security = replace(config.security, directory=str(files.ca.parent))
-    return replace(config, data_directory=str(directory / "data"), security=security)
+    return replace(config, data_directory=str(data_directory), security=security)
 
 
 def join_as_master(addresses: str, token_text: str, node_id: str, directory: Path) -> ClusterConfig:

@@ -6,7 +6,6 @@ If one of these fails, a user's upgrade would too. Change the code, and never th
 from __future__ import annotations
 
 import json
-import tarfile
 from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
@@ -18,11 +17,11 @@ from coordinator.core.machine.machine import supported_version
 from tests.support.access import clusterctl
 from tests.support.app_cluster import start_all
 from tests.support.cluster import Cluster
-from tests.support.frozen.cluster import FROZEN, PHOTO, WRITTEN_AT, shop_cluster
+from tests.support.frozen.cluster import FROZEN, PHOTO, WRITTEN_AT, extract_data, shop_cluster
 from tests.support.servers.scripted_model import ScriptedModel, scripted_model
 from tests.support.waiting import WAIT_S, wait_until
 
-RELEASES = ["16fe07cd"]
+RELEASES = ["0.1.0"]
 
 
 @pytest.fixture
@@ -76,9 +75,7 @@ def check_work_continues(client: ClusterClient, model: ScriptedModel, release: s
 @pytest.mark.parametrize("release", RELEASES[-1:])
 def test_the_last_data_directory_continues(cluster: Cluster, model: ScriptedModel, release: str) -> None:
     """Tasks, threads and schedules go on, and no step or model call is repeated."""
-    with tarfile.open(FROZEN / release / "data.tar.gz") as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.4 added it.
-        archive.extractall(cluster.directory)
+    extract_data(FROZEN / release, cluster.directory)
     start_all(cluster)
     check_work_continues(cluster.client(), model, release)
 

@@ -115,7 +115,7 @@ def test_newer_backup_format_is_reported_as_such() -> None:
     """A file of a later version says so, instead of looking corrupted."""
     content = bytearray(encode_backup(HEADER, some_state()))
     content[7] += 1
-    with pytest.raises(CorruptData, match="version 3 of the format, but 2 is supported; upgrade"):
+    with pytest.raises(CorruptData, match="version 2 of the format, but 1 is supported; upgrade"):
         decode_backup(bytes(content), "file")
 
 
@@ -324,7 +324,7 @@ def test_an_identity_is_never_changed(tmp_path: Path) -> None:
 
 
 def test_master_list_can_change_until_the_first_vote(tmp_path: Path) -> None:
-    """The master list can change until the disk votes; a voter from an older version adopts the configured list."""
+    """The master list can change until the disk votes; a voter without this file adopts the configured list."""
     DiskIdentity(tmp_path).set_masters(["m1", "m2"])
     identity = DiskIdentity(tmp_path)
     identity.set_masters(["m3", "m1", "m2"])

@@ -144,7 +144,7 @@ def test_a_path_can_be_taken_back_from_an_ignored_directory(app: Path, line: str
 @pytest.mark.parametrize("kind", ["full", "masters", "export"])
 def test_backups_and_exports_are_refused_by_their_content(app: Path, kind: str, is_compressed: bool) -> None:
     """Neither a name nor `!` lets one in. The real writers make them, so that a new format is noticed here."""
-    write(app, "state.backup", text="FCFULL is how a backup begins")
+    write(app, "state.backup", text="FCBACK is how a backup begins")
     path = app / "notes.txt"
     if kind == "full":
         with path.open("wb") as file:
