@@ -171,8 +171,6 @@ class Acceptance:
             return None
         if self._codes.find_approval(home, submission) or self._stops_a_turn(home, submission):
             return None
-        if self._control_messages.find(home, submission):
-            return None
         # Under overload most turns get no further, so this builds no more of the task than its queue needs.
         priority = admission.priority_of(submission, model.declared_priority(context.catalog, submission.name))
         task = Task(
@@ -185,8 +183,11 @@ class Acceptance:
         return entry
 
     def _stops_a_turn(self, home: Home, submission: TaskSubmission) -> bool:
-        """Return whether a message interrupts a turn that no earlier message has interrupted."""
+        """Return whether a message stops or interrupts a turn that no earlier message has stopped or interrupted."""
         context = self._context
+        control = self._control_messages.find(home, submission)
+        if control:  # One that stops nothing is still stored, and can be repeated without end.
+            return bool(control.turns_to_stop)
         if home not in self._lines.by_home or not admission.interrupts(submission, context.catalog):
             return False
         now_ms = context.clock.wall_ms()

@@ -127,6 +127,39 @@ def test_only_new_turns_wait_for_admission() -> None:
     assert request_admission(fleet, "bob", "chat", on_busy="ON_BUSY_INTERRUPT"), "it has nothing to interrupt"
 
 
+def test_only_a_stop_that_stops_something_passes_admission() -> None:
+    """The others could be repeated without end. That includes one for a turn that is already stopping."""
+    fleet = Fleet()
+    attach_paced(fleet)
+    fleet.submit("chat", user="ann", thread="busy", message={"text": "hello"})
+    submit_many(fleet, 50)
+    stop: dict[str, Any] = {"message": {"text": "/stop"}, "on_busy": "ON_BUSY_INTERRUPT"}
+    assert request_admission(fleet, "ann", "chat", thread="idle", **stop)
+    assert request_admission(fleet, "ann", "chat", thread="busy", **stop) is None
+    fleet.submit("chat", user="ann", thread="busy", **stop)
+    assert request_admission(fleet, "ann", "chat", thread="busy", **stop)
+
+
+def test_another_user_s_turn_overtakes_a_flood_of_stops() -> None:
+    fleet = Fleet()
+    answers = attach_paced(fleet)
+    submit_many(fleet, UNPACED + 1)
+    tickets = [request_admission(fleet, "mallory", thread="a", message={"text": "/stop"}) for _ in range(4_700)]
+    first, *others = filter(None, tickets)
+    assert len(others) == 4_699
+    turn = request_admission(fleet, "ann")
+    assert turn
+
+    answers.pop()()
+    fleet.settle()
+    assert first.is_admitted
+    fleet.worker.node.dispatcher.pool(POOL).end_admission(first)
+    fleet.settle()
+    assert turn.is_admitted
+    fleet.wait(BURST_WAIT_S + 0.1)
+    assert all(each.refusal for each in others)
+
+
 @pytest.mark.parametrize(
     "offer", [None, {"slots": 0, "is_elastic": True}, {"slots": 2}], ids=["scaled to zero", "starting", "sized"]
 )
