@@ -1,6 +1,6 @@
 """A token only narrows: whatever it can derive is allowed nothing that it is refused itself.
 
-The test compares decisions, and not scopes. A scope that looks narrower can allow more: for a user, naming a class or a
+The test compares decisions, and not scopes. A scope that looks narrower can allow more: for a user, naming a
 `cross_user` task is a grant.
 """
 

@@ -133,10 +133,7 @@ class Caller(NamedTuple):
             self.scope.check_may_schedule("set a deadline of more than a day")
         definition = model.find_definition(catalog, submission.name)
         pipeline = catalog.pipelines.get(submission.name)
-        default = model.declared_priority(catalog, submission.name) or model.DEFAULT_PRIORITY
-        is_raised = 0 < submission.priority < default  # A lower number is more urgent, and 0 is unset.
-        if is_raised and not self.scope.priority_max:
-            raise Forbidden(f"the token may not raise the class of {submission.name}; omit `priority`")
+        check_class_not_raised(submission, catalog, default=model.DEFAULT_PRIORITY)
         stages = [catalog.tasks.get(each.task, definition) for each in pipeline.stages] if pipeline else [definition]
         if self.scope.tasks is None and any(stage.cross_user for stage in stages):
             raise Forbidden(f"task {submission.name} can act for other users; use a token that lists it by name")
@@ -278,6 +275,20 @@ class Callers:
             task_id=grant.task_id,
             user=grant.user,
             generation=grant.generation,
+        )
+
+
+def check_class_not_raised(submission: TaskSubmission, catalog: Catalog, *, default: model.Priority) -> None:
+    """Raise Forbidden if a user's submission asks for a more urgent class than it would get without asking.
+
+    That user would go before all others. A token's `priority_max` makes no exception, because it is only a limit.
+    `default` is the class that the submission gets if its task declares none.
+    """
+    usual = model.declared_priority(catalog, submission.name) or default
+    if 0 < submission.priority < usual:  # A lower number is more urgent, and 0 is unset.
+        raise Forbidden(
+            f"a user's token may not raise the class of {submission.name} above {model.CLASSES[usual].name}; "
+            "omit `priority`, or declare the class on the task"
         )
 
 

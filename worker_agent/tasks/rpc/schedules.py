@@ -22,7 +22,7 @@ from coordinator.common.rpc.fingerprints import request_fingerprint
 from coordinator.common.rpc.masters import new_request_id
 from coordinator.common.runtime.grpc.handlers import Context
 from coordinator.common.tls.interceptor import caller_of
-from coordinator.features.tasks.model import parse_priority
+from coordinator.features.tasks.model import RECURRING_PRIORITY, defines_all, parse_priority
 from coordinator.features.tasks.router import TaskRouter
 from worker_agent.cluster.state.generation import being_erased
 from worker_agent.cluster.state.walks import WalkThrottle
@@ -33,7 +33,7 @@ from worker_agent.tasks.owner.loops import follow_job
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.scheduler import calculate
 from worker_agent.tasks.owner.schedules import names_of, replace_rows
-from worker_agent.tasks.rpc.callers import Callers, check_user_access
+from worker_agent.tasks.rpc.callers import Callers, check_class_not_raised, check_user_access
 
 _NO_ROW = f"{JOURNAL_PREFIX}none"
 
@@ -79,6 +79,10 @@ class ScheduleService(schedule_pb2_grpc.ScheduleServiceServicer):
         check.idempotency_key = ""
         check.schedule = ""
         await self._router.on_behalf_of(lambda: _credential(request.token)).submit(check)
+        is_recurring = not definition.timing.at_unix_ms
+        if is_recurring and scope.user is not None:  # Its runs have a lower default class than that submission.
+            catalog = await self._router.catalog.get(lambda each: defines_all(each, [check]))
+            check_class_not_raised(check, catalog, default=RECURRING_PRIORITY)
         definition.priority_max = parse_priority(scope.priority_max)
         while True:
             ((old, _),) = await self._read(user, name)

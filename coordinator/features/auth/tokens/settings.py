@@ -35,7 +35,7 @@ class SignInSettings:
     tasks: Annotated[tuple[str, ...], NAME] = ()
     """The tasks and pipelines that signed-in users may submit and see. Required."""
     priority_max: Literal["", "P0", "P1", "P2", "P3", "P4", "P5", "P6"] = ""
-    """The most urgent priority class that signed-in users may request. If empty, the limit is each task's own class."""
+    """The most urgent priority class in which signed-in users' tasks run. A user can never raise a task's own class."""
     allow_schedules: bool = False
     """Whether signed-in users may create schedules and delayed tasks. These still run, and cost money, after the user's
     token has expired. Handlers can always create them for a user."""

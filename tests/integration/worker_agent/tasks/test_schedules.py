@@ -166,7 +166,7 @@ def test_the_commands_show_the_last_error_and_pause(cluster: LocalCluster, clien
 
 
 async def test_a_token_stays_within_its_scope(cluster: LocalCluster, client: ClusterClient) -> None:
-    """Its schedules, and those of its tasks, inherit its class limit."""
+    """Its schedules, and those of its tasks, inherit its class limit. That does not let it raise a recurring run."""
     service = client.tokens.create("web")
     client.schedules.create("secret", "broken", user="gus", cron="@yearly")
     token = mint_user_token(service, "gus", tasks=["tick", "plan"], priority_max="P4", allow_schedules=True)
@@ -179,7 +179,7 @@ async def test_a_token_stays_within_its_scope(cluster: LocalCluster, client: Clu
                 assert response.status == status, await response.text()
                 return await response.json()
 
-        for query in ("task=broken", "task=tick&user=ann", "task=tick&priority=P0"):
+        for query in ("task=broken", "task=tick&user=ann", "task=tick&priority=P0", "task=tick&priority=P4"):
             await call(f"PUT /v1/schedules/a?every_s=60&{query}", 403)
         for query in ("every_s=-1", "cron=x", "", "every_s=5&cron=@daily", "at=2030-01-01T00:00"):
             await call(f"PUT /v1/schedules/a?task=tick&{query}", 400)

@@ -64,7 +64,7 @@ def create(session: Session, /, name: str, role: str, ttl: str, **scope: Any) ->
 
     \b
     Examples:
-      clusterctl tokens create website --task chat --priority-max P1
+      clusterctl tokens create website --task chat
       clusterctl tokens create anns-phone --user ann
       clusterctl tokens create monitor --role reader --ttl 12h
     """

@@ -1,15 +1,19 @@
 """Task ids, and what handlers and user tokens learn about other users."""
 
+from contextlib import suppress
 from typing import Any
 
 import pytest
 
+from coordinator.api.v1.catalog_pb2 import Catalog, TaskDefinition
 from coordinator.api.v1.task_pb2 import TaskCredential, TaskInfo, TaskSubmission
 from coordinator.common.model.errors import Forbidden, TaskNotFound, UserSuspended
 from coordinator.common.model.scope import Scope
-from coordinator.features.tasks.model import new_task_id
+from coordinator.features.tasks.model import new_task_id, parse_priority
+from coordinator.features.tasks.settings import TaskSettings
 from tests.support.apps.users import app
 from tests.support.drivers.owner import POOL, Fleet
+from worker_agent.tasks.owner.admission import priority_of
 from worker_agent.tasks.owner.views import publish
 from worker_agent.tasks.rpc.callers import Caller, Callers
 from worker_agent.testing import AppTester
@@ -53,6 +57,26 @@ def test_a_caller_cannot_pose_as_an_owner(fields: dict[str, Any]) -> None:
     """It would skip validation, hold up a schedule, or take another task's place."""
     with pytest.raises(Forbidden):
         Caller("token", "token/web").check_origin(TaskSubmission(**fields))
+
+
+@pytest.mark.parametrize("limit", ["", "P0", "P1", "P3"])
+@pytest.mark.parametrize("declared", ["", "P1", "P4"])
+def test_a_user_token_may_lower_a_class_and_never_raise_it(declared: str, limit: str) -> None:
+    """Whatever its limit, it can have exactly the class that it gets without asking, and those below."""
+    definition = TaskDefinition(name="chat", priority=parse_priority(declared))
+    catalog = Catalog(tasks={"chat": definition})
+    caller = Caller("token", "token/web", Scope("ann", priority_max=limit))
+
+    def class_for(wanted: str) -> int:
+        submission = TaskSubmission(name="chat", user="ann", priority=parse_priority(wanted))
+        caller.restrict(submission, catalog, TaskSettings())
+        return priority_of(submission, definition.priority)
+
+    granted = []
+    for number in range(7):
+        with suppress(Forbidden):
+            granted.append(class_for(f"P{number}"))
+    assert granted == list(range(class_for(""), parse_priority("P6") + 1))
 
 
 async def test_a_suspension_ends_a_call_but_loses_no_webhook(fleet: Fleet) -> None:
