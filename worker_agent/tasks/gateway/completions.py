@@ -180,7 +180,7 @@ class ChatRoutes:
         running = asyncio.ensure_future(work)
         try:
             while not await self._tasks.wait_or_release(running, KEEPALIVE_S):
-                await self._tasks.authorize(request, "StreamTask")
+                await self._tasks.check_token(request, "StreamTask")
                 await keep_alive()
             if not running.done():
                 raise Unreachable("the gateway is stopping, and the turn continues; find it with GET /v1/tasks")

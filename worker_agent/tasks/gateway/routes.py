@@ -25,6 +25,7 @@ from coordinator.common.model.errors import (
     Forbidden,
     InvalidRequest,
     PayloadTooLarge,
+    TooBusy,
     Unauthenticated,
     UnknownTask,
     Unreachable,
@@ -42,12 +43,14 @@ from coordinator.features.tasks.router import TaskRouter, describe_silent
 from coordinator.features.tasks.waits import new_signal, parse_value
 from worker_agent.tasks.gateway import blobs, schema
 from worker_agent.tasks.gateway.openapi import openapi_document
+from worker_agent.tasks.gateway.pacing import WAIT_S_MAX, RequestPacer
 from worker_agent.tasks.gateway.responses import describe_error, encode_event, encode_output, json_response
 
 KEEPALIVE_S = 2.0
 """Interval at which a stream sends a comment, so that proxies keep it open, and checks its token again."""
 EVENT_STREAM = "text/event-stream"
 TRACE_HEADERS = ("traceparent", "tracestate", "baggage")
+TOO_MANY_REQUESTS = "You are sending requests too quickly. Please try again in a few seconds."
 _PARSED_OPTIONS = ("wait_s", "priority", "on_busy")
 
 Query = TypeVar("Query", bound=schema.Query)
@@ -69,6 +72,7 @@ class TaskRoutes:
         self._webhook_paths = webhook_paths
         self._unrestricted_router = router
         self._verifier = verifier
+        self._pacer = RequestPacer()
         self._released: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waits: set[asyncio.Timeout] = set()
 
@@ -213,14 +217,30 @@ class TaskRoutes:
         return await self._stream(request, router, task.id, b": connected\n\n", after)
 
     async def authorize(self, request: web.Request, method: str) -> tuple[Token, TaskRouter]:
-        """Return the caller's token, and a router that has only its authority."""
-        secret = bearer_secret(request)
-        with audited(request, method):
-            token = await self._verifier.authorize(secret, f"/coordinator.v1.TaskService/{method}")
+        """Return the caller's token, and a router that has only its authority. Call it once for each request.
+
+        A user token's request waits here if its user has sent too many. Raises TooBusy if it would wait too long.
+        """
+        token = await self.check_token(request, method)
         # The user tokens of one service share its name, but not its share of the port.
         admit_caller(request, f"{token.name}/{token.scope.user}" if token.scope.user else token.name)
-        credential = task_pb2.TaskCredential(token=secret)
+        if token.scope.user:
+            await self._pace(token.scope.user)
+        credential = task_pb2.TaskCredential(token=bearer_secret(request))
         return token, self._unrestricted_router.on_behalf_of(lambda: credential)
+
+    async def check_token(self, request: web.Request, method: str) -> Token:
+        """Return a request's token if it allows `method`. An open stream repeats this, which is not a new request."""
+        with audited(request, method):
+            return await self._verifier.authorize(bearer_secret(request), f"/coordinator.v1.TaskService/{method}")
+
+    async def _pace(self, user: str) -> None:
+        wait_s = self._pacer.reserve(user, asyncio.get_running_loop().time())
+        if wait_s is None:
+            await asyncio.sleep(WAIT_S_MAX)  # A flood ignores Retry-After, so quick refusals would fill the loop too.
+            raise TooBusy(TOO_MANY_REQUESTS, retry_after_s=WAIT_S_MAX)
+        if wait_s:
+            await asyncio.sleep(wait_s)
 
     async def wait(self, router: TaskRouter, task_id: str, wait_s: float) -> task_pb2.TaskInfo | None:
         """Wait up to `wait_s` for a task to finish, and return it. Return None on timeout or gateway shutdown."""
@@ -264,7 +284,7 @@ class TaskRoutes:
         try:
             try:
                 while not await self.wait_or_release(sender, KEEPALIVE_S):
-                    await self.authorize(request, method)
+                    await self.check_token(request, method)
                     await response.write(b": keepalive\n\n")
                 if sender.done():
                     sender.result()

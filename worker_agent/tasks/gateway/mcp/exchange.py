@@ -48,7 +48,7 @@ from worker_agent.tasks.gateway.bodies import check_values, first_error
 from worker_agent.tasks.gateway.chat.text import describe_question
 from worker_agent.tasks.gateway.mcp import messages
 from worker_agent.tasks.gateway.mcp.messages import TASKS, Json, RpcError, dump
-from worker_agent.tasks.gateway.responses import count_if_unserved, describe_error, encode_event
+from worker_agent.tasks.gateway.responses import count_if_unserved, describe_error, encode_event, error_headers
 from worker_agent.tasks.gateway.routes import TaskRoutes, submitting, trace_context
 from worker_agent.tasks.gateway.threads import read_limited
 
@@ -101,9 +101,12 @@ class Exchange:
         except (ConnectionError, Forbidden):
             raise
         except Exception as error:
-            if isinstance(error, CoordinatorError):
-                count_if_unserved(self._request, describe_error(error)[0], started_s)
             problem = _rpc_error(error)
+            if isinstance(error, CoordinatorError):
+                status, _ = describe_error(error)
+                count_if_unserved(self._request, status, started_s)
+                if status == 429:  # Clients and proxies back off by the status, and not by the body.
+                    return web.json_response(self._error(problem), status=429, headers=error_headers(error, 429))
             status = problem.status if self._id is not None else max(problem.status, 400)
             return web.json_response(self._error(problem), status=status)
 
