@@ -25,7 +25,14 @@ from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.thread_pb2 import ThreadEvent, ThreadRange, ThreadRewind
 from coordinator.apps.schedules.model import Schedule
 from coordinator.apps.threads.calls import File
-from coordinator.apps.threads.model import PAGE_EVENTS_MAX, View, message_to_repeat, new_rewind, turn_submission
+from coordinator.apps.threads.model import (
+    PAGE_EVENTS_MAX,
+    View,
+    message_to_repeat,
+    new_rewind,
+    turn_arguments,
+    turn_submission,
+)
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import (
     InvalidRequest,
@@ -400,7 +407,9 @@ class AppTester:
         cluster.offer()
         catalog = cluster.owner.context.catalog
         rewind = new_rewind(replaces) if replaces else None
-        submission = turn_submission(catalog, task_name(name), user, thread, message, arguments, rewind=rewind)
+        task = task_name(name)
+        encoded = turn_arguments(catalog, task, message, arguments)
+        submission = turn_submission(task, message, user=user, thread=thread, arguments=encoded, rewind=rewind)
         task_id = cluster.submit(submission)
         await cluster.settle()
         return task_id

@@ -157,9 +157,13 @@ class ThreadCalls:
         rewind: ThreadRewind | None,
     ) -> task_pb2.SubmitOutcome:
         catalog = await self.router.catalog.get(lambda each: task in each.tasks)
-        submission = model.turn_submission(catalog, task, self.user, thread, message, arguments, rewind=rewind)
-        blobs = self.router.blobs(self.user)
-        submission.arguments = await transfer.store_value(blobs, submission.arguments, PAYLOAD_INLINE_BYTES_MAX)
+        model.check_thread_id(thread)  # Before an upload, not after it.
+        encoded = model.turn_arguments(catalog, task, message, arguments)
+        # Large arguments never enter the submission, because protobuf keeps the memory of a field that is replaced.
+        encoded = await transfer.store_value(self.router.blobs(self.user), encoded, PAYLOAD_INLINE_BYTES_MAX)
+        submission = model.turn_submission(
+            task, message, user=self.user, thread=thread, arguments=encoded, rewind=rewind
+        )
         submission.MergeFrom(options or task_pb2.TaskSubmission())
         submission.is_interactive = True
         if self._retries_when_busy:

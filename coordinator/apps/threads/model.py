@@ -228,17 +228,8 @@ def message_arguments(parameters: Container[str], text: str) -> dict[str, Any]:
     return {name: value for name, value in given.items() if name in parameters}
 
 
-def turn_submission(
-    catalog: Catalog,
-    task: str,
-    user: str,
-    thread: str,
-    message: ThreadEvent,
-    arguments: Mapping[str, Any] | None,
-    *,
-    rewind: ThreadRewind | None = None,
-) -> TaskSubmission:
-    """Return the submission that posts a message, after any `rewind`. A message with an id is posted only once.
+def turn_arguments(catalog: Catalog, task: str, message: ThreadEvent, arguments: Mapping[str, Any] | None) -> str:
+    """Return the arguments of a message's turn as JSON.
 
     Raises:
         InvalidRequest: The task is unknown or takes no message, or the message is invalid.
@@ -248,15 +239,24 @@ def turn_submission(
     if not (given := message_arguments(parameters, message.text)):
         raise InvalidRequest(f"task {task!r} takes no message; give it a parameter `message: str`")
     try:
-        text = arguments_to_json({**(arguments or {}), **given})
+        return arguments_to_json({**(arguments or {}), **given})
     except ValueError as error:
         raise InvalidArguments(f"cannot encode the arguments of {task!r} as JSON: {error}") from None
+
+
+def turn_submission(
+    task: str, message: ThreadEvent, *, user: str, thread: str, arguments: str, rewind: ThreadRewind | None = None
+) -> TaskSubmission:
+    """Return the submission that posts a message, after any `rewind`. A message with an id is posted only once.
+
+    `arguments` is the result of `turn_arguments`, or a reference to it. Raises InvalidRequest for an invalid thread id.
+    """
     return TaskSubmission(
         name=task,
         user=user,
         thread=check_thread_id(thread),
         message=message,
-        arguments=text,
+        arguments=arguments,
         idempotency_key=_rewinding_key(message, rewind) if rewind and message.id else message.id,
         rewind=rewind,
     )

@@ -7,6 +7,7 @@ import json
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
 from functools import partial
+from typing import NamedTuple
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
@@ -38,6 +39,7 @@ from worker_agent.tasks.gateway.chat.request import InvalidParameter, make_turn,
 from worker_agent.tasks.gateway.chat.retries import has_own_key, turn_key
 from worker_agent.tasks.gateway.chat.text import Reasoning, ReplyText
 from worker_agent.tasks.gateway.responses import count_if_unserved, error_headers, json_response
+from worker_agent.tasks.gateway.room import return_room
 from worker_agent.tasks.gateway.routes import EVENT_STREAM, KEEPALIVE_S, TaskRoutes, audited, trace_context
 from worker_agent.tasks.gateway.threads import BODY_BYTES_MAX, PARSED_HERE_BYTES, parse_file, read_limited
 
@@ -49,6 +51,18 @@ REPLY_BYTES_MAX = 4 << 20
 """The largest chat reply. It is limited because a reply is buffered and encoded on the worker's event loop."""
 _SHOWN = ('"', '{"reasoning":')
 """How the JSON of an emitted value starts if it becomes part of the reply."""
+
+
+class _StartedTurn(NamedTuple):
+    """What the reply needs of a request. It omits the messages, which would stay in memory for the whole turn."""
+
+    task_id: str
+    model: str
+    ignored: list[str]
+    shown_outputs: int
+    has_thread: bool
+    is_streamed: bool
+    include_usage: bool
 
 
 class ChatRoutes:
@@ -85,55 +99,25 @@ class ChatRoutes:
                     f"token {token.name!r} has no user; use one from `clusterctl tokens create NAME --user USER` "
                     "or from POST /v1/tokens"
                 )
-        body = await read_limited(request, BODY_BYTES_MAX)
-        is_large = len(body) > PARSED_HERE_BYTES
-        chat = await asyncio.to_thread(parse_request, body) if is_large else parse_request(body)
-        definition = await _find_model(router, token.scope, chat.model)
-        thread = None if definition.traits.ignores_thread_header else request.headers.get("X-Thread-Id")
-        make = partial(make_turn, chat, definition, has_thread=thread is not None)
-        turn = await asyncio.to_thread(make) if is_large else make()
-        key = turn_key(request.headers, turn.digest)
-        submission = task_pb2.TaskSubmission(
-            name=chat.model, user=user, is_interactive=True, trace_context=trace_context(request)
-        )
-        if thread is not None:
-            check_thread_id(thread)
-        continued = await answer_question(router, chat, definition, user=user, thread=thread or "")
-        if continued:
-            task_id = continued.id
-        elif thread is None:
-            submission.idempotency_key = key
-            submission.arguments = await store_value(router.blobs(user), turn.arguments, PAYLOAD_INLINE_BYTES_MAX)
-            outcome = await router.submit(submission)
-            task_id = outcome.id
-        else:
-            files = [await parse_file(*each) for each in turn.files]
-            arguments = json.loads(turn.arguments)
-            calls = ThreadCalls(router, user)
-            outcome = await calls.post(
-                chat.model, thread, turn.text, files, message_id=key, arguments=arguments, options=submission
-            )
-            if is_bare_answer(turn.text):  # This client has no buttons, so it gets the question and its number again.
-                continued = await find_still_asking(calls, thread, outcome.thread_position)
-            task_id = continued.id if continued else outcome.id
+        turn = await _start_turn(request, router, scope=token.scope, user=user)
+        await return_room(request)
         # The Python client also obeys X-Should-Retry when a body is cut off.
-        headers = {"X-Request-Id": task_id, "X-Should-Retry": "false", "X-Accel-Buffering": "no"}
+        headers = {"X-Request-Id": turn.task_id, "X-Should-Retry": "false", "X-Accel-Buffering": "no"}
         if turn.ignored:
             headers["X-Ignored-Parameters"] = ", ".join(turn.ignored)
         response = web.StreamResponse(headers=headers)
-        reply = _Reply(router, task_id, model=chat.model, created=self._clock.wall_ms() // 1000, response=response)
-        if continued:
-            reply.shown_outputs = continued.outputs
-        if not chat.stream:
+        reply = _Reply(router, turn.task_id, model=turn.model, created=self._clock.wall_ms() // 1000, response=response)
+        reply.shown_outputs = turn.shown_outputs
+        if not turn.is_streamed:
             await self._respond(request, reply)
             return response
         try:
-            await self._stream(request, reply, bool(chat.stream_options and chat.stream_options.include_usage))
+            await self._stream(request, reply, turn.include_usage)
         except (asyncio.CancelledError, ConnectionError):
             # A chat client's Stop only closes the connection. With a thread or a key, it can come back for the reply.
-            if thread is None and not has_own_key(request.headers):
+            if not turn.has_thread and not has_own_key(request.headers):
                 # After a failed write, the server is about to cancel this handler too.
-                await shield(_cancel_unread(router, task_id))
+                await shield(_cancel_unread(router, turn.task_id))
             raise
         return response
 
@@ -320,6 +304,51 @@ class _Reply:
     def _chunk(self, choices: list[object], **fields: object) -> bytes:
         head = {"id": self._task_id, "object": "chat.completion.chunk", "created": self._created, "model": self._model}
         return _event({**head, "choices": choices, **fields})
+
+
+async def _start_turn(request: web.Request, router: TaskRouter, *, scope: Scope, user: str) -> _StartedTurn:
+    """Read a request, and submit its turn or answer the question of an earlier one."""
+    body = await read_limited(request, BODY_BYTES_MAX)
+    is_large = len(body) > PARSED_HERE_BYTES
+    chat = await asyncio.to_thread(parse_request, body) if is_large else parse_request(body)
+    del body
+    definition = await _find_model(router, scope, chat.model)
+    thread = None if definition.traits.ignores_thread_header else request.headers.get("X-Thread-Id")
+    make = partial(make_turn, chat, definition, has_thread=thread is not None)
+    turn = await asyncio.to_thread(make) if is_large else make()
+    key = turn_key(request.headers, turn.digest)
+    submission = task_pb2.TaskSubmission(
+        name=chat.model, user=user, is_interactive=True, trace_context=trace_context(request)
+    )
+    if thread is not None:
+        check_thread_id(thread)
+    continued = await answer_question(router, chat, definition, user=user, thread=thread or "")
+    if continued:
+        task_id = continued.id
+    elif thread is None:
+        submission.idempotency_key = key
+        submission.arguments = await store_value(router.blobs(user), turn.arguments, PAYLOAD_INLINE_BYTES_MAX)
+        outcome = await router.submit(submission)
+        task_id = outcome.id
+    else:
+        files = [await parse_file(*each) for each in turn.files]
+        arguments = json.loads(turn.arguments)
+        calls = ThreadCalls(router, user)
+        outcome = await calls.post(
+            chat.model, thread, turn.text, files, message_id=key, arguments=arguments, options=submission
+        )
+        if is_bare_answer(turn.text):  # This client has no buttons, so it gets the question and its number again.
+            continued = await find_still_asking(calls, thread, outcome.thread_position)
+        task_id = continued.id if continued else outcome.id
+    return _StartedTurn(
+        task_id=task_id,
+        model=chat.model,
+        ignored=turn.ignored,
+        shown_outputs=continued.outputs if continued else 0,
+        has_thread=thread is not None,
+        is_streamed=bool(chat.stream),
+        include_usage=bool(chat.stream_options and chat.stream_options.include_usage),
+    )
 
 
 def list_models(catalog: Catalog, scope: Scope) -> list[str]:

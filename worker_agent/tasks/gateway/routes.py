@@ -45,6 +45,7 @@ from worker_agent.tasks.gateway import blobs, schema
 from worker_agent.tasks.gateway.openapi import openapi_document
 from worker_agent.tasks.gateway.pacing import WAIT_S_MAX, RequestPacer
 from worker_agent.tasks.gateway.responses import describe_error, encode_event, encode_output, json_response
+from worker_agent.tasks.gateway.room import TOKEN_USER, return_room, take_room
 
 KEEPALIVE_S = 2.0
 """Interval at which a stream sends a comment, so that proxies keep it open, and checks its token again."""
@@ -151,7 +152,9 @@ class TaskRoutes:
             submission = _parse_submission(request, query)
             submission.is_interactive = is_streamed or query.wait_s > 0
             submission.arguments = await blobs.read_arguments(request, router.blobs(query.user))
+            await take_room(request, submission.ByteSize())
             outcome = await router.submit(submission)
+        await return_room(request)
         accepted = schema.Accepted(outcome.id, outcome.is_duplicate)
         if is_streamed:
             return await self._stream(request, router, outcome.id, encode_event("accepted", schema.encode(accepted)))
@@ -225,6 +228,7 @@ class TaskRoutes:
         # The user tokens of one service share its name, but not its share of the port.
         admit_caller(request, f"{token.name}/{token.scope.user}" if token.scope.user else token.name)
         if token.scope.user:
+            request[TOKEN_USER] = token.scope.user
             await self._pace(token.scope.user)
         credential = task_pb2.TaskCredential(token=bearer_secret(request))
         return token, self._unrestricted_router.on_behalf_of(lambda: credential)

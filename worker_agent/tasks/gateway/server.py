@@ -36,6 +36,7 @@ from worker_agent.tasks.gateway.front_ends.routes import FrontEndRoutes
 from worker_agent.tasks.gateway.mcp.routes import McpRoutes
 from worker_agent.tasks.gateway.named_blobs import BlobRoutes
 from worker_agent.tasks.gateway.responses import UNSERVED, json_response, report_errors
+from worker_agent.tasks.gateway.room import provide_room
 from worker_agent.tasks.gateway.routes import TaskRoutes
 from worker_agent.tasks.gateway.schedules import ScheduleRoutes
 from worker_agent.tasks.gateway.secrets import secret_routes
@@ -77,6 +78,7 @@ class Gateway:
         # Bodies are streamed, so this limits only what is buffered.
         application = web.Application(middlewares=[report_errors], client_max_size=PAYLOAD_INLINE_BYTES_MAX)
         application[UNSERVED] = unserved
+        provide_room(application)
         application.add_routes([web.get("/health", self._handle_health), *self._routes.table()])
         application.add_routes(ScheduleRoutes(self._routes, cluster.schedules).table())
         application.add_routes(BlobRoutes(self._routes).table())

@@ -27,6 +27,7 @@ from coordinator.features.tasks.waits import SIGNAL_BYTES_MAX, parse_value
 from worker_agent.tasks.gateway import blobs, schema
 from worker_agent.tasks.gateway.bodies import check_values, first_error
 from worker_agent.tasks.gateway.responses import json_response
+from worker_agent.tasks.gateway.room import take_room
 from worker_agent.tasks.gateway.routes import (
     TaskRoutes,
     audited,
@@ -208,7 +209,7 @@ class ThreadRoutes:
 
 
 async def read_limited(request: web.Request, bytes_max: int) -> bytes:
-    """Return a request's body. Raises PayloadTooLarge, InvalidRequest or Overloaded."""
+    """Return a request's body once there is room for it. Raises PayloadTooLarge, InvalidRequest or Overloaded."""
     body = bytearray()
     async with aclosing(blobs.read_body(request)) as parts:
         async for part in parts:
@@ -218,6 +219,7 @@ async def read_limited(request: web.Request, bytes_max: int) -> bytes:
             if size_bytes > bytes_max:
                 raise PayloadTooLarge(f"the request body exceeds {bytes_max} bytes; send less")
             hold_body(request, size_bytes)
+    await take_room(request, len(body))
     return bytes(body)
 
 

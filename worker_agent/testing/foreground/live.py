@@ -11,7 +11,7 @@ from typing import Any, cast
 
 from coordinator.api.v1.task_pb2 import TaskSubmission, WakeCondition
 from coordinator.api.v1.thread_pb2 import ThreadEvent
-from coordinator.apps.threads.model import turn_submission
+from coordinator.apps.threads.model import turn_arguments, turn_submission
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.features.tasks.cli.conversation import ReplyPrinter
 from coordinator.features.tasks.cli.run import Job
@@ -43,8 +43,10 @@ class _Cluster(MemoryCluster):
         if self.message:
             self.offer()
             catalog, message = self.owner.context.catalog, ThreadEvent(text=self.message)
-            arguments = json.loads(submission.arguments)
-            submission = turn_submission(catalog, submission.name, submission.user, "main", message, arguments)
+            arguments = turn_arguments(catalog, submission.name, message, json.loads(submission.arguments))
+            submission = turn_submission(
+                submission.name, message, user=submission.user, thread="main", arguments=arguments
+            )
         return super().submit(submission)
 
     @cached_property
