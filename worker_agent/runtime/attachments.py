@@ -15,10 +15,8 @@ from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refus
 from coordinator.features.blobs.reference import parse_reference
 from coordinator.features.blobs.transfer import download_value, load_value, upload
 from worker_agent.common.conversation.history import (
-    CONVERTING_VERSION,
     EMPTY,
     TEXT_FILE_CHARS_MAX,
-    VIEW_VERSION,
     Turn,
     files_start,
     is_text_file,
@@ -27,7 +25,7 @@ from worker_agent.common.conversation.history import (
 )
 from worker_agent.common.protocol.requests import Runtime
 from worker_agent.runtime.history import ThreadHistory
-from worker_agent.runtime.llm.conversion import IMAGE_TYPES, Conversions, Outcome, decode_unicode
+from worker_agent.runtime.llm.conversion import Conversions, Outcome, decode_unicode
 from worker_agent.runtime.llm.documents import PDF_TYPE, WORD_TYPE, DocumentTexts
 from worker_agent.runtime.llm.messages import shortened
 from worker_agent.runtime.replay.calls import Replay
@@ -91,9 +89,7 @@ class ChatMessages:
                 message = text_message(event)
                 if event.attachments and not event.is_notice:
                     has_content = event.position in with_content
-                    message["content"] = await self._parts(
-                        event, has_content=has_content, pdf_as_text=pdf_as_text, version=history.version
-                    )
+                    message["content"] = await self._parts(event, has_content=has_content, pdf_as_text=pdf_as_text)
                 messages.append(message if text_tokens_max is None else shortened(message, text_tokens_max))
             if turn.note:
                 messages.append({"role": "user", "content": turn.note})
@@ -107,30 +103,17 @@ class ChatMessages:
             raise InvalidRequest(f"the attachment is not stored; fetch {attachment.url[:200]!r} yourself")
         return await download_value(TaskBlobs(self._runtime), reference)
 
-    async def recorded_version(self) -> int:
-        """Return the version of the conversion rules (`VIEW_VERSION`) for attachments that are read outside a history.
-
-        It is recorded in the journal, so that an upgrade does not change it for this task.
-        """
-        label = "view of files"
-        version: int | None = await self._replay.recall(label)
-        if version is None:
-            # The versions that converted nothing did not record this either.
-            version = CONVERTING_VERSION - 1 if self._replay.order.is_replaying else VIEW_VERSION
-            self._replay.remember(label, version)
-        return version
-
-    async def content_part(self, attachment: AnyAttachment, *, pdf_as_text: bool, version: int) -> Json:
+    async def content_part(self, attachment: AnyAttachment, *, pdf_as_text: bool) -> Json:
         """Convert an attachment to a content part of a chat message: an image, a PDF file, text, or only its name.
 
-        This implements `Thread.content_part`. `version` is the `VIEW_VERSION` whose conversion rules apply.
+        This implements `Thread.content_part`.
         """
         kind = attachment.media_type.lower()
         if attachment.url:
             return _image_part(attachment.url) if kind.startswith("image/") else name_part(attachment)
         is_document = kind in (PDF_TYPE, WORD_TYPE)
         if not (is_document or is_text_file(kind) or kind.startswith("image/") or kind in _UNCERTAIN_TYPES):
-            return name_part(attachment) if version < CONVERTING_VERSION else _text_part(attachment, UNREADABLE)
+            return _text_part(attachment, UNREADABLE)
         try:
             content = await self.download(attachment)
         except Refused as error:  # It is one of the user's blobs, which they may delete.
@@ -145,8 +128,6 @@ class ChatMessages:
             return {"type": "file", "file": file}
         if is_document:
             return _text_part(attachment, await self._recorded_text(attachment, content))
-        if version < CONVERTING_VERSION:
-            return _unconverted_part(attachment, content)
         return await self._converted_part(attachment, content)
 
     async def _converted_part(self, attachment: AnyAttachment, content: bytes) -> Json:
@@ -200,11 +181,11 @@ class ChatMessages:
         extract = partial(self._resources.get(DocumentTexts).text_of, content, attachment.media_type.lower())
         return await self._replay.read("the text of a document", extract, attachment.reference) or ""
 
-    async def _parts(self, event: ThreadEvent, *, has_content: bool, pdf_as_text: bool, version: int) -> list[Json]:
+    async def _parts(self, event: ThreadEvent, *, has_content: bool, pdf_as_text: bool) -> list[Json]:
         parts: list[Json] = [{"type": "text", "text": event.text}] if event.text.strip() else []
         for attachment in event.attachments:
             if has_content:
-                parts.append(await self.content_part(attachment, pdf_as_text=pdf_as_text, version=version))
+                parts.append(await self.content_part(attachment, pdf_as_text=pdf_as_text))
             else:
                 parts.append(name_part(attachment))
         return parts
@@ -262,16 +243,6 @@ def positions_with_content(history: ThreadHistory) -> set[int]:
 def file_label(attachment: AnyAttachment) -> str:
     """Return the label "[Attached file NAME (TYPE)]", with which every text part for an attachment begins."""
     return f"[Attached file {attachment.filename or attachment.url or 'without a name'} ({attachment.media_type})]"
-
-
-def _unconverted_part(attachment: AnyAttachment, content: bytes) -> Json:
-    """Return an attachment's content part without converting it, for turns that began before `CONVERTING_VERSION`."""
-    kind = attachment.media_type.lower()
-    if kind in IMAGE_TYPES:
-        return _image_part(_data_url(kind, content))
-    if is_text_file(kind):
-        return _text_part(attachment, _within_limit(content.decode(errors="replace")))
-    return name_part(attachment)
 
 
 def _within_limit(text: str) -> str:

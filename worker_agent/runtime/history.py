@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -41,9 +41,9 @@ class Snapshot(NamedTuple):
     """The ids of the turns that have not started."""
     open_positions: list[int]
     """The positions of the turns that have not ended."""
-    version: int = 1
+    version: int
     """The VIEW_VERSION of the code that made the read."""
-    unchecked_turns: Sequence[str] = ()
+    unchecked_turns: list[str]
     """The ids of the turns whose messages have not passed their guard yet."""
 
     @property
@@ -52,8 +52,8 @@ class Snapshot(NamedTuple):
         return [*self.waiting_turns, *self.unchecked_turns]
 
     def to_json(self) -> str:
-        """Encode the snapshot for the journal. An empty `unchecked_turns` is omitted, so older versions can read it."""
-        return json.dumps(self if self.unchecked_turns else self[:-1])
+        """Encode the snapshot for the journal."""
+        return json.dumps(self)
 
 
 @dataclass
@@ -73,7 +73,6 @@ class ThreadHistory:
     last_reset: int = 0
     open_positions: Collection[int] = ()
     """The positions in the thread of the turns that have not ended."""
-    version: int = VIEW_VERSION
     latest_position: int = 0
     """The position of the turn before that of the reading task, or 0.
 
@@ -147,8 +146,6 @@ class ThreadReading:
 
         recorded = await self._replay.read(f"thread {self._thread}", fetch, question)
         self.snapshot = Snapshot(*json.loads(recorded or ""))
-        if self.snapshot.version < 2 and self._view == "visible":
-            self._view = "all"
         if not self.snapshot.length:  # There was no such thread.
             self.has_more = False
         elif is_replayed:
@@ -216,12 +213,11 @@ async def read_history(
         last_rewind=snapshot.last_rewind,
         last_reset=snapshot.last_reset,
         open_positions=snapshot.open_positions,
-        version=snapshot.version,
     )
     while True:
-        history.turns = turns_of(reading.events, own_turns, snapshot.left_out, version=snapshot.version)
+        history.turns = turns_of(reading.events, own_turns, snapshot.left_out)
         latest = latest_turn(history.turns)
-        if snapshot.version >= 2 and latest < len(history.turns):
+        if latest < len(history.turns):
             history.latest_position = history.turns[latest].position
         first = _first_kept(history)
         if not reading.has_more:

@@ -59,8 +59,7 @@ async def summarize_thread(
     while reading.has_more:
         await reading.read_more()
 
-    version = reading.snapshot.version
-    turns = turns_of(reading.events, own_turns=(), left_out=reading.snapshot.left_out, version=version)
+    turns = turns_of(reading.events, own_turns=(), left_out=reading.snapshot.left_out)
     summary = reading.summary.text
     if text_tokens(summary) + sum(each.tokens for each in turns) <= tokens_max:
         return
@@ -68,7 +67,7 @@ async def summarize_thread(
     count = count_to_summarize([each.tokens for each in finished], tokens_max)
     latest = latest_turn(finished)
     # The next message is probably about the latest turn, unless half a history of reminders has followed it.
-    if version >= 2 and sum(each.tokens for each in finished[latest + 1 :]) <= tokens_max // 2:
+    if sum(each.tokens for each in finished[latest + 1 :]) <= tokens_max // 2:
         count = min(count, latest)
 
     # After one refused prompt, `tokens_max` can be very low. The summary of years must not shrink to match it.

@@ -19,7 +19,7 @@ from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge
 from coordinator.common.model.invisible import reveal, reveal_in_json
 from coordinator.common.model.logs import check_count
 from coordinator.features.blobs.transfer import upload
-from worker_agent.common.conversation.history import ARGUMENTS_LEFT_OUT, TextMessage, unasked_messages
+from worker_agent.common.conversation.history import ARGUMENTS_LEFT_OUT
 from worker_agent.common.protocol.requests import (
     Invocation,
     JournalEntry,
@@ -312,7 +312,6 @@ class Thread:
         self._is_own = thread_id == self._invocation.thread
         self._meter = threads._meter
         self._messages = ChatMessages(self._runtime, self._replay, self._meter.resources)
-        self._has_given_input = False
         self._last_prompt: dict[str, Any] | None = None
         """The last message in the user's role that `history` has returned."""
         self._asked_tokens_max = math.inf
@@ -422,8 +421,7 @@ class Thread:
             attachment: One of an event's `attachments`.
             pdf_as_text: Give the text of a PDF in place of the document.
         """
-        version = await self._messages.recorded_version()
-        return await self._messages.content_part(attachment, pdf_as_text=pdf_as_text, version=version)
+        return await self._messages.content_part(attachment, pdf_as_text=pdf_as_text)
 
     async def say(
         self, text: str, files: Sequence[File] = (), *, is_notice: bool = False, is_markdown: bool = False
@@ -573,27 +571,23 @@ class Thread:
             self._asked_tokens_max = tokens_max
             self._meter.event_for_next_call = long_history_entry(tokens_max=tokens_max)
 
-    async def _input(self, *, takes_documents: bool) -> tuple[builtins.list[TextMessage], builtins.list[Any]]:
-        """See `Adapter.thread_input`."""
+    async def _turn_files(self, *, takes_documents: bool) -> builtins.list[Any]:
+        """See `Adapter.thread_files`."""
         own_turns = self._own_turns()
         own_position = self._invocation.thread_position
         reading = ThreadReading(self._replay, self.id, "history")
         await reading.begin(["input", own_turns], limit=model.PAGE_EVENTS_DEFAULT)
         while reading.has_more and reading.events[0].position >= own_position:
             await reading.read_more(model.PAGE_EVENTS_DEFAULT)
-        has_unasked = reading.snapshot.version < 2 and not self._has_given_input
-        said = unasked_messages(reading.events, own_position) if has_unasked else []
-        self._has_given_input = True
 
         async def part(file: Attachment) -> Mapping[str, Any]:
             # A framework would pass a URL on to the provider. See runtime/llm/chat/references.py.
             if file.url:
                 return name_part(file)
-            version = reading.snapshot.version
-            return await self._messages.content_part(file, pdf_as_text=not takes_documents, version=version)
+            return await self._messages.content_part(file, pdf_as_text=not takes_documents)
 
         files = [file for each in reading.events if each.turn in own_turns for file in each.attachments]
-        return said, [await part(each) for each in files]
+        return [await part(each) for each in files]
 
 
 class BlockingThread(BlockingView[Thread]):

@@ -153,7 +153,7 @@ async def send(ctx: Context, text: str, files: Sequence[File] = (), *, is_markdo
     await ctx.commit()  # A conflict after the message would be too late.
     last = await ctx.state.get("thread", "main")
     linked = [each.id for each in await linked_threads(ctx)]
-    if last not in linked and await ctx.patched("skip a deleted chat"):
+    if last not in linked:
         is_deleted = not await ctx.threads.get(last).events(limit=1)
         if is_deleted:  # A message would bring it back.
             last = (await reachable_threads(ctx))[-1].id

@@ -21,8 +21,7 @@ async def save(ctx: Context, thread: Thread) -> str:
             paths = await thread.save_attachments(workspace)
     except WorkspaceTooLarge:
         return "[The attached files are not in your workspace, because it is full.]"
-    if await ctx.patched("list attachments"):
-        await ctx.transaction("list attachments", _add_to_lists, ctx, thread.id, paths)
+    await ctx.transaction("list attachments", _add_to_lists, ctx, thread.id, paths)
     await agenda.add(ctx, "tidy_workspace", "attachments")
     return f"[Saved in your workspace: {', '.join(paths)}]" if paths else ""
 
@@ -37,8 +36,7 @@ async def _add_to_lists(ctx: Context, thread_id: str, paths: list[str]) -> None:
 
 async def remove_deleted(ctx: Context) -> None:
     """Remove the files of deleted chats. Call it before a model can look into the workspace."""
-    if await ctx.patched("remove deleted attachments"):
-        await ctx.transaction("remove deleted attachments", _remove_deleted, ctx)
+    await ctx.transaction("remove deleted attachments", _remove_deleted, ctx)
 
 
 async def _remove_deleted(ctx: Context) -> None:

@@ -88,7 +88,7 @@ async def schedule_job(
     instructions = one_line(instructions)
     line = describe("Job", instructions, at=at, cron=cron)
     shown = line
-    if at and await ctx.patched("ask without UTC") and not (await agenda.read_clock(ctx)).timezone:
+    if at and not (await agenda.read_clock(ctx)).timezone:
         shown = f"Job ({describe_delay(at - await ctx.now())}): {instructions}"  # UTC would mean nothing to the user.
     # The job takes its text for the user's words. Without this question, one hostile mail could give orders for ever.
     if not await spending.is_approved(ctx, "job", f"Shall I do this by myself?\n{shown}"):

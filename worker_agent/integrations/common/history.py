@@ -16,8 +16,7 @@ have "state", a dictionary of values that later turns start from.
 
 In a thread, the first entry also has the turn's "position", and as "base" the whole state at its start. So a turn reads
 only the end of the log, back to the oldest turn that the thread's history has (window.py).
-The turns that the log lacks come from the transcript. That stops at a "clear", and at a turn without "view": an
-earlier version wrote that one, together with the unasked messages before it.
+The turns that the log lacks come from the transcript. That stops at a "clear".
 """
 
 from __future__ import annotations
@@ -32,7 +31,6 @@ from weakref import WeakKeyDictionary
 
 from coordinator.common.model.logs import POSITION_MAX
 from worker_agent.common.conversation.history import OUTCOME_UNKNOWN as OUTCOME_UNKNOWN
-from worker_agent.common.conversation.history import VIEW_VERSION
 from worker_agent.errors import PermanentError
 from worker_agent.integrations.common.window import ThreadWindow
 from worker_agent.runtime.llm.dialect import Dialect
@@ -138,8 +136,6 @@ class _LogReader:
         if run:
             self.drop_unanswered(run)
             self._position = entry.get("position", self._position)
-            if "view" not in entry and "position" in entry:
-                self.since = self._position
             self.turns[turn_id] = TurnLog(self._log, position=self._position)
             self._turn_ids_by_run[run] = turn_id
             self.state = dict(entry.get("base", self.state))
@@ -341,7 +337,6 @@ class TurnLog:
             entry["run"] = self.log.next_run(begins=True)
             if self.log.is_in_thread:
                 entry["position"] = self.log.adapter.turn_position
-                entry["view"] = VIEW_VERSION
                 if self.base is not None:
                     entry["base"] = self.base
         self.id = await self.log.write("save messages", self.id or self.prompt_digest, lambda: entry)

@@ -23,13 +23,10 @@ class ToolCallTracker:
     open: dict[str, bool] = field(default_factory=dict)
     """The calls without a stored result, and whether each has raised. A framework may turn an exception into a
     result."""
-    stored_early: set[str] = field(default_factory=set)
-    """The ids of the calls whose results were stored through `early_entries`, and must not be stored again."""
 
     async def add_message(self, calls: Sequence[ToolCall]) -> None:
         """Store the text emitted so far, with these tool calls, as one assistant message."""
         await self.adapter.show("show message", [each.id for each in calls], [message_entry(calls)])
-        self.stored_early -= {each.id for each in calls}
         self.open |= {each.id: False for each in calls}
 
     def fail(self, call_id: str) -> None:
@@ -39,14 +36,14 @@ class ToolCallTracker:
 
     def held_by(self, call_id: str, *, is_sequential: bool) -> list[str]:
         """Return a call's id, and then those of the calls that cannot begin before it has ended."""
-        waiting = [each for each, has_raised in self.open.items() if not has_raised and each not in self.stored_early]
+        waiting = [each for each, has_raised in self.open.items() if not has_raised]
         return waiting[waiting.index(call_id) :] if is_sequential and call_id in waiting else [call_id]
 
     def entries(self, results: Mapping[str, Any]) -> Events:
         """Return the thread events for those of `results`, by call id, that are not stored yet."""
         events = []
         for call_id, has_raised in self.open.items():
-            if call_id not in results or call_id in self.stored_early:
+            if call_id not in results:
                 continue
             if has_raised or results[call_id] is FAILED:  # An exception's text is for the model, not the user.
                 events.append(result_entry(call_id, TOOL_FAILED, is_error=True))
@@ -55,12 +52,9 @@ class ToolCallTracker:
         return events
 
     def early_entries(self, results: Mapping[str, Any]) -> Events:
-        """Return the result events of a tool that is not a step, to be stored at once in case the turn is stopped.
-
-        The calls stay open, because the journals of earlier versions have the step of `add_results` for them.
-        """
+        """Return the result events of a tool that is not a step, to be stored at once in case the turn is stopped."""
         entries = self.entries(results)
-        self.stored_early.update(results)
+        self.close(results)
         return entries
 
     async def add_results(self, results: Mapping[str, Any]) -> None:

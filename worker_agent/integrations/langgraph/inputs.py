@@ -19,16 +19,15 @@ NO_TURN = 0
 
 
 async def with_thread_input(adapter: Adapter, input: Any) -> Any:
-    """Add the thread's unprompted messages and attachments to an input that ends with a user's message."""
+    """Add the turn's attachments to an input that ends with a user's message."""
     messages = _messages_of(input)
     if not messages or messages[-1].type != "human":
         return input
     *earlier, last = messages
-    said, files = await adapter.thread_input(takes_documents=True)
-    if not said and not files:
+    files = await adapter.thread_files(takes_documents=True)
+    if not files:
         return input
-    unasked = [HumanMessage(each.text) if each.role == "user" else AIMessage(each.text) for each in said]
-    return input | {"messages": [*earlier, *unasked, _with_files(last, files)]}
+    return input | {"messages": [*earlier, _with_files(last, files)]}
 
 
 def with_client_history(adapter: Adapter, input: Any) -> Any:

@@ -2,8 +2,6 @@
 
 By default it imports and calls whatever the stored bytes name, and a user's state can come from an imported file. In
 strict mode it builds only listed classes, and returns the fields of any other as a dictionary. Here that is an error.
-
-Our own classes are stored under the same module names as in a journal; see moved_modules.py.
 """
 
 from __future__ import annotations
@@ -11,15 +9,13 @@ from __future__ import annotations
 import site
 import sys
 import sysconfig
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import is_dataclass
 from enum import Enum
 from functools import cache
 from importlib.metadata import packages_distributions
 from typing import Any
 
-import ormsgpack
-from langgraph.checkpoint.serde import jsonplus
 from langgraph.checkpoint.serde.base import SerializerProtocol
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer, _create_msgpack_ext_hook
@@ -27,7 +23,6 @@ from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer, _create_msgp
 from coordinator.common.model.errors import InvalidRequest
 from worker_agent.errors import PermanentError
 from worker_agent.runtime.app_code import handler_package
-from worker_agent.runtime.values.moved_modules import STORED_NAMES, current_module_name, stored_module_name
 
 _DATA_MODULES = (
     *(f"langchain_core.{name}." for name in ("agents", "documents", "messages", "outputs", "prompt_values")),
@@ -45,13 +40,6 @@ _OWN_MODULES = (
     "worker_agent.integrations.",
     "coordinator.",
 )
-_OBJECT_CODES = (
-    jsonplus.EXT_CONSTRUCTOR_SINGLE_ARG,
-    jsonplus.EXT_CONSTRUCTOR_POS_ARGS,
-    jsonplus.EXT_CONSTRUCTOR_KW_ARGS,
-    jsonplus.EXT_PYDANTIC_V2,
-)
-"""The MessagePack extension types that can hold our classes. Each is a list that begins with the module's name."""
 
 
 class StrictSerializer(JsonPlusSerializer):
@@ -60,16 +48,11 @@ class StrictSerializer(JsonPlusSerializer):
     def __init__(self, allowed: Iterable[tuple[str, ...]] = ()) -> None:
         super().__init__(allowed_msgpack_modules=list(allowed))
 
-    def dumps_typed(self, obj: Any) -> tuple[str, bytes]:
-        """Return the name of a format, and a value in that format."""
-        return _rename_modules(super().dumps_typed(obj), names=STORED_NAMES.keys(), rename=stored_module_name)
-
     def loads_typed(self, data: tuple[str, bytes]) -> Any:
         """Return a stored value. Raises PermanentError if it names anything that is not allowed."""
         format_name, _ = data
         if format_name not in ("null", "bytes", "bytearray", "msgpack"):
             raise PermanentError(f"the thread holds a value in the format {format_name!r:.40}, which is never written")
-        data = _rename_modules(data, names=STORED_NAMES.values(), rename=current_module_name)
         allowed: Any = _Allowlist(_listed(self))
         value = JsonPlusSerializer(__unpack_ext_hook__=_create_msgpack_ext_hook(allowed)).loads_typed(data)
         if allowed.refused:
@@ -94,30 +77,6 @@ def make_strict(serde: SerializerProtocol | None, allowed: set[tuple[str, ...]])
             raise InvalidRequest("pickle_fallback would let an imported user file run code; keep data in the state")
         return StrictSerializer(allowed | _listed(serde))
     return serde or StrictSerializer(allowed)
-
-
-def _rename_modules(
-    data: tuple[str, bytes], *, names: Iterable[str], rename: Callable[[str], str]
-) -> tuple[str, bytes]:
-    """Rename the modules of all objects in a serialized value, without building them.
-
-    Most values mention none of `names`, and are not parsed.
-    """
-    format_name, content = data
-    if format_name != "msgpack" or not any(name.encode() in content for name in names):
-        return data
-
-    def repack(packed: bytes, *, is_object: bool) -> bytes:
-        value = ormsgpack.unpackb(packed, ext_hook=repack_extension, option=ormsgpack.OPT_NON_STR_KEYS)
-        if is_object:
-            module_name, *rest = value
-            value = [rename(module_name), *rest]
-        return ormsgpack.packb(value, option=ormsgpack.OPT_NON_STR_KEYS)
-
-    def repack_extension(code: int, packed: bytes) -> ormsgpack.Ext:
-        return ormsgpack.Ext(code, repack(packed, is_object=code in _OBJECT_CODES))
-
-    return format_name, repack(content, is_object=False)
 
 
 def _listed(serde: JsonPlusSerializer) -> set[tuple[str, ...]]:

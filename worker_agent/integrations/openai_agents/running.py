@@ -137,8 +137,7 @@ class StreamedRun:
                 await self._end_silence(current)
         except agents.InputGuardrailTripwireTriggered:
             thread = self._ctx.thread if current.transcript else None  # A private run may have any other input.
-            # The journal of a turn that has waited since an earlier version lacks this step.
-            if thread and await self._ctx.patched("guardrail refuses message"):
+            if thread:
                 await Internals(self._ctx).refuse_turn()
             raise
         finally:
@@ -181,14 +180,12 @@ class StreamedRun:
         if self._ctx.thread:
             current.transcript = ToolCallTracker(adapter)
             current.stream = stream
-            said, files = await adapter.thread_input(takes_documents=True)
+            files = await adapter.thread_files(takes_documents=True)
         else:
-            said = []
             files = adapter.client_files()
-        earlier = [{"role": each.role, "content": each.text} for each in said] if session else []
         # Files are stored only with the reply, or one that the provider refuses would fail every later turn.
         sent = [with_files(self._input, files)] if files and isinstance(self._input, str) else items
-        return _Opening([*earlier, *sent], [*earlier, *items], session)
+        return _Opening(sent, items, session)
 
     async def _ask(
         self, current: RunnerCall, state: agents.RunState[Any], items: list[agents.ToolApprovalItem]

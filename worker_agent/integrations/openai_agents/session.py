@@ -69,8 +69,7 @@ class StateSession(agents.SessionABC):
         conversation = await self._log.read()
         self._stored = conversation.messages
         current.source = conversation.source
-        # Earlier versions also kept the context there, which each turn would otherwise copy.
-        state = {key: name for key, name in conversation.state.items() if key.startswith(_AGENT_KEY_PREFIX)}
+        state = conversation.state
         current.turn = TurnLog(self._log, digest(items), base=state)
         if self._resume:
             carried = _CarriedAgent(current, agent, state)

@@ -15,7 +15,6 @@ from pydantic_ai.models.wrapper import WrapperModel
 
 from worker_agent.integrations.common.history import Json
 from worker_agent.integrations.common.transcript import ToolCallTracker
-from worker_agent.integrations.pydantic_ai.history import turn_of
 from worker_agent.runtime.metering.attribution import current_owner
 from worker_agent.sdk.adapter import Adapter, ToolCall
 from worker_agent.sdk.context import current_context
@@ -48,27 +47,6 @@ async def show_response(transcript: Reply, run: RunContext[Any], response: parts
     ]
     if calls or transcript.has_draft:
         await transcript.add_message(calls)
-
-
-async def add_thread_input(transcript: Reply, run: RunContext[Any], request: parts.ModelRequest) -> None:
-    """Load this turn's attachments into `transcript.files`, and insert any messages that precede the user's prompt.
-
-    Those are the messages that the agent sent on its own initiative, as `Adapter.thread_input` returns them. They go
-    into `run.messages`, after the system prompt, and only if the run has its own `History`. `request` is the run's
-    first model request.
-    """
-    said, transcript.files = await transcript.adapter.thread_input(takes_documents=True)
-    if not said or not turn_of(run):
-        return
-    *system, prompt = request.parts
-    if system:  # The system prompt must stay first.
-        run.messages.append(parts.ModelRequest(system, run_id=run.run_id))
-    for role, text in said:
-        if role == "user":
-            run.messages.append(parts.ModelRequest([parts.UserPromptPart(text)], run_id=run.run_id))
-        else:
-            run.messages.append(parts.ModelResponse([parts.TextPart(text)], run_id=run.run_id))
-    request.parts = [prompt]
 
 
 def think_little(request: ModelRequestContext) -> None:

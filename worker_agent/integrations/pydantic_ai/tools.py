@@ -52,8 +52,7 @@ def _as_tool(function: HandlerTool) -> Callable[..., Awaitable[Any]]:
             result = await function(ctx, *arguments, **keywords)
         except (UserFacingError, InvalidRequest) as error:
             # Without a commit, the next tool's writes would rest on what this one has read.
-            if await ctx.patched("commit after a failed tool"):
-                await ctx.commit()
+            await ctx.commit()
             raise ToolFailed(str(error)) from error
         await ctx.commit()
         return result

@@ -226,7 +226,7 @@ def _restore(plain: Any, shape: Shape, decoders: Decoders) -> Any:
             return plain
         case str(tag):
             return BY_TAG[tag].from_parts(plain)
-    kind, *details = _with_kind(shape)
+    kind, *details = shape
     if kind == _MODEL:
         model_shape = ModelShape(*details)
         return stored_classes.construct_model(model_shape, _restore(plain, model_shape.field_shapes, decoders))
@@ -242,11 +242,3 @@ def _restore(plain: Any, shape: Shape, decoders: Decoders) -> Any:
         return family.from_parts(found, _restore(plain, parts_shape, decoders))
     [parts_shape] = details
     return BY_TAG[kind].from_parts(_restore(plain, parts_shape, decoders))
-
-
-def _with_kind(shape: list[Any]) -> list[Any]:
-    """Add the kind to a model's shape from an older journal, which begins with the class name, "module:Class"."""
-    first, *others = shape
-    if ":" not in first:
-        return shape
-    return [_MODEL if others else _MODEL_JSON, *shape]

@@ -18,20 +18,19 @@ from typing import Any, NamedTuple
 from pydantic import AnyUrl, BaseModel
 
 from coordinator.features.tasks.losses import excluded_values, private_data
-from worker_agent.runtime.values.moved_modules import current_module_name, stored_module_name
 
 SCALARS = frozenset({str, int, float, bool, type(None)})
 
 
 def class_name(kind: type) -> str:
     """Return the name under which a class is stored."""
-    return f"{stored_module_name(kind.__module__)}:{kind.__qualname__}"
+    return f"{kind.__module__}:{kind.__qualname__}"
 
 
 def look_up(name: str) -> type | None:
     """Return the class that a loaded module has under a name. One that a function defines has no such name."""
     module_name, _, qualified_name = name.partition(":")
-    found: object = sys.modules.get(module_name) or sys.modules.get(current_module_name(module_name))
+    found: object = sys.modules.get(module_name)
     for part in qualified_name.split("."):
         found = getattr(found, "__dict__", {}).get(part)  # A module's own `__getattr__` may import.
     return found if isinstance(found, type) else None

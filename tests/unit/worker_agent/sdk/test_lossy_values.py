@@ -99,32 +99,6 @@ async def test_a_caller_cannot_hide_a_value_as_unset(unset: object) -> None:
             await tester.run(update, {"address": {}, "$unset": unset, "other": 1})
 
 
-async def test_a_parent_that_waits_across_the_upgrade_still_replays(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its children and schedules were recorded without a list of unset fields."""
-    app = App()
-    seen = []
-
-    @app.task
-    async def update(patch: Patch) -> None:
-        seen.append(patch)
-
-    @app.task
-    async def parent(ctx: Context) -> None:
-        await ctx.call(update, {"patch": Patch()})
-        await ctx.submit(update, {"patch": Patch()}, delay_s=60)
-        await ctx.schedule("later", update, {"patch": Patch()}, every_s=86_400)
-        await ctx.wait_for("go")
-
-    async with AppTester(app) as tester:
-        with monkeypatch.context() as older:
-            older.setattr(payloads, "find_unset", lambda _: {})
-            task_id = await tester.start(parent, user="ann")
-        await tester.signal(task_id, "go")
-        await tester.result(task_id)
-        await tester.advance(120)
-    assert len(seen) == 2
-
-
 @pytest.mark.parametrize("hint", [Any, list[Address]])
 async def test_a_steps_result_keeps_its_unset_fields(hint: Any) -> None:
     seen = []
@@ -158,23 +132,6 @@ async def test_a_decimal_in_a_dict_of_the_state_is_refused_in_production(method:
 
     with pytest.raises(InvalidRequest, match="would come back as a string"):
         await run(serve(handler))
-
-
-@pytest.mark.parametrize("method", ["put", "append"])
-async def test_a_task_that_stored_a_decimal_before_the_upgrade_continues(
-    method: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def handler(ctx: Context) -> str:
-        await getattr(ctx.state, method)("order", {"total": Decimal("1.50")})
-        await ctx.wait_for("go")
-        return "done"
-
-    async with serve(handler) as tester:
-        with monkeypatch.context() as older:
-            older.setattr("worker_agent.sdk.state.refuse_stringified", lambda *_: None)
-            task_id = await tester.start("task", user="ann")
-        await tester.signal(task_id, "go")
-        assert await tester.result(task_id) == "done"
 
 
 # Time zones

@@ -146,14 +146,13 @@ async def test_what_cannot_be_stored_is_named(value: Any, message: str) -> None:
         ('{"1":"/w=="}', dict[int, bytes], {1: b"\xff"}),
         ('{"$models":null,"value":{"$models":1}}', Any, {"$models": 1}),
         (
-            f'{{"$models":{{"0":["{__name__}:Visit"]}},"value":[{{"day":"2026-01-01"}}]}}',
+            f'{{"$models":{{"0":["model_json","{__name__}:Visit"]}},"value":[{{"day":"2026-01-01"}}]}}',
             Any,
             [Visit(day=date(2026, 1, 1))],
         ),
         *(
             (json.dumps({"$models": shape, "value": {"day": "2026-01-01"}}), Any, Visit(day=date(2026, 1, 1)))
             for shape in (
-                [f"{__name__}:Visit", {"day": "date"}, ["day"], [], []],
                 ["model", f"{__name__}:Visit", {"day": "date"}, ["day"], [], []],
                 ["model_json", f"{__name__}:Visit"],
             )

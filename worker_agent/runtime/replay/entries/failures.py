@@ -153,7 +153,6 @@ def _describe(error: BaseException, parts_max: int, classes: dict[str, type[Exce
         "args": [message],
         "attributes": {},
     }
-    # Plain JSON has its own fields, which older versions can read too.
     inner_parts_max = parts_max // 8  # This ends a cycle of exceptions, and keeps the entry small.
     pack = partial(_pack, message=message, parts_max=inner_parts_max, classes=classes)
     if _is_plain(list(error.args)):

@@ -25,7 +25,6 @@ from coordinator.client import Schedule
 from coordinator.common.model.errors import InvalidRequest
 from worker_agent import App, File, PermanentError
 from worker_agent.integrations.langgraph import durable
-from worker_agent.integrations.langgraph.serializer import StrictSerializer
 from worker_agent.testing import AppTester
 
 
@@ -114,27 +113,16 @@ def run(command: str) -> None:
     raise AssertionError(f"a function of the app was called with {command!r}")
 
 
-FILE = File(b"\x89", "image/png", filename=File.__module__)
-STORED_FILE = ormsgpack.Ext(2, ormsgpack.packb(["coordinator.features.threads.calls", "File", FILE._asdict()]))
-
-
-def holding(file: Any) -> Any:
-    return {(1, 2): Cart([file], Color.RED), "at": datetime(2026, 1, 1, tzinfo=UTC)}
-
-
-async def test_a_listed_class_loads_after_its_module_has_moved() -> None:
+async def test_a_listed_class_of_the_sdk_loads() -> None:
     serde = EncryptedSerializer(Reversing(), JsonPlusSerializer(allowed_msgpack_modules=[File]))
-    assert await stored(holding(STORED_FILE), serde) == holding(FILE)
+    value = {(1, 2): Cart([File(b"\x89", "image/png")], Color.RED), "at": datetime(2026, 1, 1, tzinfo=UTC)}
+    assert await stored(value, serde) == value
 
 
-async def test_a_class_of_the_schema_loads_after_its_module_has_moved() -> None:
+async def test_a_class_of_the_client_loads_if_the_schema_names_it() -> None:
     values = {field.name: None for field in fields(Schedule)}
-    schedule = ormsgpack.Ext(2, ormsgpack.packb(["coordinator.features.schedules.model", "Schedule", values]))
+    schedule = ormsgpack.Ext(2, ormsgpack.packb([Schedule.__module__, "Schedule", values]))
     assert type(await stored(schedule, state=WithSchedule)) is Schedule
-
-
-def test_a_moved_class_is_stored_as_an_older_worker_expects() -> None:
-    assert StrictSerializer().dumps_typed(holding(FILE)) == JsonPlusSerializer().dumps_typed(holding(STORED_FILE))
 
 
 async def test_pickle_is_refused() -> None:

@@ -28,7 +28,6 @@ from worker_agent.integrations.common.approvals import DENIED
 from worker_agent.integrations.openai_agents import StateSession, repeatable, run
 from worker_agent.integrations.pydantic_ai import Durability
 from worker_agent.integrations.pydantic_ai.model import ConfiguredModel
-from worker_agent.runtime import history
 from worker_agent.runtime.llm.silence import NO_REPLY, ONLY_TOOLS
 from worker_agent.sdk import adapter
 from worker_agent.sdk.internals import Internals
@@ -313,22 +312,6 @@ async def test_a_finished_step_of_a_hand_written_loop_outlasts_a_stop() -> None:
         _, looked, paid, _ = chat.texts
         assert looked.endswith("have taken effect: look.")
         assert paid == UNANSWERED
-
-
-@each_caller
-async def test_a_turn_that_has_read_an_earlier_view_goes_on(framework: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with Chat(partial(make_turn, framework)) as chat:
-        with monkeypatch.context() as old:
-            old.setattr(history, "VIEW_VERSION", 1)
-            for number, action in enumerate(["crash", "stop at approval", "reminder"]):
-                await act(chat, action, number)
-            chat.model.script.append(PAYMENT)
-            turn = await post(chat, "pay")
-        before = chat.texts
-        await chat.advance(86_400)
-        await chat.signal(turn, *chat.waits_for(turn), sender="user")
-        await chat.result(turn)
-        assert chat.texts == [*before, "paid 5"]
 
 
 async def test_the_transcript_does_not_bring_back_a_cleared_conversation() -> None:

@@ -8,7 +8,6 @@ from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any
-from unittest.mock import AsyncMock, patch
 
 import agents
 import pydantic_ai
@@ -148,21 +147,17 @@ async def test_an_input_guardrail_refuses_the_message(is_caught: bool, is_parall
         assert chat.texts == ["hi", "Fine.", REFUSED, "why?"]
 
 
-@pytest.mark.parametrize("is_upgraded", [False, True])
-async def test_a_turn_can_wait_after_its_guardrail_has_tripped(is_upgraded: bool) -> None:
-    """An earlier version stored no refusal."""
-
+async def test_a_turn_can_wait_after_its_guardrail_has_tripped() -> None:
     async def turn(ctx: Context, message: str) -> None:
         with suppress(agents.InputGuardrailTripwireTriggered):
             await run(ctx, guarded_agent(is_parallel=False), message, session=StateSession(ctx))
         await ctx.sleep(86_400)
 
     async with Chat(lambda: turn) as chat:
-        with patch.object(Context, "patched", AsyncMock(return_value=False)) if is_upgraded else nullcontext():
-            waiting = await post(chat, ATTACK)
+        waiting = await post(chat, ATTACK)
         await chat.advance(86_400)
         await chat.result(waiting)
-        assert chat.transcript("a", user="ann")[0].is_refused != is_upgraded
+        assert chat.transcript("a", user="ann")[0].is_refused
 
 
 async def read_own(ctx: Context, _message: str) -> list[str]:

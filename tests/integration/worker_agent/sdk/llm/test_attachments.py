@@ -6,7 +6,7 @@ import base64
 import io
 import random
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 
 import pillow_heif
 import pytest
@@ -14,8 +14,7 @@ from PIL import ExifTags, Image
 
 from tests.support.images import PNG, PNG_URL
 from worker_agent import App, Context, File
-from worker_agent.common.conversation.history import CONVERTING_VERSION
-from worker_agent.runtime import attachments, history
+from worker_agent.runtime import attachments
 from worker_agent.runtime.llm import conversion
 from worker_agent.runtime.parsing import process
 from worker_agent.testing import AppTester
@@ -141,33 +140,21 @@ async def test_without_pillow_only_what_providers_take_is_sent(monkeypatch: pyte
     assert (await part_for(File(PNG, "image/heic")))["text"].endswith(attachments.UNREADABLE_IMAGE)
 
 
-@pytest.mark.parametrize(("version", "part_type"), [(2, "text"), (CONVERTING_VERSION, "image_url")])
-async def test_an_upgrade_does_not_change_what_a_waiting_turn_has_read(
-    monkeypatch: pytest.MonkeyPatch, version: int, part_type: str
-) -> None:
-    """With another prompt, its replay would pause."""
+async def test_a_replay_does_not_convert_a_file_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With another prompt, it would pause."""
     async with AppTester(app) as tester:
-        with monkeypatch.context() as before:
-            before.setattr(history, "VIEW_VERSION", version)
-            turn = await tester.post("read", "wait", user="ann", thread="a", attachments=[File(PNG, "image/bmp")])
-            await tester.advance(DAY_S / 2)
+        turn = await tester.post("read", "wait", user="ann", thread="a", attachments=[File(PNG, "image/bmp")])
+        await tester.advance(DAY_S / 2)
         monkeypatch.delattr(conversion.Conversions, "_run")
         await tester.advance(DAY_S)
-        assert (await tester.result(turn))["type"] == part_type
+        assert (await tester.result(turn))["type"] == "image_url"
 
 
-@pytest.mark.parametrize(("is_old", "part_type"), [(True, "text"), (False, "image_url")])
-async def test_an_upgrade_does_not_change_a_single_part(
-    monkeypatch: pytest.MonkeyPatch, is_old: bool, part_type: str
-) -> None:
+async def test_a_single_part_is_converted() -> None:
     async with AppTester(app) as tester:
-        with monkeypatch.context() as before:
-            if is_old:
-                before.setattr(attachments.ChatMessages, "recorded_version", AsyncMock(return_value=2))
-            turn = await tester.post("read_one", "hi", user="ann", thread="a", attachments=[File(PNG, "image/bmp")])
-            await tester.advance(DAY_S / 2)
-        await tester.advance(DAY_S)
-        assert (await tester.result(turn))["type"] == part_type
+        turn = await tester.post("read_one", "hi", user="ann", thread="a", attachments=[File(PNG, "image/bmp")])
+        await tester.advance(2 * DAY_S)
+        assert (await tester.result(turn))["type"] == "image_url"
 
 
 async def test_a_conversion_that_timed_out_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:

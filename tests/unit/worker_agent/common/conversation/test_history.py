@@ -6,7 +6,6 @@ from coordinator.api.v1.thread_pb2 import ThreadEvent, ToolCall
 from worker_agent.common.conversation.history import (
     OUTCOME_UNKNOWN,
     UNANSWERED,
-    VIEW_VERSION,
     turns_of,
     unapproved_tools,
 )
@@ -31,7 +30,7 @@ def stopped_turn(subject: ThreadEvent, answers: list[str], *later: ThreadEvent) 
 
 
 def last_result(events: list[ThreadEvent]) -> str:
-    [turn] = turns_of(events, [], [], version=VIEW_VERSION)
+    [turn] = turns_of(events, [], [])
     return turn.events[-1].text
 
 
@@ -63,14 +62,13 @@ def test_a_tool_is_unapproved_if_it_asked_and_got_no_yes(
 
 
 @pytest.mark.parametrize("state", ["cancelled", "failed"])
-@pytest.mark.parametrize(("version", "is_warned"), [(2, False), (VIEW_VERSION, True)])
-def test_the_finished_steps_do_not_rule_out_another(state: str, version: int, is_warned: bool) -> None:
+def test_the_finished_steps_do_not_rule_out_another(state: str) -> None:
     events = [
         ThreadEvent(type="user", position=1, turn_position=1, text="pay"),
         ThreadEvent(type="assistant", position=2, turn_position=1, tool_calls=[CALL]),
         ThreadEvent(type="end", position=3, turn_position=1, state=state, step_names=["reserve"]),
     ]
-    [turn] = turns_of(events, [], [], version=version)
+    [turn] = turns_of(events, [], [])
     told = turn.events[-1].text
     assert told.endswith("have taken effect: reserve.")
-    assert ("had begun may have taken effect" in told) == is_warned
+    assert "had begun may have taken effect" in told
