@@ -117,8 +117,7 @@ class Release(Record, proto="release.Release"):
     is_rolled_back: bool = False
     """Set by the masters: a rollback has replaced it, so later rollbacks pass over it."""
     content_since: int = 0
-    """The release since which the files and settings have been the same; 0 if an older build has deployed this
-    one."""
+    """The release since which the files and settings have been the same."""
     variable_changes: Sequence[VariableChange] = field(default_factory=list)
     """The last change of each variable. Each release repeats them, because the history has gaps."""
 
@@ -1893,7 +1892,7 @@ class Utilization(Record, proto="session.Utilization"):
     sandboxes of elastic pools. Absent without an app, and while a new version loads, which is not the cost of
     any task."""
     own: OwnUse = field(default_factory=OwnUse._absent)
-    """For capacity plans. Absent from older workers."""
+    """For capacity plans."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -2398,8 +2397,7 @@ class StageInfo(Record, proto="task.StageInfo"):
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
 class TaskInfo(Record, proto="task.TaskInfo"):
-    """What a caller sees of a task. Lists leave out its payloads and errors, and a user's token gets fewer fields.
-    Earlier servers send their stored Task in its place, so a field that both have keeps that one's number."""
+    """What a caller sees of a task. Lists leave out its payloads and errors, and a user's token gets fewer fields."""
 
     id: str = ""
     """Opaque and safe in URLs."""
@@ -3082,7 +3080,7 @@ class ThreadEvent(Record, proto="thread.ThreadEvent"):
     takes_code: bool = False
     """On "approval": the answer is a code. A message that is only a code answers it, and starts no turn."""
     is_notice: bool = False
-    """Set on every notice, including those that an earlier version has stored with the type "assistant"."""
+    """Set on every notice. A task sets it on an assistant message to have that stored as a notice."""
     is_markdown: bool = False
     """On "notice": its text is to be shown as Markdown."""
     control: str = ""

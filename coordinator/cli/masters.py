@@ -69,7 +69,7 @@ def warning_of_ended_backups(session: Session, master_ids: Collection[str]) -> I
     """Warn after a block that removes these masters, if only they took the scheduled backups."""
     try:
         takers = {each.master_id for each in session.client(BackupsClient).destinations()}
-    except CoordinatorError:  # An older leader cannot say, which is no reason to refuse the removal.
+    except CoordinatorError:  # A missing warning is no reason to refuse the removal.
         takers = set()
     yield
     if takers and takers.issubset(master_ids):

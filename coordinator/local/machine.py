@@ -97,8 +97,8 @@ class Machine:
 
     @property
     def is_initialized(self) -> bool:
-        """Whether its master has had data. Older versions left only the token as a sign of that."""
-        return any((self.directory / name).exists() for name in (INITIALIZED_NAME, TOKEN_NAME))
+        """Whether its master has had data."""
+        return (self.directory / INITIALIZED_NAME).exists()
 
     def mark_initialized(self) -> None:
         """Record that its master has data. Raises OSError."""

@@ -191,7 +191,7 @@ class Command(_message.Message):
     """Correlation id, copied to every resulting event and move."""
     @_builtins.property
     def origin(self) -> Global___RequestIdentity:
-        """The API request that it is part of. It is refused if a different request has used that id. From cluster version 8."""
+        """The API request that it is part of. It is refused if a different request has used that id."""
 
     @_builtins.property
     def bootstrap_cluster(self) -> Global___BootstrapCluster:

@@ -1183,7 +1183,7 @@ class PoolSamples(_message.Message):
 
     @_builtins.property
     def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___HandlerResults]:
-        """The handlers that have ended a task. An older worker sends none."""
+        """The handlers that have ended a task."""
 
     def __init__(
         self,

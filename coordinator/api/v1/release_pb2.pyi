@@ -100,7 +100,7 @@ class Release(_message.Message):
     is_rolled_back: _builtins.bool
     """Set by the masters: a rollback has replaced it, so later rollbacks pass over it."""
     content_since: _builtins.int
-    """The release since which the files and settings have been the same; 0 if an older build has deployed this one."""
+    """The release since which the files and settings have been the same."""
     @_builtins.property
     def pools(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The app's pools. Only an instance that may serve one of them gets the release."""

@@ -515,7 +515,7 @@ class Utilization(_message.Message):
     """
     @_builtins.property
     def own(self) -> Global___OwnUse:
-        """For capacity plans. Absent from older workers."""
+        """For capacity plans."""
 
     def __init__(
         self,

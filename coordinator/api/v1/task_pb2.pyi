@@ -748,9 +748,7 @@ Global___ReplayDifference: _TypeAlias = ReplayDifference  # noqa: Y015
 
 @_typing.final
 class TaskInfo(_message.Message):
-    """What a caller sees of a task. Lists leave out its payloads and errors, and a user's token gets fewer fields.
-    Earlier servers send their stored Task in its place, so a field that both have keeps that one's number.
-    """
+    """What a caller sees of a task. Lists leave out its payloads and errors, and a user's token gets fewer fields."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2182,7 +2180,7 @@ class ListTasksRequest(_message.Message):
     user: _builtins.str
     """Only this user."""
     only_dead_letters: _builtins.bool
-    """Only the dead letters. Also set `states` to FAILED, for workers of earlier versions."""
+    """Only the dead letters."""
     limit: _builtins.int
     """Up to 10,000; 0 means 100."""
     since_unix_ms: _builtins.int

@@ -138,7 +138,7 @@ class ThreadEvent(_message.Message):
     takes_code: _builtins.bool
     """On "approval": the answer is a code. A message that is only a code answers it, and starts no turn."""
     is_notice: _builtins.bool
-    """Set on every notice, including those that an earlier version has stored with the type "assistant"."""
+    """Set on every notice. A task sets it on an assistant message to have that stored as a notice."""
     is_markdown: _builtins.bool
     """On "notice": its text is to be shown as Markdown."""
     control: _builtins.str

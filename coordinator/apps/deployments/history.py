@@ -64,7 +64,7 @@ def record_changes(current: Deployment, new: Deployment, *, oldest_number: int) 
     release = new.release
     release.content_since = release.number
     if has_same_content(release, current.release):
-        release.content_since = current.release.content_since or current.release.number
+        release.content_since = current.release.content_since
 
     numbers = {(each.name, each.pool): each.release for each in current.release.variable_changes}
     old_values = {(each.name, each.pool): each.value for each in current.variables}

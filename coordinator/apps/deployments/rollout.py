@@ -21,8 +21,6 @@ LIBRARIES_SHOWN_MAX = 3
 
 def state_of(heartbeat: NodeMetrics, current: Release) -> release_pb2.RolloutState.ValueType:
     """Return how far an instance that is connected has come."""
-    if not heartbeat.HasField("app_report"):  # Its build knows no releases.
-        return release_pb2.ROLLOUT_STATE_FAILED if current.number else release_pb2.ROLLOUT_STATE_SERVING
     report = heartbeat.app_report
     if report.deployed_unix_ms > current.deployed_unix_ms:
         return release_pb2.ROLLOUT_STATE_AHEAD

@@ -27,7 +27,6 @@ from coordinator.features.auth.keys.machine import CLUSTER_KEYS
 from coordinator.features.tasks.catalog import INSTANCES, TASKS
 
 RELEASE_BYTES_MAX = 32 << 10
-_OLD_BUILD = "its build of Fleet Coordinator knows no releases; upgrade it"
 
 
 class ReleaseService(ReleaseServiceServicer):
@@ -142,7 +141,7 @@ def _find_instances(master: Master, state: State) -> dict[str, list[api.Instance
             instance.state = rollout.state_of(heartbeat, current_release(history_of(state, app)))
             instance.report.CopyFrom(heartbeat.app_report)
             if instance.state == api.ROLLOUT_STATE_FAILED:
-                instance.error = heartbeat.app_error or _OLD_BUILD
+                instance.error = heartbeat.app_error
         instances_by_app[app].append(instance)
     return instances_by_app
 

@@ -24,7 +24,7 @@ def find_running_llm(session: Session, app: str) -> str:
     for worker_id in asked_ids:
         with suppress(Unreachable, Forbidden):  # A dry run needs no operator's certificate.
             tables.add(session.client(DeploymentsClient).get(worker_id).llm)
-    tables.discard("")  # From an older build.
+    tables.discard("")  # From a worker that has no app loaded.
     if not tables:
         return ""
     # A stateless instance can claim any app, so it must not choose where the others send their keys.

@@ -212,8 +212,7 @@ def _rollout(app: records.AppReleases) -> Results:
             yield "warning", f"{wanted} is still loading on {names}; if this lasts, {advice}"
         elif state == "ahead":
             yield "warning", f"the release of {app.app} on {names} is newer than the restored backup; {advice}"
-    # These are down, or their build is too old to say what it runs.
-    silent = [each.id for each in app.instances if each.state in ("down", "serving") and not each.report.version]
+    silent = [each.id for each in app.instances if each.state == "down"]
     if silent:
         yield "warning", f"{app.app} not checked: no data from {format_names(silent)}"
 

@@ -1,7 +1,7 @@
 """Decide whether a machine serves, and describe that or what it is waiting for.
 
-Only the master, the workers and the shards decide. The summary's other lines never delay it, because an older leader
-may be unable to supply them. Nothing here advises erasing a machine, unless it is only just joining.
+Only the master, the workers and the shards decide. The summary's other lines never delay it.
+Nothing here advises erasing a machine, unless it is only just joining.
 """
 
 from __future__ import annotations
@@ -126,7 +126,7 @@ def _describe_release(machine: Machine, cluster: MachineCluster, app: str) -> st
     try:
         release = settle_release(machine, cluster, app)
     except CoordinatorError as error:
-        release = "" if may_retry(error) else f"unknown; the leader may run an older version ({error})"
+        release = "" if may_retry(error) else f"unknown ({error})"
     if not release:
         raise NotServing("waiting for the release to load")
     return release

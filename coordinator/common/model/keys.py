@@ -91,11 +91,10 @@ def check_key(key: str, what: str = "key") -> bytes:
     return encoded
 
 
-def check_user_id(user: str, *, allows_invisible: bool = False) -> None:
+def check_user_id(user: str) -> None:
     """Raise InvalidRequest unless a token, a task or a write may have this user.
 
     People compare ids by eye, in lists and in "This address is now linked to ann", so "ann " must not pass for "ann".
-    Reading, exporting and erasing do not call this, so they reach a user who was stored under an earlier rule.
     """
     if not isinstance(user, str) or not user.isascii() or not 1 <= len(user) <= KEY_BYTES_MAX:
         check_key(user, "user")  # The usual id is valid without this call, which every turn would pay for.
@@ -103,7 +102,7 @@ def check_user_id(user: str, *, allows_invisible: bool = False) -> None:
         raise InvalidRequest(f"user {user[:40]!r} starts with a reserved prefix; use another name")
     if _MISLEADING.search(user):
         raise InvalidRequest(f"user {user[:100]!r} has white space at an end or a control character; remove it")
-    if allows_invisible or user.isascii():
+    if user.isascii():
         return
     invisible = re.search(_INVISIBLE, re.sub(_SPELLING, "", user))
     if invisible:

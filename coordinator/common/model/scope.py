@@ -39,7 +39,6 @@ class Scope:
         priority_max: str = "",
         *,
         allow_schedules: bool = False,
-        allows_invisible: bool = False,
     ) -> Self:
         """Build a token's scope. A token for any user may always schedule, and one user's only with `allow_schedules`.
 
@@ -48,7 +47,7 @@ class Scope:
         """
         names = frozenset([tasks] if isinstance(tasks, str) else tasks or ())
         if user is not None:
-            check_user_id(user, allows_invisible=allows_invisible)
+            check_user_id(user)
             if SYSTEM_USER.fullmatch(user):
                 raise reserved_user(user)
         if tasks is not None and not 1 <= len(names) <= TASK_NAMES_MAX:

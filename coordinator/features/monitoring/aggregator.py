@@ -336,21 +336,15 @@ class Aggregator:
             values |= hangs.values
             self._hang_notes[pool] = hangs.notes.get("tasks_stuck", "")
 
-        self._streaks = {pool: self._longest_streak(pool, found) for pool, found in complete.items()}
+        self._streaks = {}
+        for pool, found_reports in complete.items():
+            results = [each for report in found_reports for each in report.results]
+            self._streaks[pool] = self._streak_counters[pool].longest(results)
         for pool, streak in self._streaks.items():
             combined[Subject("pool", pool)]["consecutive_failures"] = streak.tasks
         if CLUSTER in combined:
             combined[CLUSTER]["consecutive_failures"] = max(self._streaks.values()).tasks
         return combined
-
-    def _longest_streak(self, pool: str, reports: Sequence[_PoolReport]) -> Streak:
-        streaks = [self._streak_counters[pool].longest([each for report in reports for each in report.results])]
-        for report in reports:
-            if not report.results:  # An older worker sends only its own count.
-                sample = report.samples.get(Subject("pool", pool), Sample())
-                tasks = round(sample.values.get("consecutive_failures", 0))
-                streaks.append(Streak(tasks, sample.notes.get("consecutive_failures", "")))
-        return max(streaks)
 
     def _complete_cluster(self, cluster: dict[str, float], pools: list[dict[str, float]], state: State) -> None:
         _derive_load(cluster)

@@ -13,9 +13,8 @@ from collections import deque
 from typing import Any, NamedTuple
 
 from coordinator.api.v1.quota_pb2 import ApplyQuotaRequest, QuotaDecision, QuotaOperation, ReserveQuota, SettleQuota
-from coordinator.api.v1.quota_pb2_grpc import QuotaServiceStub
 from coordinator.common.model import key_hash
-from coordinator.common.model.errors import CoordinatorError, IndefiniteError, InvalidRequest
+from coordinator.common.model.errors import CoordinatorError, IndefiniteError
 from coordinator.common.rpc.errors import CLOSED, error_of_detail
 from coordinator.common.rpc.retry import may_retry
 from coordinator.common.rpc.state.calls import StateCalls
@@ -127,10 +126,7 @@ class LedgerRouter:
         async def attempt(link: WorkerLink, timeout_s: float) -> Any:
             nonlocal attempts
             attempts += 1
-            try:
-                return await link.quotas.ApplyQuota(request, timeout=timeout_s)
-            except InvalidRequest:  # During an upgrade, the ledger's worker may serve this only on its gRPC port.
-                return await QuotaServiceStub(link.channel).ApplyQuota(request, timeout=timeout_s)
+            return await link.quotas.ApplyQuota(request, timeout=timeout_s)
 
         response = await self._calls.call_primary(key_hash(LEDGER_KEY), attempt, self._timeout_s)
         for queued, decision in zip(batch, response.decisions, strict=True):

@@ -524,7 +524,6 @@ class AsyncQueuesClient(Namespace):
         request = task_pb2.ListTasksRequest(
             pool=pool,
             queue=queue,
-            states=[task_pb2.TASK_STATE_FAILED],
             only_dead_letters=True,
             since_unix_ms=since_ms,
             until_unix_ms=until_ms,

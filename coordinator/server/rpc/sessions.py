@@ -285,7 +285,7 @@ class SessionServicer(session_pb2_grpc.SessionServiceServicer):
         if not hello.node.id:
             return "the worker has no id; start it with --id"
         if not hello.node.incarnation:
-            return f"worker {hello.node.id} sent no incarnation; upgrade the worker"
+            return f"worker {hello.node.id} sent no incarnation"
         return ""
 
     async def _run(

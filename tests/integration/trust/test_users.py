@@ -270,7 +270,7 @@ def test_a_sign_in_link_works_once_and_only_on_the_dashboard(
 def test_a_stored_user_with_an_invisible_character_is_exported_and_erased(
     client: ClusterClient, tmp_path: Path
 ) -> None:
-    """Only an import can still create one."""
+    """Only an import can create one."""
     original = unique_name("ann")
     user = f"{original}\u200b"
     client.state.put(original, "name", b"Ann")

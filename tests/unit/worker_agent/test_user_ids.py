@@ -3,10 +3,8 @@
 import pytest
 
 from coordinator.api.v1.state_pb2 import Mutation, WriteRequest
-from coordinator.api.v1.token_types_pb2 import TokenScope
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.scope import Scope
-from coordinator.features.auth.tokens.model import decode_scope
 from coordinator.features.quotas.policy import QuotaRules, Rule, Subject
 from worker_agent import App
 from worker_agent.channels.directory import directory_user
@@ -82,7 +80,6 @@ def test_a_name_keeps_the_invisible_characters_of_its_script(user: str) -> None:
 
 
 def test_what_is_stored_for_an_id_with_an_invisible_character_stays_valid() -> None:
-    """A master replays the creation of its token, and an erasure or an import writes its rows."""
+    """An erasure or an import writes its rows."""
     user = "a\u200bnn"
-    assert decode_scope(TokenScope(user=user), "service").user == user
     check_write(WriteRequest(user=user, mutations=[Mutation(key="name", delete=True)], include_hidden=True))

@@ -4,8 +4,7 @@ The primary evaluates a write against the applied rows and the pending writes (t
 yet applied.
 
 1. A write whose request ID is already applied or pending is a duplicate, and gets the original's response. It is
-   refused if their fingerprints (content hashes) differ. A write stored by an earlier version of the worker has no
-   fingerprint, and matches any.
+   refused if their fingerprints (content hashes) differ. A write without a fingerprint matches any.
 2. Conditions use applied rows only. If a pending write touches a conditional key, evaluation waits for it, because its
    version is not known yet and it may still fail.
 3. Limits are first checked against an upper bound: the applied size plus all pending puts. Only a write that might

@@ -164,7 +164,6 @@ def pool_samples(pool: Pool, now_s: float, now_ms: int) -> PoolSamples:
     runnable = _add_lanes(samples, pool, now_s=now_s, now_ms=now_ms)
 
     pool.meter.symptoms.report_failures(whole, now_s)
-    pool.streaks.report(whole, now_s)
     pool.meter.symptoms.report_waits(whole, runnable, explain=partial(why_not_started, pool), now_ms=now_ms)
     report_obstacles(
         whole,

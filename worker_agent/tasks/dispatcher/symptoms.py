@@ -123,14 +123,6 @@ class FailureStreaks:
             cause=f"{where}task {name} {_describe_failure(result)}",
         )
 
-    def report(self, sample: Sample, now_s: float) -> None:
-        """Add the longest streak to a pool's sample, for an older leader that does not read `results`."""
-        self._forget_outdated(now_s)
-        worst = max(self._by_handler.values(), key=lambda each: len(each.times_ms), default=None)
-        sample.values["consecutive_failures"] = len(worst.times_ms) if worst else 0
-        if worst:
-            sample.notes["consecutive_failures"] = worst.cause
-
     def results(self, now_s: float) -> list[HandlerResults]:
         """Return each handler's last success, and its failures since then."""
         self._forget_outdated(now_s)

@@ -169,7 +169,7 @@ def _check_options(submission: task_pb2.TaskSubmission, definition: catalog_pb2.
         raise InvalidRequest(f"{submission.name} is not a serial task, so it cannot interrupt; omit on_busy")
 
     if submission.user:
-        if not submission.is_committed:  # Its user may have been stored under an earlier rule.
+        if not submission.is_committed:  # A child's user was checked at its parent's commit.
             check_user_id(submission.user)
         # A schedule, a webhook or a broker may pass on a name that a stranger has chosen, to escape the quotas.
         if SYSTEM_USER.fullmatch(submission.user) and not definition.cross_user:

@@ -25,7 +25,7 @@ function eventView(event, events, page) {
       return notice(event, page);
     case "assistant":
     case "draft":
-      return event.is_notice ? notice(event, page) : reply(event, events, page);
+      return reply(event, events, page);
     case "tool":
       return resultWithoutCall(event, events);
     case "approval":

@@ -73,7 +73,6 @@ def decode_scope(scope: token_types_pb2.TokenScope, role: str) -> Scope:
         scope.tasks or None,
         scope.priority_max,
         allow_schedules=scope.allow_schedules,
-        allows_invisible=True,  # Every release must apply a Raft command alike, and earlier ones accepted such ids.
     )
     return replace(parsed, needs_user=needs_user)
 

@@ -26,15 +26,8 @@ class WorkerLoad(NamedTuple):
 
     @property
     def own(self) -> OwnUse:
-        """Its use without its neighbours. For a worker of an older release, its utilization."""
-        total = self.utilization
-        if total.HasField("own"):
-            return total.own
-        return OwnUse(
-            loops_percent=total.loops_percent,
-            worker_loop_percent=total.worker_loop_percent,
-            memory_percent=total.memory_percent,
-        )
+        """Its use without its neighbours."""
+        return self.utilization.own
 
     @property
     def wait_percent(self) -> float:

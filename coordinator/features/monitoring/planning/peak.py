@@ -83,6 +83,6 @@ def read_peak(history: History, now_ms: int) -> Peak | None:
 
 def _load(values: Values) -> float:
     """Return the running turns that the arrivals explain. Turns that pile up in an outage cost nothing."""
-    if not values["shard_copies"]:  # An older release recorded it, without the costs.
+    if not values["shard_copies"]:  # No worker with shards was reporting, so the costs are unknown.
         return 0
     return min(values["busy_slots"], values["request_rate"] * values["service_time"] / 1000)

@@ -14,7 +14,7 @@ from coordinator.local.machine import Machine, new_cluster
 
 
 def describe(machine: Machine, role: str) -> str:
-    """Describe a machine with a healthy worker. Its leader is too old for all calls that only supply details."""
+    """Describe a machine with a healthy worker. All calls that only supply details fail."""
     (machine.directory / "token").touch()
     cluster = mock.MagicMock(config=machine.at_host(new_cluster(), "10.0.0.1"), data_directory=machine.directory)
     client = mock.Mock()
@@ -22,15 +22,15 @@ def describe(machine: Machine, role: str) -> str:
     client.status.return_value = records.GetStatusResponse(masters=[master])
     view = mock.Mock(node=records.Node(id="w1"), metrics=mock.Mock(health="healthy"))
     client.nodes.list.return_value.nodes = [view]
-    too_old = InvalidRequest("m2 does not implement this RPC")
-    client.quotas.usage.side_effect = too_old
-    client.scaling.status.side_effect = too_old
-    with mock.patch.object(readiness, "settle_release", side_effect=too_old):
+    refusal = InvalidRequest("m2 refused the request")
+    client.quotas.usage.side_effect = refusal
+    client.scaling.status.side_effect = refusal
+    with mock.patch.object(readiness, "settle_release", side_effect=refusal):
         return readiness.describe_serving(machine, cluster, client)
 
 
-def test_an_older_leader_does_not_delay_the_summary(tmp_path: Path) -> None:
-    """What it cannot answer is left open."""
+def test_a_missing_detail_does_not_delay_the_summary(tmp_path: Path) -> None:
+    """What the leader does not answer is left open."""
     summary = describe(Machine(tmp_path, "1"), "follower")
     assert summary.startswith("Serving")
     assert "release  unknown" in summary

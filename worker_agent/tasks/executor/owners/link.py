@@ -266,7 +266,7 @@ class OwnerLink:
         if outcome == write.transaction.refused_step:
             return False
         if outcome != write.transaction.accepted_step:
-            raise CoordinatorError("the worker that owns this task is too old for transactions; finish the upgrade")
+            raise CoordinatorError("the worker that owns this task has recorded no outcome of the transaction")
         for key in (*request.changes.writes, *request.changes.logs):  # The handler must see the new values.
             self._reads.values.pop(key, None)
             self._reads.logs.pop(key, None)

@@ -200,7 +200,7 @@ class ReleaseFollower:
 
     async def _change_over(self, goal: _Goal) -> None:
         wanted = self.deployment
-        if goal.number or self.deployment.release.number:  # Otherwise the masters may be too old to be asked.
+        if goal.number or self.deployment.release.number:  # Otherwise there is no release to fetch.
             wanted = await get_deployment(self._masters, self._settings.app)
         if goal.is_on_hold and wanted.release.deployed_unix_ms < self.deployment.release.deployed_unix_ms:
             wanted = self.deployment

@@ -65,11 +65,10 @@ def test_a_machine_that_has_joined_without_a_key_is_named() -> None:
         pytest.param(AppReport(release=2, deployed_unix_ms=300, is_ready=True), "", "AHEAD", id="newer"),
         pytest.param(AppReport(failed_release=2), "ImportError", "FAILED", id="failed"),
         pytest.param(AppReport(failed_release=1), "ImportError", "LOADING", id="failed an earlier release"),
-        pytest.param(None, "", "FAILED", id="a build without releases"),
     ],
 )
 def test_an_instance_serves_once_it_is_ready_with_the_current_release(
-    report: AppReport | None, error: str, state: str
+    report: AppReport, error: str, state: str
 ) -> None:
     """Numbers repeat after a restore, so the time decides."""
     heartbeat = NodeMetrics(app_report=report, app_error=error)

@@ -20,8 +20,7 @@ def running_llm(**tables_by_id: str) -> str:
 
 
 def test_the_shard_workers_decide() -> None:
-    """An older build reports nothing."""
-    assert running_llm(first=OWN, older="", stateless="{}") == OWN
+    assert running_llm(first=OWN, unloaded="", stateless="{}") == OWN
     assert running_llm(stateless="{}") == "{}"
 
 

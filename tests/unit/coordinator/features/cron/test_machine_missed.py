@@ -9,7 +9,6 @@ import pytest
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.common.model import WallMs
 from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
-from coordinator.features.cron.codec import job_spec_from_proto, job_to_proto
 from coordinator.features.cron.machine.launches import RECORDS_MAX
 from coordinator.features.cron.machine.skipped import SKIPPED_INTERVALS_MAX
 from coordinator.features.cron.machine.tables import JOBS, LAUNCH_TIMES, LAUNCHES
@@ -209,14 +208,8 @@ def test_in_flight_records_survive_another_pause() -> None:
 
 
 def test_skipped_intervals_survive_a_snapshot() -> None:
-    """Skipped intervals survive a snapshot, and a job from an older version has none."""
     driver = cluster()
     apply_job(driver, schedule=OTHER, time_zone="Europe/Berlin")
     pause(driver)
     pause(driver, False)
     assert JOBS.of(decode_snapshot(encode_snapshot(driver.state)))["j"] == job(driver)
-    message = job_to_proto(job(driver))
-    message.ClearField("skipped_intervals")
-    older = types_pb2.CronJob.FromString(message.SerializeToString())
-    assert job_spec_from_proto(older.spec) == job(driver).spec
-    assert not older.skipped_intervals

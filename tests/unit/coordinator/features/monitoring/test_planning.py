@@ -102,11 +102,11 @@ def test_pools_with_their_own_workers_have_their_own_targets(tmp_path: Path) -> 
 
 
 def test_each_workers_load_is_recorded_in_one_group() -> None:
-    """The busy worker also serves pool b, whose own worker is idle and of an older release."""
+    """The busy worker also serves pool b, whose own worker is idle."""
     busy = Utilization(loops_percent=90, own=OwnUse(loops_percent=50, worker_loop_percent=30))
     workers = [
         WorkerLoad(busy, cores=2, pools=["a", "b"], replicas=8),
-        WorkerLoad(Utilization(loops_percent=3), cores=1, pools=["b"], replicas=0),
+        WorkerLoad(Utilization(loops_percent=3, own=OwnUse(loops_percent=3)), cores=1, pools=["b"], replicas=0),
     ]
     values = measure_groups(workers, shards=8)
     loops = {subject: each["plan_loop_percent"] for subject, each in values.items()}

@@ -11,7 +11,7 @@ from coordinator.api.v1.session_pb2 import Heartbeat
 from coordinator.common.metrics.registry import CLUSTER
 from coordinator.features.monitoring.streaks import Streak, StreakCounter
 from tests.support.drivers.owner import POOL, Fleet
-from tests.unit.coordinator.features.monitoring.test_monitor import WORK, A, Leader, with_shards
+from tests.unit.coordinator.features.monitoring.test_monitor import WORK, Leader, with_shards
 from tools.benchmarks.scaling.leader_cost import fleet_state
 from worker_agent.tasks.dispatcher.reports import pool_samples
 
@@ -46,10 +46,3 @@ def test_a_success_clears_only_its_own_handler_and_outlasts_its_worker() -> None
     assert counter.longest([failures, HandlerResults(name="other", succeeded_unix_ms=4)]).tasks == 3
     assert counter.longest([failures, HandlerResults(name="chat", succeeded_unix_ms=4)]) == Streak()
     assert counter.longest([failures]) == Streak()
-
-
-def test_an_older_worker_still_reports_its_own_streak(tmp_path: Path) -> None:
-    leader = Leader(tmp_path)
-    leader.dispatch("s0", consecutive_failures=3)
-    leader.dispatch("s1", consecutive_failures=0)
-    leader.check(A, consecutive_failures=3)

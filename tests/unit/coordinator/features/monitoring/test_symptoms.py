@@ -248,7 +248,7 @@ def test_three_final_failures_in_a_row_name_the_release(pool: Pool, remedy: str)
         deploy(pool, 8)
         pool.finish("REJECTED")  # It still had the old code.
     else:
-        pool.worker.node.dispatcher.pool(POOL).streaks.report(Sample(), pool.clock.monotonic() + 12 * 3_600)
+        pool.worker.node.dispatcher.pool(POOL).streaks.results(pool.clock.monotonic() + 12 * 3_600)
         pool.settle()
     pool.leader.check(WORK, consecutive_failures=0)
 

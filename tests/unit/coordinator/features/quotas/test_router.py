@@ -16,7 +16,7 @@ from coordinator.api.v1.quota_pb2 import (
     ReserveQuota,
     SettleQuota,
 )
-from coordinator.common.model.errors import CoordinatorError, Forbidden, IndefiniteError, InvalidRequest, Unreachable
+from coordinator.common.model.errors import CoordinatorError, Forbidden, IndefiniteError, Unreachable
 from coordinator.features.quotas.model import DEFAULT_TTL_S
 from coordinator.features.quotas.router import LedgerRouter
 
@@ -80,13 +80,6 @@ async def test_settlements_are_retried_through_an_outage(ledger: Ledger, outage_
     await asyncio.sleep(outage_s)
     await ledger.recover()
     assert [each.reservation_id for each in ledger.applied] == settled
-
-
-async def test_a_ledger_on_an_older_worker_is_reached_over_grpc(ledger: Ledger) -> None:
-    ledger.link.quotas.ApplyQuota = Mock(side_effect=InvalidRequest("the peer port does not serve it"))
-    await ledger.recover()
-    assert (await ledger.router.reserve(ReserveQuota())).allowed
-    assert len(ledger.applied) == 1
 
 
 async def test_a_refused_settlement_is_not_retried(ledger: Ledger) -> None:

@@ -59,7 +59,6 @@ def test_a_retry_may_have_another_order_route_and_grant(store: ShardStore) -> No
     assert write(store, CITY, NAME, grant=b"renewed", is_forwarded=True) == AlreadyApplied(1)
 
 
-def test_a_record_of_an_earlier_version_still_answers_a_retry(store: ShardStore) -> None:
-    """It has no fingerprint."""
+def test_a_record_without_a_fingerprint_answers_any_retry(store: ShardStore) -> None:
     apply(store, encode_record("ann", {"name": b"Ann"}, "r1"))
     assert write(store, NAME) == AlreadyApplied(1)

@@ -9,7 +9,6 @@ from coordinator.features.tasks.balancing.algorithms import ALGORITHMS
 from tests.support.drivers.owner import Fleet
 from worker_agent.tasks.dispatcher.instances import AttachedInstance
 from worker_agent.tasks.dispatcher.routing import CANDIDATES_MAX
-from worker_agent.tasks.executor.owners.slots import Allotment, Slots
 
 INSTANCES = 2 * CANDIDATES_MAX
 
@@ -44,11 +43,7 @@ def test_a_queued_task_sends_no_frame_to_every_instance(backlog: str | None, mon
     assert len(sent) <= INSTANCES + 3 * 20
 
 
-@pytest.mark.parametrize("is_older_version", [False, True])
-def test_an_ended_demand_keeps_no_slot(is_older_version: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An instance of an older version does not report its allotments."""
-    if is_older_version:
-        monkeypatch.setattr(Slots, "allotment_of", lambda *_: Allotment())
+def test_an_ended_demand_keeps_no_slot() -> None:
     fleet = full_fleet(workers=2, instances=2)
     fleet.cancel(fleet.submit(priority="P0", user=fleet.user_of(fleet.workers[0])))
     waiting = fleet.submit(user=fleet.user_of(fleet.workers[1]))

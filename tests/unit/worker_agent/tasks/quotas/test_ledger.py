@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import json
 import math
 from datetime import UTC, datetime
 from itertools import count
@@ -367,19 +366,3 @@ def test_an_attempt_takes_over_from_earlier_ones() -> None:
     assert (quota.usage("concurrency"), quota.usage("tokens_per_day")) == (0, 7)
     quota.apply(call.reservation_id, settle={"usage": {"input_tokens": 9}})
     assert quota.usage("tokens_per_day") == 9
-
-
-def test_rows_that_the_standard_json_module_wrote_stay_readable() -> None:
-    """Earlier versions used it. It escapes names, and writes exponents differently."""
-    quota = Driver()
-    user = "zoë/😀"
-    quota.call(Usage(1, cost_usd=1e-8), user)
-    decision = quota.reserve(100, user)
-    for key, row in quota.rows.items():
-        if row.startswith(b"["):
-            quota.rows[key] = json.dumps(json.loads(row)).encode()
-    quota.restart()
-    quota.settle(decision, 40)
-    quota.call(Usage(1, cost_usd=1e-8), user)
-    usage = quota.describe(user=user).accounts[0].usage
-    assert (usage["tokens_per_day"], usage["usd_per_day"]) == (42, 2e-8)

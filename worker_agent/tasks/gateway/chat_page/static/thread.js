@@ -171,8 +171,7 @@ export class Thread {
   }
 
   #isStop({ text, files }) {
-    const pattern = this.#chat.session.stop_pattern; // An older gateway sends none.
-    return Boolean(pattern) && !files.length && new RegExp(pattern, "i").test(text);
+    return !files.length && new RegExp(this.#chat.session.stop_pattern, "i").test(text);
   }
 
   #enqueue(message) {
