@@ -205,12 +205,6 @@ class LocalCluster:
         self.stop([daemon_id])
         self._daemons[daemon_id].start()
 
-    def restart_with(self, daemon_id: str, *arguments: str) -> None:
-        """Restart a daemon with extra arguments, which also apply to later starts."""
-        self._daemons[daemon_id].stop()
-        self._daemons[daemon_id].arguments = arguments
-        self._daemons[daemon_id].start()
-
     def add_worker(self, worker_id: str) -> None:
         """Start an additional worker with the default worker settings."""
         self.prepare_worker(worker_id).start()

@@ -26,6 +26,7 @@ from tests.support.fakes.placement import (
     lose,
     named,
     settle,
+    startable,
     with_job_decisions,
     with_jobs,
     with_node,
@@ -201,14 +202,14 @@ def test_no_move_is_undone_within_the_dwell_time(change: tuple[State, State]) ->
     for _ in range(200):
         plan = planner.plan(state, NOW_MS)
         check_plan(state, plan, SETTINGS)
-        if not plan.startable:
+        if not startable(plan):
             break
-        for move in plan.startable:
+        for move in startable(plan):
             state = done(state, move, NOW_MS)
-        moved += plan.startable
+        moved += startable(plan)
     again = [move.shard_id for move in moved if move.kind in (MoveKind.BALANCE, MoveKind.TRANSFER)]
     assert len(again) == len(set(again))
-    assert not planner.plan(state, NOW_MS).startable
+    assert not startable(planner.plan(state, NOW_MS))
 
 
 @given(st.integers(2, 20), st.sampled_from([0, 3]), st.integers(16, 40), st.data())

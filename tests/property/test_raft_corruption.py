@@ -23,6 +23,7 @@ from coordinator.core.raft.protocol.entry import is_command, payload_of, stamp, 
 from coordinator.core.raft.storage.files import ADVICE, SNAPSHOT_NAME
 from coordinator.core.raft.storage.journal import RaftEntry, RaftLog
 from coordinator.core.raft.storage.snapshot import Snapshot, SnapshotStore, encode_file
+from coordinator.core.raft.storage.vote import VOTE_NAME, VoteFile
 from tests.support.raft.machine import MACHINE, applied, command
 from tests.support.raft.network import InlineExecutor
 
@@ -65,6 +66,11 @@ def apply_all(state: State, entries: list[RaftEntry]) -> State:
 def open_journal(directory: Path) -> RaftLog:
     """Open the journal with small segments, so that there are several."""
     return RaftLog(directory, OWNER, SEGMENT_BYTES)
+
+
+def marked_index(directory: Path) -> int:
+    """Return the index up to which the vote file says that the log is durable."""
+    return VoteFile(directory / VOTE_NAME, OWNER).log_end
 
 
 @pytest.fixture(scope="module")
@@ -209,8 +215,7 @@ def test_corruption_after_a_kill_loses_the_unmarked_tail_at_most(killed: Path, t
     """After a kill, the last segment's tail may be dropped as a torn write, but never anything before the mark."""
     directory = tmp_path / "m1"
     shutil.copytree(killed, directory)
-    with closing(open_journal(directory)) as journal:
-        marked = journal.marked_index
+    marked = marked_index(directory)
     assert 150 <= marked < ENTRIES
     what = corruption(directory, random.Random(seed))
     try:
@@ -287,9 +292,9 @@ def test_a_log_truncated_by_a_leader_is_not_corrupt(tmp_path: Path) -> None:
             journal.add(*entry(index))
         journal.setCurrentTerm(7, None)
         journal.mark()
-        assert journal.marked_index == 20
+        assert marked_index(tmp_path) == 20
         journal.add(entry(9)[0], 9, 7)
-        assert journal.marked_index == 8
+        assert marked_index(tmp_path) == 8
     with closing(open_journal(tmp_path)) as journal:
         assert journal[-1] == (entry(9)[0], 9, 7)
 

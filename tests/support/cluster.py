@@ -77,3 +77,11 @@ class Cluster(LocalCluster):
 
     def wait_rejoined(self, master_id: str, timeout_s: float = WAIT_S) -> None:
         super().wait_rejoined(master_id, timeout_s)
+
+
+def restart_with(cluster: LocalCluster, daemon_id: str, *arguments: str) -> None:
+    """Restart a daemon with extra arguments, which also apply to later starts."""
+    daemon = cluster.process(daemon_id)
+    daemon.stop()
+    daemon.arguments = arguments
+    daemon.start()

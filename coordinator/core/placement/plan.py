@@ -91,11 +91,6 @@ class Plan:
     wake_ms: WallMs | None = None
     """When the next repair delay or move cooldown ends and may change the plan; None if there is none."""
 
-    @property
-    def startable(self) -> tuple[PlannedMove, ...]:
-        """The moves that can start now without exceeding the limits on concurrent moves."""
-        return tuple(move for move in self.moves if move.within_budget)
-
     def peak_to_average_of(self, rates: Mapping[str, float]) -> float:
         """Return the peak-to-average ratio of `rates`, the traffic by worker id; 0 without traffic.
 

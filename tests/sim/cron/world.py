@@ -212,7 +212,7 @@ class World:
     @property
     def is_starved(self) -> bool:
         """True while a launch waits for a free slot."""
-        return self.leader is not None and self.leader.cron.waits_for_workers
+        return self.leader is not None and bool(self.leader.cron._launches._starved)
 
     def hear_of_slots(self) -> None:
         """Run heartbeats if a launch is waiting for a slot, because the leader may have missed a freed one."""

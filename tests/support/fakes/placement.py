@@ -215,10 +215,15 @@ def settle(
             assert plan.wake_ms > now_ms
             now_ms = plan.wake_ms
             continue
-        started = plan.startable
+        started = startable(plan)
         assert started, f"nothing of {len(plan.moves)} moves may start although nothing runs"
         for move in started:
             state = done(state, move, now_ms)
         all_moves += started
         now_ms = WallMs(now_ms + round(settings.move_cooldown_s * 1_000) // 2)
     raise AssertionError(f"still {len(plan.moves)} moves after {rounds_max} rounds, the first is {plan.moves[0]}")
+
+
+def startable(plan: Plan) -> tuple[PlannedMove, ...]:
+    """Return the moves that can start now without exceeding the limits on concurrent moves."""
+    return tuple(move for move in plan.moves if move.within_budget)

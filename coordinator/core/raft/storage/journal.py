@@ -119,11 +119,6 @@ class RaftLog(JournalInterface):  # type: ignore[misc]
         """The file and offset where the log starts, for corruption errors."""
         return f"{self._segments[0].path if self._segments else self._directory}, offset 0"
 
-    @property
-    def marked_index(self) -> int:
-        """The index up to which the vote file says that the log is durable (the high-water mark, rule 6), or 0."""
-        return self._vote.log_end
-
     # Writing
 
     def add(self, command: bytes, idx: int, term: int) -> None:

@@ -100,11 +100,6 @@ class LaunchTracker:
         """Return whether a launch of the job has a final report that is not yet committed."""
         return any(self._attempts[launch.key].has_final_report for launch in self.open_launches(job_id))
 
-    @property
-    def is_starved(self) -> bool:
-        """Whether any launch is ready to start but has no worker slot."""
-        return bool(self._starved)
-
     def backlog_warnings(self, now: Monotonic) -> tuple[str, ...]:
         """Describe the launches that wait for a worker slot, once the oldest has waited BACKLOG_WARN_S."""
         waits_s = [now - since for key in self._starved if (since := self._attempts[key].ready_since) is not None]

@@ -114,11 +114,6 @@ class CronControl:
         self._has_started = False
         self._was_steady = False
 
-    @property
-    def waits_for_workers(self) -> bool:
-        """Whether any launch is ready to start but has no worker slot."""
-        return self._launches.is_starved
-
     def problems(self) -> tuple[str, ...]:
         """Return the warnings that `clusterctl status` shows for cron."""
         return self._launches.backlog_warnings(self._clocks.last.now)

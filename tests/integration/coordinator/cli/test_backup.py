@@ -20,7 +20,7 @@ from coordinator.core.machine.backup import INDEX_LEAP, Backup
 from coordinator.core.raft.storage.identity import DiskIdentity
 from coordinator.features.cron.machine.tables import JOBS
 from coordinator.local.local_cluster import LocalCluster
-from tests.support.cluster import Cluster
+from tests.support.cluster import Cluster, restart_with
 from tests.support.waiting import WAIT_S, wait_until
 
 SHARDS = PlacementSettings().shards
@@ -122,7 +122,7 @@ def check_worker_has_to_accept(cluster: LocalCluster, new_id: str, split_later: 
     cluster.start(["w1"])
     wait_until(lambda: cluster.process("w1").exit_status == 1, "the worker refuses the new cluster")
     assert "--accept-cluster" in cluster.process("w1").last_log_line()
-    cluster.restart_with("w1", "--accept-cluster", new_id)
+    restart_with(cluster, "w1", "--accept-cluster", new_id)
     wait_until(
         lambda: [view.node.state for view in cluster.client().nodes.list().nodes] == ["active"],
         "the worker is active in the new cluster",
@@ -136,7 +136,7 @@ def check_worker_has_to_accept(cluster: LocalCluster, new_id: str, split_later: 
         )
     cluster.wait_ready()
     assert {shard[2] for shard in shards_of(cluster.client())} == {"w1"}
-    cluster.restart_with("w1")
+    restart_with(cluster, "w1")
     cluster.wait_ready()
 
 

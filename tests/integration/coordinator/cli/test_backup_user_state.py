@@ -23,7 +23,7 @@ from coordinator.common.model import key_hash
 from coordinator.common.model.errors import CoordinatorError, Refused
 from coordinator.common.rpc.state.types import Put, Write, Written
 from coordinator.local.local_cluster import LocalCluster
-from tests.support.cluster import Cluster, unique_name
+from tests.support.cluster import Cluster, restart_with, unique_name
 from tests.support.waiting import WAIT_S, wait_until
 
 Contents = dict[str, dict[str, bytes]]
@@ -168,7 +168,7 @@ def test_restore_keeps_newer_data_on_a_surviving_worker(tmp_path: Path) -> None:
             admin = cluster.client()
             for number in range(commits):
                 admin.change_settings(launches_kept=number + 1)
-            cluster.restart_with("w1", "--accept-cluster", cluster_id)
+            restart_with(cluster, "w1", "--accept-cluster", cluster_id)
             return cluster_id
 
         restore(commits=50)  # The worker's generation is then ahead of the second restore's log.

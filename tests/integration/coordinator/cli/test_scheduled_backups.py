@@ -27,7 +27,7 @@ from coordinator.features.backups.schedule import EXPECTED_NAME
 from coordinator.features.backups.settings import BackupSettings
 from coordinator.features.cron.model import CronJobSpec
 from coordinator.local.local_cluster import LocalCluster
-from tests.support.cluster import Cluster
+from tests.support.cluster import Cluster, restart_with
 from tests.support.samples import blocks
 from tests.support.servers.brokers import ENCODED_PASSWORD, PASSWORD
 from tests.support.servers.programs import require_program
@@ -141,7 +141,7 @@ def test_a_master_with_a_destination_backs_up_whichever_leads(tmp_path: Path) ->
         for master_id, own_url in (("m2", str(tmp_path / "unmounted" / "backups")), ("m3", url)):
             own_file = cluster.directory / f"{master_id}.toml"
             own_file.write_text(render(replace(cluster.config, backup=replace(cluster.config.backup, url=own_url))))
-            cluster.restart_with(master_id, "--config", str(own_file))
+            restart_with(cluster, master_id, "--config", str(own_file))
         cluster.wait_leader()
         client = cluster.client()
         wait_until(lambda: client.status().master_failures_survived, "all masters vote")
@@ -169,7 +169,7 @@ def test_the_end_of_the_backups_is_reported(tmp_path: Path) -> None:
         own_file = cluster.directory / "m3.toml"
         backup = BackupSettings(str(tmp_path), (str(KEY.to_public()),))
         own_file.write_text(render(replace(cluster.config, backup=backup)))
-        cluster.restart_with("m3", "--config", str(own_file))
+        restart_with(cluster, "m3", "--config", str(own_file))
         client = cluster.client()
         wait_until(lambda: client.status().master_failures_survived, "all masters vote")
         markers = [cluster.data_directory / each / EXPECTED_NAME for each in ("m1", "m2")]

@@ -11,7 +11,7 @@ import pytest
 from coordinator.cli import main
 from coordinator.common.config.environment import CONFIG_VARIABLE
 from coordinator.common.config.settings import ClusterConfig
-from tests.support.cluster import Cluster
+from tests.support.cluster import Cluster, restart_with
 from tests.support.faults.faketime import faketime_variables
 from tests.support.waiting import wait_until
 from tools.dev.environment import ROOT
@@ -41,7 +41,7 @@ def test_a_skewed_worker(
             for name, value in faketime_variables(faketime).items():
                 environment.setenv(name, value)
             environment.setenv("FAKETIME", "+2h")
-            cluster.restart_with("w1", "--app", "tests.support.apps.task_api:app")
+            restart_with(cluster, "w1", "--app", "tests.support.apps.task_api:app")
         with cluster.client() as client:
             wait_until(lambda: sum(bool(pool.slots) for pool in client.pools.list()) == 2, "both pools have slots")
             gate = tmp_path / "gate"

@@ -10,6 +10,7 @@ import pytest
 
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
+from tests.support.cluster import restart_with
 from tests.support.forking import run_clusterctl
 from tests.support.waiting import WAIT_S, wait_until
 
@@ -81,7 +82,7 @@ def test_resume_refuses_while_a_worker_has_a_newer_release(cluster: LocalCluster
     cluster.start(["m1"])
     cluster.wait_leader()
     client = cluster.client()
-    cluster.restart_with("w1", "--accept-cluster", client.status().cluster_id)
+    restart_with(cluster, "w1", "--accept-cluster", client.status().cluster_id)
     warning = "on w1 is newer than the backup"
     wait_until(lambda: warning in " ".join(client.status().problems), "the status names the worker")
     assert warning in clusterctl(cluster, "resume", status=1)

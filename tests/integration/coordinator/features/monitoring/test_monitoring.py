@@ -22,7 +22,7 @@ from coordinator.features.monitoring.monitor import HISTORY_FILE
 from coordinator.features.monitoring.settings import MonitoringSettings
 from coordinator.local.local_cluster import LocalCluster
 from tests.integration.coordinator.features.tasks.test_task_api import Cli
-from tests.support.cluster import Cluster
+from tests.support.cluster import Cluster, restart_with
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
 
@@ -37,7 +37,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     with Cluster(directory, workers=2, change=change) as cluster, pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", str(ROOT))
         patch.setenv(CONFIG_VARIABLE, str(cluster.config_path))
-        cluster.restart_with("w2", "--app", "tests.support.apps.metrics:app", "--stateless")
+        restart_with(cluster, "w2", "--app", "tests.support.apps.metrics:app", "--stateless")
         cluster.start()
         cluster.wait_ready()
         yield cluster

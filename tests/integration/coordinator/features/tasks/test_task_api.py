@@ -22,7 +22,7 @@ from coordinator.features.cron.codec import job_spec_to_proto
 from coordinator.features.cron.model import CronJobSpec
 from coordinator.features.tasks.client import TaskHandle
 from coordinator.local.local_cluster import LocalCluster
-from tests.support.cluster import Cluster
+from tests.support.cluster import Cluster, restart_with
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
 
@@ -38,7 +38,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     with Cluster(directory, masters=1, workers=3, change=change) as cluster, pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", str(ROOT))
         patch.setenv(CONFIG_VARIABLE, str(cluster.config_path))
-        cluster.restart_with("w3", "--app", "tests.support.apps.task_api:app", "--stateless")
+        restart_with(cluster, "w3", "--app", "tests.support.apps.task_api:app", "--stateless")
         cluster.start()
         cluster.wait_ready()
         yield cluster

@@ -26,6 +26,7 @@ from tests.support.fakes.placement import (
     primaries,
     running,
     settle,
+    startable,
     with_job_decisions,
     with_jobs,
     with_node,
@@ -279,12 +280,12 @@ def test_running_moves_count() -> None:
     """While the plan's first moves run, the next plan adds only what is left, and leaves their shards alone."""
     state = with_node(assigned(cluster(named(3), 64), PLANNER), worker("w4"))
     plan = plan_of(state)
-    for move in plan.startable:
+    for move in startable(plan):
         state = running(state, move)
     rest = plan_of(state)
     assert len(rest.moves) + len(state.moves) == len(plan.moves)
     assert not {move.shard_id for move in rest.moves} & set(state.move_of_shard)
-    assert not rest.startable
+    assert not startable(rest)
 
 
 # Transfer and surplus
@@ -339,18 +340,18 @@ def test_budgets_limit_which_moves_may_start() -> None:
     """All moves are listed in start order; the cluster and worker budgets limit how many may start."""
     state = with_node(assigned(cluster(named(8), 256), PLANNER), worker("w9"))
     plan = plan_of(state)
-    assert len(plan.startable) == SETTINGS.worker_moves_max < len(plan.moves)
+    assert len(startable(plan)) == SETTINGS.worker_moves_max < len(plan.moves)
     planner = Planner(replace(SETTINGS, worker_moves_max=100, moves_max=7))
-    assert len(planner.plan(state, NOW_MS).startable) == 7
+    assert len(startable(planner.plan(state, NOW_MS))) == 7
 
 
 def test_moving_fraction_of_the_key_space_is_bounded() -> None:
     """Balance may not have more than a quarter of the key space moving, but one move always may."""
     settings = replace(SETTINGS, moves_max=100, worker_moves_max=100)
     state = with_node(assigned(cluster(named(2), 16), PLANNER), worker("w3"))
-    assert sum(move.key_share for move in Planner(settings).plan(state, NOW_MS).startable) == pytest.approx(0.25)
+    assert sum(move.key_share for move in startable(Planner(settings).plan(state, NOW_MS))) == pytest.approx(0.25)
     state = with_node(assigned(cluster(named(2), 2, replicas=1), PLANNER), replace(worker("w3"), weight=4.0))
-    assert len(Planner(settings).plan(state, NOW_MS).startable) == 1
+    assert len(startable(Planner(settings).plan(state, NOW_MS))) == 1
 
 
 def test_urgent_moves_come_first() -> None:
@@ -366,11 +367,11 @@ def test_repairs_do_not_wait_for_long_copies() -> None:
     """A repair starts even when balance moves have used up the budget."""
     settings = replace(SETTINGS, moves_max=2)
     state = with_node(assigned(cluster(named(4), 64), PLANNER), worker("w5"))
-    for move in Planner(settings).plan(state, NOW_MS).startable:
+    for move in startable(Planner(settings).plan(state, NOW_MS)):
         state = running(state, move)
-    assert not Planner(settings).plan(state, NOW_MS).startable
+    assert not startable(Planner(settings).plan(state, NOW_MS))
     whole = next(shard_id for shard_id in state.shards if shard_id not in state.move_of_shard)
     state = with_shard(state, whole, state.shards[whole].primary)
-    assert [(move.shard_id, move.kind) for move in Planner(settings).plan(state, NOW_MS).startable] == [
+    assert [(move.shard_id, move.kind) for move in startable(Planner(settings).plan(state, NOW_MS))] == [
         (whole, MoveKind.REPAIR)
     ]

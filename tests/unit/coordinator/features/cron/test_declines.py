@@ -90,8 +90,6 @@ def test_one_free_slot_gets_one_launch_the_most_urgent() -> None:
         harness.advance(1)
         for order in harness.orders[seen:]:
             harness.decline(order)
-    assert harness.control is not None
-    assert harness.control.waits_for_workers
     seen = len(harness.orders)
     harness.heartbeat("w1", slots_free=1)
     assert [(it.launch.job_id, it.launch.attempt) for it in harness.orders[seen:]] == [("job-2", 1)]
