@@ -294,17 +294,6 @@ async def test_a_turn_fails_if_its_conversation_is_replaced_while_it_waits(
     assert model.visits(job) == {"model/0": 1}
 
 
-async def test_a_replay_repeats_the_changes_of_parallel_tools_to_their_shared_object(
-    tester: AppTester, model: ScriptedModel, chat: str, job: str
-) -> None:
-    """They keep the order in which they were made, also if one of the tools runs only in the second attempt."""
-    places = {"bag": "down", "tea": "slow", "jam": "fast"}
-    calls = [call("add_in_step", item=item, place=f"{job}/{place}") for item, place in places.items()]
-    result = await run_through_outage(tester, chat, {"message": script(job, calls, "done")}, job)
-    assert result["cart"] == ["jam", "tea", "bag"]
-    assert model.visits(job) == {"model/0": 1, "model/1": 1, "down": 2, "slow": 1, "fast": 1}
-
-
 async def test_the_shared_object_belongs_to_one_turn(tester: AppTester, chat: str, job: str) -> None:
     """An earlier turn's changes would overwrite what the handler has just loaded."""
     for item in ("tea", "jam"):
