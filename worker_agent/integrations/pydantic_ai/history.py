@@ -1,22 +1,21 @@
-"""The capability `History`, which stores a conversation as its turns happen."""
+"""The capability `History`, which stores a conversation as its turns happen, without the agent's system prompt."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from contextvars import ContextVar
-from dataclasses import replace
 from itertools import dropwhile
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 from pydantic_ai import AgentRunResult, RunContext, UserError
 from pydantic_ai import durable_exec as durable
 from pydantic_ai import messages as parts
 from pydantic_ai.capabilities import AbstractCapability, WrapRunHandler
-from pydantic_ai.models import Model
 
 from worker_agent.integrations.common import steps
 from worker_agent.integrations.common.history import Conversation, Format, MessageLog, TurnLog
 from worker_agent.integrations.pydantic_ai.messages import DIALECT, answer_calls, dump, stable_digest
+from worker_agent.integrations.pydantic_ai.system_prompt import without_system_prompt
 from worker_agent.runtime.llm.fitting import ConversationSource
 from worker_agent.sdk.context import Context
 
@@ -59,7 +58,7 @@ class History(AbstractCapability[Any]):
         Args:
             messages: The messages, oldest first.
         """
-        await TurnLog(self._log).save(dump(messages), is_end=True)
+        await TurnLog(self._log).save(dump(without_system_prompt(messages)), is_end=True)
 
     async def clear(self) -> None:
         """Delete the conversation."""
@@ -75,7 +74,7 @@ class History(AbstractCapability[Any]):
         turn = TurnLog(self._log, stable_digest(ctx.prompt), base={})
         with steps.setting(current_turn, RunTurn(ctx.run_id, turn, loaded.source if loaded else None)):
             result = await handler()
-        await turn.save(dump(result.new_messages()), is_end=True)
+        await turn.save(dump(without_system_prompt(result.new_messages())), is_end=True)
         return result
 
 
@@ -92,21 +91,4 @@ async def save_so_far(run: RunContext[Any]) -> None:
     turn = turn_of(run)
     if turn:
         own_messages = list(dropwhile(lambda each: each.run_id != run.run_id, run.messages))
-        await turn.save(dump(own_messages))
-
-
-async def restore_system_prompt(run: RunContext[Any]) -> None:
-    """Put the system prompt before the history. Pydantic AI keeps it in the first turn, which may be gone."""
-    innermost = current_turn.get()
-    if not (innermost and innermost.source and innermost.run_id == run.run_id and run.agent and run.messages):
-        return
-    first = run.messages[0]
-    if any(isinstance(part, parts.SystemPromptPart) for part in first.parts):
-        return
-    system = await run.agent.system_prompt_parts(
-        deps=run.deps, model=cast(Model, run.model), message_history=run.messages, prompt=run.prompt, usage=run.usage
-    )
-    if system and isinstance(first, parts.ModelRequest):
-        run.messages[0] = replace(first, parts=[*system, *first.parts])
-    elif system:  # A chat client may begin with a greeting.
-        run.messages.insert(0, parts.ModelRequest(system))
+        await turn.save(dump(without_system_prompt(own_messages)))

@@ -127,7 +127,7 @@ async def test_a_history_keeps_binary_content() -> None:
 
 
 async def test_the_turns_of_one_task_see_each_other(model: ScriptedModel) -> None:
-    """Clearing, adding and running keep their order. The system prompt is stored once."""
+    """Clearing, adding and running keep their order. The system prompt is sent once."""
     agent = make_agent(system_prompt="Be brief.")
 
     async def turn(ctx: Context) -> list[str]:
