@@ -35,7 +35,7 @@ class ScheduleOptions(TypedDict, total=False):
     """When and how a schedule runs. Give exactly one of `cron`, `every_s` and `at`."""
 
     cron: str | None
-    """A cron expression, such as "0 9 * * MON-FRI" or "@daily"."""
+    """A cron expression, such as "0 9 * * MON-FRI" or "@daily". Its times are in `timezone`, or else in UTC."""
     every_s: float | None
     """An interval of 1 s to 366 days. The first run is within one interval, at a phase that spreads out the users."""
     at: datetime | None

@@ -53,7 +53,8 @@ class AsyncCronClient(Namespace):
 
         Examples:
             ```python
-            await cluster.cron.apply([records.CronJobSpec(id="report", schedule="0 3 * * *", command=["./report"])])
+            job = records.CronJobSpec(id="report", schedule="0 3 * * *", time_zone="Europe/Oslo", command=["./report"])
+            await cluster.cron.apply([job])
             ```
         """
         request = cron_pb2.ApplyJobsRequest(

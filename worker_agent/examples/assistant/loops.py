@@ -1,4 +1,7 @@
-"""The loops, except `check_mail` and `call_again`. None calls the model unless something is due."""
+"""The loops, except `check_mail` and `call_again`. None calls the model unless something is due.
+
+Their times are in each user's time zone, which `agenda` passes when it enables a loop, or in UTC until that is known.
+"""
 
 from datetime import timedelta
 from urllib.parse import urlsplit
