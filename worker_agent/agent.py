@@ -495,7 +495,7 @@ class WorkerAgent:
             launches,
             TaskService(self._owners, router, callers, self._intake, instance_weight, self._unserved),
             self._quotas,
-            ScheduleService(self._owners, core.send, router, callers),
+            ScheduleService(self._owners, core.send, router, callers, arguments=self._intake.arguments),
             BlobService(blobs, callers.identify, partial(check_user_access, self._owners)),
             UserService(core, blobs, self._owners, self._disk, sdk, forget, has_issuer=bool(self._issuer)),
             AppService(self._executor, node.id, store=self._releases, storage=self._archives),

@@ -9,6 +9,7 @@ from typing import NoReturn
 
 from coordinator.apps.deployments.rehearsal.job import AppOutline, Failure, Job
 from coordinator.common.model.errors import CoordinatorError
+from coordinator.features.tasks.model import catalog_of
 from worker_agent.common.process.environment import is_secret
 from worker_agent.common.process.release import enter_release
 from worker_agent.handler.loader import add_app_directory, load_app
@@ -31,7 +32,8 @@ def main(job: Job, command: Command) -> None:
     meter_clients()
     guard = EffectGuard(refuse_effect)
     app = load_app(job.app)
-    command.answer(AppOutline(names=[*app.handlers, *app.pipelines], pools=sorted(app.pools())))
+    definitions = catalog_of([each.definition for each in app.handlers.values()], app.pipelines.values())
+    command.answer(AppOutline(definitions=definitions.SerializeToString(), pools=sorted(app.pools())))
     # Not `asyncio.run`, which would wait for the handlers to end.
     loop = asyncio.new_event_loop()
     asyncio.set_event_loop(loop)

@@ -22,10 +22,11 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
+from coordinator.api.v1 import catalog_pb2 as coordinator_dot_api_dot_v1_dot_catalog__pb2
 from coordinator.api.v1 import release_pb2 as coordinator_dot_api_dot_v1_dot_release__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1c\x63oordinator/api/v1/app.proto\x12\x0e\x63oordinator.v1\x1a coordinator/api/v1/release.proto\"\x0f\n\rGetAppRequest\"\xaf\x01\n\tWorkerApp\x12\x11\n\tworker_id\x18\x01 \x01(\t\x12\x0b\n\x03\x61pp\x18\x02 \x01(\t\x12\x0f\n\x07version\x18\x03 \x01(\t\x12\x14\n\x0csource_roots\x18\x04 \x03(\t\x12\x11\n\tmain_file\x18\x05 \x01(\t\x12\r\n\x05names\x18\x06 \x03(\t\x12\x19\n\x11outdated_attempts\x18\x07 \x01(\r\x12\x11\n\thash_seed\x18\x08 \x01(\r\x12\x0b\n\x03llm\x18\t \x01(\t\"#\n\x10ReloadAppRequest\x12\x0f\n\x07grace_s\x18\x01 \x01(\x01\"d\n\x0eReloadProgress\x12*\n\x05stage\x18\x01 \x01(\x0e\x32\x1b.coordinator.v1.ReloadStage\x12&\n\x03\x61pp\x18\x02 \x01(\x0b\x32\x19.coordinator.v1.WorkerApp\"\xf0\x01\n\x0bTrialResult\x12\r\n\x05names\x18\x01 \x03(\t\x12\r\n\x05pools\x18\x02 \x03(\t\x12\x14\n\x0cserved_pools\x18\x03 \x03(\t\x12\x16\n\x0e\x66\x61iling_checks\x18\x04 \x03(\t\x12\x17\n\x0f\x61nswered_models\x18\x05 \x03(\t\x12\x46\n\x0emodel_problems\x18\x06 \x03(\x0b\x32..coordinator.v1.TrialResult.ModelProblemsEntry\x1a\x34\n\x12ModelProblemsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"$\n\x12\x43heckModelsRequest\x12\x0e\n\x06models\x18\x01 \x03(\t\",\n\x13\x43heckModelsResponse\x12\x15\n\rfindings_json\x18\x01 \x01(\t\">\n\x11GetArchiveRequest\x12\x14\n\x0c\x61rchive_hash\x18\x01 \x01(\t\x12\x13\n\x0breads_shard\x18\x02 \x01(\x08\"\x1b\n\x0b\x41rchivePart\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c*\xb1\x01\n\x0bReloadStage\x12\x1c\n\x18RELOAD_STAGE_UNSPECIFIED\x10\x00\x12\x18\n\x14RELOAD_STAGE_WAITING\x10\x01\x12\x1a\n\x16RELOAD_STAGE_IMPORTING\x10\x02\x12\x19\n\x15RELOAD_STAGE_STARTING\x10\x03\x12\x19\n\x15RELOAD_STAGE_CHECKING\x10\x04\x12\x18\n\x14RELOAD_STAGE_SERVING\x10\x05\x32\x90\x03\n\nAppService\x12\x42\n\x06GetApp\x12\x1d.coordinator.v1.GetAppRequest\x1a\x19.coordinator.v1.WorkerApp\x12O\n\tReloadApp\x12 .coordinator.v1.ReloadAppRequest\x1a\x1e.coordinator.v1.ReloadProgress0\x01\x12\x45\n\nTryRelease\x12\x1a.coordinator.v1.Deployment\x1a\x1b.coordinator.v1.TrialResult\x12V\n\x0b\x43heckModels\x12\".coordinator.v1.CheckModelsRequest\x1a#.coordinator.v1.CheckModelsResponse\x12N\n\nGetArchive\x12!.coordinator.v1.GetArchiveRequest\x1a\x1b.coordinator.v1.ArchivePart0\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1c\x63oordinator/api/v1/app.proto\x12\x0e\x63oordinator.v1\x1a coordinator/api/v1/catalog.proto\x1a coordinator/api/v1/release.proto\"\x0f\n\rGetAppRequest\"\xaf\x01\n\tWorkerApp\x12\x11\n\tworker_id\x18\x01 \x01(\t\x12\x0b\n\x03\x61pp\x18\x02 \x01(\t\x12\x0f\n\x07version\x18\x03 \x01(\t\x12\x14\n\x0csource_roots\x18\x04 \x03(\t\x12\x11\n\tmain_file\x18\x05 \x01(\t\x12\r\n\x05names\x18\x06 \x03(\t\x12\x19\n\x11outdated_attempts\x18\x07 \x01(\r\x12\x11\n\thash_seed\x18\x08 \x01(\r\x12\x0b\n\x03llm\x18\t \x01(\t\"#\n\x10ReloadAppRequest\x12\x0f\n\x07grace_s\x18\x01 \x01(\x01\"d\n\x0eReloadProgress\x12*\n\x05stage\x18\x01 \x01(\x0e\x32\x1b.coordinator.v1.ReloadStage\x12&\n\x03\x61pp\x18\x02 \x01(\x0b\x32\x19.coordinator.v1.WorkerApp\"\x8f\x02\n\x0bTrialResult\x12,\n\x0b\x64\x65\x66initions\x18\x01 \x01(\x0b\x32\x17.coordinator.v1.Catalog\x12\r\n\x05pools\x18\x02 \x03(\t\x12\x14\n\x0cserved_pools\x18\x03 \x03(\t\x12\x16\n\x0e\x66\x61iling_checks\x18\x04 \x03(\t\x12\x17\n\x0f\x61nswered_models\x18\x05 \x03(\t\x12\x46\n\x0emodel_problems\x18\x06 \x03(\x0b\x32..coordinator.v1.TrialResult.ModelProblemsEntry\x1a\x34\n\x12ModelProblemsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"$\n\x12\x43heckModelsRequest\x12\x0e\n\x06models\x18\x01 \x03(\t\",\n\x13\x43heckModelsResponse\x12\x15\n\rfindings_json\x18\x01 \x01(\t\">\n\x11GetArchiveRequest\x12\x14\n\x0c\x61rchive_hash\x18\x01 \x01(\t\x12\x13\n\x0breads_shard\x18\x02 \x01(\x08\"\x1b\n\x0b\x41rchivePart\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c*\xb1\x01\n\x0bReloadStage\x12\x1c\n\x18RELOAD_STAGE_UNSPECIFIED\x10\x00\x12\x18\n\x14RELOAD_STAGE_WAITING\x10\x01\x12\x1a\n\x16RELOAD_STAGE_IMPORTING\x10\x02\x12\x19\n\x15RELOAD_STAGE_STARTING\x10\x03\x12\x19\n\x15RELOAD_STAGE_CHECKING\x10\x04\x12\x18\n\x14RELOAD_STAGE_SERVING\x10\x05\x32\x90\x03\n\nAppService\x12\x42\n\x06GetApp\x12\x1d.coordinator.v1.GetAppRequest\x1a\x19.coordinator.v1.WorkerApp\x12O\n\tReloadApp\x12 .coordinator.v1.ReloadAppRequest\x1a\x1e.coordinator.v1.ReloadProgress0\x01\x12\x45\n\nTryRelease\x12\x1a.coordinator.v1.Deployment\x1a\x1b.coordinator.v1.TrialResult\x12V\n\x0b\x43heckModels\x12\".coordinator.v1.CheckModelsRequest\x1a#.coordinator.v1.CheckModelsResponse\x12N\n\nGetArchive\x12!.coordinator.v1.GetArchiveRequest\x1a\x1b.coordinator.v1.ArchivePart0\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,28 +35,28 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_TRIALRESULT_MODELPROBLEMSENTRY']._loaded_options = None
   _globals['_TRIALRESULT_MODELPROBLEMSENTRY']._serialized_options = b'8\001'
-  _globals['_RELOADSTAGE']._serialized_start=837
-  _globals['_RELOADSTAGE']._serialized_end=1014
-  _globals['_GETAPPREQUEST']._serialized_start=82
-  _globals['_GETAPPREQUEST']._serialized_end=97
-  _globals['_WORKERAPP']._serialized_start=100
-  _globals['_WORKERAPP']._serialized_end=275
-  _globals['_RELOADAPPREQUEST']._serialized_start=277
-  _globals['_RELOADAPPREQUEST']._serialized_end=312
-  _globals['_RELOADPROGRESS']._serialized_start=314
-  _globals['_RELOADPROGRESS']._serialized_end=414
-  _globals['_TRIALRESULT']._serialized_start=417
-  _globals['_TRIALRESULT']._serialized_end=657
-  _globals['_TRIALRESULT_MODELPROBLEMSENTRY']._serialized_start=605
-  _globals['_TRIALRESULT_MODELPROBLEMSENTRY']._serialized_end=657
-  _globals['_CHECKMODELSREQUEST']._serialized_start=659
-  _globals['_CHECKMODELSREQUEST']._serialized_end=695
-  _globals['_CHECKMODELSRESPONSE']._serialized_start=697
-  _globals['_CHECKMODELSRESPONSE']._serialized_end=741
-  _globals['_GETARCHIVEREQUEST']._serialized_start=743
-  _globals['_GETARCHIVEREQUEST']._serialized_end=805
-  _globals['_ARCHIVEPART']._serialized_start=807
-  _globals['_ARCHIVEPART']._serialized_end=834
-  _globals['_APPSERVICE']._serialized_start=1017
-  _globals['_APPSERVICE']._serialized_end=1417
+  _globals['_RELOADSTAGE']._serialized_start=902
+  _globals['_RELOADSTAGE']._serialized_end=1079
+  _globals['_GETAPPREQUEST']._serialized_start=116
+  _globals['_GETAPPREQUEST']._serialized_end=131
+  _globals['_WORKERAPP']._serialized_start=134
+  _globals['_WORKERAPP']._serialized_end=309
+  _globals['_RELOADAPPREQUEST']._serialized_start=311
+  _globals['_RELOADAPPREQUEST']._serialized_end=346
+  _globals['_RELOADPROGRESS']._serialized_start=348
+  _globals['_RELOADPROGRESS']._serialized_end=448
+  _globals['_TRIALRESULT']._serialized_start=451
+  _globals['_TRIALRESULT']._serialized_end=722
+  _globals['_TRIALRESULT_MODELPROBLEMSENTRY']._serialized_start=670
+  _globals['_TRIALRESULT_MODELPROBLEMSENTRY']._serialized_end=722
+  _globals['_CHECKMODELSREQUEST']._serialized_start=724
+  _globals['_CHECKMODELSREQUEST']._serialized_end=760
+  _globals['_CHECKMODELSRESPONSE']._serialized_start=762
+  _globals['_CHECKMODELSRESPONSE']._serialized_end=806
+  _globals['_GETARCHIVEREQUEST']._serialized_start=808
+  _globals['_GETARCHIVEREQUEST']._serialized_end=870
+  _globals['_ARCHIVEPART']._serialized_start=872
+  _globals['_ARCHIVEPART']._serialized_end=899
+  _globals['_APPSERVICE']._serialized_start=1082
+  _globals['_APPSERVICE']._serialized_end=1482
 # @@protoc_insertion_point(module_scope)

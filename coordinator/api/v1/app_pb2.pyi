@@ -4,6 +4,7 @@ isort:skip_file
 The app that a worker runs, and its replacement by a new version. Served by every worker."""
 
 from collections import abc as _abc
+from coordinator.api.v1 import catalog_pb2 as _catalog_pb2
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
@@ -206,14 +207,14 @@ class TrialResult(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    NAMES_FIELD_NUMBER: _builtins.int
+    DEFINITIONS_FIELD_NUMBER: _builtins.int
     POOLS_FIELD_NUMBER: _builtins.int
     SERVED_POOLS_FIELD_NUMBER: _builtins.int
     FAILING_CHECKS_FIELD_NUMBER: _builtins.int
     ANSWERED_MODELS_FIELD_NUMBER: _builtins.int
     MODEL_PROBLEMS_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+    def definitions(self) -> _catalog_pb2.Catalog:
         """Its tasks and pipelines."""
 
     @_builtins.property
@@ -239,16 +240,16 @@ class TrialResult(_message.Message):
     def __init__(
         self,
         *,
-        names: _abc.Iterable[_builtins.str] | None = ...,
+        definitions: _catalog_pb2.Catalog | None = ...,
         pools: _abc.Iterable[_builtins.str] | None = ...,
         served_pools: _abc.Iterable[_builtins.str] | None = ...,
         failing_checks: _abc.Iterable[_builtins.str] | None = ...,
         answered_models: _abc.Iterable[_builtins.str] | None = ...,
         model_problems: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["definitions", b"definitions"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered_models", b"answered_models", "failing_checks", b"failing_checks", "model_problems", b"model_problems", "names", b"names", "pools", b"pools", "served_pools", b"served_pools"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered_models", b"answered_models", "definitions", b"definitions", "failing_checks", b"failing_checks", "model_problems", b"model_problems", "pools", b"pools", "served_pools", b"served_pools"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -51,6 +51,7 @@ class TaskRow(_message.Message):
     CANCELS_CHILDREN_FIELD_NUMBER: _builtins.int
     TRAITS_FIELD_NUMBER: _builtins.int
     CRASH_GROUP_FIELD_NUMBER: _builtins.int
+    UNADMITTED_FIELD_NUMBER: _builtins.int
     attempt_id: _builtins.int
     """The random id of the running attempt, which is the fence; 0 for none."""
     last_write: _builtins.int
@@ -113,6 +114,10 @@ class TaskRow(_message.Message):
     def crash_group(self) -> Global___CrashGroup:
         """Set after a crash that another task may have caused, until the task suspends."""
 
+    @_builtins.property
+    def unadmitted(self) -> Global___Unadmitted:
+        """Set for a dead letter that could not be admitted, until a redrive admits it."""
+
     def __init__(
         self,
         *,
@@ -141,16 +146,45 @@ class TaskRow(_message.Message):
         cancels_children: _builtins.bool = ...,
         traits: _catalog_pb2.TaskTraits | None = ...,
         crash_group: Global___CrashGroup | None = ...,
+        unadmitted: Global___Unadmitted | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_told_until", b"_told_until", "crash_group", b"crash_group", "interruption", b"interruption", "task", b"task", "told_until", b"told_until", "traits", b"traits"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_told_until", b"_told_until", "crash_group", b"crash_group", "interruption", b"interruption", "task", b"task", "told_until", b"told_until", "traits", b"traits", "unadmitted", b"unadmitted"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_told_until", b"_told_until", "attempt_id", b"attempt_id", "cancels_children", b"cancels_children", "counted_as", b"counted_as", "counted_bytes", b"counted_bytes", "crash_group", b"crash_group", "has_committed", b"has_committed", "has_relatives", b"has_relatives", "has_retractions", b"has_retractions", "holder_address", b"holder_address", "index", b"index", "interruption", b"interruption", "item_id", b"item_id", "last_write", b"last_write", "line", b"line", "lines", b"lines", "log_bytes", b"log_bytes", "log_bytes_saved", b"log_bytes_saved", "place", b"place", "signal_ids", b"signal_ids", "steps", b"steps", "task", b"task", "timer_unix_ms", b"timer_unix_ms", "told_until", b"told_until", "traits", b"traits", "watchers", b"watchers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_told_until", b"_told_until", "attempt_id", b"attempt_id", "cancels_children", b"cancels_children", "counted_as", b"counted_as", "counted_bytes", b"counted_bytes", "crash_group", b"crash_group", "has_committed", b"has_committed", "has_relatives", b"has_relatives", "has_retractions", b"has_retractions", "holder_address", b"holder_address", "index", b"index", "interruption", b"interruption", "item_id", b"item_id", "last_write", b"last_write", "line", b"line", "lines", b"lines", "log_bytes", b"log_bytes", "log_bytes_saved", b"log_bytes_saved", "place", b"place", "signal_ids", b"signal_ids", "steps", b"steps", "task", b"task", "timer_unix_ms", b"timer_unix_ms", "told_until", b"told_until", "traits", b"traits", "unadmitted", b"unadmitted", "watchers", b"watchers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__told_until: _TypeAlias = _typing.Literal["told_until"]  # noqa: Y015
     _WhichOneofArgType__told_until: _TypeAlias = _typing.Literal["_told_until", b"_told_until"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__told_until) -> _WhichOneofReturnType__told_until | None: ...
 
 Global___TaskRow: _TypeAlias = TaskRow  # noqa: Y015
+
+@_typing.final
+class Unadmitted(_message.Message):
+    """Work that the cluster had promised to run, and had to refuse when it was due."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SUBMISSION_FIELD_NUMBER: _builtins.int
+    INSTANCE_POOL_FIELD_NUMBER: _builtins.int
+    instance_pool: _builtins.str
+    """If a stateless instance asked for it: the pool whose rights it has."""
+    @_builtins.property
+    def submission(self) -> _task_pb2.TaskSubmission:
+        """What was refused, without its arguments."""
+
+    def __init__(
+        self,
+        *,
+        submission: _task_pb2.TaskSubmission | None = ...,
+        instance_pool: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["submission", b"submission"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["instance_pool", b"instance_pool", "submission", b"submission"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Unadmitted: _TypeAlias = Unadmitted  # noqa: Y015
 
 @_typing.final
 class CrashGroup(_message.Message):

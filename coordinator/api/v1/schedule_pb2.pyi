@@ -152,7 +152,7 @@ class ScheduleRun(_message.Message):
     DEFINITION_DIGEST_FIELD_NUMBER: _builtins.int
     TIMING_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
-    """Empty if the task was refused."""
+    """Its task. Consecutive runs that were refused share one dead letter."""
     due_unix_ms: _builtins.int
     """The time that it stands for."""
     claimed_unix_ms: _builtins.int
@@ -504,6 +504,7 @@ class CountSchedulesRequest(_message.Message):
     TASKS_FIELD_NUMBER: _builtins.int
     FIRST_HASH_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
+    PLANNED_FIELD_NUMBER: _builtins.int
     first_hash: _builtins.int
     """Selects the shard. Its users with a lower key hash are left out."""
     @_builtins.property
@@ -514,16 +515,23 @@ class CountSchedulesRequest(_message.Message):
     def after(self) -> Global___ScheduleKey:
         """The `next` of the previous page; absent for the first."""
 
+    @_builtins.property
+    def planned(self) -> _catalog_pb2.Catalog:
+        """The new definitions of those tasks and pipelines that a deployment keeps. A schedule that names one of them counts
+        only if its runs are accepted now, and would be refused then.
+        """
+
     def __init__(
         self,
         *,
         tasks: _abc.Iterable[_builtins.str] | None = ...,
         first_hash: _builtins.int = ...,
         after: Global___ScheduleKey | None = ...,
+        planned: _catalog_pb2.Catalog | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["after", b"after"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "planned", b"planned"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "first_hash", b"first_hash", "tasks", b"tasks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "first_hash", b"first_hash", "planned", b"planned", "tasks", b"tasks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

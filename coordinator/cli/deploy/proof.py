@@ -24,7 +24,7 @@ def dry_run(session: Session, plan: Plan, options: RolloutOptions) -> bool:
     app = plan.deployment.app
     sample = sample_of_app(session, app, options.tasks_max)
     outline, report = rehearse_plan(session, plan, sample, runs_hooks=not options.skips_hooks, account=options.account)
-    dependents = find_dependents(session, app=app, kept_names=outline.names)
+    dependents = find_dependents(session, app=app, definitions=outline.catalog())
     is_refused = bool(report.refusal or dependents)
     plain = report_to_plain(report) | {"is_refused": is_refused, "dependents": [*dependents]}
     session.show(plain, lambda: join_lines(report_text(report), *filter(None, [report.refusal, *dependents])))
@@ -45,7 +45,7 @@ def prove(session: Session, plan: Plan, options: RolloutOptions) -> list[str]:
         outline = outline_of(session, plan, options.account)
     if outline:
         pools = outline.pools
-        dependents = find_dependents(session, app=deployment.app, kept_names=outline.names)
+        dependents = find_dependents(session, app=deployment.app, definitions=outline.catalog())
         if dependents:
             raise ConfigError(dependents)
     trials.on_pools(pools)

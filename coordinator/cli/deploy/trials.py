@@ -39,7 +39,9 @@ class Trials:
     def on_shard_worker(self, expected_pools: Collection[str]) -> AppOutline | None:
         """Try it on a shard worker, and return what it defines. Return None if none runs the app."""
         result = self._try_one_of([each for each in self._live_instances() if not each.is_stateless], expected_pools)
-        return AppOutline(names=list(result.names), pools=list(result.pools)) if result else None
+        return (
+            AppOutline(definitions=result.definitions.SerializeToString(), pools=list(result.pools)) if result else None
+        )
 
     def on_pools(self, pools: Collection[str]) -> None:
         """Try it in each of these pools that no earlier trial has covered."""

@@ -169,6 +169,7 @@ METRICS: dict[str, Metric] = {
         ("consecutive_failures", "", "max", "Tasks in a row that one handler has failed for good, on any workers."),
         ("sla_time", "ms", "min", "The shortest SLA among the classes that had tasks in the last minute."),
         ("dead_letters", "", "sum", "Failed tasks that are kept to be redriven."),
+        ("tasks_unstartable", "", "sum", "Dead letters that were refused when due, such as a broken schedule's run."),
         ("residents_awake", "", "sum", "Resident programs that have an instance. They hold no slot."),
         ("residents_waiting", "", "sum", "Resident programs that wait for an instance with enough memory."),
         ("resident_instances", "", "sum", "Instances that the memory of awake and waiting residents would fill."),

@@ -11,7 +11,7 @@ from coordinator.common.model.formatting import format_duration, format_names
 from coordinator.core.machine.state import State
 from coordinator.core.placement.projection import is_draining
 from coordinator.features.cron.machine.tables import JOBS, LAUNCH_COUNTS, LAUNCH_TIMES, LAUNCHES
-from coordinator.features.cron.model import LaunchState
+from coordinator.features.cron.model import CronJob, LaunchState
 from coordinator.features.cron.schedule.parser import format_wall
 from coordinator.features.tasks.catalog import PIPELINES, TASKS
 
@@ -34,6 +34,12 @@ def problems(state: State, now_ms: WallMs) -> list[str]:
     submitted = {job.spec.task for job in JOBS.of(state).values() if not job.paused}
     if unknown := sorted(submitted - defined):
         found.append(f"cron jobs submit unknown tasks: {format_names(unknown)}; see `clusterctl tasks catalog`")
+    failed = sorted(job.id for job in JOBS.of(state).values() if job.spec.task in defined and _task_failed(state, job))
+    if failed:
+        found.append(
+            f"the latest run of cron jobs that submit a task has failed: {format_names(failed)}; see `clusterctl cron "
+            f"history {failed[0]}`, fix the cause, and run `clusterctl cron trigger {failed[0]}`"
+        )
     if JOBS.of(state) and state.time_ms - now_ms > TIME_AHEAD_MS:
         found.append(
             f"a leader's wall clock had reached {format_wall(state.time_ms)}, which is "
@@ -77,8 +83,19 @@ def health(state: State) -> dict[str, dict[str, int]]:
 
 def _is_failing(state: State, job_id: str) -> bool:
     """Return whether the job's latest ended launch failed or was missed."""
+    return _last_outcome(state, job_id) in _FAILURE_STATES
+
+
+def _task_failed(state: State, job: CronJob) -> bool:
+    """Return whether an active job submits a task, and its latest launch failed. A refusal leaves no dead letter."""
+    submits_task = bool(job.spec.task) and not job.spec.fan_out
+    return submits_task and not job.paused and _last_outcome(state, job.id) is LaunchState.FAILED
+
+
+def _last_outcome(state: State, job_id: str) -> LaunchState | None:
+    """Return the state of the job's latest launch that has ended, if any."""
     for scheduled_at_ms in reversed(LAUNCH_TIMES.of(state).get(job_id, ())):
         launch = LAUNCHES.of(state)[(job_id, scheduled_at_ms)]
         if launch.state.has_ended:
-            return launch.state in _FAILURE_STATES
-    return False
+            return launch.state
+    return None

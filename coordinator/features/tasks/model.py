@@ -248,6 +248,15 @@ def declared_priority(catalog: catalog_pb2.Catalog, name: str) -> Priority:
     return definition.priority if definition else catalog_pb2.TASK_PRIORITY_UNSPECIFIED
 
 
+def catalog_of(
+    tasks: Iterable[catalog_pb2.TaskDefinition], pipelines: Iterable[catalog_pb2.PipelineDefinition]
+) -> catalog_pb2.Catalog:
+    """Return a catalog that has only these definitions. Of two with the same name, it has the later one."""
+    return catalog_pb2.Catalog(
+        tasks={each.name: each for each in tasks}, pipelines={each.name: each for each in pipelines}
+    )
+
+
 def find_definition(catalog: catalog_pb2.Catalog, name: str) -> catalog_pb2.TaskDefinition:
     """Return the definition of a task, or of a pipeline's first stage. Raises UnknownTask."""
     if name in catalog.pipelines:

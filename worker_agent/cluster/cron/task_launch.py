@@ -8,6 +8,7 @@ and the next attempt finds it. The task's deadline is the job's timeout, so it e
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -19,6 +20,8 @@ from coordinator.common.rpc.retry import may_retry
 from coordinator.common.runtime.shielding import shield
 from coordinator.features.tasks.client import AsyncTaskHandle, AsyncTasksClient
 from coordinator.features.tasks.router import TaskRouter
+
+_log = logging.getLogger(__name__)
 
 RETRY_S = 1.0
 _LAUNCH_STATES = {
@@ -112,5 +115,7 @@ async def _submit(tasks: AsyncTasksClient, dispatch: session_pb2.LaunchDispatch)
             )
         except CoordinatorError as error:
             if not may_retry(error):
+                # The message is left out, because it may quote the arguments. The launch's history has it.
+                _log.error("cron job %s cannot submit task %r: %s", launch.job_id, spec.task, type(error).__name__)
                 raise
         await asyncio.sleep(RETRY_S)

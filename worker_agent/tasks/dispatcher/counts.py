@@ -20,6 +20,8 @@ DELAYED = "delayed"
 """The `RestingKey.kind` of a task that is not due yet."""
 FAILING = "failing"
 """The `RestingKey.kind` of a resident that keeps failing."""
+UNADMITTED = "unadmitted"
+"""The `RestingKey.kind` of a dead letter that was refused when it was due, and has never run."""
 
 
 class RestingKey(NamedTuple):
@@ -28,7 +30,7 @@ class RestingKey(NamedTuple):
     pool: str
     priority: int
     kind: str
-    """The name of a state, DELAYED or FAILING."""
+    """The name of a state, DELAYED, FAILING or UNADMITTED."""
     stage: str
     """A pipeline stage as PIPELINE/INDEX, the name of a failing resident, or empty."""
 

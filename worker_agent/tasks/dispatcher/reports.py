@@ -16,7 +16,7 @@ from coordinator.api.v1.task_pb2 import ClassStats, PoolStats
 from coordinator.common.metrics.registry import Subject
 from coordinator.features.monitoring.samples import Sample
 from coordinator.features.tasks.model import CLASSES, Priority
-from worker_agent.tasks.dispatcher.counts import DELAYED, FAILING
+from worker_agent.tasks.dispatcher.counts import DELAYED, FAILING, UNADMITTED
 from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.dispatcher.instances import VERSION_CHARS_MAX, Claim
 from worker_agent.tasks.dispatcher.pool import Pool
@@ -186,6 +186,8 @@ def pool_samples(pool: Pool, now_s: float, now_ms: int) -> PoolSamples:
 
 
 def _add_counts(samples: _Samples, pool: Pool, attempts: list[Claim]) -> None:
+    resting = pool.counts.resting
+    samples.whole.values["tasks_unstartable"] = sum(size for key, size in resting.items() if key.kind == UNADMITTED)
     samples.whole.values["dead_letters"] = 0
     for group in _groups(pool):
         if group.phase is None:

@@ -11,7 +11,7 @@ from copy import copy
 from coordinator.api.v1 import catalog_pb2, task_pb2
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.apps.threads.model import check_message, check_thread_id, guard_needs_thread
-from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge, UnknownTask
+from coordinator.common.model.errors import CoordinatorError, InvalidRequest, PayloadTooLarge, UnknownTask
 from coordinator.common.model.keys import SYSTEM_USER, check_user_id, reserved_user
 from coordinator.common.model.options import DAY_S
 from coordinator.features.tasks import model
@@ -30,6 +30,17 @@ AWAITED_SIGNAL_SHARES = 4
 """Multiples of tasks.user_bytes_max up to which children and awaited signals are still accepted. Existing tasks need
 them to finish, so a user at the limit could otherwise never free any space."""
 _LIMITS = {"delay_s": DURATION_S_MAX, "deadline_s": DURATION_S_MAX, "timeout_s": DURATION_S_MAX, "attempts_max": 1000}
+_DEFINED_FIELDS = (
+    "name",
+    "pool",
+    "priority",
+    "attempts_max",
+    "timeout_s",
+    "serial",
+    "is_serial_in_thread",
+    "is_listener",
+)
+"""The plain fields of a `Task` that depend on its definition."""
 
 
 def admit(
@@ -48,6 +59,67 @@ def admit(
         raise InvalidRequest(f"{definition.name} cannot be submitted; it starts by itself when a thread is long")
     if definition.traits.is_guarded and not submission.thread and not submission.is_committed:
         raise guard_needs_thread(definition.name)
+    return _new_row(submission, definition, catalog=catalog, settings=settings, now_ms=now_ms)
+
+
+def unadmitted_row(
+    submission: task_pb2.TaskSubmission,
+    *,
+    instance_pool: str,
+    catalog: catalog_pb2.Catalog,
+    settings: TaskSettings,
+    now_ms: int,
+) -> TaskRow:
+    """Return a row for refused work that must become a dead letter. It may run only after `admit_again`.
+
+    `instance_pool` is the pool of the stateless instance that has asked for the work, or "".
+    """
+    kept = copy(submission)
+    kept.ClearField("thread")  # No thread has accepted it as a turn.
+    kept.ClearField("message")
+    kept.ClearField("rewind")
+    try:
+        definition = model.find_definition(catalog, kept.name)
+    except UnknownTask:  # The alerts cover only the pools that exist.
+        definition = catalog_pb2.TaskDefinition(name=kept.name, pool=min(catalog.pools, default=model.DEFAULT_POOL))
+    row = _new_row(kept, definition, catalog=catalog, settings=settings, now_ms=now_ms)
+    kept.ClearField("arguments")
+    row.unadmitted.submission.CopyFrom(kept)
+    row.unadmitted.instance_pool = instance_pool
+    return row
+
+
+def admit_again(row: TaskRow, *, catalog: catalog_pb2.Catalog, settings: TaskSettings) -> TaskRow:
+    """Return a copy of an unadmitted row with its task's present definition. Its handler checks the arguments.
+
+    Raises:
+        InvalidRequest, Forbidden: It is still refused.
+    """
+    submission = row.unadmitted.submission
+    model.find_definition(catalog, submission.name)  # `admit` lets a committed submission name an unknown task.
+    if row.unadmitted.instance_pool:
+        check_instance(submission.name, pool=row.unadmitted.instance_pool, catalog=catalog, settings=settings)
+    new = admit(submission, catalog=catalog, settings=settings, now_ms=0)
+
+    admitted = copy(row)
+    admitted.ClearField("unadmitted")
+    admitted.traits.CopyFrom(new.traits)
+    for name in _DEFINED_FIELDS:
+        setattr(admitted.task, name, getattr(new.task, name))
+    admitted.task.ClearField("pipeline")
+    if new.task.HasField("pipeline"):
+        admitted.task.pipeline.CopyFrom(new.task.pipeline)
+    return admitted
+
+
+def _new_row(
+    submission: task_pb2.TaskSubmission,
+    definition: catalog_pb2.TaskDefinition,
+    *,
+    catalog: catalog_pb2.Catalog,
+    settings: TaskSettings,
+    now_ms: int,
+) -> TaskRow:
     position = None
     if submission.HasField("pipeline"):
         position = submission.pipeline
@@ -89,6 +161,13 @@ def admit(
         is_listener=definition.traits.is_listener,
     )
     return TaskRow(task=task, traits=definition.traits if definition.HasField("traits") else None)
+
+
+def describe_refusal(refusal: CoordinatorError) -> str:
+    """Return why a submission was refused, as its user may read it."""
+    # The advice of UnknownTask names tasks that the user's token may not know of.
+    problem = str(refusal).partition(";")[0] if isinstance(refusal, UnknownTask) else refusal
+    return f"{type(refusal).__name__}: {problem}"
 
 
 def priority_of(submission: task_pb2.TaskSubmission, declared: model.Priority) -> model.Priority:

@@ -158,7 +158,7 @@ class Owner:
         )
         self.answers = Answers(self.transcripts)
         self.control = Control(
-            context.clock,
+            context,
             homes=self.homes,
             table=self.table,
             placement=self.placement,

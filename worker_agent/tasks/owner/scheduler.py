@@ -10,17 +10,25 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from copy import copy
 from functools import partial
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.catalog_pb2 import Catalog
-from coordinator.api.v1.schedule_pb2 import ScheduleDefinition, ScheduleTiming
+from coordinator.api.v1.schedule_pb2 import ScheduleDefinition, ScheduleRun, ScheduleTiming
 from coordinator.api.v1.task_pb2 import Task, TaskSubmission
 from coordinator.apps.schedules import status as decide
 from coordinator.apps.schedules.model import check_definition
 from coordinator.apps.schedules.status import Rows
-from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidRequest, QuotaExceeded, UnknownTask
+from coordinator.common.model.errors import (
+    CoordinatorError,
+    Forbidden,
+    InvalidRequest,
+    QueueFull,
+    QuotaExceeded,
+    UserSuspended,
+)
 from coordinator.common.model.keys import SCHEDULE_PREFIX, SCHEDULE_STATUS_PREFIX
 from coordinator.features.tasks.model import RECURRING_PRIORITY, declared_priority
 from worker_agent.cluster.state.walks import WalkThrottle
@@ -120,7 +128,7 @@ class Scheduler:
             start_run = partial(_start_run, owner, rows, run)
             self._driver.apply(partial(owner.schedules.end_visit, home, rows, start_run=start_run))
         except CoordinatorError as refusal:
-            await self._end_refused(owner, home, name=rows.name, refusal=refusal)
+            await self._end_refused(owner, home, run, refusal)
 
     async def _advance(self, owner: Owner, home: Home, rows: Rows) -> Advanced:
         """Update a copy of a schedule's rows until nothing more is due or a run must start. Store nothing."""
@@ -167,26 +175,58 @@ class Scheduler:
             rows.status.Clear()
         return rows._replace(definition=None)
 
-    async def _end_refused(self, owner: Owner, home: Home, *, name: str, refusal: CoordinatorError) -> None:
-        """Store a schedule whose run was refused. Record an invalid or forbidden run as failed, and retry any other."""
+    async def _end_refused(self, owner: Owner, home: Home, refused: TaskSubmission, refusal: CoordinatorError) -> None:
+        """Store a schedule whose run was refused. An invalid or forbidden run is a dead letter; retry any other."""
         now_ms = owner.context.clock.wall_ms()
-        # The advice of UnknownTask names tasks that the user's token may not know of.
-        problem = str(refusal).partition(";")[0] if isinstance(refusal, UnknownTask) else refusal
-        reason = f"{type(refusal).__name__}: {problem}"
-        rows = self._driver.apply(owner.schedules.read_rows, home, name)  # They may have changed, so start again.
+        rows = self._driver.apply(owner.schedules.read_rows, home, refused.schedule)  # They may have changed.
+        previous_run = copy(rows.status.last_run)
         rows, run = await self._advance(owner, home, rows)
-        retry_ms = 0
-        if run is not None and isinstance(refusal, InvalidRequest | Forbidden):
-            rows.status.last_run.task_id = ""
-            failed = Task(state=task_pb2.TASK_STATE_FAILED, error=reason, finished_unix_ms=now_ms)
-            await self._evaluate(rows.status.timing, decide.finish, home.user, rows, failed)
-        elif run is not None:
+        if run is None:
+            self._driver.apply(owner.schedules.end_visit, home, rows)
+            return
+
+        reason = admission.describe_refusal(refusal)
+        is_final = isinstance(refusal, InvalidRequest | Forbidden) and not isinstance(refusal, UserSuspended)
+        is_replaced = run.id != refused.id  # The new definition has not been checked.
+        if not is_final or is_replaced or not self._driver.apply(_has_room, owner, home):
             retry_ms = now_ms + _retry_delay_ms(refusal, late_ms=now_ms - rows.status.last_run.due_unix_ms)
             decide.note_error(rows.status, reason, now_ms)
             decide.make_due_again(rows)
             rows.status.ClearField("last_run")
             rows.status.runs -= 1
-        self._driver.apply(partial(owner.schedules.end_visit, home, rows, retry_ms=retry_ms))
+            self._driver.apply(partial(owner.schedules.end_visit, home, rows, retry_ms=retry_ms))
+            return
+
+        failed = Task(state=task_pb2.TASK_STATE_FAILED, error=reason, finished_unix_ms=now_ms)
+        await self._evaluate(rows.status.timing, decide.finish, home.user, rows, failed)
+        self._driver.apply(
+            partial(_end_as_dead_letter, owner, home, rows, run=run, refusal=refusal, previous_run=previous_run)
+        )
+
+
+def _has_room(owner: Owner, home: Home) -> bool:
+    """Return whether a user has space for another dead letter."""
+    try:
+        owner.homes.check_bytes(home, admission.AWAITED_SIGNAL_SHARES)
+    except QueueFull:
+        return False
+    return True
+
+
+def _end_as_dead_letter(
+    owner: Owner, home: Home, rows: Rows, *, run: TaskSubmission, refusal: CoordinatorError, previous_run: ScheduleRun
+) -> None:
+    """End a visit whose run cannot start. One dead letter stands for all such times in a row, as after an outage."""
+    assert rows.definition is not None
+    last_run = rows.status.last_run
+    is_same_definition = previous_run.definition_digest == last_run.definition_digest
+    previous = owner.table.row(home, previous_run.task_id) if is_same_definition else None
+    if previous and previous.HasField("unadmitted"):
+        last_run.task_id = previous_run.task_id
+        owner.schedules.end_visit(home, rows)
+        return
+    store = partial(owner.acceptance.accept_as_dead_letter, run, refusal, instance_pool=rows.definition.instance_pool)
+    owner.schedules.end_visit(home, rows, start_run=store)
 
 
 def _touch_next(owner: Owner, definitions: Iterator[IndexedKey]) -> bool:

@@ -8,9 +8,10 @@ from itertools import islice
 from typing import Any
 
 from coordinator.api.v1 import schedule_pb2, schedule_pb2_grpc
+from coordinator.api.v1.catalog_pb2 import Catalog
 from coordinator.api.v1.schedule_pb2 import ScheduleCount, ScheduleDefinition, ScheduleKey
 from coordinator.api.v1.state_pb2 import Mutation, WriteRequest
-from coordinator.api.v1.task_pb2 import Task, TaskCredential
+from coordinator.api.v1.task_pb2 import Task, TaskCredential, TaskSubmission
 from coordinator.apps.schedules import model
 from coordinator.apps.schedules import status as decide
 from coordinator.apps.schedules.counts import PAGE_SCHEDULES, add_up
@@ -18,6 +19,7 @@ from coordinator.apps.schedules.status import Rows
 from coordinator.common.model.errors import Forbidden, InvalidRequest, VersionConflict
 from coordinator.common.model.keys import JOURNAL_PREFIX, SCHEDULE_PREFIX, key_hash
 from coordinator.common.model.scope import Scope
+from coordinator.common.rpc.errors import error_of_detail
 from coordinator.common.rpc.fingerprints import request_fingerprint
 from coordinator.common.rpc.masters import new_request_id
 from coordinator.common.runtime.grpc.handlers import Context
@@ -28,11 +30,13 @@ from worker_agent.cluster.state.generation import being_erased
 from worker_agent.cluster.state.walks import WalkThrottle
 from worker_agent.cluster.state.writes import check_user
 from worker_agent.cluster.storage.key_index import IndexedKey
+from worker_agent.tasks.owner import admission
 from worker_agent.tasks.owner.host import Owners
 from worker_agent.tasks.owner.loops import follow_job
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.scheduler import calculate
 from worker_agent.tasks.owner.schedules import names_of, replace_rows
+from worker_agent.tasks.rpc.arguments.checker import ArgumentChecker
 from worker_agent.tasks.rpc.callers import Callers, check_class_not_raised, check_user_access
 
 _NO_ROW = f"{JOURNAL_PREFIX}none"
@@ -42,12 +46,19 @@ class ScheduleService(schedule_pb2_grpc.ScheduleServiceServicer):
     """Implements ScheduleService, which schedule.proto documents. `send` makes a State API request on this worker."""
 
     def __init__(
-        self, owners: Owners, send: Callable[[Any], Awaitable[Any]], router: TaskRouter, callers: Callers
+        self,
+        owners: Owners,
+        send: Callable[[Any], Awaitable[Any]],
+        router: TaskRouter,
+        callers: Callers,
+        *,
+        arguments: ArgumentChecker,
     ) -> None:
         self._owners = owners
         self._send = send
         self._router = router
         self._callers = callers
+        self._arguments = arguments
 
     async def _scope(self, user: str, token: str, context: Context) -> Scope:
         """Authorize a call. A token that may submit tasks may also see, pause and delete their schedules."""
@@ -142,7 +153,8 @@ class ScheduleService(schedule_pb2_grpc.ScheduleServiceServicer):
         found = []
         for entry in page:
             definition = driver.apply(_read_definition, owner, entry)
-            if definition and definition.task in tasks and key_hash(entry.user) >= request.first_hash:
+            is_named = definition and definition.task in tasks and key_hash(entry.user) >= request.first_hash
+            if definition and is_named and await self._would_break(_key_of(entry), definition, request.planned):
                 is_loop = definition.timing.is_loop
                 found.append(ScheduleCount(task=definition.task, is_loop=is_loop, count=1, example=_key_of(entry)))
             await throttle.step()
@@ -152,6 +164,24 @@ class ScheduleService(schedule_pb2_grpc.ScheduleServiceServicer):
             last_hash=owner.last_hash,
             next=_key_of(page[-1]) if len(page) == PAGE_SCHEDULES else None,
         )
+
+    async def _would_break(self, key: ScheduleKey, definition: ScheduleDefinition, planned: Catalog) -> bool:
+        """Return whether the planned definitions lack a schedule's task, or refuse runs that are accepted now."""
+        if definition.task not in planned.tasks and definition.task not in planned.pipelines:
+            return True
+        run = decide.submission(key.user, key.name, definition)
+        return not await self._accepts(planned, run) and await self._accepts(self._owners.catalog.current, run)
+
+    async def _accepts(self, catalog: Catalog, run: TaskSubmission) -> bool:
+        """Return whether a run is valid for a catalog. Raises Overloaded if its arguments cannot be checked now."""
+        try:
+            admission.admit(run, catalog=catalog, settings=self._owners.node.context.settings, now_ms=0)
+            (refusal,) = await self._arguments.screen([run], catalog, may_defer=False)
+            if refusal:
+                raise error_of_detail(refusal.error)
+        except InvalidRequest:
+            return False
+        return True
 
     async def _change(self, user: str, rows: Rows, action: schedule_pb2.ScheduleAction.ValueType) -> list[Mutation]:
         status = rows.status

@@ -11,6 +11,7 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
+from coordinator.api.v1.catalog_pb2 import Catalog
 from coordinator.apps.deployments.rehearsal.reads import Read
 from coordinator.common.config.sdk import BrowserSettings, LlmSettings, WorkspaceSettings
 from coordinator.features.tasks.differences import Difference
@@ -48,9 +49,13 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 class AppOutline(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """What the imported app defines."""
 
-    names: list[str]
-    """Its tasks and pipelines."""
+    definitions: bytes
+    """Its tasks and pipelines, as a serialized `Catalog`."""
     pools: list[str]
+
+    def catalog(self) -> Catalog:
+        """Return its tasks and pipelines."""
+        return Catalog.FromString(self.definitions)
 
 
 class Progress(msgspec.Struct, frozen=True, tag=True):

@@ -206,6 +206,14 @@ _SYMPTOMS = (
         ],
     ),
     _rule(
+        "tasks_unstartable",
+        "tasks_unstartable > 0",
+        "pool",
+        1,
+        "Scheduled work cannot start, because its task has changed or is gone. See `clusterctl queues dead`; "
+        "undo the change and redrive it, or drop it.",
+    ),
+    _rule(
         "residents_failing",
         "residents_failing > 0",
         "pool",

@@ -22,6 +22,7 @@ from coordinator.api.v1 import app_pb2
 from coordinator.api.v1.catalog_pb2 import RegisterAppRequest
 from coordinator.api.v1.release_pb2 import Deployment
 from coordinator.common.model.errors import ConfigError, CoordinatorError
+from coordinator.features.tasks.model import catalog_of
 from worker_agent.common.protocol.channel import ChannelClosed
 from worker_agent.common.protocol.commands import CheckModels
 from worker_agent.tasks.executor.environment import AppEnvironment
@@ -117,7 +118,7 @@ class AppReloader:
                         candidate.first_process, serving, serves_all_pools=serves_all_pools
                     )
         return app_pb2.TrialResult(
-            names=[task.name for task in request.tasks] + [pipeline.name for pipeline in request.pipelines],
+            definitions=catalog_of(request.tasks, request.pipelines),
             pools=sorted(app.pools),
             served_pools=sorted(request.instance.slots),
             failing_checks=failing_checks,

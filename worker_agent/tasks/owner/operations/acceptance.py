@@ -6,12 +6,12 @@ from itertools import islice
 
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import Task, TaskSubmission
-from coordinator.common.model.errors import RefusalReason, Refused, UserErased, UserSuspended
+from coordinator.common.model.errors import CoordinatorError, RefusalReason, Refused, UserErased, UserSuspended
 from coordinator.features.tasks import model
 from worker_agent.cluster.state.generation import being_erased
 from worker_agent.tasks.dispatcher import deadlines
 from worker_agent.tasks.dispatcher.entries import QueueEntry
-from worker_agent.tasks.owner import admission
+from worker_agent.tasks.owner import admission, lifecycle
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.operations.codes import Codes
 from worker_agent.tasks.owner.operations.control_messages import ControlMessage, ControlMessages
@@ -127,6 +127,25 @@ class Acceptance:
         if task.thread in context.delivery_tasks:
             self._notices.on_accepted(entry, task)
         return True
+
+    def accept_as_dead_letter(
+        self, submission: TaskSubmission, refusal: CoordinatorError, *, instance_pool: str = ""
+    ) -> None:
+        """Store refused work that nobody can be asked to send again, such as a schedule's run, unless its task exists.
+
+        `instance_pool` is as for `admission.unadmitted_row`.
+        """
+        context = self._context
+        home = self._homes.get(model.home_of(submission))
+        if self._table.row(home, submission.id):
+            return
+        now_ms = context.clock.wall_ms()
+        row = admission.unadmitted_row(
+            submission, instance_pool=instance_pool, catalog=context.catalog, settings=context.settings, now_ms=now_ms
+        )
+        lifecycle.finish(row, lifecycle.FAILED, now_ms, error=admission.describe_refusal(refusal))
+        row.task.sequence = self._sequences.next(now_ms)
+        self._placement.add(LiveTask(row.task, home, self._table.source), row)
 
     def _accept_control(
         self, home: Home, row: TaskRow, submission: TaskSubmission, *, control: ControlMessage, now_ms: int

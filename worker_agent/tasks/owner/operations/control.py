@@ -9,13 +9,13 @@ from __future__ import annotations
 from coordinator.api.v1.dispatch_pb2 import AttemptNotice
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import Task, TaskSignal
-from coordinator.common.model.clock import Clock
-from coordinator.common.model.errors import Forbidden, RefusalReason, Refused, TaskFinished
+from coordinator.common.model.errors import Forbidden, InvalidRequest, RefusalReason, Refused, TaskFinished
 from coordinator.common.model.keys import SYSTEM_USER
 from coordinator.features.tasks import differences, model
 from coordinator.features.tasks.waits import check_room, is_awaited
 from worker_agent.tasks.dispatcher.obstacles import ended_attempts
 from worker_agent.tasks.owner import admission, lifecycle, questions
+from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.operations.propagation import Propagation
 from worker_agent.tasks.owner.queueing.placement import Placement
 from worker_agent.tasks.owner.residents import Residents
@@ -36,7 +36,7 @@ class Control:
 
     def __init__(
         self,
-        clock: Clock,
+        context: OwnerContext,
         *,
         homes: Homes,
         table: TaskTable,
@@ -48,7 +48,8 @@ class Control:
         residents: Residents,
         retention: Retention,
     ) -> None:
-        self._clock = clock
+        self._context = context
+        self._clock = context.clock
         self._homes = homes
         self._table = table
         self._placement = placement
@@ -146,7 +147,7 @@ class Control:
         """Queue a dead letter or an expired task again.
 
         Raises:
-            Refused: It is a system user's, or its schedule has an unfinished run.
+            Refused: It is a system user's, its schedule has an unfinished run, or it still cannot be admitted.
         """
         task = row.task
         if SYSTEM_USER.fullmatch(task.user):  # See `Endings.end`.
@@ -159,14 +160,28 @@ class Control:
             self._retention.delete(home, row)
             self._residents.restart(home, task.name)
             return
+        admitted = self._admit_again(row) if row.HasField("unadmitted") else None
         if task.schedule:
             self._schedules.claim_redrive(home, task)
+        if admitted:  # Only now can nothing refuse the redrive.
+            row.CopyFrom(admitted)
+            task = row.task
         lifecycle.redrive(task, self._clock.wall_ms())
         if task.thread:
             self._turns.reopen(home, task)
         row.cancels_children = False
         row.ClearField("told_until")
         self._placement.place(home, row)
+
+    def _admit_again(self, row: TaskRow) -> TaskRow:
+        try:
+            return admission.admit_again(row, catalog=self._context.catalog, settings=self._context.settings)
+        except (InvalidRequest, Forbidden) as refusal:
+            raise Refused(
+                RefusalReason.PRECONDITION,
+                f"task {row.task.id} still cannot start ({admission.describe_refusal(refusal)}); deploy code that "
+                f"accepts it, or drop it with `clusterctl queues drop {row.task.id}`",
+            ) from None
 
     def keep_replies(self, home: Home, row: TaskRow) -> None:
         """Resume a task that a changed model call has paused, answering the changed calls with the recorded replies.

@@ -6,11 +6,13 @@ messages to the tasks that wait for it, and the next stage of its pipeline.
 
 from __future__ import annotations
 
+import logging
 import math
 
 from coordinator.api.v1.dispatch_pb2 import OutboxMessage
 from coordinator.api.v1.journal_pb2 import TaskRow
-from coordinator.common.model.errors import Forbidden
+from coordinator.api.v1.task_pb2 import Task, TaskSubmission
+from coordinator.common.model.errors import Forbidden, InvalidRequest
 from coordinator.common.model.keys import SYSTEM_USER
 from coordinator.features.tasks import model
 from worker_agent.tasks.owner import admission, lifecycle
@@ -28,6 +30,8 @@ from worker_agent.tasks.owner.store.sequences import Sequences
 from worker_agent.tasks.owner.store.table import TaskTable
 from worker_agent.tasks.owner.store.timers import Timers
 from worker_agent.tasks.owner.threads.turns import Turns
+
+_log = logging.getLogger(__name__)
 
 
 class Endings:
@@ -91,6 +95,8 @@ class Endings:
             watcher_ids.append(task.caller_id)
         for watcher_id in watcher_ids:
             self._wake_watcher(home, row, watcher_id)
+        if row.HasField("unadmitted"):  # It has had no attempt that could log its failure.
+            home.later(_log_unadmitted, task)
         if task.schedule:
             self._schedules.touch(home, task.schedule)
         if task.resident_memory_mb:
@@ -104,12 +110,10 @@ class Endings:
     def _forward(self, home: Home, row: TaskRow) -> None:
         """Submit a pipeline item's next stage. This stage has committed, so a refusal fails the next stage instead."""
         task = row.task
-        catalog = self._context.catalog
-        settings = self._context.settings
         now_ms = self._context.clock.wall_ms()
         submission = lifecycle.next_stage(task, now_ms)
         submission.id = self._context.new_task_id(submission)
-        later = admission.admit(submission, catalog=catalog, settings=settings, now_ms=now_ms)
+        later = self._admit_stage(submission, instance_pool=task.pipeline.instance_pool, now_ms=now_ms)
 
         # What belongs to the item moves on with it.
         later.item_id = row.item_id or task.id
@@ -122,11 +126,32 @@ class Endings:
         task.next_task_id = submission.id
         self._table.store(home, row)
 
-        instance_pool = task.pipeline.instance_pool
-        if instance_pool:  # A stateless instance has produced the arguments, so the stage gets only its rights.
-            try:
-                admission.check_instance(submission.name, pool=instance_pool, catalog=catalog, settings=settings)
-            except Forbidden as error:
-                lifecycle.finish(later, lifecycle.FAILED, now_ms, error=f"the next stage rejected the result: {error}")
         later.task.sequence = self._sequences.next(now_ms)
         self._placement.add(LiveTask(later.task, home, self._table.source), later)
+
+    def _admit_stage(self, submission: TaskSubmission, *, instance_pool: str, now_ms: int) -> TaskRow:
+        """Return the row of an item's next stage, which has failed if the stage is refused."""
+        catalog = self._context.catalog
+        settings = self._context.settings
+        try:
+            if instance_pool:  # A stateless instance has produced the arguments, so the stage gets only its rights.
+                admission.check_instance(submission.name, pool=instance_pool, catalog=catalog, settings=settings)
+            return admission.admit(submission, catalog=catalog, settings=settings, now_ms=now_ms)
+        except (InvalidRequest, Forbidden) as error:
+            row = admission.unadmitted_row(
+                submission, instance_pool=instance_pool, catalog=catalog, settings=settings, now_ms=now_ms
+            )
+            lifecycle.finish(row, lifecycle.FAILED, now_ms, error=f"the next stage rejected the result: {error}")
+            return row
+
+
+def _log_unadmitted(task: Task) -> None:
+    # The error is left out, because it may quote the arguments.
+    origin = f" (schedule {task.schedule!r})" if task.schedule else ""
+    _log.error(
+        "cannot start task %r%s for user %r, so it is a dead letter; see `clusterctl tasks show %s`",
+        task.name,
+        origin,
+        task.user,
+        task.id,
+    )

@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 from coordinator.api.v1.dispatch_pb2 import AttemptReply, OutboxMessage
 from coordinator.api.v1.journal_pb2 import TaskRow
-from coordinator.api.v1.task_pb2 import Task
-from coordinator.common.model.errors import CoordinatorError, InvalidRequest
+from coordinator.api.v1.task_pb2 import Task, TaskSubmission
+from coordinator.common.model.errors import CoordinatorError, InvalidRequest, UserErased
 from coordinator.common.model.keys import SYSTEM_USER
 from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.features.tasks import model
@@ -80,7 +80,7 @@ class Inbox:
         kind = message.WhichOneof("kind")
         task_id = addressee(message)
         if kind == "submission":
-            self._acceptance.accept(message.submission)
+            self._accept(message.submission)
             return [Task(id=task_id)]
         if kind == "wake":
             self.wake(task_id, message.sender_id)
@@ -97,6 +97,14 @@ class Inbox:
         else:
             raise InvalidRequest("the outbox message is empty; the sender may be newer than this worker")
         return []
+
+    def _accept(self, submission: TaskSubmission) -> None:
+        try:
+            self._acceptance.accept(submission)
+        except InvalidRequest as refusal:
+            if not submission.is_committed or isinstance(refusal, UserErased):
+                raise
+            self._acceptance.accept_as_dead_letter(submission, refusal)  # Its sender no longer waits for a reply.
 
     def wake(self, task_id: str, awaited_id: str) -> None:
         """Tell a task that one it awaits may have ended: a running task asks again, and a suspended one is woken."""

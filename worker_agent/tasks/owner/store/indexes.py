@@ -14,7 +14,7 @@ from coordinator.api.v1.task_pb2 import Task
 from coordinator.features.tasks.model import FINAL_STATES, NEVER_MS
 from coordinator.features.tasks.notices import OVER_BUDGET
 from coordinator.features.tasks.settings import TaskSettings
-from worker_agent.tasks.dispatcher.counts import RestingKey
+from worker_agent.tasks.dispatcher.counts import UNADMITTED, RestingKey
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.homes import Homes
@@ -40,7 +40,7 @@ INDEXED_STATES = {
 }
 _COUNTED_KINDS = {
     Index.WAITING: ("delayed", "waiting", "taken"),
-    Index.FAILED: ("failed",),
+    Index.FAILED: ("failed", UNADMITTED),
     Index.OVER_LIMIT: ("expired",),
 }
 """By index, the values of `RestingKey.kind` under which `Home.totals` counts the index's tasks."""

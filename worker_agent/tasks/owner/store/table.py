@@ -9,11 +9,10 @@
 from __future__ import annotations
 
 from coordinator.api.v1.journal_pb2 import TaskRow
-from coordinator.api.v1.task_pb2 import Task
 from coordinator.common.model.errors import TaskNotFound
 from coordinator.features.tasks import model
 from coordinator.features.tasks.settings import TaskSettings
-from worker_agent.tasks.dispatcher.counts import DELAYED, RestingKey
+from worker_agent.tasks.dispatcher.counts import DELAYED, UNADMITTED, RestingKey
 from worker_agent.tasks.dispatcher.entries import Source
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.store.home import Home
@@ -173,7 +172,7 @@ class TaskTable:
         row.place = 0
         row.line = ""
         if index is not Index.DONE:
-            row.counted_as = _counted_as(row.task, index)
+            row.counted_as = _counted_as(row, index)
             row.counted_bytes = 0 if index is Index.OVER_LIMIT else size_bytes
             self._homes.count(home, row.counted_as, row.counted_bytes, sign=1)
         if is_moving:
@@ -198,10 +197,13 @@ class TaskTable:
         row.counted_bytes = 0
 
 
-def _counted_as(task: Task, index: Index) -> str:
+def _counted_as(row: TaskRow, index: Index) -> str:
     """Return the key under which a home's totals count a task that is not in memory."""
+    task = row.task
     is_delayed = task.state == lifecycle.WAITING and not task.HasField("wait")
     state = lifecycle.EXPIRED if index is Index.OVER_LIMIT else task.state
     kind = DELAYED if is_delayed else model.state_name(state)
+    if row.HasField("unadmitted"):
+        kind = UNADMITTED
     stage = f"{task.pipeline.definition.name}/{task.pipeline.stage}" if task.HasField("pipeline") else ""
     return RestingKey(pool=task.pool, priority=task.priority, kind=kind, stage=stage).encode()

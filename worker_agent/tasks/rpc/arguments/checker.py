@@ -20,12 +20,13 @@ from coordinator.common.runtime.loop_budget import LoopBudget
 from coordinator.common.tls import audit
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, VALUE_BYTES_MAX, split_reference
 from coordinator.features.blobs.remote import RemoteBlobs
+from coordinator.features.tasks.schemas import compile_schema
 from worker_agent.common.argument_cost import TOO_COSTLY, is_cheap
 from worker_agent.common.fair_lock import FairLock
 from worker_agent.tasks.owner.admission import submitted_definition
 from worker_agent.tasks.rpc.arguments.large import LargeArguments
 from worker_agent.tasks.rpc.arguments.process import CheckerProcess
-from worker_agent.tasks.rpc.arguments.schema import compile_schema, find_problem
+from worker_agent.tasks.rpc.arguments.schema import find_problem
 
 USER_S_MAX = 0.02
 """Seconds of validation that one user may add to a shared batch. Their remaining submissions are then deferred."""

@@ -12,14 +12,13 @@ import pickle
 import re
 import signal
 import sys
-from collections.abc import Callable
 from contextlib import suppress
-from functools import lru_cache
-from typing import Any, NamedTuple, NoReturn
+from typing import NamedTuple, NoReturn
 
 from coordinator.common.model.errors import CorruptData
 from coordinator.features.blobs.reference import Reference
 from coordinator.features.blobs.transfer import decompress
+from coordinator.features.tasks.schemas import compile_schema
 from coordinator.features.tasks.unset_fields import UNSET_FIELDS
 
 PROBLEM_CHARS_MAX = 300
@@ -73,21 +72,6 @@ def find_problem(schema: str, text: str, *, may_backtrack: bool) -> str:
     return ""
 
 
-@lru_cache(1024)
-def compile_schema(schema: str, may_backtrack: bool) -> Callable[[Any], None] | None:
-    """Return a function that raises ValueError for a value that does not match, or None for an unusable schema."""
-    import jsonschema_rs  # Only workers that hold shards need it.
-
-    patterns = jsonschema_rs.FancyRegexOptions() if may_backtrack else jsonschema_rs.RegexOptions()
-    try:
-        validator = jsonschema_rs.validator_for(
-            json.loads(schema), retriever=_reject_reference, pattern_options=patterns
-        )
-    except (ValueError, RecursionError, jsonschema_rs.ReferencingError):
-        return None
-    return validator.validate
-
-
 def _reject_constant(name: str) -> NoReturn:
     raise ValueError(f"{name} is not valid JSON")
 
@@ -99,10 +83,6 @@ def _parse_float(text: str) -> float:
 
 
 _DECODER = json.JSONDecoder(parse_constant=_reject_constant, parse_float=_parse_float)
-
-
-def _reject_reference(uri: str) -> NoReturn:
-    raise ValueError(f"external schema reference {uri}")
 
 
 def serve() -> None:

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+from copy import copy
 from datetime import UTC, datetime
 from typing import Any
 
 import pytest
 
+from coordinator.api.v1.dispatch_pb2 import OutboxMessage
 from coordinator.api.v1.schedule_pb2 import ScheduleDefinition
+from coordinator.api.v1.task_pb2 import TaskSubmission
 from coordinator.apps.schedules.model import define, time_after
 from coordinator.common.model.errors import InvalidArguments, QueueFull, Refused
 from coordinator.common.model.keys import SCHEDULE_PREFIX, SCHEDULES_MAX, TIMER_PREFIX
 from coordinator.features.tasks.model import CLASSES, parse_priority
 from tests.support.drivers.owner import DAY_S, Fleet
+from tests.unit.worker_agent.tasks.owner.test_retention import listed
 from worker_agent.tasks.owner.machine import Owner
 
 
@@ -93,13 +97,94 @@ def test_a_deleted_schedule_does_not_submit_its_refused_run(fleet: Schedules) ->
     assert not fleet.worker.rows.users("", 1)
 
 
-def test_invalid_arguments_fail_one_run_only(fleet: Schedules) -> None:
-    """A deployment may be rolled back."""
-    fleet.refusal = InvalidArguments("no")
-    fleet.schedule(every_s=3600)
-    fleet.until_due(3600)
+def dead_letters(fleet: Fleet) -> list[str]:
+    found = listed(fleet, only_dead_letters=True)
+    assert fleet.metrics()["dead_letters"] == fleet.metrics()["tasks_unstartable"] == len(found)
+    return found
+
+
+def test_a_reminder_with_invalid_arguments_is_a_dead_letter(fleet: Schedules, caplog: pytest.LogCaptureFixture) -> None:
+    """It is logged without the arguments, outlasts a failover, and runs when it is redriven."""
+    fleet.refusal = InvalidArguments("1234 is wrong")
+    fleet.schedule({"n": 1234}, at=datetime(2000, 1, 1, tzinfo=UTC))
+    fleet.failover()
+    (dead,) = dead_letters(fleet)
+    assert fleet.task(dead).error == "InvalidArguments: 1234 is wrong"
+    assert [each.replace(dead, "ID") for each in caplog.messages] == [
+        "cannot start task 'work' (schedule 'beat') for user 'ann', so it is a dead letter; "
+        "see `clusterctl tasks show ID`"
+    ]
+
     fleet.refusal = None
-    assert (fleet.runs(3000), fleet.runs(1000)) == (0, 1)
+    fleet.on_task(Owner.redrive, dead)
+    assert fleet.assigned[0].assignment.arguments == '{"n":1234}'
+    assert (fleet.runs(100), fleet.states(dead), dead_letters(fleet)) == (1, "succeeded", [])
+
+
+def test_refused_runs_in_a_row_share_one_dead_letter(fleet: Schedules) -> None:
+    """Another takes its place if it is dropped. The schedule goes on after a rollback."""
+    fleet.refusal = InvalidArguments("no")
+    fleet.schedule(every_s=100)
+    assert not fleet.runs(1000)
+    (first,) = dead_letters(fleet)
+    fleet.on_task(lambda owner, home, row: owner.retention.delete(home, row), first)
+    assert not fleet.runs(1000)
+    (second,) = dead_letters(fleet)
+    fleet.refusal = None
+    assert (fleet.runs(1000), dead_letters(fleet)) == (10, [second])
+
+
+@pytest.mark.parametrize(("name", "runs"), [("chat", ["chat"]), ("line", ["work", "second"])])
+def test_a_run_whose_task_is_gone_can_be_redriven_once_it_is_back(fleet: Schedules, name: str, runs: list[str]) -> None:
+    """It then has the task's or the pipeline's real definition."""
+    at = datetime.fromtimestamp(fleet.clock.wall_ms() // 1000 + 60, UTC)
+    assert not fleet.commit(beat=define(name, None, at=at))
+    full_catalog = copy(fleet.catalog)
+    fleet.catalog = copy(full_catalog)
+    del (fleet.catalog.pipelines if name == "line" else fleet.catalog.tasks)[name]
+    fleet.deploy()
+    fleet.wait(61)
+    (dead,) = dead_letters(fleet)
+    assert fleet.task(dead).error == f"UnknownTask: unknown task {name!r}"
+    with pytest.raises(Refused, match="still cannot start"):
+        fleet.on_task(Owner.redrive, dead)
+
+    fleet.catalog = full_catalog
+    fleet.deploy()
+    fleet.on_task(Owner.redrive, dead)
+    assert fleet.task(dead).serial == (name == "chat")
+    for each in runs:
+        assert fleet.assigned[0].assignment.name == each
+        fleet.finish()
+    assert (fleet.states(dead), dead_letters(fleet)) == ("succeeded", [])
+
+
+def test_a_redrive_does_not_get_past_a_new_guard(fleet: Schedules) -> None:
+    fleet.catalog = copy(fleet.catalog)
+    fleet.catalog.tasks["work"].traits.is_guarded = True
+    fleet.deploy()
+    fleet.schedule(at=datetime(2000, 1, 1, tzinfo=UTC))
+    (dead,) = dead_letters(fleet)
+    with pytest.raises(Refused, match="still cannot start"):
+        fleet.on_task(Owner.redrive, dead)
+    assert dead_letters(fleet) == [dead]
+
+
+def test_committed_work_that_is_refused_on_arrival_is_a_dead_letter(fleet: Schedules) -> None:
+    """A delayed child and an item's next stage name a task that has become a resident program."""
+    item = fleet.submit("line", user="ann")
+    fleet.catalog = copy(fleet.catalog)
+    fleet.catalog.tasks["second"].resident_memory_mb = 100
+    fleet.deploy()
+    fleet.finish()
+    assert (fleet.states(item), len(dead_letters(fleet))) == ("failed", 1)
+
+    child = TaskSubmission(name="second", user="ann", idempotency_key="later", delay_s=60, is_committed=True)
+    child.id = fleet.worker.node.context.new_task_id(child)
+    for _ in range(2):  # A sender repeats its message until it has the reply.
+        fleet.worker.owner.inbox.apply(OutboxMessage(submission=child))
+        fleet.settle()
+    assert (fleet.states(child.id), len(dead_letters(fleet))) == ("failed", 2)
 
 
 def test_a_run_that_expired_unstarted_is_submitted_again(fleet: Schedules) -> None:
