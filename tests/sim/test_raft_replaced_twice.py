@@ -6,6 +6,7 @@ from coordinator.api.v1 import command_pb2
 from tests.sim.raft.directed import run, running
 from tests.sim.raft.master import Master
 from tests.sim.raft.world import World
+from tests.support.raft.snapshots import force_snapshot
 
 
 def replace_disk(world: World, master: Master) -> None:
@@ -31,7 +32,7 @@ def cut_log(world: World) -> None:
     """Make the leader write a snapshot and compact its log."""
     leader = world.leader()
     assert leader is not None
-    leader.enqueue(lambda leader: leader.node.write_snapshot())
+    leader.enqueue(lambda leader: force_snapshot(leader.node))
     run(world, lambda: leader.journal[0][1] > 1, "the log is cut")
 
 

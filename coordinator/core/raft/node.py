@@ -391,12 +391,6 @@ class RaftNode:
             raise NotLeader(f"master {self.self_id} is not the leader", leader_id=self.leader_id or "")
         await transfer_leadership(consensus, self._transport, target_id, self._settings, self._leadership_lost)
 
-    def write_snapshot(self) -> None:
-        """Request a background snapshot, followed by log compaction."""
-        if self._consensus:
-            self._consensus.write_snapshot()
-            self._schedule_step()
-
     # Stepping
 
     def _wake_from_thread(self) -> None:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from coordinator.api.v1 import command_pb2
 from coordinator.core.raft.transport.link import SEND_BYTES_MAX
 from coordinator.core.raft.transport.peers import CONGESTED_BYTES
+from tests.support.raft.snapshots import force_snapshot
 
 if TYPE_CHECKING:
     from tests.sim.raft.master import Master
@@ -259,4 +260,4 @@ class Faults:
 
 def _write_snapshot(master: Master) -> None:
     assert master.node is not None
-    master.node.write_snapshot()
+    force_snapshot(master.node)

@@ -137,18 +137,6 @@ class LaunchJournal:
         with self._index_lock:
             return list(self._unacked.values())
 
-    def begin(self, token: str, run: str) -> None:
-        """Durably record that the token starts."""
-        self.write((Begin(token, run),))
-
-    def finish(self, token: str, report: session_pb2.LaunchReport) -> None:
-        """Durably record a result."""
-        self.write((Finish(token, report),))
-
-    def ack(self, token: str) -> None:
-        """Record that the token needs no further report."""
-        self.write((Ack(token),))
-
     def mark_acked(self, token: str) -> bool:
         """Apply an ack in memory without blocking. Return whether it still has to be written."""
         with self._index_lock:

@@ -340,10 +340,6 @@ class Consensus:
             self.elections.on_transfer_requested()
         return reason
 
-    def write_snapshot(self) -> None:
-        """Request a snapshot at the next step."""
-        self._engine.forceLogCompaction()
-
     def close(self) -> None:
         """Close the files and ignore any messages that still arrive."""
         self._transport.setOnMessageReceivedCallback(lambda node, message: None)

@@ -34,6 +34,7 @@ from coordinator.core.raft.transport.frames import FRAME_BYTES_MAX, pack
 from tests.support.cluster import RELAXED_RAFT
 from tests.support.raft.cluster import CLUSTER_NAME, cluster, until
 from tests.support.raft.machine import POISON, applied, command, times
+from tests.support.raft.snapshots import force_snapshot
 from tests.support.waiting import WAIT_S
 
 
@@ -46,7 +47,7 @@ async def test_cluster_runs_the_real_state_machine(tmp_path: Path) -> None:
         )
         assert (await leader.propose(bootstrap)).HasField("applied")
         assert (await leader.propose(bootstrap)).HasField("refusal")
-        leader.write_snapshot()
+        force_snapshot(leader)
         await until(lambda: (tmp_path / leader.self_id / "snapshot").exists())
         await masters.stop()
         await masters.start()
@@ -217,7 +218,7 @@ async def test_corrupt_snapshot_refuses_to_start(tmp_path: Path) -> None:
     async with cluster(tmp_path) as masters:
         leader = await masters.leader()
         await leader.propose(command("kept"))
-        leader.write_snapshot()
+        force_snapshot(leader)
         snapshot = tmp_path / leader.self_id / "snapshot"
         await until(snapshot.exists)
         await masters.stop(leader.self_id)

@@ -11,6 +11,7 @@ from coordinator.api.v1 import command_pb2
 from coordinator.core.raft import RaftNode
 from coordinator.core.raft.protocol import engine
 from tests.support.raft.cluster import cluster, until
+from tests.support.raft.snapshots import force_snapshot
 
 WRITES = 50
 
@@ -41,7 +42,7 @@ async def test_corrupt_snapshot_is_rewritten_without_new_entries(tmp_path: Path)
     async with cluster(tmp_path) as masters:
         leader, follower = await masters.leader(), (await masters.followers())[0].self_id
         await write(leader)
-        leader.write_snapshot()
+        force_snapshot(leader)
         path = tmp_path / leader.self_id / "snapshot"
         await until(path.exists)
         await masters.stop(follower)

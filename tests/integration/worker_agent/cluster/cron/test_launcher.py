@@ -22,7 +22,16 @@ from coordinator.common.model.errors import CorruptData
 from tests.support.waiting import WAIT_S
 from worker_agent.cluster.cron import journal as launch_journal
 from worker_agent.cluster.cron.command import token_of
-from worker_agent.cluster.cron.journal import FILE_NAME, REPORTS_KEPT, TOKENS_KEPT, Begin, CommitQueue, LaunchJournal
+from worker_agent.cluster.cron.journal import (
+    FILE_NAME,
+    REPORTS_KEPT,
+    TOKENS_KEPT,
+    Ack,
+    Begin,
+    CommitQueue,
+    Finish,
+    LaunchJournal,
+)
 from worker_agent.cluster.cron.launcher import REPORTED_OUTPUT_BYTES, Launcher
 from worker_agent.cluster.cron.run_python import is_well_formed
 from worker_agent.common.process import finder
@@ -441,7 +450,7 @@ async def test_a_run_that_outlives_its_agent_is_ended_and_never_started_again(tm
     order = script("import time; time.sleep(600)")
     token = token_of(order.launch)
     journal = await asyncio.to_thread(LaunchJournal, tmp_path)
-    await asyncio.to_thread(journal.begin, token, "run-of-a-dead-agent")
+    await asyncio.to_thread(journal.write, [Begin(token, "run-of-a-dead-agent")])
     journal.close()
     process = await RunProcess.start(order.spec.command, dict(os.environ), "run-of-a-dead-agent", Nowhere())
     async with asyncio.timeout(WAIT_S):  # Its environment can be read a moment after it was started.
@@ -560,7 +569,7 @@ async def test_run_of_a_deleted_job_is_logged_once(desk: Desk, caplog: pytest.Lo
 def test_the_journal_drops_a_torn_tail(tmp_path: Path) -> None:
     """A last line that was cut short announced nothing that had happened, and is dropped."""
     journal = LaunchJournal(tmp_path)
-    journal.begin("a/1/1", "r1")
+    journal.write([Begin("a/1/1", "r1")])
     journal.close()
     with (tmp_path / FILE_NAME).open("ab") as file:
         file.write(b'{"token":"a/2/1","ru')
@@ -574,7 +583,7 @@ def test_the_journal_drops_a_torn_tail(tmp_path: Path) -> None:
 def test_the_journal_refuses_corruption(tmp_path: Path, line: bytes) -> None:
     """A complete line that cannot be read stops the agent, with the file and the line."""
     journal = LaunchJournal(tmp_path)
-    journal.begin("b/1/1", "r1")
+    journal.write([Begin("b/1/1", "r1")])
     journal.close()
     with (tmp_path / FILE_NAME).open("ab") as file:
         file.write(line + b"\n")
@@ -586,13 +595,13 @@ def test_the_journal_stays_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     """Old launches that have ended and were acked are forgotten, results without an ack up to a limit."""
     monkeypatch.setattr(os, "fsync", lambda descriptor: None)
     journal = LaunchJournal(tmp_path)
-    journal.begin("running", "r")
+    journal.write([Begin("running", "r")])
     for number in range(3 * TOKENS_KEPT):
         token = f"t/{number}/1"
-        journal.begin(token, "r")
-        journal.finish(token, session_pb2.LaunchReport(job_id="t", scheduled_at_unix_ms=number, attempt=1))
+        journal.write([Begin(token, "r")])
+        journal.write([Finish(token, session_pb2.LaunchReport(job_id="t", scheduled_at_unix_ms=number, attempt=1))])
         if number < 2 * TOKENS_KEPT:
-            journal.ack(token)
+            journal.write([Ack(token)])
     journal.close()
     reopened = LaunchJournal(tmp_path)
     assert [entry.token for entry in reopened.unfinished()] == ["running"]
@@ -610,12 +619,12 @@ def test_journal_writes_no_records_for_a_dropped_launch(tmp_path: Path, monkeypa
     journal = LaunchJournal(tmp_path)
     tokens = [f"a/{number}/1" for number in range(10)]
     for token in tokens:
-        journal.begin(token, "r")
+        journal.write([Begin(token, "r")])
         assert journal.mark_acked(token), "its receipt waits to be written"
     assert journal.get(tokens[0]) is None
-    journal.finish(tokens[0], session_pb2.LaunchReport(job_id="a", attempt=1, state=SUCCEEDED))
+    journal.write([Finish(tokens[0], session_pb2.LaunchReport(job_id="a", attempt=1, state=SUCCEEDED))])
     for token in tokens:
-        journal.ack(token)
+        journal.write([Ack(token)])
     journal.close()
     LaunchJournal(tmp_path).close()
 
@@ -624,9 +633,9 @@ def test_journal_drops_output_after_the_ack(tmp_path: Path) -> None:
     """What the masters have is not carried along: neither in memory nor in the file that is written anew."""
     journal = LaunchJournal(tmp_path)
     report = session_pb2.LaunchReport(job_id="a", scheduled_at_unix_ms=1, attempt=1, state=SUCCEEDED, output=b"x" * 999)
-    journal.begin("a/1/1", "r1")
-    journal.finish("a/1/1", report)
-    journal.ack("a/1/1")
+    journal.write([Begin("a/1/1", "r1")])
+    journal.write([Finish("a/1/1", report)])
+    journal.write([Ack("a/1/1")])
     journal.close()
     LaunchJournal(tmp_path).close()
     assert (tmp_path / FILE_NAME).stat().st_size < 400

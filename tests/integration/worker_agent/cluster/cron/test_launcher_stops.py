@@ -24,7 +24,7 @@ from tests.integration.worker_agent.cluster.cron.test_launcher import (
 )
 from tests.support.waiting import WAIT_S
 from worker_agent.cluster.cron.command import key_of, token_of
-from worker_agent.cluster.cron.journal import LaunchJournal
+from worker_agent.cluster.cron.journal import Begin, LaunchJournal
 from worker_agent.cluster.cron.launcher import Launcher
 from worker_agent.cluster.cron.results import NEVER_RAN
 from worker_agent.common.process import finder
@@ -432,7 +432,7 @@ async def test_persisted_decline_survives_a_crash_before_the_reply(tmp_path: Pat
     """A token that is noted as one that never starts, without the answer, is declined again when it is ordered."""
     order = script("print('never')")
     journal = LaunchJournal(tmp_path)
-    journal.begin(token_of(order.launch), NEVER_RAN)
+    journal.write([Begin(token_of(order.launch), NEVER_RAN)])
     journal.close()
     desk = Desk(tmp_path)
     await desk.launcher.start()

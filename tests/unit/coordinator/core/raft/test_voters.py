@@ -356,7 +356,7 @@ def test_learner_is_admitted_through_a_snapshot(tmp_path: Path) -> None:
         net.run(lambda: outcome)
         for number in range(5):
             net.commit(leader, f"c{number}")
-        net.masters[leader].write_snapshot()
+        net.masters[leader]._engine.forceLogCompaction()
         net.run(lambda: net.masters[leader]._journal[0][1] > 5)
         fleet_.start(lost)
         fleet_.run(lambda: net.masters[lost].role == "follower")
