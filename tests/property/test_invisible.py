@@ -15,7 +15,7 @@ from coordinator.api.v1.task_pb2 import TaskQuestion
 from coordinator.api.v1.thread_pb2 import ThreadEvent
 from coordinator.apps.threads.formatting import describe
 from coordinator.common.model.escaping import escape
-from coordinator.common.model.invisible import reveal, reveal_in_json
+from coordinator.common.model.invisible import EXACT_MARKS_MAX, SHORT_MARK, reveal, reveal_in_json
 from worker_agent.channels.model import text_of
 from worker_agent.integrations.common.approvals import as_shown
 from worker_agent.sdk.threads import HAS_INVISIBLE, ToolCall, UserApprovals, message_entry
@@ -132,6 +132,28 @@ def test_a_terminal_gets_a_whole_flag() -> None:
 
 def test_arguments_that_are_not_json_are_marked_too() -> None:
     assert reveal_in_json('\u202e{"a\x1b') == '[U+202E]{"a[U+001B]'
+
+
+@pytest.mark.parametrize("text", [r'"\u12"', r'"\x"', '"a\\', '"a\tb"'])
+def test_an_invalid_string_does_not_cover_a_valid_one(text: str) -> None:
+    assert reveal_in_json(rf'["\u202e", {text}') == f'["[U+202E]", {text}'
+
+
+@given(st.lists(st.lists(hidden | writing | st.sampled_from("\r\n")).map("".join)))
+def test_the_strings_of_json_do_not_affect_each_other(texts: list[str]) -> None:
+    assert json.loads(reveal_in_json(json.dumps(texts))) == [reveal(each) for each in texts]
+
+
+@pytest.mark.parametrize("run", ["\u200b", "\r\0", "\xa0\xa0\xa0"])
+def test_past_the_limit_of_exact_marks_every_run_and_visible_character_is_still_shown(run: str) -> None:
+    line = f"a{run}b\r\n"
+    shown = reveal(line * (EXACT_MARKS_MAX + 2))
+    assert shown == reveal(line) * EXACT_MARKS_MAX + f"a{SHORT_MARK}b\r\n" * 2
+
+
+def test_spelling_does_not_count_towards_that_limit() -> None:
+    text = " ".join(WRITING * 2 * EXACT_MARKS_MAX)
+    assert reveal(f"{text}\0") == f"{text}[U+0000]"
 
 
 def test_a_call_that_the_page_runs_stays_exact() -> None:

@@ -5,12 +5,21 @@ stand in any such place, so they hide no more than a choice between similar word
 
 The ranges are written out, so that the result does not depend on Python's version of Unicode. The patterns are compiled
 when they are first needed, so that no command starts more slowly.
+
+This runs on an event loop that users share. Each pattern starts with a set of characters, so that `re` skips all others
+without trying a rule. It then steps back over that character to try the rules. Python code runs only for a flag, and
+for a limited number of marks.
 """
 
 from __future__ import annotations
 
 import json
 import re
+from itertools import islice
+
+EXACT_MARKS_MAX = 1_000
+"""How many runs get a mark that names a character. 100,000 such marks would take a third of a second."""
+SHORT_MARK = "[U+...]"
 
 IGNORABLE = (
     r"\xad\u034f\u061c\u115f\u1160\u17b4\u17b5\u180b-\u180f\u200a-\u200f\u2060-\u206f\u2800\u3164\ufe00-\ufe0f\ufeff"
@@ -47,9 +56,8 @@ TAGGED_FLAGS = (_flag("gbeng"), _flag("gbsct"), _flag("gbwls"))
 
 _SPELLING = rf"""
       \r\n
-    | {"|".join(TAGGED_FLAGS)}
-    | (?<={_EMOJI}) \ufe0f? \u200d (?={_EMOJI})  # A family, or a profession.
     | (?<={_EMOJI}) [\ufe0e\ufe0f]  # Drawn as text, or in colour.
+    | (?: (?<={_EMOJI}) | (?<={_EMOJI}\ufe0f) ) \u200d (?={_EMOJI})  # A family, or a profession.
     | (?<=[0-9*\#]) \ufe0f (?=\u20e3)  # A keycap.
     | (?<={_ARABIC}) \u200c  # The half-space of Persian.
     | (?<=[A-Za-z0-9)»"]) \u200c (?={_ARABIC})  # The same before the suffix of a foreign word or a quotation.
@@ -63,43 +71,82 @@ _SPELLING = rf"""
     | (?<=[\u1820-\u18aa]) [\u180b-\u180f]  # The forms of Mongolian letters.
     | (?<=[\u3400-\u9fff]) [\U000e0100\U000e0101]  # Japanese names. All 240 selectors would hide a byte each.
 """
-_CANDIDATE = rf"""(?mx)
-      (?P<spelling> {_SPELLING} )
-    | (?: (?!\r\n) {_INVISIBLE} )++
-    | (?<!{_SPACE}) [ ]*+ {_SPACE}++ (?=\r?$)  # Blanks at the end of a line, unless all are plain spaces.
-    | (?<!{_SPACE}) (?=[ \t\u3000]*+[\xa0\u2009\u202f]) {_SPACE}{{3,}}+  # A mix of widths in one gap is a code.
-    | (?<!{_SPACE}) \t*+ [ ]++ \t++ [ ]++ \t {_SPACE}*+  # So are spaces and tabs that alternate.
+_FLAG_ENDINGS = "|".join(f"(?<={flag[:2]}){flag[2:]}" for flag in TAGGED_FLAGS)
+"""What follows the first tag of a flag."""
+_REST_OF_RUN = rf"{_INVISIBLE}*(?<!\r(?=\n))"
+"""It leaves a line break whole."""
+_INVISIBLE_RUN = rf"""(?mx)
+    {_INVISIBLE} (?<! (?={_SPELLING}) . )
+    (?: (?P<flag> {_FLAG_ENDINGS} ) | {_REST_OF_RUN} )
 """
-_JSON_PIECE = r'(?s)"(?:[^"\\]|\\.)*+"?|[^" \t\r\n]+'
+_ANY_INVISIBLE_RUN = _INVISIBLE + _REST_OF_RUN
+"""Also matches spelling, and so needs no time for its rules."""
+
+_CODE_IN_GAP = rf"""
+      [ ]*+ {_SPACE}++ \r?$  # Blanks at the end of a line, unless all are plain spaces.
+    | (?=[ \t\u3000]*+[\xa0\u2009\u202f]) {_SPACE}{{3}}  # A mix of widths in one gap is a code.
+    | \t*+ [ ]++ \t++ [ ]++ \t  # So are spaces and tabs that alternate.
+"""
+_CODED_GAP = rf"""(?mx)
+    {_SPACE} (?={_SPACE}|\r|$)  # This rules out the gap between two words at once.
+    (?<= (?<!{_SPACE}) (?={_CODE_IN_GAP}) . ) {_SPACE}*+
+"""
+
+# No group has a possessive quantifier, because those match too much before Python 3.11.5.
+_JSON_PIECE = r'(?s)("(?:[^"\\]++|\\.)*"?|[^" \t\r\n]+)'
 """A string, or anything else but the white space between values."""
+_VALID_STRING = r'"(?:[^"\\\x00-\x1f]++|\\["\\/bfnrt]|\\u[0-9a-fA-F]{4})*"'
 
 
 def reveal(text: str) -> str:
     """Replace each run of invisible characters with a mark, such as "[U+202E]"."""
-    return re.sub(_CANDIDATE, _mark, text)
+    text = _mark_runs(text, _CODED_GAP, past_limit=_CODED_GAP)
+    return _mark_runs(text, _INVISIBLE_RUN, past_limit=_ANY_INVISIBLE_RUN)
 
 
 def reveal_in_json(text: str) -> str:
     """Apply `reveal` to the keys and strings of JSON, including their escapes. The text need not be valid."""
-    return re.sub(_JSON_PIECE, _reveal_piece, text)
+    parts = re.split(_JSON_PIECE, text)
+    pieces = dict.fromkeys(parts[1::2])  # In order, so that the same pieces get the exact marks each time.
+    strings = list(filter(re.compile(_VALID_STRING).fullmatch, pieces))
+    valid = set(strings)
+    others = [piece for piece in pieces if piece not in valid]
+
+    replacements = dict(zip(others, _reveal_each(others), strict=True))
+    values = json.loads(f"[{','.join(strings)}]")
+    encode = json.JSONEncoder(ensure_ascii=False).encode
+    for string, value, shown in zip(strings, values, _reveal_each(values), strict=True):
+        if shown != value:
+            replacements[string] = encode(shown)
+    return "".join([replacements.get(part, part) for part in parts])
 
 
-def _mark(match: re.Match[str]) -> str:
-    run = match[0]
-    if match["spelling"]:
-        return run
+def _reveal_each(texts: list[str]) -> list[str]:
+    """Apply `reveal` to many texts in one call, which is several times faster if they are short."""
+    # With a plain "\n" between them, a text's final "\r" would pass for a part of that line break.
+    joined = "".join([f"{text}\r\n" for text in texts])
+    shown = reveal(joined)
+    if shown == joined:
+        return texts
+    lines = iter(shown.split("\n"))  # A mark neither adds nor removes a line.
+    return ["\n".join(islice(lines, text.count("\n") + 1)).removesuffix("\r") for text in texts]
+
+
+def _mark_runs(text: str, pattern: str, *, past_limit: str) -> str:
+    """Mark the matches of `pattern`. If they are too many, give those of `past_limit` in the rest a short mark."""
+    runs = (match for match in re.finditer(pattern, text) if match.lastgroup != "flag")
+    shown = []
+    position = 0
+    for run in islice(runs, EXACT_MARKS_MAX):
+        shown += [text[position : run.start()], _mark(run[0])]
+        position = run.end()
+    rest = text[position:]
+    if next(runs, None):
+        rest = re.sub(past_limit, SHORT_MARK, rest)
+    return "".join(shown) + rest
+
+
+def _mark(run: str) -> str:
     first = f"U+{ord(run[0]):04X}"
     # A mark for each character would bury the visible text, and be read aloud or paid for as SMS.
     return f"[{first}]" if len(run) == 1 else f"[{len(run)} invisible characters: {first}...]"
-
-
-def _reveal_piece(match: re.Match[str]) -> str:
-    piece = match[0]
-    if not piece.startswith('"'):
-        return reveal(piece)
-    try:
-        value = json.loads(piece)
-    except ValueError:
-        return reveal(piece)
-    shown = reveal(value)
-    return piece if shown == value else json.dumps(shown, ensure_ascii=False)

@@ -35,7 +35,7 @@ from coordinator.apps.threads.search import QUERY_CHARS_MAX, TextSearch, words_o
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.escaping import escape
 from coordinator.common.model.hosts import Destination
-from coordinator.common.model.invisible import reveal, reveal_in_json
+from coordinator.common.model.invisible import EXACT_MARKS_MAX, reveal, reveal_in_json
 from coordinator.common.model.keys import check_user_id
 from coordinator.common.runtime.http.connection import HEAD_BYTES_MAX
 from coordinator.features.blobs.reference import split_reference
@@ -344,6 +344,13 @@ LINEAR: dict[str, list[Place]] = {
     "an approval's arguments": texts(
         reveal_in_json, '"', '\\"', "\\", "[", start='"', chars=8_000, bytes_max=SHOWN_CHARS_MAX
     ),
+    "an approval that is full of marks": texts(reveal, "a\0", "\t\n", "\t\n\0", chars=8_000, bytes_max=SHOWN_CHARS_MAX),
+    "an approval's many values": shape(
+        lambda n: reveal_in_json(json.dumps([f"{number}\0" for number in range(n)])),
+        1_600,
+        size_max=SHOWN_CHARS_MAX // 14,
+        ordinary=lambda: reveal_in_json(json.dumps(list(range(SHOWN_CHARS_MAX // 7)))),
+    ),
     "a command or an answer": texts(commands, " ", "\n", ", please", "!", bytes_max=webhooks.BODY_BYTES_MAX),
     "quoted data": texts(lambda text: typed_text(data_line("a", text) + text), "[\n", "\u2028"),
     "a mail's sender": texts(
@@ -485,6 +492,34 @@ def test_the_largest_hostile_input_costs_little_more_than_an_ordinary_one(place:
             return
         measure_ordinary_s.cache_clear()
     pytest.fail(f"the hostile input takes {hostile_s:.3f} s, and the ordinary one {ordinary_s:.3f} s")
+
+
+@pytest.mark.parametrize(
+    "unit",
+    [
+        PROSE,
+        "\u4eca\u5929\u5f88\u597d\u3002",
+        "\u0645\u06cc\u200c\u0631\u0648\u0645 ",
+        "\u179f\u17bb\u1781\u200b\u179f\u17b6\u1793",
+        "\u0915\u094d\u200d\u0937 ",
+        "\U0001f468\u200d\U0001f469\u200d\U0001f467 \u2764\ufe0f",
+        "        total += 1\r\n",
+    ],
+    ids=["Latin", "Chinese", "Persian", "Khmer", "Hindi", "emoji", "code"],
+)
+def test_ordinary_writing_in_an_approval_is_cheap(unit: str) -> None:
+    """The rules above compare with prose, so they would not notice that prose itself is slow."""
+    text = unit * (SHOWN_CHARS_MAX // len(unit))
+    assert reveal(text) == text
+    assert count_lines(partial(reveal, text)) < len(text) // 100
+    assert any(measure_cpu_s(partial(reveal, text)) <= measure_negligible_s() for _ in range(TRIES))
+
+
+@pytest.mark.parametrize("unit", ["a\u200b", "\t\n"])
+def test_the_marks_of_an_approval_take_a_bounded_number_of_steps(unit: str) -> None:
+    text = unit * (SHOWN_CHARS_MAX // len(unit))
+    reveal(text)  # Compiles the patterns.
+    assert count_lines(partial(reveal, text)) < 2 * count_lines(partial(reveal, unit * EXACT_MARKS_MAX))
 
 
 def test_each_confined_place_names_its_tests() -> None:
