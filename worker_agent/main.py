@@ -23,6 +23,7 @@ from coordinator.common.config.env_file import EnvironmentFile, load_env_file, r
 from coordinator.common.config.loader import find_daemon_config, load, worker_settings
 from coordinator.common.config.machine_share import MachineShare
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
+from coordinator.common.console.options import TOKEN_WITHOUT_JOIN, join_token_option
 from coordinator.common.model.errors import ConfigError, CoordinatorError
 from coordinator.common.model.extras import check_extra
 from coordinator.common.runtime import logs
@@ -33,7 +34,7 @@ from coordinator.common.runtime.open_files import raise_open_file_limit
 from coordinator.common.runtime.reload import Reloader
 from coordinator.common.runtime.stalls import StallMonitor
 from worker_agent.cluster.session.interface import End
-from worker_agent.common.process.environment import erase_from_command_line, is_secret
+from worker_agent.common.process.environment import is_secret
 from worker_agent.common.process.heap import trim_periodically
 from worker_agent.common.process.priority import lower_priority
 
@@ -74,7 +75,7 @@ def _load_env_file(_context: click.Context, _parameter: click.Parameter, path: P
 )
 @_option("--id", "worker_id", required=True, help="Name of this worker, for example w1.")
 @_option("--join", metavar="HOST:PORT,...", help="HTTP address of one or more masters. Replaces --config.")
-@_option("--token", default="", help="With --join: a join token. Only the first start needs one.")
+@join_token_option("a join token, which only the first start needs")
 @_option(
     "--dir",
     "directory",
@@ -124,9 +125,13 @@ def main(
     """
     if join and config_path:
         raise click.UsageError("--join gets the configuration from the masters; omit --config")
-    if not join and (token or directory):
-        raise click.UsageError("--token and --dir require --join")
-    erase_from_command_line(token)
+    if token and not join:
+        raise click.UsageError(TOKEN_WITHOUT_JOIN)
+    if directory and not join:
+        raise click.UsageError("--dir requires --join")
+    if token and env_file:
+        # The file was loaded first. Its copy of the environment, which the app gets, is from before the erasure.
+        env_file.inherited = {name: value for name, value in env_file.inherited.items() if token.strip() not in value}
     config_path = find_daemon_config(config_path)
     try:
         check_extra("worker", "a worker")

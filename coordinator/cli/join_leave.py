@@ -21,6 +21,7 @@ from coordinator.common.config.loader import load, worker_settings
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.console.completion import NODE
 from coordinator.common.console.formatting import duration, percent
+from coordinator.common.console.options import TOKEN_WITHOUT_JOIN, join_token_option
 from coordinator.common.console.output import join_lines
 from coordinator.common.console.progress import Progress, wait_until
 from coordinator.common.console.session import Command, Session, pass_session
@@ -63,7 +64,7 @@ dry_run_option = click.option("--dry-run", is_flag=True, help="Show what would h
 @click.argument("node")
 @directory_option
 @click.option("--join", "masters", metavar="HOST:PORT,...", envvar="WORKER_AGENT_JOIN", help="A master's HTTP address.")
-@click.option("--token", default="", envvar="WORKER_AGENT_TOKEN", show_envvar=True, help="With --join: a join token.")
+@join_token_option()
 @click.option("--app", metavar="MODULE:APP", help="The app to run (default: worker.app, or the other workers' app).")
 @click.option("--pool", "pools", multiple=True, metavar="NAME", help="Serve only this pool of the app. Repeatable.")
 @click.option("--stateless/--no-stateless", default=None, help="Only run tasks, and take no shards or cron jobs.")
@@ -93,11 +94,11 @@ def join(
 
     \b
     Examples:
-      clusterctl nodes join w4 --join 10.0.0.1:7201 --token TOKEN --app my_agent:app
+      CLUSTER_JOIN_TOKEN=... clusterctl nodes join w4 --join 10.0.0.1:7201 --app my_agent:app
       clusterctl --config cluster.toml nodes join w4 --grpc-address 10.0.0.14:7301
     """
     if token and not masters:
-        raise click.UsageError("--token requires --join")
+        raise click.UsageError(TOKEN_WITHOUT_JOIN)
     if masters and (dry_run or session.config_path):
         raise click.UsageError("--join cannot be combined with --config or --dry-run")
     worker = _local_worker(node, directory)

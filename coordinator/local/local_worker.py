@@ -93,7 +93,7 @@ class LocalWorker:
                 role = "instance" if settings.stateless else "worker"
                 certificate = leaf_files(self.certificates, Role.WORKER, self.id).certificate
                 raise LocalError(
-                    f"cannot issue {certificate} without the CA key {key}; use --join and a --token from "
+                    f"cannot issue {certificate} without the CA key {key}; use --join and a token from "
                     f"`clusterctl nodes tokens create --role {role} --id {self.id}`"
                 )
             issue_worker(source, cluster_name, settings, now, to=self.certificates)

@@ -19,6 +19,7 @@ import psutil
 
 from coordinator.common.config.env_file import with_variables
 from coordinator.common.console.output import echo
+from coordinator.common.runtime.join_token import JOIN_TOKEN_VARIABLE
 from coordinator.local.apparmor import prepare_sandbox
 from coordinator.local.daemons import program
 from coordinator.local.errors import LocalError
@@ -103,8 +104,12 @@ def install(*, bundle: Path | None, joining: JoiningWorker | None, variables: Ma
             _copy_bundle(bundle, role)
         _set_variables(role, {ID_VARIABLES[role]: daemon_id})
     if joining:
-        options = {"JOIN": joining.masters, "TOKEN": joining.token, "DIR": str(_certificates("worker").parent)}
-        _set_variables("worker", {f"WORKER_AGENT_{name}": value for name, value in options.items()})
+        options = {
+            "WORKER_AGENT_JOIN": joining.masters,
+            "WORKER_AGENT_DIR": str(_certificates("worker").parent),
+            JOIN_TOKEN_VARIABLE: joining.token,
+        }
+        _set_variables("worker", options)
     if "master" in installed_roles():
         Service("fleet-master").enable(unit_settings("master"))
     if "worker" in installed_roles():

@@ -47,9 +47,10 @@ TOOLS = ("quickstart", "node-join", "node-leave", "install", "install-consul", "
 NODE_HELP = {
     "node-join": """\
 usage: tools/node-join --id ID [--dir DIRECTORY] [--config FILE] [--timeout SECONDS] [--dry-run]
-                       [--app MODULE:APP] [--join HOST:PORT --token TOKEN]
+                       [--app MODULE:APP] [--join HOST:PORT]
 
 Start the worker ID on this machine, and wait until it has its share of the shards.
+With --join, put a join token into the variable CLUSTER_JOIN_TOKEN.
 The first run installs the package. For all options, see `clusterctl nodes join --help`.""",
     "node-leave": """\
 usage: tools/node-leave --id ID [--dir DIRECTORY] [--config FILE] [--timeout SECONDS] [--dry-run] [--force]
@@ -108,9 +109,23 @@ def install_here(arguments: list[str]) -> None:
         install_locked(ROOT, Path(sys.executable), [*options, package], "installing the package")
 
 
+def take_token(arguments: list[str]) -> tuple[list[str], dict[str, str]]:
+    """Hide node-join's token during the installation. Return the other arguments, and the variable for clusterctl."""
+    from coordinator.common.runtime.join_token import JOIN_TOKEN_VARIABLE, take_join_token
+
+    parser = argparse.ArgumentParser(prog="tools/node-join", add_help=False, allow_abbrev=False)
+    parser.add_argument("--token", default="")
+    parsed, rest = parser.parse_known_args(arguments)
+    return rest, {JOIN_TOKEN_VARIABLE: take_join_token(parsed.token)}
+
+
 def launch(tool: str, arguments: list[str]) -> int:
     """Replace this process with the tool. On Windows, run the tool and return its exit status."""
-    variables, develop = dict(os.environ), tool in MODULES
+    token_variable: dict[str, str] = {}
+    if tool == "node-join":
+        arguments, token_variable = take_token(arguments)
+    variables = dict(os.environ) | token_variable
+    develop = tool in MODULES
     directory = cache_directory() / "environments"
     # Leaving runs no app, so any Python will do, and a machine that is being retired may be unable to install.
     installed = find_runtime_environment(ROOT, directory) if tool == "node-leave" else None

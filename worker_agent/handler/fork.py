@@ -24,8 +24,8 @@ if __name__ == "__main__":
 
 import msgspec
 
+from coordinator.common.runtime.procfs import overwrite_in_proc
 from coordinator.common.runtime.sources import RELEASE_VARIABLE
-from worker_agent.common.process.environment import overwrite_in_proc
 from worker_agent.common.process.restrictions import landlock
 from worker_agent.common.process.watchdog_main import RUN_ID_VARIABLE
 from worker_agent.common.protocol.forking import (

@@ -25,7 +25,7 @@ from coordinator.client import ClusterClient
 from coordinator.common.config.addresses import LOOPBACK
 from coordinator.common.config.env_file import read_env_file
 from coordinator.common.config.loader import load, with_masters
-from coordinator.common.console.options import pick_variables
+from coordinator.common.console.options import TOKEN_WITHOUT_JOIN, join_token_option, pick_variables
 from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import RunnableGroup, Session, pass_session
 from coordinator.common.model.errors import CoordinatorError
@@ -67,13 +67,7 @@ _OPTIONS = (
         help="Workers on this machine, behind one gateway port. Remembered. The default, 0, follows the usable cores.",
     ),
     click.option("--join", metavar="HOST:PORT,...", help="Add this machine to the cluster at this HTTP address."),
-    click.option(
-        "--token",
-        default="",
-        envvar="CLUSTER_JOIN_TOKEN",
-        show_envvar=True,
-        help="With --join: a token from `clusterctl nodes tokens create --role master`.",
-    ),
+    join_token_option("a token from `clusterctl nodes tokens create --role master`"),
     click.option(
         "--env",
         "variable_names",
@@ -120,7 +114,7 @@ def serve(session: Session, /, **values: Any) -> None:
     \b
     Examples:
       clusterctl serve --app my_agent:app
-      clusterctl serve --join 10.0.0.1:7201 --token TOKEN
+      CLUSTER_JOIN_TOKEN=... clusterctl serve --join 10.0.0.1:7201
     """
     if session.config_path or session.addresses:
         raise click.UsageError("serve keeps its own configuration; use --dir instead of --config or --address")
@@ -163,7 +157,7 @@ def install(*, is_separate: bool, bundle: Path | None, worker_id: str | None, **
     \b
     Examples:
       clusterctl serve install --env OPENAI_API_KEY
-      clusterctl serve install --join 10.0.0.1:7201 --token TOKEN
+      CLUSTER_JOIN_TOKEN=... clusterctl serve install --join 10.0.0.1:7201
       clusterctl serve install --separate-accounts --bundle 10.0.0.1
     """
     check_extra("server", "a cluster")
@@ -191,7 +185,7 @@ def _install_separately(options: _Options, bundle: Path | None, worker_id: str |
     if options.join and options.token and worker_id and not bundle:
         joining = separate_accounts.JoiningWorker(worker_id, options.join, options.token)
     elif options.join or worker_id:
-        raise click.UsageError("use either --bundle, or --join with --id and --token")
+        raise click.UsageError("use either --bundle, or --join with --id and a join token")
     variables = pick_variables(dict(os.environ), options.variable_names)
     separate_accounts.install(bundle=bundle, joining=joining, variables=variables)
 
@@ -202,7 +196,7 @@ def _set_up(options: _Options, *, is_installation: bool) -> Machine:
     if options.directory is None and os.environ.get("SUDO_USER") and os.geteuid() == 0:
         raise click.UsageError("under sudo, the default directory would be root's; omit sudo, or name one with --dir")
     if options.token and not options.join:
-        raise click.UsageError("--token requires --join")
+        raise click.UsageError(TOKEN_WITHOUT_JOIN)
     if worker_count and worker_count > 1 and not CAN_SHARE_SOCKETS:
         raise click.UsageError(f"--workers {worker_count} needs Linux or macOS; omit it to run one worker")
     variables = pick_variables(dict(os.environ), options.variable_names)

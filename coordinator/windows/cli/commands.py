@@ -10,6 +10,7 @@ from typing import Any
 
 import click
 
+from coordinator.common.console.options import join_token_option
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.console.table import Column, table
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest
@@ -57,7 +58,7 @@ def _on_windows(installed_id: str | None = None) -> Iterator[None]:
 @click.argument("role", type=click.Choice(list(ACCOUNTS)), metavar="ROLE")
 @click.option("--id", "service_id", help="Id of the master or worker. Other roles use the role's name.")
 @click.option("--join", metavar="HOST:PORT,...", help="Worker: HTTP address of a master, instead of a configuration.")
-@click.option("--token", envvar="WORKER_AGENT_TOKEN", show_envvar=True, default="", help="With --join: a join token.")
+@join_token_option()
 @click.option("--app", metavar="MODULE:APP", help="Worker: run this application's tasks.")
 @click.option("--pool", multiple=True, metavar="NAME", help="Worker: serve only this pool. Repeatable.")
 @click.option("--stateless", is_flag=True, help="Worker: take no shards or cron jobs.")

@@ -214,15 +214,6 @@ def test_the_browser_starts(cluster: LocalCluster) -> None:
     assert cluster.client().tasks.submit("browse", {}, user="ann").result(timeout_s=WAIT_S) == "confined"
 
 
-def test_a_join_token_is_erased_from_the_command_line() -> None:
-    script = (
-        "import sys; from worker_agent.common.process.environment import erase_from_command_line as erase;"
-        "erase(sys.argv[2]); print(open('/proc/self/cmdline').read())"
-    )
-    output = subprocess.check_output([sys.executable, "-c", script, "--token", "hunter2"], text=True)
-    assert "--token\0xxxxxxx\0" in output
-
-
 def test_landlock_alone_denies_private_files(tmp_path: Path) -> None:
     """Without mount namespaces, the directories beside a private one stay usable."""
     for name in ("private/own", "work", "code"):

@@ -86,11 +86,11 @@ foreach ($name in $options.Keys) {
     if ($options[$name]) { $arguments += "--$name", $options[$name].TrimEnd('\') }
 }
 
-$previousToken = $env:WORKER_AGENT_TOKEN
+$previousToken = $env:CLUSTER_JOIN_TOKEN
 try {
-    if ($Token) { $env:WORKER_AGENT_TOKEN = $Token }
+    if ($Token) { $env:CLUSTER_JOIN_TOKEN = $Token }
     Invoke-Program $clusterctl $arguments
 } finally {
-    $env:WORKER_AGENT_TOKEN = $previousToken
+    $env:CLUSTER_JOIN_TOKEN = $previousToken
 }
 Write-Output "Manage it with: & '$clusterctl' service --help"

@@ -1,18 +1,14 @@
-"""Keep the worker's secrets out of what its child processes inherit or can see."""
+"""Keep the worker's secrets out of what its child processes inherit."""
 
-import ctypes
 import os
-import sys
 from collections.abc import Mapping
-from contextlib import suppress
-from pathlib import Path
-from typing import Literal
 
 from coordinator.common.config.environment import PREFIX
+from coordinator.common.runtime.join_token import JOIN_TOKEN_VARIABLE
 from coordinator.common.runtime.sources import TERMINAL_VARIABLE
 
 SECRET_VARIABLES = (
-    "WORKER_AGENT_TOKEN",
+    JOIN_TOKEN_VARIABLE,  # A deployment reads the environment file again, which may have it.
     TERMINAL_VARIABLE,
     "CONSUL_HTTP_TOKEN",
     "CONSUL_HTTP_TOKEN_FILE",
@@ -31,21 +27,3 @@ def is_secret(name: str) -> bool:
 def without_secrets(environment: Mapping[str, str] = os.environ) -> dict[str, str]:
     """Return an environment without secrets."""
     return {name: value for name, value in environment.items() if not is_secret(name)}
-
-
-def erase_from_command_line(secret: str) -> None:
-    """Overwrite a secret in /proc/PID/cmdline, which every process on Linux can read, even a confined one."""
-    if sys.platform == "linux" and secret:
-        value = os.fsencode(secret)
-        overwrite_in_proc("cmdline", value, b"x" * len(value))
-
-
-def overwrite_in_proc(file: Literal["cmdline", "environ"], old: bytes, new: bytes) -> None:
-    """Replace a value in a file of /proc/self, which shows what the process was started with, by one as long."""
-    assert len(old) == len(new)
-    with suppress(OSError):
-        fields = Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()
-        start, end = map(int, fields[45:47] if file == "cmdline" else fields[47:49])
-        if start:  # Some emulators report no address.
-            changed = ctypes.string_at(start, end - start).replace(old, new)
-            ctypes.memmove(start, changed, len(changed))

@@ -15,7 +15,8 @@ from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.rpc.blocking import blocking
 from coordinator.common.rpc.connection import BlockingNamespace, Namespace
 from coordinator.common.rpc.masters import new_request_id
-from coordinator.features.auth.enrolment.token import DEFAULT_TTL_S, PREFIX, JoinToken
+from coordinator.common.runtime.join_token import JOIN_TOKEN_PREFIX
+from coordinator.features.auth.enrolment.token import DEFAULT_TTL_S, JoinToken
 
 
 class AsyncJoinTokensClient(Namespace):
@@ -93,7 +94,7 @@ class AsyncJoinTokensClient(Namespace):
         Raises:
             Refused: The token does not exist.
         """
-        token_id = JoinToken.decode(token).id if PREFIX in token else token
+        token_id = JoinToken.decode(token).id if JOIN_TOKEN_PREFIX in token else token
         request = enrolment_pb2.RevokeJoinTokenRequest(id=token_id, request_id=new_request_id())
         await self._masters.call(lambda link: link.stub(EnrolmentServiceStub).RevokeJoinToken, request)
 

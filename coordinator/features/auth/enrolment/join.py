@@ -40,6 +40,7 @@ from coordinator.common.model.errors import (
 )
 from coordinator.common.runtime.data_format import check_format
 from coordinator.common.runtime.files import make_private_directory, read_if_exists, write_durably
+from coordinator.common.runtime.join_token import JOIN_TOKEN_VARIABLE
 from coordinator.common.tls import certificates, credentials, tls
 from coordinator.common.tls.certificates import CertificateFiles, Role
 from coordinator.features.auth.enrolment.token import JOIN_PATH, JoinToken
@@ -90,7 +91,8 @@ def join_cluster(
     path, files = directory / STATE_FILE, certificates.leaf_files(directory / "certificates", Role.WORKER, node_id)
     saved = _read_saved(path, node_id)
     if token is None and not saved.token_id:
-        raise InvalidRequest("the first join needs --token; create one with `clusterctl nodes tokens create`")
+        advice = "create one with `clusterctl nodes tokens create`"
+        raise InvalidRequest(f"the first join needs a token in {JOIN_TOKEN_VARIABLE} or --token; {advice}")
     if token is not None and token.id != saved.token_id:
         if files.ca.exists() and not _is_pinned(files.ca, token):
             raise InvalidRequest(f"{directory} belongs to a cluster with another CA; check the token and --dir")

@@ -13,8 +13,8 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 
 from coordinator.api.v1.enrolment_pb2 import JoinRequest
 from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.runtime.join_token import JOIN_TOKEN_PREFIX
 
-PREFIX = "fleetjoin_"
 KEY_BYTES = 32
 DEFAULT_TTL_S = 900.0
 JOIN_PATH = "/join"
@@ -32,7 +32,7 @@ class JoinToken:
     def decode(cls, text: str) -> JoinToken:
         """Parse a token. Raises InvalidRequest, without quoting the text."""
         # The hash comes first, so that a truncated token cannot pass for a plaintext one.
-        match = re.fullmatch(PREFIX + r"([\w-]{43}|)\.([\w-]{43})", text.strip(), re.ASCII)
+        match = re.fullmatch(JOIN_TOKEN_PREFIX + r"([\w-]{43}|)\.([\w-]{43})", text.strip(), re.ASCII)
         if match is None:
             raise InvalidRequest("the join token is malformed; copy all of it from `clusterctl nodes tokens create`")
         return cls(*(base64.urlsafe_b64decode(part + "=") for part in match.groups()))
@@ -40,7 +40,7 @@ class JoinToken:
     def encode(self) -> str:
         """Return the token as text, including its secret."""
         parts = (base64.urlsafe_b64encode(part).decode().rstrip("=") for part in (self.ca_hash, self.secret))
-        return PREFIX + ".".join(parts)
+        return JOIN_TOKEN_PREFIX + ".".join(parts)
 
     @property
     def public_key(self) -> bytes:

@@ -16,6 +16,7 @@ from coordinator.api.v1.command_pb2 import Command
 from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.api.v1.provisioning_types_pb2 import ReplaceInstance
 from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.runtime.join_token import JOIN_TOKEN_VARIABLE
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.runtime.ticks import IDLE_INTERVAL_S
 from coordinator.core.machine.state import State
@@ -190,7 +191,7 @@ class _PoolDriver:
             **dict(self._scope.settings.environment),
             "WORKER_AGENT_ID": instance_id,
             "WORKER_AGENT_JOIN": ",".join(each.http_address for each in self._master.config.masters),
-            "WORKER_AGENT_TOKEN": replace(token, ca_hash=read_ca_hash(config)).encode(),
+            JOIN_TOKEN_VARIABLE: replace(token, ca_hash=read_ca_hash(config)).encode(),
             "WORKER_AGENT_APP": app,
             "WORKER_AGENT_POOL": self._scope.pool,
             "WORKER_AGENT_STATELESS": "true",

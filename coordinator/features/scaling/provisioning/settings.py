@@ -31,8 +31,8 @@ class ProvisionerSettings:
     network: str = ""
     """Docker: the network to attach containers to; empty for the default bridge."""
     start_command: tuple[str, ...] = field(default=(), repr=False)
-    """For kind "command": starts worker-agent on some machine, passes on its own WORKER_AGENT_* and CLUSTER__*
-    variables, and exits."""
+    """For kind "command": starts worker-agent on some machine, passes on CLUSTER_JOIN_TOKEN and its own
+    WORKER_AGENT_* and CLUSTER__* variables, and exits."""
     stop_command: tuple[str, ...] = field(default=(), repr=False)
     """For kind "command": removes the instance $WORKER_AGENT_ID."""
     list_command: tuple[str, ...] = field(default=(), repr=False)
@@ -55,7 +55,7 @@ class ShardProvisionerSettings:
     See tools/docs/scale/shard-workers.md."""
 
     start_command: tuple[str, ...] = field(default=(), repr=False)
-    """Starts worker-agent as a service on a separate machine with a persistent disk, passes on its own WORKER_AGENT_*
-    variables, and exits. It runs without a shell."""
+    """Starts worker-agent as a service on a separate machine with a persistent disk, passes on CLUSTER_JOIN_TOKEN and
+    its own WORKER_AGENT_* variables, and exits. It runs without a shell."""
     start_timeout_s: Annotated[float, Range(1, 3600)] = 600.0
     """A worker that has not joined after this long has failed to start. This is also its join token's lifetime."""

@@ -136,7 +136,7 @@ def test_the_guide_under_systemd(network: Network) -> None:
     second = Account(network, "second", "root", "", first)
     third = Account(network, "third", "ann", "libpam-systemd", first)
     create, join = block("deploy/serve.md", "Add machines").splitlines()
-    join = join.replace("TOKEN", first.run(f"{CONFIG}; {create}").strip())
+    join = join.replace("...", first.run(f"{CONFIG}; {create}").strip())
     assert "journalctl -u fleet" in second.run(join)
     assert "sudo loginctl enable-linger ann" in third.run(join, 1)  # Without polkit, only root may do that.
     third.host.run("loginctl enable-linger ann")

@@ -155,7 +155,7 @@ def test_a_separate_account(operator: Terminal) -> None:
 def test_joining(operator: Terminal, new_machine: Terminal) -> None:
     """A machine without keys or configuration gets shards."""
     create, join = block("deploy/joining.md", "Add a worker with a token").splitlines()
-    with new_machine.running(join.replace("TOKEN", operator.run(create).strip()), until="w4"):
+    with new_machine.running(join.replace("...", operator.run(create).strip()), until="w4"):
         operator.wait_for("clusterctl pools show gpt | grep w4")
         operator.run(f"clusterctl wait --wait-timeout {WAIT_S}; {CHAT}")
 

@@ -12,6 +12,7 @@ from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
 from coordinator.common.console.table import Column, table
 from coordinator.common.console.times import parse_duration_s
+from coordinator.common.runtime.join_token import JOIN_TOKEN_VARIABLE
 from coordinator.common.tls.constraints import allows_gateway
 from coordinator.features.auth.enrolment.cli.options import constraints_options
 from coordinator.features.auth.enrolment.client import JoinTokensClient
@@ -57,12 +58,12 @@ def create(session: Session, /, node_id: str, uses: int, ttl: str, **constraints
     token, addresses = session.client(JoinTokensClient).create(node_id=node_id, uses=uses, ttl_s=ttl_s, **constraints)
     session.show({"id": token.id, "token": token.encode(), "join": addresses, "ttl_s": ttl_s}, token.encode)
     if session.output == "table":
-        command = f"worker-agent --id {node_id or 'NODE'} --join {addresses} --token TOKEN"
+        command = f"worker-agent --id {node_id or 'NODE'} --join {addresses}"
         role = "a shard worker" if constraints["role"] == "worker" else "a stateless instance (see --role)"
         if constraints["role"] == "master":
-            command, role = f"clusterctl serve --join {addresses} --token TOKEN", "a master and its worker"
+            command, role = f"clusterctl serve --join {addresses}", "a master and its worker"
         echo(f"Token {token.id} admits {role} and expires in {duration(ttl_s)}.", err=True)
-        echo(join_lines("On the new machine, run:", f"  {command}"), err=True)
+        echo(join_lines("On the new machine, run with the token:", f"  {JOIN_TOKEN_VARIABLE}=... {command}"), err=True)
 
 
 @join_tokens.command("list")

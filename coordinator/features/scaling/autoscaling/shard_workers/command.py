@@ -9,6 +9,7 @@ from pathlib import Path
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.runtime.files import make_private_directory
+from coordinator.common.runtime.join_token import JOIN_TOKEN_VARIABLE
 from coordinator.features.auth.enrolment.signing import read_ca_hash
 from coordinator.features.auth.enrolment.token import JoinToken
 from coordinator.features.scaling.provisioning.provisioners.interface import inherited_environment
@@ -38,7 +39,7 @@ class StartCommand:
                 "CLUSTER_ID": cluster_id,
                 "WORKER_AGENT_ID": self._worker_id,
                 "WORKER_AGENT_JOIN": ",".join(each.http_address for each in self._config.masters),
-                "WORKER_AGENT_TOKEN": replace(token, ca_hash=read_ca_hash(self._config)).encode(),
+                JOIN_TOKEN_VARIABLE: replace(token, ca_hash=read_ca_hash(self._config)).encode(),
             }
             make_private_directory(self._log.parent)
             with self._log.open("wb") as log:

@@ -23,7 +23,7 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.full
 
 PERMISSIONS = {"pods": ["create", "list", "delete"], "secrets": ["create"], "podtemplates": ["get"]}
-ENVIRONMENT = {"WORKER_AGENT_TOKEN": "hunter2"}
+ENVIRONMENT = {"CLUSTER_JOIN_TOKEN": "hunter2"}
 
 
 def provisioner(cluster_id: str = "c1", pool: str = "GPT_", **settings: Any) -> Provisioner:
@@ -73,7 +73,7 @@ def test_template_and_secret(kubernetes_api: KubernetesApi, namespace: str) -> N
     assert (pod["metadata"]["labels"]["team"], pod["spec"]["restartPolicy"]) == ("ai", "Never")
     assert worker["envFrom"] == [{"secretRef": {"name": "a"}}]
     assert "hunter2" not in str(pod)
-    assert base64.b64decode(secret["data"]["WORKER_AGENT_TOKEN"]) == b"hunter2"
+    assert base64.b64decode(secret["data"]["CLUSTER_JOIN_TOKEN"]) == b"hunter2"
     assert secret["metadata"]["ownerReferences"][0]["uid"] == pod["metadata"]["uid"]
 
 

@@ -25,7 +25,7 @@ from worker_agent import App
 
 here = pathlib.Path(__file__).resolve().parent
 assert not (here / "broken").exists()
-assert "WORKER_AGENT_TOKEN" not in os.environ
+assert "CLUSTER_JOIN_TOKEN" not in os.environ
 app = App()
 
 @app.task(pool="other")

@@ -39,7 +39,7 @@ def run_scenarios(directory: Path, consul: Path) -> None:
 
 def failing_command(ring: Ring) -> None:
     """The alert and the status say so, without the command's output."""
-    ring.on_start("echo secret $WORKER_AGENT_TOKEN; exit 3")
+    ring.on_start("echo secret $CLUSTER_JOIN_TOKEN; exit 3")
     ring.apply(ALWAYS_BUSY)
     ring.wait_for_hold("failed start")
     wait_until(lambda: "shard_worker_start_failed" in firing(ring), "the alert")
