@@ -65,10 +65,7 @@ def row_digest(user: bytes, key: bytes, version: int, value: bytes | None) -> in
 
 
 def fingerprint_key(request_id: str, fingerprint: bytes) -> bytes:
-    """Return the key of the request row that holds a write's fingerprint. It sorts just after the id's own row.
-
-    It is a second row, and not a column, so that earlier versions can still open, copy and serve the shard.
-    """
+    """Return the key of the request row that holds a write's fingerprint. It sorts just after the id's own row."""
     return f"{request_id}:{fingerprint.hex()}".encode()
 
 

@@ -94,14 +94,14 @@ def select_redo(entries: Iterable[RedoEntry], token: int, last: int) -> tuple[li
 
     Args:
         entries: The commit log's entries for the store's shard, in any order.
-        token: The store's current log token. Entries with another token are obsolete and ignored; with 0, all are.
+        token: The store's current log token. Entries with another token are obsolete and ignored.
         last: Sequence of the last record that the store already has.
 
     Returns:
         The records from `last + 1` up to the first gap, and the sequence through which to apply the log. That is the
         highest `applied` of the matching entries (0 if none match), capped at the end of the recovered log.
     """
-    current = [entry for entry in entries if token and entry.token == token]
+    current = [entry for entry in entries if entry.token == token]
     by_sequence = {record.sequence: record for entry in current for record in entry.records}
     records = []
     while last + 1 in by_sequence:

@@ -96,7 +96,7 @@ CREATE TABLE log(
     sequence INTEGER PRIMARY KEY, epoch INTEGER NOT NULL, time_ms INTEGER NOT NULL, payload BLOB NOT NULL,
     crc INTEGER NOT NULL);
 """
-UNPURGED_SCHEMA = "CREATE TABLE IF NOT EXISTS unpurged(user BLOB PRIMARY KEY, sequence INTEGER NOT NULL) WITHOUT ROWID;"
+UNPURGED_SCHEMA = "CREATE TABLE unpurged(user BLOB PRIMARY KEY, sequence INTEGER NOT NULL) WITHOUT ROWID;"
 """SQL for the table of erased users whose bytes may remain in the file. An empty name stands for any user."""
 
 _SYNC_FAILED = {sqlite3.SQLITE_IOERR_FSYNC, sqlite3.SQLITE_IOERR_DIR_FSYNC}

@@ -55,7 +55,7 @@ def _has_prefix(prefix: str) -> str:
 # The CASE keeps the query planner from treating each prefix as a range to scan.
 IS_INDEXED = f"CASE WHEN {' OR '.join(map(_has_prefix, INDEXED_PREFIXES))} THEN value IS NOT NULL END"
 """The index's condition. SQLite uses the index only for a query that repeats it."""
-INDEX_SCHEMA = f"CREATE INDEX IF NOT EXISTS {INDEX_NAME} ON entries(key, user) WHERE {IS_INDEXED};"
+INDEX_SCHEMA = f"CREATE INDEX {INDEX_NAME} ON entries(key, user) WHERE {IS_INDEXED};"
 FROM_INDEX = f"FROM entries INDEXED BY {INDEX_NAME} WHERE {IS_INDEXED}"
 
 

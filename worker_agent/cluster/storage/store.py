@@ -40,7 +40,6 @@ from worker_agent.cluster.storage.codec import CURSOR_END, fingerprint_key, from
 from worker_agent.cluster.storage.commit_log import RedoEntry, read_entries, select_redo
 from worker_agent.cluster.storage.database import (
     FORMAT_VERSION,
-    UNPURGED_SCHEMA,
     DatabaseWriter,
     Meta,
     SyncFailed,
@@ -66,7 +65,6 @@ from worker_agent.cluster.storage.files import (
     sidecar_path,
 )
 from worker_agent.cluster.storage.interface import CopyChunk, Digest, LogRecord, StorePosition, StoreStats
-from worker_agent.cluster.storage.key_index import INDEX_SCHEMA
 from worker_agent.cluster.storage.log import add_records, delete_after, delete_through, log_bounds, log_records, trim
 from worker_agent.cluster.storage.reader import StoreReader
 from worker_agent.cluster.storage.rows import TOMBSTONES_DROPPED_MAX, Tables, count_reserved_users, find_median
@@ -193,8 +191,6 @@ class ShardStore:
         self._median: tuple[int, str] | None = None
         self._reserved_users = 0
         """Cached number of reserved user ids in the store. Valid only while `_median` is not None."""
-        connection.execute(UNPURGED_SCHEMA)
-        connection.execute(INDEX_SCHEMA)
         self.needs_purge = connection.execute("SELECT 1 FROM unpurged").fetchone() is not None
         """Whether the files may hold bytes of erased users."""
         self.free_bytes = count_free_bytes(connection)
@@ -210,10 +206,7 @@ class ShardStore:
                     self.path, f"log record {applied} has epoch {record.epoch}, not the applied epoch"
                 )
         self.log_token: int = connection.execute("PRAGMA user_version").fetchone()[0]
-        """Random id of the log's current state. Only commit log entries with this token are reapplied to the store.
-
-        It is 0 in a store created by an older version, until its first append.
-        """
+        """Random id of the log's current state. Only commit log entries with this token are reapplied to the store."""
         self._logged = (0, 0)
         """Sequence and epoch of the last record that is durable only in the commit log."""
         link = sidecar_path(self.path, "log")
@@ -271,8 +264,7 @@ class ShardStore:
     @property
     def can_use_commit_log(self) -> bool:
         """Whether writes may go through the commit log and a buffer."""
-        is_prepared = self.log_token > 0 and self._mark_file.is_mapped
-        return is_prepared and bool(self._meta.is_complete) and not self._writer.has_failed
+        return self._mark_file.is_mapped and bool(self._meta.is_complete) and not self._writer.has_failed
 
     def digest(self) -> Digest:
         """Return the digest of the applied rows, without I/O."""

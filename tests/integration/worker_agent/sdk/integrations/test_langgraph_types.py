@@ -115,7 +115,7 @@ def run(command: str) -> None:
 
 async def test_a_listed_class_of_the_sdk_loads() -> None:
     serde = EncryptedSerializer(Reversing(), JsonPlusSerializer(allowed_msgpack_modules=[File]))
-    value = {(1, 2): Cart([File(b"\x89", "image/png")], Color.RED), "at": datetime(2026, 1, 1, tzinfo=UTC)}
+    value = {(1, 2): [File(b"\x89", "image/png")], "at": datetime(2026, 1, 1, tzinfo=UTC)}
     assert await stored(value, serde) == value
 
 

@@ -227,18 +227,6 @@ async def test_lost_records_are_detected(tmp_path: Path, lost: bytes | None) -> 
             await recovered_keys(log.parent)
 
 
-async def test_store_without_a_log_token(tmp_path: Path) -> None:
-    """A store from before the commit log gets a token with its first append, and then uses the log."""
-    create_store(tmp_path / "1.sqlite", 1, 0, HASH_SPACE).close()
-    with closing(sqlite3.connect(tmp_path / "1.sqlite")) as connection:
-        connection.execute("PRAGMA user_version=0")
-    async with queued_stores(tmp_path, 1) as [store]:
-        await store.write({"a": b"1"})
-        await store.write({"b": b"1"})
-        assert store.commits.records == 1
-        assert await recovered_keys(crash_image(tmp_path)) == ["a", "b"]
-
-
 async def test_failed_log_sync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The failed append is not reapplied over later ones, and a new log file takes over."""
     write = CommitLog.write

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sqlite3
 from contextlib import closing
 from pathlib import Path
 
@@ -12,7 +11,7 @@ from coordinator.common.model import HASH_SPACE, key_hash
 from coordinator.common.model.errors import CorruptData
 from coordinator.common.model.keys import TIMER_PREFIX
 from tests.unit.worker_agent.cluster.storage.test_store import SHARD, scrub, write
-from worker_agent.cluster.storage.key_index import INDEX_NAME, IndexedKey
+from worker_agent.cluster.storage.key_index import IndexedKey
 from worker_agent.cluster.storage.split_merge import merge_stores, split_store
 from worker_agent.cluster.storage.store import ShardStore, create_store
 
@@ -34,12 +33,6 @@ def timers_in(path: Path) -> list[IndexedKey]:
     with closing(ShardStore(path)) as store:
         scrub(store)
         return store.reader().scan_index(TIMER_PREFIX, 1000)
-
-
-def test_a_store_of_an_earlier_release_gets_the_index(path: Path) -> None:
-    with closing(sqlite3.connect(path)) as connection:
-        connection.execute(f"DROP INDEX {INDEX_NAME}")
-    assert timers_in(path) == TIMERS
 
 
 def test_the_index_follows_a_split_and_a_merge(path: Path) -> None:
