@@ -46,14 +46,14 @@ def pay():
     return "Paid."
 
 class Order(MessagesState):
-    number: str
+    number: int
     is_approved: bool
 
 def ask_number(state):
-    return {"number": interrupt("Order number?")}
+    return {"number": interrupt("Order number?", response_schema=int)}
 
 def ask_approval(state):
-    return {"is_approved": interrupt(f"Refund order {state['number']}?")}
+    return {"is_approved": interrupt(f"Refund order {state['number']}?", response_schema=bool)}
 
 def act(state):
     return {"messages": [("ai", pay() if state["is_approved"] else "Kept.")]}
@@ -64,7 +64,7 @@ form = StateGraph(Order).add_sequence([ask_number, ask_approval, act]).add_edge(
 def refund() -> str:
     """Refund the order."""
     if int(account("amount").read_text()) > 100:
-        interrupt("Refund it?")
+        interrupt("Refund it?", response_schema=bool)
     return pay()
 
 agent = create_agent(ChatOpenAI(model="gpt-4.1"), [refund])
@@ -129,7 +129,7 @@ class Customer:
 
     def give_number(self) -> TaskHandle:
         """Start the form, and return the turn that asks for the approval."""
-        assert self.await_question(self.write("It broke")).text.startswith("Order number?")
+        assert self.write("It broke").result(WAIT_S) == "Order number?"
         turn = self.write("7")
         assert self.await_question(turn).text == "Refund order 7?"
         return turn
@@ -143,11 +143,11 @@ def typed_number_is_taken(customer: Customer) -> TaskHandle:
 
 
 def text_is_no_yes(customer: Customer) -> TaskHandle:
-    """As a denial's reason it keeps the money, and as a message it starts the form anew."""
-    assert customer.decide(customer.give_number(), NO) == "Kept."
+    """Deny keeps the money, and a message starts the form anew."""
+    assert customer.decide(customer.give_number(), False) == "Kept."
     customer.give_number()
     turn = customer.write(NO)
-    assert customer.await_question(turn).text == "Order number?"
+    assert turn.result(WAIT_S) == "Order number?"
     assert customer.payments() == []
     return turn
 
@@ -186,7 +186,7 @@ def question_outlasts_release_and_machine(fleet: Fleet) -> None:
     customer = Customer(fleet)
     while fleet.client.shards.locate([customer.user]).locations[0].primary != lost_host.worker_id:
         customer = Customer(fleet)
-    customer.await_question(customer.write("It broke"))
+    assert customer.write("It broke").result(WAIT_S) == "Order number?"
 
     source = fleet.first.current / "my_agent.py"
     source.write_text(source.read_text().replace("Refund order", "Pay back order"))

@@ -30,7 +30,7 @@ async def work(place: str) -> str:
 @tool
 async def pay(place: str) -> str:
     """Do some work, if the user approves."""
-    if (answer := interrupt({"pay": place})) is True:
+    if (answer := interrupt({"pay": place}, response_schema=bool)) is True:
         await visit(place)
     return f"{place}: {answer}"
 

@@ -402,7 +402,7 @@ async def test_each_interrupt_is_one_approval(kind: str, job: str) -> None:
     @tool
     def pay(place: str) -> str:
         """Pay."""
-        return "worked" if interrupt({"pay": place}) else DENIED
+        return "worked" if interrupt({"pay": place}, response_schema=bool) else DENIED
 
     graph = threads.graph(kind) if kind == "per_call" else durable(create_agent(chat_model(), [pay]))
 

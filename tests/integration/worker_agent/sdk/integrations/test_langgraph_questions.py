@@ -21,7 +21,6 @@ from worker_agent import App, TaskFailed, current_context
 from worker_agent.errors import NonDeterministic
 from worker_agent.integrations.common.approvals import DENIED
 from worker_agent.integrations.langgraph import durable
-from worker_agent.integrations.langgraph.tools import _Call
 from worker_agent.testing import AppTester, StandInModel, ToolCall
 from worker_agent.testing.process.local import LocalProcess
 
@@ -265,31 +264,6 @@ async def test_parallel_calls_keep_their_own_tasks_and_pay_once() -> None:
 
     assert await results_after(calling(refund, 1, 2, 3), lambda order: order != 1) == [DENIED, "200", "300"]
     assert (sorted(paid), sorted(priced)) == ([200, 300], [1, 2, 3])
-
-
-async def test_a_call_from_an_earlier_version_keeps_its_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
-    priced = []
-
-    @task
-    async def price(order: int) -> int:
-        priced.append(order)
-        return 100
-
-    async def refund(order: int) -> Any:
-        return interrupt(await price(order))
-
-    class EarlierCall(_Call):
-        async def begin(self) -> Any:
-            self._numbers_own_tasks = False
-            return await super().begin()
-
-    def upgrade_and_approve(_: object) -> bool:
-        monkeypatch.setattr(f"{_Call.__module__}._Call", _Call)
-        return True
-
-    monkeypatch.setattr(f"{_Call.__module__}._Call", EarlierCall)
-    assert await results_after(calling(refund, 7), upgrade_and_approve) == ["true"]
-    assert priced == [7]
 
 
 @pytest.mark.parametrize("senders", ["token/finance", ["token/finance"], None])

@@ -153,7 +153,7 @@ async def test_a_node_that_runs_tools_itself_is_cut_off_only_after_its_approval(
         return {"messages": [AIMessage("", tool_calls=calls)]}
 
     async def send(state: Any) -> None:
-        if state["messages"][-1].tool_calls and interrupt("ok?"):
+        if state["messages"][-1].tool_calls and interrupt("ok?", response_schema=bool):
             await trap.visit()
 
     graph = durable(build(plan, send, state=MessagesState))
@@ -241,10 +241,14 @@ def sender(shape: str, name: str, send: Callable[..., Any], other: Callable[...,
             return builder.add_conditional_edges(START, lambda state: [Send(name, state)]).compile()
         case "successor":
             builder.add_node("first", says("first")).add_edge(START, "first").add_edge("first", name)
-            return builder.add_node("ask", lambda _: interrupt("go?") and None).add_edge(START, "ask").compile()
+            return (
+                builder.add_node("ask", lambda _: interrupt("go?", response_schema=bool) and None)
+                .add_edge(START, "ask")
+                .compile()
+            )
         case "join":
             builder = StateGraph(Log).add_node("last", send).add_node(name, says("first")).add_edge(START, name)
-            builder.add_node("a", says("a")).add_node("ask", lambda _: interrupt("go?") and None)
+            builder.add_node("a", says("a")).add_node("ask", lambda _: interrupt("go?", response_schema=bool) and None)
             return builder.add_edge(START, "a").add_edge("a", "ask").add_edge([name, "ask"], "last").compile()
         case "entrypoint" | "task":
 
@@ -269,7 +273,7 @@ async def test_a_renamed_node_pauses_a_waiting_task_until_the_rollback(shape: st
 
     def effect(what: str) -> Callable[..., Any]:
         def run(_: Log) -> Log:
-            if shape in ("successor", "join") or interrupt(what):
+            if shape in ("successor", "join") or interrupt(what, response_schema=bool):
                 sent.append(what)
             return {"log": []}
 
@@ -294,7 +298,7 @@ def checkout(shape: str, names: str, done: list[str]) -> Any:
     def node(name: str) -> Callable[..., Any]:
         def run(_: Log) -> None:
             if name == "ask":
-                interrupt("go?")
+                interrupt("go?", response_schema=bool)
             done.append(name)
 
         return run
@@ -384,7 +388,7 @@ async def test_each_node_and_tool_call_keeps_an_idempotency_key_of_its_own() -> 
         keys.append((who, current_context().idempotency_key))
         if who == "c":
             await trap.visit()
-            interrupt("ok?")
+            interrupt("ok?", response_schema=bool)
         return "charged"
 
     def node(name: str) -> Callable[..., Any]:

@@ -8,7 +8,6 @@ from typing import Annotated, Any, Literal
 
 import pytest
 from langchain.agents import create_agent
-from langchain_core.messages import AIMessage
 from langchain_core.tools import tool
 from langchain_openai import ChatOpenAI
 from langgraph.graph import MessagesState
@@ -18,7 +17,6 @@ from pydantic import Field
 from tests.integration.worker_agent.sdk.integrations.test_langgraph import build
 from worker_agent import App, Context, Refuse
 from worker_agent.integrations.langgraph import durable
-from worker_agent.integrations.langgraph.plain_questions import HOW_TO_ANSWER
 from worker_agent.integrations.langgraph.typed_questions import DROPPED
 from worker_agent.testing import AppTester, StandInModel, ToolCall
 
@@ -99,42 +97,30 @@ async def test_the_user_can_change_the_subject() -> None:
 
 
 async def test_parallel_questions_are_asked_in_turn_and_approvals_last() -> None:
-    async with serve(asks(None, "Pay?"), asks(str, "A?"), asks(str, "B?"), parallel=True) as tester:
+    async with serve(asks(bool, "Pay?"), asks(str, "A?"), asks(str, "B?"), parallel=True) as tester:
         assert await say(tester, "Hi", "a", "b") == ["A?", "B?", "approval: Pay?"]
         assert await decide(tester, answer=True) == "'b'"
 
 
 @pytest.mark.parametrize("schema", [bool, bool | str, Any])
-async def test_no_message_answers_an_approval(schema: Any, caplog: pytest.LogCaptureFixture) -> None:
-    """The user and the author are both told so."""
+async def test_no_message_answers_an_approval(schema: Any) -> None:
     async with serve(asks(schema, "Pay?")) as tester:
-        assert await say(tester, "Hi") == ["approval: Pay?"]
-        assert "response_schema" not in caplog.text
-        assert await say(tester, "no, wrong address", "1") == [f"approval: Pay?\n\n{HOW_TO_ANSWER}"] * 2
-        assert "response_schema=str" in caplog.text
+        assert await say(tester, "Hi", "no, wrong address", "1") == ["approval: Pay?"] * 3
         assert await decide(tester, answer=True) == "True"
-        assert await say(tester, "Again") == ["approval: Pay?"]
 
 
-@pytest.mark.parametrize(("answer", "verdict"), [(True, "paid"), (False, "kept"), ("no, wrong address", "kept")])
-async def test_a_node_can_read_the_reason_for_a_no_but_it_is_false(answer: object, verdict: str) -> None:
-    def node(_: Any) -> Any:
-        given = interrupt("Pay?")
-        outcome = f"{'paid' if given else 'kept'}: {given}"
-        interrupt(outcome, response_schema=str)  # The node runs again for this, and must decide the same.
-        return {"messages": [AIMessage(outcome, additional_kwargs={"given": given})]}
-
-    async with serve(node) as tester:
+async def test_a_message_after_a_stop_is_no_answer() -> None:
+    async with serve(asks(str, "Order number?")) as tester:
         await say(tester, "Hi")
-        assert await decide(tester, answer=answer) == f"{verdict}: {answer}"
-        assert await say(tester, "Thanks") == [f"{verdict}: {answer}"]
+        await tester.post("chat", "/stop", user="ann", thread="a")
+        assert await say(tester, "Hello") == ["Order number?"]
 
 
 async def test_a_question_that_has_become_an_approval_takes_no_message() -> None:
     schema: Any = str
     async with serve(lambda state: asks(schema, "Pay?")(state)) as tester:
         await say(tester, "Hi")
-        schema = None
+        schema = bool
         assert await say(tester, "no, wrong address") == ["approval: Pay?"]
 
 
@@ -178,7 +164,7 @@ async def test_a_tool_asks_for_a_number_and_then_for_a_yes(is_approved: bool) ->
     def refund() -> str:
         """Refund an order."""
         order = interrupt("Order number?", response_schema=int)
-        if interrupt(f"Refund {order}?"):
+        if interrupt(f"Refund {order}?", response_schema=bool):
             paid.append(order)
         return "Refunded."
 
