@@ -16,7 +16,7 @@ from langgraph.prebuilt import ToolNode, tools_condition
 from langgraph.types import interrupt
 
 from coordinator.common.model.escaping import escape
-from worker_agent import App, Context, OutcomeUnknown, Step, current_context
+from worker_agent import App, Context
 from worker_agent.examples.models import OPENAI_MODEL
 from worker_agent.integrations.langgraph import durable
 
@@ -31,10 +31,8 @@ async def refund(order: int) -> str:
     """Refund an order."""
     if not interrupt(f"Refund order {order}?", response_schema=bool):
         return "the refund was not approved"
-    try:
-        return await current_context().step(Step("refund", at_most_once=True), pay_back, order)
-    except OutcomeUnknown:
-        return "the refund was cut off, and may have been paid"
+    # One yes allows one run. If this raises or is cut off, the model is told that the outcome is unknown.
+    return pay_back(order)
 
 
 async def think(state: MessagesState) -> dict[str, Any]:

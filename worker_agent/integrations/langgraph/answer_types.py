@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 Schema = dict[str, Any]
 
@@ -36,10 +36,10 @@ def wants_text(schema: object) -> bool:
     return "boolean" not in types and not types.isdisjoint(_TYPE_NAMES)
 
 
-def is_declared_no(answer: str, schema: object) -> bool:
-    """Return whether an answer is the "no" of a schema that offers "yes" and "no"."""
+def is_declared(word: Literal["yes", "no"], answer: str, schema: object) -> bool:
+    """Return whether an answer is the given word, of a schema that offers "yes" and "no"."""
     choices = {str(choice).casefold() for option in _options(schema) for choice in _choices(option)}
-    return answer.casefold() == "no" and {"yes", "no"} <= choices
+    return answer.casefold() == word and {"yes", "no"} <= choices
 
 
 def parse_answer(message: str, schema: object) -> str | float | None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
+from typing import Protocol
 
 from coordinator.features.tasks.entry_details import Role
 
@@ -60,3 +61,30 @@ current_work: ContextVar[Work | None] = ContextVar("work", default=None)
 """The innermost step in flight around the current code."""
 before_effect: ContextVar[Callable[[str], None] | None] = ContextVar("before_effect", default=None)
 """An adapter's callback, which is called with a step's name before each step with the role "effect" starts."""
+
+
+class EffectWatcher(Protocol):
+    """An adapter's view of the journaled calls in code that its framework may run again, such as a graph's node."""
+
+    def on_journaled_call(self) -> None:
+        """Note that the next write records the result of a step with the role "effect", or the start of a wait."""
+
+    def on_single_run_step(self) -> None:
+        """Note that the code calls a step with `at_most_once`, which may then run or be replayed."""
+
+
+effect_watcher: ContextVar[EffectWatcher | None] = ContextVar("effect_watcher", default=None)
+
+
+def report_journaled_call() -> None:
+    """Call `EffectWatcher.on_journaled_call`, if the current code has a watcher."""
+    watcher = effect_watcher.get()
+    if watcher:
+        watcher.on_journaled_call()
+
+
+def report_single_run_step() -> None:
+    """Call `EffectWatcher.on_single_run_step`, if the current code has a watcher."""
+    watcher = effect_watcher.get()
+    if watcher:
+        watcher.on_single_run_step()

@@ -27,7 +27,7 @@ from worker_agent.runtime.replay.order import Order
 from worker_agent.runtime.replay.pending import Pending
 from worker_agent.runtime.replay.scopes import Scopes
 from worker_agent.runtime.replay.waits import Waits
-from worker_agent.runtime.replay.work import current_work
+from worker_agent.runtime.replay.work import current_work, report_journaled_call
 from worker_agent.runtime.replay.writer import JournalWriter
 
 
@@ -148,6 +148,7 @@ class RecordedWaits:
             self._questions.record(start.path, prompt)
         period = _Period(started_ms=now_ms, until_ms=until_ms(now_ms))
         start.value = str(period.until_ms)
+        report_journaled_call()
         await self._matcher.end(start)
         return period
 

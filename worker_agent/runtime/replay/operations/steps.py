@@ -41,7 +41,7 @@ from worker_agent.runtime.replay.pending import Pending
 from worker_agent.runtime.replay.scopes import CallScope, Scopes, digest_in_branch
 from worker_agent.runtime.replay.state.actions import is_action
 from worker_agent.runtime.replay.waits import Waits
-from worker_agent.runtime.replay.work import Work, before_effect, current_work
+from worker_agent.runtime.replay.work import Work, before_effect, current_work, report_journaled_call
 from worker_agent.runtime.replay.writer import JournalWriter
 from worker_agent.runtime.tracing import in_step_span, is_traced
 from worker_agent.runtime.values.payloads import ResultType, first_problem
@@ -161,6 +161,8 @@ class Steps:
                     self._reads.record_reads_of_step(scope)
                 if outer.transaction:
                     outer.transaction.calls.append(call)
+                if call.role == "effect":
+                    report_journaled_call()
                 self._journal.discard_inside(path)
                 await self._matcher.end(call, write=self._writer.flush)
             return value

@@ -1,4 +1,4 @@
-"""One yes allows one run of a tool, in Pydantic AI and the OpenAI Agents SDK."""
+"""One yes allows one run of a tool, in all three adapters."""
 
 from __future__ import annotations
 
@@ -8,15 +8,27 @@ from typing import Any
 import agents
 import pydantic_ai
 import pytest
+from langchain.agents import create_agent
+from langchain.agents.middleware import HumanInTheLoopMiddleware, ToolRetryMiddleware
+from langchain_core.tools import StructuredTool
+from langchain_openai import ChatOpenAI
+from langgraph.graph import MessagesState
+from langgraph.types import interrupt
 
 from coordinator.common.model.errors import InvalidRequest
-from worker_agent import App, Context, Outage, PermanentError, Throttled, UserFacingError
+from tests.integration.worker_agent.sdk.integrations.test_langgraph import answer_all, build
+from tests.integration.worker_agent.sdk.integrations.test_langgraph_declared_questions import calls_tool
+from worker_agent import App, Context, Outage, PermanentError, TaskFailed, Throttled, UserFacingError
 from worker_agent.common.conversation.history import OUTCOME_UNKNOWN
+from worker_agent.integrations.common.approvals import DENIED
+from worker_agent.integrations.langgraph import durable
 from worker_agent.integrations.openai_agents import run, step_options
 from worker_agent.integrations.pydantic_ai import Durability
 from worker_agent.testing import AppTester, ModelRequest, StandInModel, ToolCall
 
-FRAMEWORKS = ["pydantic_ai", "openai_agents"]
+GRAPHS = ["batched", "per_call", "bool in the tool", "blocking tool", "handled errors", "retry middleware"]
+"""The ways to approve a tool in LangGraph, and to have its errors handled."""
+FRAMEWORKS = ["pydantic_ai", "openai_agents", *GRAPHS]
 
 
 def call_then_echo(request: ModelRequest) -> str | ToolCall:
@@ -25,15 +37,12 @@ def call_then_echo(request: ModelRequest) -> str | ToolCall:
     return ToolCall("clerk", {"input": "Refund it."}) if "clerk" in request.tools else ToolCall("refund")
 
 
-async def say_yes(*_: object) -> bool:
-    return True
-
-
 class Shop:
     """Its tool raises after its first payment."""
 
     def __init__(self, kind: str, error: BaseException, **options: Any) -> None:
         self.payments = 0
+        self.answer = True
         self._kind = kind
         self._error = error
         self._options = options
@@ -48,20 +57,62 @@ class Shop:
             return [await self._run_agent(ctx, shared), shared]
 
         async with AppTester(app, model=StandInModel(default=call_then_echo)) as tester:
-            with suppress(Throttled):
-                return await tester.run(turn, user="ann", task_id="t")
+            if self._kind in GRAPHS:
+                await tester.start(turn, user="ann", task_id="t")
+                await answer_all(tester, "t", lambda _: self.answer)
+                try:
+                    return await tester.result("t")
+                except TaskFailed:
+                    if not isinstance(self._error, Throttled):
+                        raise
+            else:
+                with suppress(Throttled):
+                    return await tester.run(turn, user="ann", task_id="t")
             return await tester.run(turn, user="ann", task_id="t")
+
+    async def _approve(self, *_: object) -> bool:
+        return self.answer
+
+    def _pay(self) -> str:
+        self.payments += 1
+        if self.payments == 1:
+            raise self._error
+        return "refunded"
+
+    def _graph(self) -> Any:
+        def ask_and_pay() -> str:
+            return self._pay() if interrupt("Refund it?", response_schema=bool) else "kept"
+
+        async def ask_and_pay_async() -> str:
+            return ask_and_pay()
+
+        if self._kind in ("blocking tool", "handled errors"):
+            graph = build(*calls_tool(ask_and_pay, metadata=self._options), state=MessagesState)
+            is_blocking = self._kind == "blocking tool"
+            return build(lambda state: graph.invoke(state), state=MessagesState) if is_blocking else graph
+
+        functions: Any = {"func": lambda: self._pay()}
+        mode: Any = "per_call" if self._kind == "per_call" else "batched"
+        middleware: Any = [HumanInTheLoopMiddleware({"refund": True}, interrupt_mode=mode)]
+        if self._kind == "bool in the tool":
+            functions = {"coroutine": ask_and_pay_async}
+            middleware = []
+        elif self._kind == "retry middleware":
+            middleware.append(ToolRetryMiddleware(initial_delay=0, jitter=False))
+        tool = StructuredTool.from_function(name="refund", description="Refund.", metadata=self._options, **functions)
+        return create_agent(ChatOpenAI(model="gpt-4o"), [tool], middleware=middleware)
 
     async def _run_agent(self, ctx: Context, shared: dict[str, int]) -> Any:
         async def refund() -> str:
-            self.payments += 1
             shared["credit"] = 90
-            if self.payments == 1:
-                raise self._error
-            return "refunded"
+            return self._pay()
+
+        if self._kind in GRAPHS:
+            state = await durable(self._graph()).ainvoke({"messages": [{"role": "user", "content": "Refund it."}]})
+            return state["messages"][-1].text
 
         if self._kind == "pydantic_ai":
-            durability = Durability[Any](approve=say_yes)
+            durability = Durability[Any](approve=self._approve)
             agent: Any = pydantic_ai.Agent("openai:gpt-4o", name="shop", capabilities=[durability])
             agent.tool_plain(requires_approval=True, metadata={"step": self._options})(refund)
             async with agent:
@@ -75,7 +126,7 @@ class Shop:
         agent = agents.Agent("shop", model="gpt-4o", tools=[step_options(**self._options)(tool)])
         if self._kind == "nested":
             agent = agents.Agent("desk", model="gpt-4o", tools=[agent.as_tool("clerk", "")])
-        return (await run(ctx, agent, "Refund it.", context=shared, approve=say_yes)).final_output
+        return (await run(ctx, agent, "Refund it.", context=shared, approve=self._approve)).final_output
 
 
 @pytest.mark.parametrize("kind", [*FRAMEWORKS, "raising", "nested"])
@@ -85,7 +136,17 @@ async def test_an_exception_leaves_the_outcome_unknown(kind: str, error: type[Ex
     shop = Shop(kind, error("the mail has failed"))
     told, shared = await shop.ask()
     assert OUTCOME_UNKNOWN in told
-    assert (shop.payments, shared) == (1, {"credit": 90})
+    assert shop.payments == 1
+    assert kind in GRAPHS or shared == {"credit": 90}
+
+
+@pytest.mark.parametrize("kind", FRAMEWORKS)
+async def test_a_no_runs_nothing(kind: str) -> None:
+    shop = Shop(kind, ConnectionError())
+    shop.answer = False
+    told, _ = await shop.ask()
+    assert DENIED in told or "rejected" in told
+    assert shop.payments == 0
 
 
 @pytest.mark.parametrize("kind", [*FRAMEWORKS, "nested"])
@@ -96,8 +157,14 @@ async def test_a_tool_that_is_cut_off_does_not_start_again(kind: str) -> None:
     assert shop.payments == 1
 
 
-@pytest.mark.parametrize("kind", FRAMEWORKS)
-@pytest.mark.parametrize("options", [{"retries": 1}, {"at_most_once": False}])
+@pytest.mark.parametrize(
+    ("kind", "options"),
+    [
+        ("pydantic_ai", {"retries": 1}),
+        ("openai_agents", {"retries": 1}),
+        *((each, {"at_most_once": False}) for each in FRAMEWORKS),
+    ],
+)
 async def test_a_tool_may_declare_that_it_is_safe_to_repeat(kind: str, options: dict[str, Any]) -> None:
     told, _ = await Shop(kind, Throttled(0.01), **options).ask()
     assert told == "refunded"
@@ -109,14 +176,15 @@ async def test_words_for_the_model_reach_it(kind: str) -> None:
     assert "No such order." in told
 
 
-async def test_words_for_the_user_end_the_turn() -> None:
-    with pytest.raises(UserFacingError, match="too old"):
-        await Shop("pydantic_ai", UserFacingError("The order is too old.")).ask()
+@pytest.mark.parametrize("kind", ["pydantic_ai", "batched", "bool in the tool"])
+async def test_words_for_the_user_end_the_turn(kind: str) -> None:
+    with pytest.raises((UserFacingError, TaskFailed), match="too old"):
+        await Shop(kind, UserFacingError("The order is too old.")).ask()
 
 
 @pytest.mark.parametrize("kind", [*FRAMEWORKS, "raising", "nested"])
 async def test_a_misuse_of_the_sdk_fails_the_task_in_development(kind: str) -> None:
     shop = Shop(kind, InvalidRequest("an entry of the log has a Decimal"))
-    with pytest.raises(InvalidRequest, match="Decimal"):
+    with pytest.raises((InvalidRequest, TaskFailed), match="Decimal"):
         await shop.ask()
     assert shop.payments == 1

@@ -7,7 +7,7 @@ from typing import Any, Literal
 
 import pytest
 from langchain_core.messages import AIMessage
-from langchain_core.tools import tool
+from langchain_core.tools import StructuredTool
 from langgraph.func import task
 from langgraph.graph import MessagesState
 from langgraph.prebuilt import ToolNode
@@ -28,10 +28,11 @@ def reply(text: object) -> dict[str, Any]:
     return {"messages": [AIMessage(str(text))]}
 
 
-def calls_tool(function: Any) -> list[Any]:
+def calls_tool(function: Any, *, metadata: dict[str, Any] | None = None) -> list[Any]:
     """Return the nodes of a graph that calls one tool."""
     request = AIMessage("", tool_calls=[{"name": "pay", "args": {}, "id": "1"}])
-    tools = ToolNode([tool("pay", description="Pay.")(function)], handle_tool_errors=True)
+    tool = StructuredTool.from_function(function, name="pay", description="Pay.", metadata=metadata)
+    tools = ToolNode([tool], handle_tool_errors=True)
     return [lambda _: {"messages": [request]}, tools, lambda state: reply(state["messages"][-1].text)]
 
 

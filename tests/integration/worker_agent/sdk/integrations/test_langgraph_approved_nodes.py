@@ -1,0 +1,225 @@
+"""One yes allows one run of a node's own code. What the node has journaled is replayed as usual."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import nullcontext, suppress
+from typing import Any, Literal
+
+import pytest
+from langgraph.func import task
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.types import RetryPolicy, interrupt
+
+from tests.integration.worker_agent.sdk.integrations.test_langgraph import Log, answer_all, build, serve
+from tests.integration.worker_agent.sdk.integrations.test_langgraph_declared_questions import calls_tool
+from worker_agent import App, OutcomeUnknown, Step, TaskFailed, Throttled, current_context
+from worker_agent.common.conversation.history import OUTCOME_UNKNOWN
+from worker_agent.integrations.langgraph import durable
+from worker_agent.testing import AppTester
+
+pytestmark = pytest.mark.usefixtures("small_trust_store")
+
+RETRIES = RetryPolicy(initial_interval=0.001, jitter=False)
+
+
+class Bank:
+    """Counts payments. Its mail fails once."""
+
+    def __init__(self, error: BaseException | None = None) -> None:
+        self.payments = 0
+        self._errors = [error or ConnectionError("the mail has failed")]
+
+    def pay(self) -> None:
+        self.payments += 1
+
+    def mail(self) -> None:
+        if self._errors:
+            raise self._errors.pop()
+
+    def pay_and_mail(self) -> None:
+        self.pay()
+        self.mail()
+
+
+def is_approved(question: str = "Pay?") -> Any:
+    return interrupt(question, response_schema=bool)
+
+
+def one_node(node: Any, **options: Any) -> Any:
+    return StateGraph(Log).add_node("pay", node, **options).add_edge(START, "pay").compile()
+
+
+async def finish(graph: Any, answer: object = True) -> None:
+    """Give every question the same answer, and retry the task after the bank's failure."""
+    async with serve(durable(graph)) as tester:
+        with suppress(ConnectionError, TaskFailed):
+            await tester.start("turn", user="ann", task_id="t")
+            await answer_all(tester, "t", lambda _: answer)
+            await tester.result("t")
+            return
+        await tester.run("turn", user="ann", task_id="t")
+
+
+@pytest.mark.parametrize("is_cut_off", [False, True])
+@pytest.mark.parametrize("shape", ["node", "retry policy", "retried parent", "blocking subgraph", "task", "step"])
+async def test_a_node_does_not_run_again_on_the_same_yes(shape: str, is_cut_off: bool) -> None:
+    bank = Bank(Throttled(0.01) if is_cut_off else None)
+
+    def node(_: Any) -> None:
+        if is_approved():
+            bank.pay_and_mail()
+
+    async def with_step(_: Any) -> None:
+        if is_approved():
+            bank.pay()
+            await current_context().step("mail", bank.mail)
+
+    graphs = {
+        "node": one_node(node),
+        "retry policy": one_node(node, retry_policy=RETRIES),
+        "retried parent": one_node(one_node(node), retry_policy=RETRIES),
+        "blocking subgraph": one_node(lambda state: one_node(node).invoke(state)),
+        "task": one_node(lambda _: task(node)(None).result(), retry_policy=RETRIES),
+        "step": one_node(with_step),
+    }
+    with pytest.raises(OutcomeUnknown, match=r"got a yes and did not finish.*at_most_once"):
+        await finish(graphs[shape])
+    assert bank.payments == 1
+
+
+async def test_a_declared_word_is_a_yes_too() -> None:
+    bank = Bank()
+
+    def node(_: Any) -> None:
+        if interrupt("Pay?", response_schema=Literal["yes", "no"]) == "yes":
+            bank.pay_and_mail()
+
+    with pytest.raises(OutcomeUnknown):
+        await finish(one_node(node), "yes")
+    assert bank.payments == 1
+
+
+@pytest.mark.parametrize("policy", [None, RETRIES])
+@pytest.mark.parametrize("shape", ["step", "single step", "task", "wait", "failure before the question"])
+async def test_a_retry_goes_on_if_it_cannot_pay_twice(shape: str, policy: Any) -> None:
+    bank = Bank()
+    entries = 0
+
+    @task
+    def pay_task() -> None:
+        bank.pay()
+
+    async def node(_: Any) -> None:
+        nonlocal entries
+        entries += 1
+        ctx = current_context()
+        if shape == "failure before the question":
+            if entries > 1:
+                bank.mail()
+            is_approved()
+            bank.pay()
+            return
+        is_approved()
+        if shape == "wait":
+            await ctx.sleep(0)
+            bank.mail()
+            bank.pay()
+        elif shape == "task":
+            await pay_task()
+        else:
+            await ctx.step(Step("pay", inputs=[], at_most_once=shape == "single step"), bank.pay)
+        bank.mail()
+
+    await finish(one_node(node, retry_policy=policy))
+    assert bank.payments == 1
+
+
+@pytest.mark.parametrize("fails", [False, True])
+async def test_a_node_asks_twice_and_pays_once(fails: bool) -> None:
+    """The step between its questions does not stand for the payment."""
+    bank = Bank()
+
+    async def node(_: Any) -> None:
+        if is_approved("Book?"):
+            await current_context().step("look up", int)
+        if is_approved("Pay?"):
+            bank.pay()
+        if fails:
+            bank.mail()
+
+    with pytest.raises(OutcomeUnknown) if fails else nullcontext():
+        await finish(one_node(node))
+    assert bank.payments == 1
+
+
+@pytest.mark.parametrize(("schema", "answer"), [(bool, False), (str, "yes"), (int, 1)])
+async def test_a_node_without_a_yes_is_retried(schema: Any, answer: object) -> None:
+    bank = Bank()
+
+    def node(_: Any) -> None:
+        interrupt("Which?", response_schema=schema)
+        bank.mail()
+
+    await finish(one_node(node), answer)
+
+
+async def test_a_node_may_declare_that_it_is_safe_to_repeat() -> None:
+    bank = Bank()
+    await finish(one_node(lambda _: bank.pay_and_mail() if is_approved() else None, metadata={"at_most_once": False}))
+    assert bank.payments == 2
+
+
+async def test_the_failure_of_another_node_does_not_cut_off_an_approved_one() -> None:
+    bank = Bank()
+    has_failed = asyncio.Event()
+
+    async def paying(_: Any) -> None:
+        is_approved()
+        await has_failed.wait()
+        await current_context().step("pay", bank.pay)
+
+    async def failing(_: Any) -> None:
+        interrupt("Go on?")
+        has_failed.set()
+        bank.mail()
+
+    builder = StateGraph(Log).add_node(paying).add_node(failing, metadata={"at_most_once": False})
+    await finish(builder.add_edge(START, "paying").add_edge(START, "failing").compile())
+    assert bank.payments == 1
+
+
+@pytest.mark.parametrize("fails_in_step", [False, True])
+async def test_a_retry_policy_does_not_repeat_a_step_that_runs_at_most_once(fails_in_step: bool) -> None:
+    bank = Bank()
+
+    async def node(_: Any) -> None:
+        step = Step("pay", inputs=[], at_most_once=True)
+        await current_context().step(step, bank.pay_and_mail if fails_in_step else bank.pay)
+        bank.mail()
+
+    with pytest.raises(ConnectionError) if fails_in_step else nullcontext():
+        await finish(one_node(node, retry_policy=RETRIES))
+    assert bank.payments == 1
+
+
+async def test_a_text_does_not_approve_its_tool() -> None:
+    """The tool's error is handled as without a question."""
+    bank = Bank()
+
+    def look_up() -> None:
+        interrupt("Order number?", response_schema=str)
+        bank.mail()
+
+    graph = durable(build(*calls_tool(look_up), state=MessagesState))
+    app = App()
+
+    @app.task(serial="thread")
+    async def chat(message: str) -> Any:
+        return (await graph.ainvoke({"messages": [("user", message)]}))["messages"][-1].text
+
+    async with AppTester(app) as tester:
+        await tester.post(chat, "Hi", user="ann", thread="a")
+        told = await tester.result(await tester.post(chat, "A-7", user="ann", thread="a"))
+    assert "the mail has failed" in told
+    assert OUTCOME_UNKNOWN not in told
