@@ -2328,6 +2328,20 @@ class WaitInfo(Record, proto="task.WaitInfo"):
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class ExpectedAnswer(Record, proto="thread.ExpectedAnswer"):
+    """The answers that a question takes. Any other is refused, and the question stays open."""
+
+    schema: str = ""
+    """The JSON Schema of an answer. The other fields take precedence. If it is empty, any value fits."""
+    refuses_yes: bool = False
+    """`true` does not fit, so a client offers no Approve."""
+    refuses_no: bool = False
+    """`false` does not fit, so a client offers no Deny."""
+    takes_reason: bool = False
+    """Any string fits, and is a no with its reason."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
 class TaskQuestion(Record, proto="task.TaskQuestion"):
     """A wait that the task's user may answer."""
 
@@ -2339,6 +2353,8 @@ class TaskQuestion(Record, proto="task.TaskQuestion"):
     """The wait's prompt, or the tool call that needs an approval. A long one is cut."""
     takes_code: bool = False
     """The answer is a code, which the user can also send as a message, to the turn's thread or from a chat client."""
+    expects: ExpectedAnswer = field(default_factory=ExpectedAnswer._absent)
+    """Which answers it takes. If this is not set, it takes any."""
     asked_unix_ms: int = 0
     """When its wait began."""
 
@@ -3079,6 +3095,8 @@ class ThreadEvent(Record, proto="thread.ThreadEvent"):
     """On "approval": the user's page is to run the tool call, and the answer is its result."""
     takes_code: bool = False
     """On "approval": the answer is a code. A message that is only a code answers it, and starts no turn."""
+    expects: ExpectedAnswer = field(default_factory=ExpectedAnswer._absent)
+    """On "approval": which answers it takes. If this is not set, it takes any."""
     is_notice: bool = False
     """Set on every notice. A task sets it on an assistant message to have that stored as a notice."""
     is_markdown: bool = False

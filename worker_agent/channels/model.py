@@ -12,6 +12,7 @@ from pydantic import ConfigDict, with_config
 from coordinator.api.records import ThreadEvent
 from coordinator.apps.threads.calls import File
 from worker_agent.channels.formatting.styled import Span
+from worker_agent.common.answers import NEEDS_FORM
 
 Markup = Literal["markdown", "spans", "plain"]
 
@@ -156,5 +157,7 @@ def text_of(event: ThreadEvent) -> str:
     if event.type == "approval":
         lines = [event.text.strip()] if event.text.strip() else []
         lines += [f"Allow {call.name}({call.arguments})?" for call in event.tool_calls]
+        if event.expects.refuses_yes:
+            lines.append(NEEDS_FORM)
         return "\n".join(lines) or f"Allow {event.signal}?"
     return event.text

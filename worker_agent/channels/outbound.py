@@ -19,6 +19,7 @@ from worker_agent.channels.links import Link, Links
 from worker_agent.channels.model import Markup, Outgoing
 from worker_agent.channels.payments import OverBudget, Overdrafts, paying
 from worker_agent.channels.provider import Provider, unknown_errors_as_outages
+from worker_agent.common.answers import fitting_words
 from worker_agent.errors import Outage, PermanentError
 from worker_agent.sdk.context import Context, current_context
 from worker_agent.sdk.internals import Internals
@@ -34,6 +35,8 @@ class _Part:
     attachment: Attachment | None = None
     approval_id: str = ""
     """Set on the last text of an approval, which says how to answer it."""
+    answer_words: list[str] = field(default_factory=list)
+    """With `approval_id`: those of "yes" and "no" that the approval takes."""
     spans: list[Span] = field(default_factory=list)
     is_markdown: bool = False
 
@@ -78,8 +81,9 @@ def _text_parts(event: ThreadEvent, markup: Markup, chars_max: int) -> list[_Par
 
 def _parts_of(event: ThreadEvent, provider: Provider) -> list[_Part]:
     parts = _text_parts(event, provider.markup, provider.text_chars_max - model.ANSWER_CHARS_MAX)
-    if event.type == "approval" and not event.takes_code:
-        parts[-1] = replace(parts[-1], approval_id=event.id)
+    words = fitting_words(event.expects)
+    if event.type == "approval" and not event.takes_code and words:
+        parts[-1] = replace(parts[-1], approval_id=event.id, answer_words=words)
     for attachment in event.attachments:
         name = attachment.filename or attachment.media_type
         parts.append(_Part(f"[File {name}]", attachment))
@@ -211,6 +215,8 @@ class Deliverer:
             return replace(message, file=File(content, part.attachment.media_type, part.attachment.filename))
         if part.approval_id:
             code = model.answer_code(link.secret, part.approval_id, self._provider.answer_code_digits)
-            hint = "" if self._provider.has_buttons else f"\n\nReply YES {code} or NO {code}"
-            return replace(message, text=part.text + hint, answers={"Yes": f"yes {code}", "No": f"no {code}"})
+            answers = {word.title(): f"{word} {code}" for word in part.answer_words}
+            replies = " or ".join(f"{word.upper()} {code}" for word in part.answer_words)
+            hint = "" if self._provider.has_buttons else f"\n\nReply {replies}"
+            return replace(message, text=part.text + hint, answers=answers)
         return message

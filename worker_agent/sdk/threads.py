@@ -9,9 +9,11 @@ import math
 from collections.abc import Awaitable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from google.protobuf.json_format import MessageToDict
+
 from coordinator.api import records
 from coordinator.api.conversion import from_proto
-from coordinator.api.v1.thread_pb2 import Attachment, ThreadList, ThreadMatches, ThreadPage, ThreadSpan
+from coordinator.api.v1.thread_pb2 import Attachment, ExpectedAnswer, ThreadList, ThreadMatches, ThreadPage, ThreadSpan
 from coordinator.apps.threads import model
 from coordinator.apps.threads.calls import File
 from coordinator.apps.threads.search import MATCHES_DEFAULT, new_search
@@ -126,6 +128,7 @@ class UserApprovals(NamedTuple):
     is_front_end_call: bool = False
     takes_code: bool = False
     held_call_ids: Sequence[str] = ()
+    expects: ExpectedAnswer | None = None
 
     def opened(self, started_ms: int) -> list[JournalEntry]:
         """Return the events that ask. Every client shows these, so this is where invisible characters are marked."""
@@ -141,6 +144,7 @@ class UserApprovals(NamedTuple):
             *(f"Allow {each.name}({each.arguments})?" for each in shown_calls),
         ]
         question = cut("\n".join(filter(None, lines)), QUESTION_CHARS_MAX)
+        expects = MessageToDict(self.expects, preserving_proto_field_name=True) if self.expects else None
         approvals = [
             message_entry(
                 shown_calls,
@@ -151,6 +155,7 @@ class UserApprovals(NamedTuple):
                 is_front_end_call=self.is_front_end_call,
                 takes_code=self.takes_code,
                 held_call_ids=self.held_call_ids,
+                expects=expects,
             )
             for name, prompt in prompts.items()
         ]
@@ -160,6 +165,7 @@ class UserApprovals(NamedTuple):
             text=question,
             takes_code=self.takes_code,
             unix_ms=started_ms,
+            expects=expects,
         )
         return [asked, *approvals]
 

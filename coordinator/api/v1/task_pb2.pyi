@@ -668,6 +668,7 @@ class TaskQuestion(_message.Message):
     SIGNALS_FIELD_NUMBER: _builtins.int
     PROMPT_FIELD_NUMBER: _builtins.int
     TAKES_CODE_FIELD_NUMBER: _builtins.int
+    EXPECTS_FIELD_NUMBER: _builtins.int
     ASKED_UNIX_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Tells it from the task's other waits, also from those for the same signals."""
@@ -681,6 +682,10 @@ class TaskQuestion(_message.Message):
     def signals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Any one of these signals answers it."""
 
+    @_builtins.property
+    def expects(self) -> _thread_pb2.ExpectedAnswer:
+        """Which answers it takes. If this is not set, it takes any."""
+
     def __init__(
         self,
         *,
@@ -688,11 +693,12 @@ class TaskQuestion(_message.Message):
         signals: _abc.Iterable[_builtins.str] | None = ...,
         prompt: _builtins.str = ...,
         takes_code: _builtins.bool = ...,
+        expects: _thread_pb2.ExpectedAnswer | None = ...,
         asked_unix_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["expects", b"expects"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_unix_ms", b"asked_unix_ms", "id", b"id", "prompt", b"prompt", "signals", b"signals", "takes_code", b"takes_code"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_unix_ms", b"asked_unix_ms", "expects", b"expects", "id", b"id", "prompt", b"prompt", "signals", b"signals", "takes_code", b"takes_code"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -58,6 +58,7 @@ class ThreadEvent(_message.Message):
     OUTLASTS_MESSAGES_FIELD_NUMBER: _builtins.int
     IS_FRONT_END_CALL_FIELD_NUMBER: _builtins.int
     TAKES_CODE_FIELD_NUMBER: _builtins.int
+    EXPECTS_FIELD_NUMBER: _builtins.int
     IS_NOTICE_FIELD_NUMBER: _builtins.int
     IS_MARKDOWN_FIELD_NUMBER: _builtins.int
     CONTROL_FIELD_NUMBER: _builtins.int
@@ -170,6 +171,10 @@ class ThreadEvent(_message.Message):
         """On "rewind": those of `tool_names` whose every call has waited for a question, and got no yes."""
 
     @_builtins.property
+    def expects(self) -> Global___ExpectedAnswer:
+        """On "approval": which answers it takes. If this is not set, it takes any."""
+
+    @_builtins.property
     def held_call_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """On "approval", if a tool asks: the id of its call, and then those of the calls that cannot begin before it ends."""
 
@@ -218,6 +223,7 @@ class ThreadEvent(_message.Message):
         outlasts_messages: _builtins.bool = ...,
         is_front_end_call: _builtins.bool = ...,
         takes_code: _builtins.bool = ...,
+        expects: Global___ExpectedAnswer | None = ...,
         is_notice: _builtins.bool = ...,
         is_markdown: _builtins.bool = ...,
         control: _builtins.str = ...,
@@ -226,9 +232,9 @@ class ThreadEvent(_message.Message):
         elapsed_ms: _builtins.int = ...,
         usage: Global___TurnUsage | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["covers", b"covers", "usage", b"usage", "verdict", b"verdict"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["covers", b"covers", "expects", b"expects", "usage", b"usage", "verdict", b"verdict"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "attachments", b"attachments", "control", b"control", "covers", b"covers", "elapsed_ms", b"elapsed_ms", "error_code", b"error_code", "finish_reason", b"finish_reason", "held_call_ids", b"held_call_ids", "id", b"id", "is_automatic", b"is_automatic", "is_error", b"is_error", "is_front_end_call", b"is_front_end_call", "is_markdown", b"is_markdown", "is_notice", b"is_notice", "is_refused", b"is_refused", "is_reset", b"is_reset", "is_withdrawn", b"is_withdrawn", "outlasts_messages", b"outlasts_messages", "position", b"position", "previous_summary", b"previous_summary", "reasoning", b"reasoning", "sender", b"sender", "signal", b"signal", "state", b"state", "step_names", b"step_names", "superseded_by", b"superseded_by", "taker", b"taker", "takes_code", b"takes_code", "text", b"text", "tool_call_id", b"tool_call_id", "tool_calls", b"tool_calls", "tool_names", b"tool_names", "turn", b"turn", "turn_position", b"turn_position", "type", b"type", "unapproved_tool_names", b"unapproved_tool_names", "unix_ms", b"unix_ms", "usage", b"usage", "value", b"value", "verdict", b"verdict", "waiting_reason", b"waiting_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "attachments", b"attachments", "control", b"control", "covers", b"covers", "elapsed_ms", b"elapsed_ms", "error_code", b"error_code", "expects", b"expects", "finish_reason", b"finish_reason", "held_call_ids", b"held_call_ids", "id", b"id", "is_automatic", b"is_automatic", "is_error", b"is_error", "is_front_end_call", b"is_front_end_call", "is_markdown", b"is_markdown", "is_notice", b"is_notice", "is_refused", b"is_refused", "is_reset", b"is_reset", "is_withdrawn", b"is_withdrawn", "outlasts_messages", b"outlasts_messages", "position", b"position", "previous_summary", b"previous_summary", "reasoning", b"reasoning", "sender", b"sender", "signal", b"signal", "state", b"state", "step_names", b"step_names", "superseded_by", b"superseded_by", "taker", b"taker", "takes_code", b"takes_code", "text", b"text", "tool_call_id", b"tool_call_id", "tool_calls", b"tool_calls", "tool_names", b"tool_names", "turn", b"turn", "turn_position", b"turn_position", "type", b"type", "unapproved_tool_names", b"unapproved_tool_names", "unix_ms", b"unix_ms", "usage", b"usage", "value", b"value", "verdict", b"verdict", "waiting_reason", b"waiting_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1093,3 +1099,37 @@ class ThreadTotals(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ThreadTotals: _TypeAlias = ThreadTotals  # noqa: Y015
+
+@_typing.final
+class ExpectedAnswer(_message.Message):
+    """The answers that a question takes. Any other is refused, and the question stays open."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SCHEMA_FIELD_NUMBER: _builtins.int
+    REFUSES_YES_FIELD_NUMBER: _builtins.int
+    REFUSES_NO_FIELD_NUMBER: _builtins.int
+    TAKES_REASON_FIELD_NUMBER: _builtins.int
+    schema: _builtins.str
+    """The JSON Schema of an answer. The other fields take precedence. If it is empty, any value fits."""
+    refuses_yes: _builtins.bool
+    """`true` does not fit, so a client offers no Approve."""
+    refuses_no: _builtins.bool
+    """`false` does not fit, so a client offers no Deny."""
+    takes_reason: _builtins.bool
+    """Any string fits, and is a no with its reason."""
+    def __init__(
+        self,
+        *,
+        schema: _builtins.str = ...,
+        refuses_yes: _builtins.bool = ...,
+        refuses_no: _builtins.bool = ...,
+        takes_reason: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["refuses_no", b"refuses_no", "refuses_yes", b"refuses_yes", "schema", b"schema", "takes_reason", b"takes_reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExpectedAnswer: _TypeAlias = ExpectedAnswer  # noqa: Y015

@@ -42,6 +42,8 @@ def is_stop(text: str) -> bool:
 
 def awaits_yes_or_no(approval: ThreadEvent) -> bool:
     """Return whether a bare answer is about an open approval. One that outlasts messages may be days old."""
+    if approval.expects.refuses_yes and approval.expects.refuses_no:
+        return False
     return not (approval.outlasts_messages or approval.takes_code or approval.is_front_end_call)
 
 

@@ -107,11 +107,13 @@ def new_answer(name: str, value: object, question_id: str) -> TaskSignal:
 
 
 def parse_value(text: str | bytes) -> object:
-    """Decode a signal's value from JSON. Without any text, it is True. Raises InvalidRequest."""
+    """Decode a signal's value from JSON. Raises InvalidRequest."""
     if len(text) > SIGNAL_BYTES_MAX:
         raise PayloadTooLarge(f"the signal's value exceeds {SIGNAL_BYTES_MAX} bytes; store it elsewhere and send a key")
+    if not text:  # A request that has lost its body must not approve anything.
+        raise InvalidRequest("the signal has no value; send true, false or other JSON")
     try:
-        return json.loads(text) if text else True
+        return json.loads(text)
     except (ValueError, RecursionError) as error:
         raise InvalidRequest(f"the signal's value is not valid JSON ({error}); put a string in double quotes") from None
 

@@ -5,6 +5,7 @@ import json
 from typing import Any
 from uuid import uuid4
 
+from coordinator.api.v1.thread_pb2 import ExpectedAnswer
 from tests.support.apps.threads import app
 from tests.support.servers.visits import visit
 from worker_agent import Context, File, FrontEnd, Step
@@ -97,3 +98,13 @@ async def send_back(ctx: Context, message: str) -> None:
     files = [File(await ctx.thread.download(each), each.media_type, each.filename) for each in attachments]
     await ctx.thread.say("", files)
     await ctx.thread.say(message, is_notice=True)
+
+
+@app.task(serial="thread")
+async def fill_in(ctx: Context, message: str) -> str:
+    """Ask for an object, as a graph's node may, and return its city."""
+    schema = {"type": "object", "properties": {"city": {"type": "string"}}, "required": ["city"]}
+    expects = ExpectedAnswer(schema=json.dumps(schema), refuses_yes=True, refuses_no=True)
+    answer = await Adapter(ctx).approval("trip", [], prompt="Where to?", expects=expects)
+    assert answer
+    return str(answer.value["city"])

@@ -35,6 +35,7 @@ from worker_agent.channels.links import Link, Links
 from worker_agent.channels.model import Answer, Command, Incoming
 from worker_agent.channels.outbound import send_once
 from worker_agent.channels.provider import Provider
+from worker_agent.common.answers import find_misfit
 from worker_agent.common.conversation.codes import find_code
 from worker_agent.common.protocol.requests import SendSignal, Signal
 from worker_agent.runtime.replay.entries.identity import digest
@@ -193,7 +194,7 @@ class Receiver:
         status = await Internals(ctx).thread_status(self._thread_id)
         for approval in status.approvals:
             code = model.answer_code(secret, approval.id, self._provider.answer_code_digits)
-            if not hmac.compare_digest(answer.code, code):
+            if not hmac.compare_digest(answer.code, code) or find_misfit(approval.expects, answer.is_yes):
                 continue
             encoded = new_answer(approval.signal, answer.is_yes, approval.id)
             signal = Signal(id=encoded.id, name=encoded.name, value=encoded.value, sent_unix_ms=0, answers=approval.id)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 from contextlib import suppress
-from typing import Any, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
-Schema = dict[str, Any]
+from worker_agent.common.answers import find_violation
+from worker_agent.common.json_schema import Schema, choices_of, options_of
 
 _TYPE_NAMES = {"string": "a text", "integer": "a whole number", "number": "a number"}
 
@@ -23,7 +25,7 @@ def takes_message(schema: object) -> bool:
 
     An interrupt whose schema allows `true` is an approval.
     """
-    options = _options(schema)
+    options = options_of(schema)
     return bool(options) and all(each["type"] in _TYPE_NAMES for each in options)
 
 
@@ -32,51 +34,33 @@ def wants_text(schema: object) -> bool:
 
     A string in a signal is then the answer itself, and not the reason for a denial.
     """
-    types = {each["type"] for each in _options(schema)}
+    types = {each["type"] for each in options_of(schema)}
     return "boolean" not in types and not types.isdisjoint(_TYPE_NAMES)
 
 
 def is_declared(word: Literal["yes", "no"], answer: str, schema: object) -> bool:
     """Return whether an answer is the given word, of a schema that offers "yes" and "no"."""
-    choices = {str(choice).casefold() for option in _options(schema) for choice in _choices(option)}
+    choices = {str(choice).casefold() for option in options_of(schema) for choice in choices_of(option)}
     return answer.casefold() == word and {"yes", "no"} <= choices
 
 
 def parse_answer(message: str, schema: object) -> str | float | None:
-    """Return a message as the first type of a schema that it fits, or None. LangGraph checks further constraints."""
+    """Return a message as the first type of a schema that it fits, or None. LangGraph checks a format later."""
     text = message.strip()
-    for option in _options(schema):
+    for option in options_of(schema):
         value = _parse_as(text, option)
-        if value is not None:
+        if value is not None and not find_violation(json.dumps(schema), value):
             return value
     return None
 
 
 def describe_answer(schema: object) -> str:
     """Return what the user should write, such as "a whole number"."""
-    return " or ".join(_describe(each) for each in _options(schema))
-
-
-def _options(schema: object) -> list[Schema]:
-    """Return a schema's alternatives other than null, each with one `type`, which is None if it is not declared."""
-    if not isinstance(schema, dict):
-        return []
-    definitions = {f"#/$defs/{name}": each for name, each in schema.get("$defs", {}).items()}
-    options = []
-    for member in schema.get("anyOf", [schema]):
-        option = definitions.get(member.get("$ref"), member)
-        declared = option.get("type")
-        types = declared if isinstance(declared, list) else [declared]
-        options += [option | {"type": each} for each in types if each != "null"]
-    return options
-
-
-def _choices(option: Schema) -> list[Any]:
-    return [option["const"]] if "const" in option else list(option.get("enum", ()))
+    return " or ".join(_describe(each) for each in options_of(schema))
 
 
 def _parse_as(text: str, option: Schema) -> str | float | None:
-    choices = _choices(option)
+    choices = choices_of(option)
     if choices and text not in choices:
         return next((each for each in choices if str(each).casefold() == text.casefold()), None)
     if option["type"] == "string":
@@ -89,7 +73,7 @@ def _parse_as(text: str, option: Schema) -> str | float | None:
 
 
 def _describe(option: Schema) -> str:
-    choices = _choices(option)
+    choices = choices_of(option)
     if choices:
         return " or ".join(f'"{each}"' for each in choices)
     if option.get("format") == "date":

@@ -101,7 +101,7 @@ def _common_paths() -> Json:
     limits = [{**each, "required": each["name"] == "user"} for each in _query(schema.MintQuery)]
     signal = _operation(
         "signal_task",
-        "Send a value to the task's `ctx.wait_for(name)`. Without a body, the value is true.",
+        "Send a value to the task's `ctx.wait_for(name)`.",
         [task_id, _in_path("name"), _header("Idempotency-Key", "The task takes one signal with each key.")],
         _response(schema.SignalAccepted),
     )
@@ -110,7 +110,9 @@ def _common_paths() -> Json:
         "/v1/tasks": {"get": _operation("list_tasks", "List tasks.", _query(schema.ListQuery), tasks)},
         "/v1/tasks/{id}": {"get": _operation("get_task", "Get a task.", [task_id, *_query(schema.WaitQuery)], task)},
         "/v1/tasks/{id}/cancel": {"post": _operation("cancel_task", "Ask a task to stop.", [task_id], task)},
-        "/v1/tasks/{id}/signals/{name}": {"post": signal | {"requestBody": {"content": _content({})}}},
+        "/v1/tasks/{id}/signals/{name}": {
+            "post": signal | {"requestBody": {"required": True, "content": _content({})}}
+        },
         "/v1/tasks/{id}/steps": {"get": _operation("get_task_steps", "Get a page of its steps.", page, steps)},
         "/v1/tasks/{id}/logs": {"get": _operation("get_task_logs", "Get a page of its log.", page, lines)},
         "/v1/tasks/{id}/events": {"get": _operation("stream_task", "Stream its output.", [task_id, resume], events)},
@@ -170,7 +172,11 @@ def _thread_paths() -> Json:
     events = "A server-sent event for each event and draft of the thread."
     follow = operation("follow_thread", "Follow a thread across turns.", schema.FollowQuery, events, thread)
     answer = operation("answer_approval", "Answer an approval.", user, "The answer is durable.", thread, approval)
-    answer["requestBody"] = {"description": "The answer; true by default.", "content": _content({})}
+    answer["requestBody"] = {
+        "description": "The answer, such as true or false.",
+        "required": True,
+        "content": _content({}),
+    }
     stop = operation("stop_turns", "Cancel unfinished turns.", schema.StopQuery, "How many were `stopped`.", thread)
     download = operation("get_attachment", "Download an attachment.", user, "Its content.", thread, position, index)
     return {

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import json
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from typing import Any, TypeVar
@@ -275,6 +276,9 @@ def event_json(thread: str, event: ThreadEvent) -> dict[str, Any]:
         ]
     if event.HasField("covers"):
         fields["covers"] = {"start": event.covers.start, "end": event.covers.end, "kept": list(event.covers.kept)}
+    if event.HasField("expects"):
+        fields["expects"] = {field.name: value for field, value in event.expects.ListFields()}
+        fields["expects"]["schema"] = json.loads(event.expects.schema or "{}")
     if event.HasField("usage"):
         fields["usage"] = {field.name: value for field, value in event.usage.ListFields()}
     if event.value:

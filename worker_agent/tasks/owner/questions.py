@@ -6,17 +6,21 @@ the one that ends it with "answer" events. A question therefore survives suspens
 
 from __future__ import annotations
 
+import json
+
 from coordinator.api.v1.task_pb2 import Task, TaskQuestion, TaskSignal
 from coordinator.api.v1.thread_pb2 import ThreadEvent
-from coordinator.common.model.errors import RefusalReason, Refused
+from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
 from coordinator.features.tasks.model import FINAL_STATES
+from worker_agent.common.answers import find_misfit
+from worker_agent.common.argument_cost import is_cheap
 
 EVENT_TYPES = ("question", "answer")
 QUESTIONS_BYTES_MAX = 256 << 10
 """The limit on the total size of a task's open questions.
 
-Beyond it, the oldest questions lose their prompts, and are then dropped. The limit is needed because an abandoned wait
-never gets an "answer" event.
+Beyond it, the oldest questions lose their schemas and prompts, and are then dropped. The limit is needed because an
+abandoned wait never gets an "answer" event.
 """
 
 
@@ -33,6 +37,7 @@ def apply_event(task: Task, event: ThreadEvent, now_ms: int) -> None:
             signals=signals,
             prompt=event.text,
             takes_code=event.takes_code,
+            expects=event.expects if event.HasField("expects") else None,
             asked_unix_ms=event.unix_ms,
         )
         _trim(task)
@@ -41,7 +46,10 @@ def apply_event(task: Task, event: ThreadEvent, now_ms: int) -> None:
 def _trim(task: Task) -> None:
     while sum(each.ByteSize() for each in task.questions) > QUESTIONS_BYTES_MAX:
         with_prompts = [each for each in task.questions if each.prompt]
-        if with_prompts:
+        with_schemas = [each for each in task.questions if each.expects.schema]
+        if with_schemas:
+            with_schemas[0].expects.schema = ""
+        elif with_prompts:
             with_prompts[0].prompt = ""
         else:
             del task.questions[0]
@@ -57,6 +65,19 @@ def check_answer(task: Task, signal: TaskSignal, approval_id: str) -> TaskQuesti
     if question is None or signal.answers not in (question.id, approval_id):
         raise Refused(RefusalReason.PRECONDITION, f"task {task.id} no longer asks for {signal.name!r}; read it again")
     return question
+
+
+def check_fit(task: Task, signal: TaskSignal) -> None:
+    """Raise InvalidRequest if a signal is for an open question that does not take its value."""
+    question = find_unanswered(task, signal.name)
+    if question is None or not question.HasField("expects") or not is_cheap(question.expects.schema, signal.value):
+        return
+    misfit = find_misfit(question.expects, json.loads(signal.value))
+    if misfit:
+        raise InvalidRequest(
+            f"the question does not take this answer, and is still open: {misfit}; "
+            f"send JSON that fits {question.expects.schema[:500] or 'its schema'}"
+        )
 
 
 def find_unanswered(task: Task, signal: str) -> TaskQuestion | None:

@@ -266,8 +266,15 @@ class _TurnFollower:
         # Signals are buffered, so a late answer would approve whatever the task asks next.
         if value and question not in self._questions():
             self._printer.note("the answer was not sent, because that wait has ended")
-        elif value and self._reader and approval_id:
-            self._reader.answer(approval_id, json.loads(value))
         elif value:
-            self._tasks.handle(question.task_id).signal(question.signal, json.loads(value))
+            self._send_answer(question, approval_id, json.loads(value))
         return bool(value)
+
+    def _send_answer(self, question: _Question, approval_id: str, value: object) -> None:
+        try:
+            if self._reader and approval_id:
+                self._reader.answer(approval_id, value)
+            else:
+                self._tasks.handle(question.task_id).signal(question.signal, value)
+        except InvalidRequest as error:  # It does not fit the question, which is then asked again.
+            self._printer.note(str(error))

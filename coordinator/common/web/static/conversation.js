@@ -196,6 +196,8 @@ function resultWithoutCall(event, events) {
 
 // Approvals
 
+const NEEDS_FORM = "This question needs a form, which this page does not have. Please answer it in the app.";
+
 /** Return the approvals of one wait. `ctx.select` stores one for each of its signals, in a row and with one prompt. */
 function alternativesOf(approval, events) {
   if (approval.tool_calls?.length) return [approval];
@@ -237,7 +239,10 @@ function answerButtons(choices, page) {
   if (first.is_front_end_call) return remark("The page that sent the message must run this.");
   if (first.takes_code) return remark("Send the code as your next message.");
   if (choices.length > 1) return choices.map((each) => button(inWords(each.signal), each, true));
-  return [button("Approve", first, true, "primary"), button("Deny", first, false)];
+  return [
+    first.expects?.refuses_yes ? remark(NEEDS_FORM) : button("Approve", first, true, "primary"),
+    first.expects?.refuses_no ? nothing : button("Deny", first, false),
+  ];
 }
 
 /** A second answer corrects the first. */

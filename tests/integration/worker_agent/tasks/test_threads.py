@@ -118,9 +118,11 @@ def test_a_user_talks_approves_and_reads_back(chats: Chats) -> None:
     path = f"/v1/threads/a/approvals/{until(events, 'approval')['id']}"
     assert user.request("GET", "/v1/threads").json()["threads"][0]["turns"][0]["needs_answer"]
     for method, each in ("GET", "/v1/threads/a"), ("GET", url), ("POST", path), ("POST", "/v1/threads/a/stop"):
-        assert other.request(method, each).status_code == 404
-        assert other.request(method, f"{each}?user={user.name}").status_code == 403
-    assert user.request("POST", path, "w2").status_code == 204
+        body = True if each == path else None
+        assert other.request(method, each, json=body).status_code == 404
+        assert other.request(method, f"{each}?user={user.name}", json=body).status_code == 403
+    assert user.request("POST", path).status_code == 400  # A request without a body approves nothing.
+    assert user.request("POST", path, "w2", json=True).status_code == 204
     assert (until(events, "answer")["sender"], until(events, "end")["state"]) == ("user", "succeeded")
     assert user.request("POST", path).status_code == 409
 
@@ -322,9 +324,9 @@ def test_a_user_cannot_approve_their_own_request(chats: Chats) -> None:
     user, client = chats.user(), chats.cluster.client()
     task = user.request("POST", "/v1/tasks/refund").json()["id"]
     wait_until(lambda: user.request("GET", f"/v1/tasks/{task}").json()["awaited_signals"], "it waits")
-    assert user.request("POST", f"/v1/tasks/{task}/signals/approval").status_code == 403
+    assert user.request("POST", f"/v1/tasks/{task}/signals/approval", json=True).status_code == 403
     finance = User(chats, "", client.tokens.create("finance"))
-    assert finance.request("POST", f"/v1/tasks/{task}/signals/approval").status_code == 200
+    assert finance.request("POST", f"/v1/tasks/{task}/signals/approval", json=True).status_code == 200
     assert client.tasks.handle(task).result(WAIT_S) == "token/finance"
     logs = [each for each in client.access.audit(kind="signals").values() if not isinstance(each, CoordinatorError)]
     assert [each.caller for log in logs for each in log.records if task in each.details] == ["token/finance"]
@@ -335,10 +337,10 @@ def test_of_two_answers_to_one_wait_the_second_does_not_answer_the_next(chats: C
     events, posted = follow(user), post(user, "choose_drinks", "go")
     paths = [f"/v1/threads/a/approvals/{until(events, 'approval')['id']}" for _ in range(2)]
     with ThreadPoolExecutor() as pool:
-        statuses = list(pool.map(lambda path: user.request("POST", path).status_code, paths))
+        statuses = list(pool.map(lambda path: user.request("POST", path, json=True).status_code, paths))
     assert sorted(statuses) == [204, 409]
     tea = until(events, "approval")
-    assert user.request("POST", f"/v1/threads/a/approvals/{tea['id']}").status_code == 204
+    assert user.request("POST", f"/v1/threads/a/approvals/{tea['id']}", json=True).status_code == 204
     assert finish(user, posted)["result"] == f"{('tea', 'water')[statuses.index(204)]} tea"
 
 

@@ -21,6 +21,7 @@ from typing import TypeAlias
 from coordinator.api.v1.thread_pb2 import ThreadEvent, ToolCall
 from coordinator.apps.threads.controls import is_bare_answer
 from coordinator.apps.threads.drafts import Addition, Drafts
+from worker_agent.common.answers import NEEDS_FORM, find_misfit
 from worker_agent.tasks.gateway.calls import speech
 from worker_agent.tasks.gateway.calls.speech import NO_TURN, Utterance
 
@@ -233,6 +234,8 @@ class Dialogue:
             return self._resume(now_s)
         self._pause = None
         approval = self._approvals[0]
+        if find_misfit(approval.expects, _ANSWERS[digit]):
+            return self._say(NEEDS_FORM)
         return [Answer(approval, is_yes=_ANSWERS[digit]), *self._close_approval(now_s, approval.id)]
 
     def _stop_turns(self, heard: dict[int, str]) -> list[Action]:
@@ -352,7 +355,7 @@ class Dialogue:
 def _question(approval: ThreadEvent) -> str:
     sentences = [approval.text.strip(), *(f"Allow {_describe(call)}?" for call in approval.tool_calls)]
     question = " ".join(filter(None, sentences)) or f"Allow {approval.signal}?"
-    return f"{question} {HOW_TO_ANSWER}"
+    return f"{question} {NEEDS_FORM if approval.expects.refuses_yes else HOW_TO_ANSWER}"
 
 
 def _describe(call: ToolCall) -> str:

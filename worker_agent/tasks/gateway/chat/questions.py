@@ -11,6 +11,7 @@ import re
 from dataclasses import dataclass
 
 from coordinator.api.v1.task_pb2 import TaskQuestion
+from worker_agent.common.answers import NEEDS_FORM, fitting_words
 
 _ANSWER = re.compile(r"\s*(yes|no)(?: +([0-9]{8}))?[.!]?\s*", re.IGNORECASE)
 _ANSWER_CHARS_MAX = 1_000
@@ -44,10 +45,14 @@ def ask(question: TaskQuestion) -> str:
     # Clients show Markdown, which could hide a part of what is approved. The prompt cannot close this fence.
     fence = "```" + max(re.findall("`+", prompt), default="")
     paragraphs = [f"{fence}\n{prompt}\n{fence}"]
+    if question.expects.refuses_yes:
+        paragraphs.append(NEEDS_FORM)
     for signal in question.signals:
         opening = "Reply" if len(question.signals) == 1 else f"For `{signal}`, reply"
         number = number_of(question, signal)
-        paragraphs.append(f"{opening} YES {number} or NO {number}.")
+        replies = " or ".join(f"{word.upper()} {number}" for word in fitting_words(question.expects))
+        if replies:
+            paragraphs.append(f"{opening} {replies}.")
     return "\n\n".join(paragraphs)
 
 

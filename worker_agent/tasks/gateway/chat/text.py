@@ -99,7 +99,10 @@ class Reasoning(ReplyText):
 def describe_question(task_id: str, question: TaskQuestion) -> str:
     """Return a task's question with instructions for answering it, for a protocol that cannot carry an answer."""
     paths = " or ".join(f"/v1/tasks/{task_id}/signals/{name}" for name in question.signals)
-    return f"{question.prompt}\nTo answer, POST true, false or other JSON to {paths}".lstrip()
+    answer = (
+        f"JSON that fits {question.expects.schema}" if question.expects.refuses_yes else "true, false or other JSON"
+    )
+    return f"{question.prompt}\nTo answer, POST {answer} to {paths}".lstrip()
 
 
 def _without_spaces(text: str) -> bytes:

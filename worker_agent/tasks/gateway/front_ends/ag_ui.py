@@ -6,6 +6,7 @@ validate them against that package.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -314,7 +315,10 @@ def _content(thread: str, event: ThreadEvent) -> str | list[Json]:
 def _interrupt(approval: ThreadEvent) -> Json:
     fields = _present(id=approval.id, reason="confirmation", message=approval.text)
     fields["metadata"] = {"signal": approval.signal}
-    if approval.tool_calls:
+    if approval.expects.refuses_yes:
+        fields["reason"] = "input_required"
+        fields["responseSchema"] = json.loads(approval.expects.schema)
+    elif approval.tool_calls:
         fields["responseSchema"] = _APPROVAL_SCHEMA
     if len(approval.tool_calls) == 1:  # On one of several calls, the user would approve the others without knowing.
         call = approval.tool_calls[0]

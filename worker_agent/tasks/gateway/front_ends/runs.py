@@ -10,6 +10,7 @@ from coordinator.api.v1.thread_pb2 import OpenTurn, ThreadEvent, ThreadPage
 from coordinator.apps.threads.calls import ThreadCalls
 from coordinator.apps.threads.model import PAGE_EVENTS_MAX
 from coordinator.common.model.errors import RefusalReason, Refused
+from worker_agent.common.answers import find_misfit
 
 HISTORY_EVENTS = PAGE_EVENTS_MAX
 HISTORY_BYTES = 3 << 20
@@ -194,9 +195,13 @@ class _Choice(NamedTuple):
 def _signal_value(approval: ThreadEvent, answer: object) -> object:
     if not isinstance(answer, dict) or "approved" not in answer or not answer.keys() <= {"approved", "reason"}:
         return answer
+    # A question's own schema may have the same fields.
+    if approval.expects.refuses_yes and not find_misfit(approval.expects, answer):
+        return answer
     if answer["approved"] is True:
         return True
     reason = answer.get("reason")
-    if approval.tool_calls and reason and isinstance(reason, str):
+    takes_reason = approval.expects.takes_reason if approval.HasField("expects") else bool(approval.tool_calls)
+    if takes_reason and reason and isinstance(reason, str):
         return reason
     return False

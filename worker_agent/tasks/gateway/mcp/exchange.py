@@ -213,9 +213,12 @@ class Exchange:
         """Send the answers to the questions that are still open. A late one must not answer the next wait."""
         asked = [each for each in task.questions if each.id in answers]
         signals = [messages.answer(each, types.ElicitResult.model_validate(answers[each.id])) for each in asked]
-        for signal in signals:
+        for question, signal in zip(asked, signals, strict=True):
             with suppress(TaskFinished, Refused):
-                await self._router.signal(task.id, signal)
+                if question.expects.refuses_no and signal.value == "false":  # Or the user would be asked for ever.
+                    await self._router.cancel(task.id)
+                else:
+                    await self._router.signal(task.id, signal)
 
     async def _cancel_call(self, call_id: object) -> None:
         states = [task_pb2.TASK_STATE_WAITING, task_pb2.TASK_STATE_RUNNING]

@@ -20,6 +20,7 @@ from coordinator.api.v1.catalog_pb2 import TaskDefinition
 from coordinator.features.tasks.model import FINAL_STATES, user_error
 from coordinator.features.tasks.waits import new_answer
 from worker_agent.tasks.gateway.chat.text import describe_question
+from worker_agent.tasks.gateway.mcp import forms
 
 Json = dict[str, Any]
 TASKS = "io.modelcontextprotocol/tasks"
@@ -140,6 +141,10 @@ def elicitation(question: task_pb2.TaskQuestion) -> Json:
     """Return the request that asks the user a question."""
     fields: Json = {"answer": {"type": "string", "title": "Answer", "description": "Leave this empty to approve."}}
     form = {"type": "object", "properties": fields}
+    if question.expects.refuses_yes:
+        form = forms.form_for(question.expects.schema)
+    elif question.HasField("expects") and not question.expects.takes_reason:
+        fields.clear()
     if len(question.signals) > 1:
         fields["signal"] = {"type": "string", "title": "Choice", "enum": list(question.signals)}
         form["required"] = ["signal"]
@@ -158,6 +163,8 @@ def answer(question: task_pb2.TaskQuestion, result: types.ElicitResult) -> task_
     value: object
     if not is_accepted:
         value = False
+    elif question.expects.refuses_yes:
+        value = forms.read_form(question.expects.schema, fields)
     elif not fields:
         value = True
     elif fields.keys() == {"answer"}:

@@ -61,7 +61,10 @@ class Control:
         self._retention = retention
 
     def signal(self, home: Home, row: TaskRow, signal: TaskSignal) -> None:
-        """Store a signal, and notify or wake its task. Raises TaskFinished, Forbidden, QueueFull or Refused."""
+        """Store a signal, and notify or wake its task.
+
+        Raises TaskFinished, Forbidden, QueueFull, Refused or InvalidRequest.
+        """
         row = self._table.current(home, row)
         if row.task.state == lifecycle.TAKEN:  # Its taker's handler is the one that can wait for it.
             row = self._table.row(home, row.task.taker_id) or row
@@ -92,6 +95,7 @@ class Control:
         question = None
         if signal.answers:
             question = questions.check_answer(task, signal, open_approval(home, task, signal.name))
+        questions.check_fit(task, signal)
 
         if task.thread:
             self._answers.on_signal(home, task, signal)

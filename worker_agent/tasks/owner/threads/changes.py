@@ -48,10 +48,11 @@ _TURN_FIELDS = {
         "outlasts_messages",
         "is_front_end_call",
         "takes_code",
+        "expects",
         "held_call_ids",
     ),
     "answer": ("signal", "value", "sender"),
-    "question": ("signal", "text", "takes_code", "unix_ms"),
+    "question": ("signal", "text", "takes_code", "expects", "unix_ms"),
     "long_history": ("value",),
 }
 """The types of events that a task may send for its own turn, and the fields that it may set in each."""
@@ -223,6 +224,8 @@ def _open_calls(turn: TurnRow, message: ThreadEvent) -> None:
 
 def _settable_part(sent: ThreadEvent) -> ThreadEvent:
     fields = {name: getattr(sent, name) for name in _SETTABLE_FIELDS[sent.type]}
+    if not sent.HasField("expects"):  # Passing its default would set it.
+        fields.pop("expects", None)
     event = ThreadEvent(type=sent.type, **fields)
     event.DiscardUnknownFields()
     return event

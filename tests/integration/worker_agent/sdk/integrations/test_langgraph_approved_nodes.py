@@ -20,6 +20,7 @@ from worker_agent.testing import AppTester
 
 pytestmark = pytest.mark.usefixtures("small_trust_store")
 
+YES_OR_NO: Any = Literal["yes", "no"]
 RETRIES = RetryPolicy(initial_interval=0.001, jitter=False)
 
 
@@ -92,7 +93,7 @@ async def test_a_declared_word_is_a_yes_too() -> None:
     bank = Bank()
 
     def node(_: Any) -> None:
-        if interrupt("Pay?", response_schema=Literal["yes", "no"]) == "yes":
+        if interrupt("Pay?", response_schema=YES_OR_NO) == "yes":
             bank.pay_and_mail()
 
     with pytest.raises(OutcomeUnknown):
@@ -174,12 +175,12 @@ async def test_the_failure_of_another_node_does_not_cut_off_an_approved_one() ->
     bank = Bank()
     has_failed = asyncio.Event()
 
-    async def paying(_: Any) -> None:
+    async def paying(state: Log) -> None:
         is_approved()
         await has_failed.wait()
         await current_context().step("pay", bank.pay)
 
-    async def failing(_: Any) -> None:
+    async def failing(state: Log) -> None:
         interrupt("Go on?")
         has_failed.set()
         bank.mail()

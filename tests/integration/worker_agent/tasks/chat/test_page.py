@@ -143,6 +143,25 @@ async def test_an_approval_and_a_stream_survive_a_reload(page: Page, chats: Chat
     await expect(replies(page)).to_have_text([HALF])
 
 
+async def test_a_question_for_an_object_has_no_buttons(page: Page, chats: Chats) -> None:
+    """The page says why. The API takes only an answer that fits."""
+    user = await sign_in(page, chats.user(["fill_in"]))
+    await send(page, "Book a trip")
+    question = page.get_by_role("group", name="Approval")
+    await expect(question).to_contain_text("needs a form")
+    await expect(question.get_by_role("button")).to_have_count(0)
+
+    [thread] = chats.client.threads.list(user=user.name).threads
+    [approval] = user.request("GET", f"/v1/threads/{thread.id}").json()["approvals"]
+    assert approval["expects"]["schema"]["required"] == ["city"]
+    path = f"/v1/threads/{thread.id}/approvals/{approval['id']}"
+    for route in (path, f"/v1/tasks/{approval['turn']}/signals/trip"):
+        for answer in (True, False, {"city": 7}):
+            assert user.request("POST", route, json=answer).status_code == 400
+    assert user.request("POST", path, json={"city": "Oslo"}).status_code == 204
+    await expect(replies(page)).to_have_text(["Oslo"])
+
+
 async def test_a_typed_yes_and_stop_and_a_denial_show_what_happened(page: Page, chats: Chats) -> None:
     """So does an edit that hides a tool call."""
     user = await sign_in(page, chats.user(["agent"]))

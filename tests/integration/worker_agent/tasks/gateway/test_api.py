@@ -89,12 +89,12 @@ async def test_a_user_signals_only_their_own_task(http: Http) -> None:
     tokens = [(await call(http, f"POST /v1/tokens?user={user}"))["token"] for user in ("ann", "eve")]
     ann, eve = ({"Authorization": f"Bearer {token}", "Idempotency-Key": "k"} for token in tokens)
     signal = f"POST {task}/signals/approval"
-    await call(http, signal, 404, headers=eve)
-    for status, body in [(400, b"yes"), (400, b"NaN"), (400, b"[" * 5000), (413, b"1" * 70_000)]:
+    await call(http, signal, 404, headers=eve, json=True)
+    for status, body in [(400, b""), (400, b"yes"), (400, b"NaN"), (400, b"[" * 5000), (413, b"1" * 70_000)]:
         await call(http, signal, status, data=body)
     for _ in range(2):
         await call(http, signal, headers=ann, json={"by": "ann"})
-    await call(http, signal)
+    await call(http, signal, json=True)
     assert (await call(http, f"GET {task}?wait_s=30"))["result"] == [{"by": "ann"}, True]
     assert (await call(http, signal, 409))["code"] == "TaskFinished"
 

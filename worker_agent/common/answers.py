@@ -1,0 +1,48 @@
+"""Check an answer against what its question takes. Pure.
+
+The task's owner refuses an answer that does not fit, whichever client has sent it. The code that has asked checks it
+again, because the owner may not know the question yet, and leaves out a check that could be slow.
+"""
+
+from __future__ import annotations
+
+import json
+
+from coordinator.api import records
+from coordinator.api.v1.thread_pb2 import ExpectedAnswer
+from coordinator.features.tasks.schemas import compile_schema
+
+NEEDS_FORM = "This question needs a form, which is not available here. Please answer it in the app."
+"""What a client says in place of its buttons, if a yes does not fit."""
+_PROBLEM_CHARS_MAX = 300
+
+
+def find_misfit(expected: ExpectedAnswer, answer: object) -> str:
+    """Return why a question does not take an answer, or ""."""
+    if isinstance(answer, bool):
+        is_refused = expected.refuses_yes if answer else expected.refuses_no
+        return f"{json.dumps(answer)} does not fit its schema" if is_refused else ""
+    if not expected.schema or (expected.takes_reason and isinstance(answer, str)):
+        return ""
+    return find_violation(expected.schema, answer)
+
+
+def find_violation(schema: str, value: object) -> str:
+    """Return why a value does not fit a JSON Schema, or "". Every value fits a schema that cannot be compiled."""
+    validate = compile_schema(schema, may_backtrack=False)
+    try:
+        if validate:
+            validate(value)
+    except ValueError as error:
+        return str(getattr(error, "message", error))[-_PROBLEM_CHARS_MAX:]  # It begins with the value.
+    return ""
+
+
+def fitting_words(expected: ExpectedAnswer | records.ExpectedAnswer) -> list[str]:
+    """Return those of "yes" and "no" that a client may offer."""
+    words = []
+    if not expected.refuses_yes:
+        words.append("yes")
+    if not expected.refuses_no:
+        words.append("no")
+    return words
