@@ -90,7 +90,7 @@ def entry_row(entry: JournalEntry, chars_max: int = TEXT_CHARS_MAX) -> Row | Non
 
 
 def _details(entry: JournalEntry) -> EntryDetails:
-    return EntryDetails.from_json(entry.key)
+    return EntryDetails.from_json(entry.details)
 
 
 def _wake_note(name: str, cause: WakeCause | None) -> str:

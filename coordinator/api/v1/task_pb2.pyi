@@ -474,6 +474,7 @@ class JournalEntry(_message.Message):
     VALUE_FIELD_NUMBER: _builtins.int
     STARTED_UNIX_MS_FIELD_NUMBER: _builtins.int
     FINISHED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    DETAILS_FIELD_NUMBER: _builtins.int
     CHILD_ID_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """In the output log: output or retraction. In the line log: line, or inputs (what a failed attempt read). In the
@@ -484,7 +485,7 @@ class JournalEntry(_message.Message):
     attempt: _builtins.int
     """The attempt that wrote it."""
     key: _builtins.str
-    """Identifies the call in a replay."""
+    """For output: the path of the step that emitted it, or "=" and the index of the value that it repeats."""
     name: _builtins.str
     """The name of a step."""
     value: _builtins.str
@@ -493,6 +494,8 @@ class JournalEntry(_message.Message):
     """When a step began, or a line was written."""
     finished_unix_ms: _builtins.int
     """When a step ended."""
+    details: _builtins.str
+    """In the step log: what a replay needs to match the call, as the JSON of an EntryDetails (entry_details.py)."""
     child_id: _builtins.str
     """The task that this step submitted. ReadJournal derives it; a stored value is ignored."""
     def __init__(
@@ -506,11 +509,12 @@ class JournalEntry(_message.Message):
         value: _builtins.str = ...,
         started_unix_ms: _builtins.int = ...,
         finished_unix_ms: _builtins.int = ...,
+        details: _builtins.str = ...,
         child_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "child_id", b"child_id", "finished_unix_ms", b"finished_unix_ms", "index", b"index", "key", b"key", "kind", b"kind", "name", b"name", "started_unix_ms", b"started_unix_ms", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "child_id", b"child_id", "details", b"details", "finished_unix_ms", b"finished_unix_ms", "index", b"index", "key", b"key", "kind", b"kind", "name", b"name", "started_unix_ms", b"started_unix_ms", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -256,13 +256,15 @@ class JournalEntry(msgspec.Struct, frozen=True, array_like=True):
 
     kind: EntryKind
     key: str = ""
-    """Identifies the entry in a replay. It is opaque to the runtime."""
+    """For output, the step that emitted it (runtime/replay/output.py)."""
     name: str = ""
     """The step's name."""
     value: str = ""
     """JSON: a step's result, a failure's "type" and "message", an emitted value, or the retracted output indexes."""
     started_unix_ms: int = 0
     finished_unix_ms: int = 0
+    details: str = ""
+    """In the step log, an `EntryDetails` as JSON. The worker stores it without decoding it."""
 
 
 class ReadJournal(Request[tuple[list[JournalEntry], str]]):

@@ -223,7 +223,8 @@ def _split(unsent: list[_Unsent], *, is_lazy: bool) -> list[Append]:
     for each in unsent:
         entry = each.entry
         record = each.record
-        size_bytes = ENTRY_OVERHEAD_BYTES + len(entry.key) + len(entry.name) + len(entry.value.encode())
+        size_bytes = ENTRY_OVERHEAD_BYTES + len(entry.key) + len(entry.name) + len(entry.details)
+        size_bytes += len(entry.value.encode())
         is_too_large = current_bytes + size_bytes > APPEND_BYTES
         # A request has room for the logs of one step, and a checkpoint belongs to its last entry.
         is_taken = current.checkpoint or (current.logs and record and record.logs)

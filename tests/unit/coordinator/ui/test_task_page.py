@@ -34,12 +34,12 @@ async def test_the_arguments_lack_the_list_of_unset_fields() -> None:
 
 async def test_the_timeline_names_and_hides_steps_as_a_conversation_does() -> None:
     entries = [
-        JournalEntry(index=1, kind="step", name="ctx.now", key=EntryDetails(path="/a.1", role="time").to_json()),
+        JournalEntry(index=1, kind="step", name="ctx.now", details=EntryDetails(path="/a.1", role="time").to_json()),
         JournalEntry(
             index=2,
             kind="step",
             name="a__toolset.call_tool:book",
-            key=EntryDetails(path="/b.1", role="effect").to_json(),
+            details=EntryDetails(path="/b.1", role="effect").to_json(),
         ),
     ]
     cluster = cluster_with(TaskInfo(id="x"))

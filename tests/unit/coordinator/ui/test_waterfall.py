@@ -34,9 +34,9 @@ def suspended_task() -> tuple[TaskInfo, list[Row]]:
     signalled = EntryDetails(path="/w.1e", role="time", woken_by=WakeCause("yes", signal_id="id"))
     return TaskInfo(state="waiting", submitted_unix_ms=50, attempts=attempts), [
         row("step", "ctx.submit fetch", 1, 110, 111, child_id="kid"),
-        row("wait", "ctx.wait_for yes", 1, 150, key=EntryDetails(path="/w.1", role="time").to_json()),
-        row("wake", "ctx.wait_for yes", 2, 150, 910, key=signalled.to_json(), value="true"),
-        row("wait", "ctx.sleep", 2, 950, key=EntryDetails(path="/w.2", role="time").to_json()),
+        row("wait", "ctx.wait_for yes", 1, 150, details=EntryDetails(path="/w.1", role="time").to_json()),
+        row("wake", "ctx.wait_for yes", 2, 150, 910, details=signalled.to_json(), value="true"),
+        row("wait", "ctx.sleep", 2, 950, details=EntryDetails(path="/w.2", role="time").to_json()),
     ]
 
 
@@ -71,14 +71,18 @@ def test_steps_outlive_the_record_of_their_attempt() -> None:
 
 
 def test_bookkeeping_is_known_by_its_role_and_not_by_its_name() -> None:
-    assert not without_bookkeeping([row("step", "charge", key=EntryDetails(path="/a.1", role="bookkeeping").to_json())])
-    assert without_bookkeeping(
-        [row("step", "langgraph checkpoint", key=EntryDetails(path="/a.1", role="effect").to_json())]
+    assert not without_bookkeeping(
+        [row("step", "charge", details=EntryDetails(path="/a.1", role="bookkeeping").to_json())]
     )
-    assert without_bookkeeping([row("step", "node plan", key=EntryDetails(path="/notes/a/1", role="work").to_json())])
+    assert without_bookkeeping(
+        [row("step", "langgraph checkpoint", details=EntryDetails(path="/a.1", role="effect").to_json())]
+    )
+    assert without_bookkeeping(
+        [row("step", "node plan", details=EntryDetails(path="/notes/a/1", role="work").to_json())]
+    )
     failure = '{"type": "KeyError", "message": ""}'
     assert without_bookkeeping(
-        [row("failure", "save", key=EntryDetails(path="/a.1", role="bookkeeping").to_json(), value=failure)]
+        [row("failure", "save", details=EntryDetails(path="/a.1", role="bookkeeping").to_json(), value=failure)]
     )
 
 

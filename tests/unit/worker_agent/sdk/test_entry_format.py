@@ -36,7 +36,7 @@ def full_record() -> CallRecord:
 
 def test_every_stored_field_has_a_name() -> None:
     """These names are the stored format. Renaming one makes the journals of waiting tasks unreadable."""
-    assert json.loads(to_entry(full_record(), "42").key) == {
+    assert json.loads(to_entry(full_record(), "42").details) == {
         "path": "/a.1",
         "role": "effect",
         "number": 3,
@@ -64,7 +64,7 @@ def test_a_record_is_read_back_as_it_was_written() -> None:
 
 def test_defaults_take_no_space() -> None:
     record = CallRecord("read", path="/r.1", name="key", role="read", number=1)
-    assert json.loads(to_entry(record, "null").key) == {"path": "/r.1", "role": "read", "number": 1}
+    assert json.loads(to_entry(record, "null").details) == {"path": "/r.1", "role": "read", "number": 1}
 
 
 def test_a_revision_names_what_it_changes() -> None:

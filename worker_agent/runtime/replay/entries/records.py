@@ -140,17 +140,17 @@ def to_entry(record: CallRecord, stored_value: str) -> JournalEntry:
     )
     return JournalEntry(
         kind=record.kind,
-        key=details.to_json(),
         name=record.name,
         value=stored_value,
         started_unix_ms=record.started_ms,
         finished_unix_ms=record.finished_ms,
+        details=details.to_json(),
     )
 
 
 def from_entry(entry: JournalEntry) -> CallRecord:
     """Decode a stored journal entry into a `CallRecord`. This is the inverse of `to_entry`."""
-    details = EntryDetails.from_json(entry.key)
+    details = EntryDetails.from_json(entry.details)
     return CallRecord(
         entry.kind,
         path=details.path,

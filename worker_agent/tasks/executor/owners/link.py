@@ -417,6 +417,7 @@ class OwnerLink:
                     value=stored.value,
                     started_unix_ms=stored.started_unix_ms,
                     finished_unix_ms=stored.finished_unix_ms,
+                    details=stored.details,
                 )
                 entries.append(entry)
         end = start + len(page)

@@ -209,7 +209,7 @@ def _finished_steps(home: Home, row: TaskRow, *, after: int) -> list[str]:
         # An instance can send anything.
         with suppress(DecodeError, ValueError, RecursionError):
             entry = JournalEntry.FromString(stored)
-            details = EntryDetails.from_json(entry.key)
+            details = EntryDetails.from_json(entry.details)
             # Only `ctx.step` records its inputs. An adapter's steps store their results, or carry out no call.
             if entry.kind == "step" and details.role == "effect" and details.inputs:
                 names.append(entry.name[:_STEP_NAME_CHARS_MAX])
