@@ -2,6 +2,13 @@
 
 Each database has exactly one writing connection. The event loop reads through a separate connection.
 
+**Layout.** A value should take about its own size on disk.
+- `entries` has a rowid. In a table without one, a row over 1 KB moves to an overflow page, however little of that page
+  it fills. The other tables have short rows, or a rowid already.
+- `value` is the last column, so that reading the others does not walk through a large value's overflow pages.
+- Pages have 4 KiB. A row of just over half a page shares it only with smaller rows, so many equal values of 2 KB take
+  twice their size. Pages of 1 KiB would move that case to 500 bytes, and make `shrink` up to 16 times slower.
+
 **Durability.** `DatabaseWriter` picks one of two `synchronous` levels for each transaction:
 - FULL syncs the *entire* write-ahead log (WAL) before the commit returns, so all earlier commits become durable too. It
   is used for log records, epochs and the end of a copy.
@@ -82,8 +89,8 @@ CREATE TABLE meta(
     copy_cursor BLOB, copy_read_at INTEGER, users INTEGER, rows INTEGER, bytes INTEGER, tombstones INTEGER,
     digest INTEGER, requests INTEGER, newest_ms INTEGER, crc INTEGER);
 CREATE TABLE entries(
-    hash INTEGER, user BLOB, key BLOB, version INTEGER NOT NULL, value BLOB, digest INTEGER NOT NULL,
-    PRIMARY KEY (hash, user, key)) WITHOUT ROWID;
+    hash INTEGER NOT NULL, user BLOB NOT NULL, key BLOB NOT NULL, version INTEGER NOT NULL, digest INTEGER NOT NULL,
+    value BLOB, PRIMARY KEY (hash, user, key));
 CREATE INDEX tombstones ON entries(hash, user, key) WHERE value IS NULL;
 CREATE TABLE users(
     hash INTEGER, user BLOB, keys INTEGER NOT NULL, bytes INTEGER NOT NULL, digest INTEGER NOT NULL,

@@ -26,7 +26,11 @@ from worker_agent.cluster.storage.interface import StateItem, UserSize
 from worker_agent.cluster.storage.key_index import FROM_INDEX, IndexedKey, check_indexed
 
 _GET = "SELECT version, value, digest FROM entries WHERE hash = ? AND user = ? AND key = ?"
-_PROBE = "SELECT version, length(value) FROM entries WHERE hash = ? AND user = ? AND key = ?"
+# Read the pages that a write would change: the key's row or, for a new key, the end of the table.
+_PROBE = (
+    "SELECT coalesce((SELECT version FROM entries WHERE hash = ? AND user = ? AND key = ?),"
+    " (SELECT max(rowid) FROM entries))"
+)
 _SCAN = (
     "SELECT key, version, value, digest FROM entries"
     " WHERE hash = ? AND user = ? AND key >= ? AND key < ? AND value IS NOT NULL ORDER BY key LIMIT ?"

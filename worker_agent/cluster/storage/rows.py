@@ -88,7 +88,8 @@ CHUNK_REQUESTS = (
     " FROM chunk.requests)"
 )
 _MERGE_ENTRIES = (
-    f"INSERT INTO main.entries SELECT hash, user, key, version, value, digest FROM {CHUNK_ENTRIES} WHERE true"
+    "INSERT INTO main.entries(hash, user, key, version, value, digest)"
+    f" SELECT hash, user, key, version, value, digest FROM {CHUNK_ENTRIES} WHERE true"
     " ON CONFLICT(hash, user, key) DO UPDATE SET version = excluded.version, value = excluded.value,"
     " digest = excluded.digest WHERE excluded.version > version"
 )

@@ -38,9 +38,14 @@ _REQUESTS = (
     "SELECT hash, user, request_id, version, time_ms, digest FROM requests WHERE (hash, user, request_id) > (?, ?, ?)"
     " ORDER BY hash, user, request_id"
 )
+# A row's key is stored twice: in the primary key's index (`listed`), and in the table. The join reads both.
 _ENTRIES_OF_USERS = (
-    "SELECT hash, user, key, version, value, digest FROM entries WHERE (hash, user) > (?, ?) ORDER BY hash, user, key"
+    "SELECT listed.hash, listed.user, listed.key, stored.version, stored.value, stored.digest,"
+    " (stored.hash, stored.user, stored.key) IS (listed.hash, listed.user, listed.key), listed.rowid"
+    " FROM entries AS listed LEFT JOIN entries AS stored ON stored.rowid = listed.rowid"
+    " WHERE (listed.hash, listed.user) > (?, ?) ORDER BY listed.hash, listed.user, listed.key"
 )
+_STORED_ROW = "SELECT hash, user, key, version, value, digest FROM entries WHERE rowid = ?"
 _USERS = "SELECT hash, user, keys, bytes, digest, proof FROM users WHERE (hash, user) > (?, ?) ORDER BY hash, user"
 _INDEX_ENTRY = f"SELECT 1 {FROM_INDEX} AND key = ? AND user = ? AND hash = ?"
 _INDEXED_PREFIXES = tuple(prefix.encode() for prefix in INDEXED_PREFIXES)
@@ -82,13 +87,16 @@ def _scrub_users(connection: sqlite3.Connection, path: Path, after_hash: int, af
     checked = 0
     totals: dict[tuple[int, bytes], UserTotals] = {}
     last_key, rows, is_end = (after_hash, after_user, b""), 0, True
-    for stored_hash, user, key, version, value, digest in connection.execute(
+    for stored_hash, user, key, version, value, digest, is_same_key, rowid in connection.execute(
         _ENTRIES_OF_USERS, (after_hash, after_user)
     ):
         if (rows >= SCRUB_ROWS or checked >= SCRUB_BYTES) and (stored_hash, user) != last_key[:2]:
             is_end = False
             break
-        if row_digest(user, key, version, value) != from_stored(digest) or user_hash(user) != stored_hash:
+        if not is_same_key and not _is_row_corrupt(connection, rowid):
+            raise CorruptIndex(f"{path}: the index of the primary key does not match a row of user {user!r}")
+        is_intact = is_same_key and row_digest(user, key, version, value) == from_stored(digest)
+        if not is_intact or user_hash(user) != stored_hash:
             raise corruption_error(path, f"{describe_row(user, key)} does not match its checksum")
         if (stored_hash, user, key) <= last_key:
             raise corruption_error(path, f"{describe_row(user, key)} is out of order")
@@ -114,6 +122,15 @@ def _scrub_users(connection: sqlite3.Connection, path: Path, after_hash: int, af
     if is_end:
         return make_cursor(TABLE_REQUESTS, to_stored(0), b"", b""), checked
     return make_cursor(TABLE_ENTRIES, last_key[0], last_key[1], b""), checked
+
+
+def _is_row_corrupt(connection: sqlite3.Connection, rowid: int) -> bool:
+    """Return whether the table has a row with this rowid that does not match its checksum. It uses no index."""
+    row = connection.execute(_STORED_ROW, (rowid,)).fetchone()
+    if row is None:
+        return False
+    stored_hash, user, key, version, value, digest = row
+    return row_digest(user, key, version, value) != from_stored(digest) or user_hash(user) != stored_hash
 
 
 def _scrub_requests(

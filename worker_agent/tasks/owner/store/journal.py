@@ -28,7 +28,7 @@ Longer ones get a row of their own, because a running task's row is rewritten wi
 ROW_BYTES = 256 << 10
 """The uncompressed size at which a journal row (a JournalBatch) is full, and further entries start a new row."""
 TAIL_BYTES = 768
-"""The size up to which new entries are merged into a log's last row. A larger row needs an overflow page in SQLite."""
+"""The size up to which new entries are merged into a log's last row. Each merge writes the whole row again."""
 TAIL_CONTENT_BYTES = 8 << 10
 """The uncompressed size up to which new output is merged into the output log's last row.
 

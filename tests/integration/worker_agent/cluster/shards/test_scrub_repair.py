@@ -16,6 +16,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
 from tests.support.waiting import WAIT_S, wait_until
+from worker_agent.cluster.storage.codec import row_digest
 from worker_agent.cluster.storage.interface import Digest
 from worker_agent.cluster.storage.store import ShardStore
 
@@ -131,9 +132,11 @@ def test_corrupt_last_copy_is_reported_until_repaired(tmp_path: Path) -> None:
         client = cluster.client()
         with ClusterClient(addresses, credentials=cluster.credentials()) as connection:
             state = connection.state
-            state.put(USER, "secret", SECRET)
+            version = state.put(USER, "secret", SECRET).version
             shard_id = state.describe_user(USER).shard_id
-            row = b"secret" + SECRET  # Not its log record, which no write would repair.
+            # In the row, the digest precedes the value. This spares its log record, which no write would repair.
+            digest = row_digest(USER.encode(), b"secret", version, SECRET)
+            row = digest.to_bytes(8, "big")[-4:] + SECRET
             wait_until(lambda: flip(files_of(cluster, "w1", shard_id), row), "the value is in the files")
 
             def told() -> list[str]:

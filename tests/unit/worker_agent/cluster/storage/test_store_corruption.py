@@ -17,7 +17,7 @@ from coordinator.common.model import HASH_SPACE
 from coordinator.common.model.errors import CorruptData
 from tests.unit.worker_agent.cluster.storage.test_store import SHARD, record, rows, scrub, write
 from worker_agent.cluster.storage.database import SyncFailed, translate_sqlite_error
-from worker_agent.cluster.storage.files import ADVICE, Mark, MarkFile, sidecar_path
+from worker_agent.cluster.storage.files import ADVICE, CorruptIndex, Mark, MarkFile, sidecar_path
 from worker_agent.cluster.storage.interface import StateItem, StoreFull
 from worker_agent.cluster.storage.log import add_records
 from worker_agent.cluster.storage.reopen import copy_wal, reopen_store
@@ -27,6 +27,7 @@ from worker_agent.cluster.storage.store import ShardStore, create_store, open_st
 USERS = [f"user-{number}" for number in range(30)]
 KEYS = ["a", "b", "c"]
 DISK_BYTES = 1 << 20
+PAGE_BYTES = 4_096
 
 
 def filled(path: Path) -> ShardStore:
@@ -52,10 +53,14 @@ def answers(store: ShardStore) -> list[object]:
 
 
 def complaint(path: Path, expected: list[object]) -> str:
-    """What a store says when it is opened and scrubbed; empty when it is sound, and then it answers as expected."""
+    """Open and scrub a store, and return its error. If it is sound or repairable, check its answers and return ""."""
     try:
         with closing(open_store(path, *SHARD)) as opened:
-            scrub(opened)
+            try:
+                scrub(opened)
+            except CorruptIndex:
+                opened.rebuild_indexes()
+                scrub(opened)
             assert answers(opened) == expected
     except CorruptData as error:
         return str(error)
@@ -219,29 +224,69 @@ def test_a_reader_does_not_return_altered_rows(tmp_path: Path) -> None:
         assert reader.get("user-4", ["a"]) == [StateItem("a", b"\x04" * 240, 5)]
 
 
-def test_corrupt_page_is_detected_before_a_write(tmp_path: Path) -> None:
-    """Where a key has its place on a corrupted page, whether it is there or not, the reader says that it is so."""
-    store = filled(tmp_path / "shard.db")
-    store.close()
-    with closing(sqlite3.connect(store.path)) as connection:
-        [root] = connection.execute("SELECT rootpage FROM sqlite_master WHERE name = 'entries'").fetchone()
-    content, start = bytearray(store.path.read_bytes()), (root - 1) * 4096
-    cell = start + int.from_bytes(content[start + 12 : start + 14], "big")
-    leaf = int.from_bytes(content[cell : cell + 4], "big")
-    content[(leaf - 1) * 4096 : (leaf - 1) * 4096 + 8] = b"\xff" * 8
-    store.path.write_bytes(content)
+def destroy_leaf(path: Path, tree: str, *, is_last: bool) -> None:
+    """Overwrite the header of the first or the last leaf of a table or index that has two levels."""
+    with closing(sqlite3.connect(path)) as connection:
+        [root] = connection.execute("SELECT rootpage FROM sqlite_master WHERE name = ?", (tree,)).fetchone()
+    content = bytearray(path.read_bytes())
+    start = (root - 1) * PAGE_BYTES
+    first_cell = start + int.from_bytes(content[start + 12 : start + 14], "big")
+    pointer = start + 8 if is_last else first_cell
+    leaf_start = (int.from_bytes(content[pointer : pointer + 4], "big") - 1) * PAGE_BYTES
+    content[leaf_start : leaf_start + 8] = b"\xff" * 8
+    path.write_bytes(content)
+
+
+@pytest.mark.parametrize(
+    ("tree", "is_last", "key", "outcomes"),
+    [
+        ("sqlite_autoindex_entries_1", False, "new", {True, False}),
+        ("entries", False, "a", {True, False}),
+        ("entries", False, "new", {True}),
+        ("entries", True, "a", {True}),
+        ("entries", True, "new", {False}),
+    ],
+)
+def test_corrupt_page_is_detected_before_a_write(
+    tmp_path: Path, tree: str, is_last: bool, key: str, outcomes: set[bool]
+) -> None:
+    """A write needs the key's place in the index, and its row. A new row goes to the end of the table."""
+    with closing(create_store(tmp_path / "shard.db", *SHARD)) as store:
+        for user in USERS:
+            write(store, user, dict.fromkeys("abcdefghijklmnop", bytes(300)))
+    destroy_leaf(store.path, tree, is_last=is_last)
     with closing(open_store(store.path, *SHARD)) as opened:
-        told = {user: reaches(opened, user) for user in USERS}
-    assert {True, False} == set(told.values())
+        assert {reaches(opened, user, key) for user in USERS} == outcomes
 
 
-def reaches(store: ShardStore, user: str) -> bool:
-    """Whether a new key of the user could be written."""
+def reaches(store: ShardStore, user: str, key: str) -> bool:
+    """Whether a key of the user could be written."""
     try:
-        store.reader().check_readable(user, ["new"])
+        store.reader().check_readable(user, [key])
     except CorruptData:
         return False
     return True
+
+
+def test_the_scrub_checks_both_copies_of_a_key(tmp_path: Path) -> None:
+    """One is in the table, where no read looks at it. The other is in the index, which can be rebuilt."""
+    with closing(create_store(tmp_path / "shard.db", *SHARD)) as store:
+        write(store, "ann", {"colour": b"red"})
+    sound = store.path.read_bytes()
+    errors = []
+    for number, offset in enumerate([sound.index(b"anncolour"), sound.rindex(b"anncolour")]):
+        path = tmp_path / f"{number}.db"
+        path.write_bytes(sound)
+        flip(path, 8 * (offset + len(b"ann")))
+        with closing(open_store(path, *SHARD)) as opened:
+            with pytest.raises(CorruptData) as raised:
+                scrub(opened)
+            errors.append(raised.type)
+            if raised.type is CorruptIndex:
+                opened.rebuild_indexes()
+                scrub(opened)
+                assert opened.reader().get("ann", ["colour"])[0].value == b"red"
+    assert errors == [CorruptData, CorruptIndex]
 
 
 def test_a_file_that_is_no_database_is_corrupt(tmp_path: Path) -> None:
