@@ -7,9 +7,13 @@ to clients as soon as it is complete. Imports are idempotent: to resume an inter
 from __future__ import annotations
 
 import time
+from collections import deque
+from collections.abc import Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
 
 from coordinator.api import records
+from coordinator.api.v1.state_pb2 import UserItems
 from coordinator.cli.backup.file import BackupFile, Report, UserReader, ignore_progress
 from coordinator.cli.backup.gaps import without_broken_tasks
 from coordinator.client import ClusterClient
@@ -19,6 +23,11 @@ from coordinator.common.model.errors import CoordinatorError, RefusalReason, Ref
 SHARD_WAIT_S = 60.0
 """Time limit for each step. A new cluster first has to admit its workers and create the stores."""
 HANDOFF_POLL_S = 0.1
+BATCHES_IN_FLIGHT = 8
+"""A batch has at most 256 keys. Sent one at a time, each would wait for its own fsync and round trip to the replicas.
+
+No key is in two batches, so their order does not matter.
+"""
 
 
 def load_user_state(
@@ -44,17 +53,37 @@ def load_user_state(
     with closing(UserReader(backup)) as reader:
         for number, shard in enumerate(sorted(shards, key=lambda shard: shard.lo), 1):
             try:
-                for batch in reader.batches(shard.lo, shard.hi or HASH_SPACE):
-                    users = without_broken_tasks(batch, backup.gaps)
+                stored = reader.batches(shard.lo, shard.hi or HASH_SPACE)
+                batches = (without_broken_tasks(batch, backup.gaps) for batch in stored)
+                for count in _import_batches(client, shard, batches):
+                    keys += count
                     report(f"loading user state: shard {number} of {len(shards)}, {keys} keys")
-                    client.internal.import_users(shard, users, timeout_s=SHARD_WAIT_S)
-                    keys += sum(len(page.items) for page in users)
                 _finish(client, shard)
             except CoordinatorError as error:
                 raise CoordinatorError(
                     f"cannot load shard {shard.id} ({error}); resume with the same command"
                 ) from None
     return len(shards), keys
+
+
+def _import_batches(client: ClusterClient, shard: records.Shard, batches: Iterable[list[UserItems]]) -> Iterator[int]:
+    """Send several batches at once, and yield the number of keys in each when it is stored."""
+
+    def send(users: list[UserItems]) -> int:
+        client.internal.import_users(shard, users, timeout_s=SHARD_WAIT_S)
+        return sum(len(page.items) for page in users)
+
+    in_flight: deque[Future[int]] = deque()
+    pool = ThreadPoolExecutor(BATCHES_IN_FLIGHT, thread_name_prefix="restore")
+    try:
+        for users in batches:
+            if len(in_flight) == BATCHES_IN_FLIGHT:
+                yield in_flight.popleft().result()
+            in_flight.append(pool.submit(send, users))
+        for sent in in_flight:
+            yield sent.result()
+    finally:
+        pool.shutdown(wait=False)  # Ctrl-C must not wait for a stuck shard. Closing the client ends the calls.
 
 
 def _finish(client: ClusterClient, shard: records.Shard) -> None:
