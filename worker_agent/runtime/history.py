@@ -53,7 +53,7 @@ class Snapshot(NamedTuple):
 
     def to_json(self) -> str:
         """Encode the snapshot for the journal."""
-        return json.dumps(self)
+        return json.dumps(self._asdict())
 
 
 @dataclass
@@ -145,7 +145,7 @@ class ThreadReading:
             return _snapshot(page).to_json()
 
         recorded = await self._replay.read(f"thread {self._thread}", fetch, question)
-        self.snapshot = Snapshot(*json.loads(recorded or ""))
+        self.snapshot = Snapshot(**json.loads(recorded or ""))
         if not self.snapshot.length:  # There was no such thread.
             self.has_more = False
         elif is_replayed:
