@@ -2840,6 +2840,34 @@ class ReplaceMasterResponse(Record, proto="cluster.ReplaceMasterResponse"):
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class QuotaCorrection(Record, proto="quota.QuotaCorrection"):
+    """The change of one counter."""
+
+    scope: str = ""
+    """Whose counter it is. See QuotaAccount."""
+    name: str = ""
+    """The user or instance."""
+    counter: str = ""
+    """For example, usd_per_month."""
+    before: float = 0.0
+    """What had been charged."""
+    after: float = 0.0
+    """What is charged now."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class ResetQuotaBalanceResponse(Record, proto="quota.ResetQuotaBalanceResponse"):
+    """What a reset has changed."""
+
+    corrections: Sequence[QuotaCorrection] = field(default_factory=list)
+    """The counters that changed."""
+    released_reservations: int = 0
+    """How many open reservations lost their estimate. Each is still charged what it settles."""
+    is_done: bool = False
+    """No reservation is left to release."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
 class ScheduleTiming(Record, proto="schedule.ScheduleTiming"):
     """When a schedule runs."""
 

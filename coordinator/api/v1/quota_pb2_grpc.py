@@ -176,6 +176,11 @@ class QuotaServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_quota__pb2.EraseUsageHistoryRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_quota__pb2.EraseUsageHistoryResponse.FromString,
                 _registered_method=True)
+        self.ResetQuotaBalance = channel.unary_unary(
+                '/coordinator.v1.QuotaService/ResetQuotaBalance',
+                request_serializer=coordinator_dot_api_dot_v1_dot_quota__pb2.ResetQuotaBalanceRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_quota__pb2.ResetQuotaBalanceResponse.FromString,
+                _registered_method=True)
 
 
 class QuotaServiceServicer:
@@ -211,6 +216,13 @@ class QuotaServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ResetQuotaBalance(self, request, context):
+        """Corrects what an account has used. Call it until it is done. It is never forwarded, so call the ledger's worker.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_QuotaServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -233,6 +245,11 @@ def add_QuotaServiceServicer_to_server(servicer, server):
                     servicer.EraseUsageHistory,
                     request_deserializer=coordinator_dot_api_dot_v1_dot_quota__pb2.EraseUsageHistoryRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_quota__pb2.EraseUsageHistoryResponse.SerializeToString,
+            ),
+            'ResetQuotaBalance': grpc.unary_unary_rpc_method_handler(
+                    servicer.ResetQuotaBalance,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_quota__pb2.ResetQuotaBalanceRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_quota__pb2.ResetQuotaBalanceResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -345,6 +362,33 @@ class QuotaService:
             '/coordinator.v1.QuotaService/EraseUsageHistory',
             coordinator_dot_api_dot_v1_dot_quota__pb2.EraseUsageHistoryRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_quota__pb2.EraseUsageHistoryResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ResetQuotaBalance(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.v1.QuotaService/ResetQuotaBalance',
+            coordinator_dot_api_dot_v1_dot_quota__pb2.ResetQuotaBalanceRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_quota__pb2.ResetQuotaBalanceResponse.FromString,
             options,
             channel_credentials,
             insecure,

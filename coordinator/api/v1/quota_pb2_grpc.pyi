@@ -86,6 +86,8 @@ class QuotaServiceStub:
     """Returns a page of the sums of model calls. The current month and the twelve before it are kept."""
     EraseUsageHistory: _grpc.UnaryUnaryMultiCallable[_quota_pb2.EraseUsageHistoryRequest, _quota_pb2.EraseUsageHistoryResponse]
     """Removes a user's id from the usage history, and keeps the totals. Call it until it is done."""
+    ResetQuotaBalance: _grpc.UnaryUnaryMultiCallable[_quota_pb2.ResetQuotaBalanceRequest, _quota_pb2.ResetQuotaBalanceResponse]
+    """Corrects what an account has used. Call it until it is done. It is never forwarded, so call the ledger's worker."""
 
 @_typing.type_check_only
 class QuotaServiceAsyncStub(QuotaServiceStub):
@@ -102,6 +104,8 @@ class QuotaServiceAsyncStub(QuotaServiceStub):
     """Returns a page of the sums of model calls. The current month and the twelve before it are kept."""
     EraseUsageHistory: _aio.UnaryUnaryMultiCallable[_quota_pb2.EraseUsageHistoryRequest, _quota_pb2.EraseUsageHistoryResponse]  # type: ignore[assignment]
     """Removes a user's id from the usage history, and keeps the totals. Call it until it is done."""
+    ResetQuotaBalance: _aio.UnaryUnaryMultiCallable[_quota_pb2.ResetQuotaBalanceRequest, _quota_pb2.ResetQuotaBalanceResponse]  # type: ignore[assignment]
+    """Corrects what an account has used. Call it until it is done. It is never forwarded, so call the ledger's worker."""
 
 class QuotaServiceServicer(metaclass=_abc_1.ABCMeta):
     """Served by every worker. Leave `is_routed` unset, and the worker forwards the call to the ledger. If it is set, a
@@ -139,5 +143,13 @@ class QuotaServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_quota_pb2.EraseUsageHistoryResponse, _abc.Awaitable[_quota_pb2.EraseUsageHistoryResponse]]:
         """Removes a user's id from the usage history, and keeps the totals. Call it until it is done."""
+
+    @_abc_1.abstractmethod
+    def ResetQuotaBalance(
+        self,
+        request: _quota_pb2.ResetQuotaBalanceRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_quota_pb2.ResetQuotaBalanceResponse, _abc.Awaitable[_quota_pb2.ResetQuotaBalanceResponse]]:
+        """Corrects what an account has used. Call it until it is done. It is never forwarded, so call the ledger's worker."""
 
 def add_QuotaServiceServicer_to_server(servicer: QuotaServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

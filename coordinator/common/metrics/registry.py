@@ -93,7 +93,7 @@ METRICS: dict[str, Metric] = {
         ("bearer_tokens_expiring", "", "max", "Tokens that may be in use, and expire soon or have expired."),
         ("users_near_limit", "", "sum", "Users who have used 80% or more of a limit on their state."),
         ("budget_percent", "%", "max", "The most used daily or monthly budget of the cluster or an instance."),
-        ("budgets_spent", "", "max", "Such budgets that refused work in the last five minutes, and still would."),
+        ("budgets_spent", "", "max", "Such budgets that are used up, or refused work lately and still would."),
         ("usd_today", "", "max", "Dollars spent in this UTC day. A million tokens without a price count as $2."),
         ("uncached_tokens_today", "", "max", "Model tokens of the whole cluster in this UTC day, less cached input."),
     ),

@@ -88,6 +88,30 @@ class AsyncQuotasClient(Namespace):
         with suppress(CoordinatorError):  # This makes the ledger load the rules now instead of at its next poll.
             await self.router.call("GetQuotaUsage", GetQuotaUsageRequest(), REFRESH_TIMEOUT_S)
 
+    async def reset_balance(
+        self, scope: str, name: str = "", *, amounts: Mapping[str, float] | None = None
+    ) -> records.ResetQuotaBalanceResponse:
+        """Correct wrong charges: set what a user, an instance or the cluster has used. Only for operators.
+
+        The cluster's balance changes by as much as a user's. The usage history stays as it is. Safe to repeat.
+
+        Args:
+            scope: "user", "instance" or "cluster".
+            name: The user or instance.
+            amounts: What was really used, by budget, such as "usd_per_month". All other counters become zero.
+
+        Raises:
+            InvalidRequest: A name or an amount is invalid.
+        """
+        request = quota_pb2.ResetQuotaBalanceRequest(scope=scope, name=name, amounts=amounts)
+        total = quota_pb2.ResetQuotaBalanceResponse()
+        while not total.is_done:
+            response = await self.router.call_directly("ResetQuotaBalance", request)
+            total.corrections.extend(response.corrections)
+            total.released_reservations += response.released_reservations
+            total.is_done = response.is_done
+        return from_proto(records.ResetQuotaBalanceResponse, total)
+
     async def policy(self) -> records.GetQuotaPolicyResponse:
         """Return the rules that operators have set."""
         request = quota_pb2.GetQuotaPolicyRequest(consistency=LINEARIZABLE)
@@ -265,6 +289,7 @@ class QuotasClient(BlockingNamespace[AsyncQuotasClient]):
     _ASYNC = AsyncQuotasClient
 
     set = blocking(AsyncQuotasClient.set)
+    reset_balance = blocking(AsyncQuotasClient.reset_balance)
     policy = blocking(AsyncQuotasClient.policy)
     usage = blocking(AsyncQuotasClient.usage)
     top = blocking(AsyncQuotasClient.top)

@@ -39,7 +39,8 @@ def set_quota(draft: Draft, command: SetQuota) -> None:
     if rule == empty:
         RULES.delete(draft, subject)
     elif subject.name and subject not in rules and len(rules) >= RULES_MAX:
-        raise Refused(RefusalReason.PRECONDITION, f"the limit of {RULES_MAX} quota rules is reached; reset unused ones")
+        advice = "remove unused ones with `clusterctl quota set --defaults`"
+        raise Refused(RefusalReason.PRECONDITION, f"the limit of {RULES_MAX} quota rules is reached; {advice}")
     else:
         RULES.put(draft, rule)
     _check_effective_limits(draft, subject)

@@ -10,4 +10,5 @@ ROLES = {
     "/coordinator.v1.QuotaService/GetQuotaUsage": READERS,
     "/coordinator.v1.QuotaService/GetUsageHistory": READERS,
     "/coordinator.v1.QuotaService/EraseUsageHistory": SUBMITTERS | {Role.WORKER},
+    "/coordinator.v1.QuotaService/ResetQuotaBalance": OPERATORS,
 }

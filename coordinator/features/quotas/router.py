@@ -60,6 +60,10 @@ class LedgerRouter:
     async def call(self, method: str, request: Any, timeout_s: float = 0) -> Any:
         """Call a QuotaService method on the ledger's worker."""
         request.is_routed = True
+        return await self.call_directly(method, request, timeout_s)
+
+    async def call_directly(self, method: str, request: Any, timeout_s: float = 0) -> Any:
+        """Call a method that no worker forwards, and whose request therefore has no `is_routed`."""
         return await self._calls.call_primary(
             key_hash(LEDGER_KEY),
             lambda link, attempt_s: getattr(link.quotas, method)(request, timeout=attempt_s),

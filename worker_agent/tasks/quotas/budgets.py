@@ -33,7 +33,8 @@ class _Refusal(NamedTuple):
 class SharedBudgets:
     """Computes the metrics of the cluster's and the instances' budgets, from their accounts and recent refusals.
 
-    Refusals are kept only in memory. After a failover, a budget counts as spent again from its next refusal.
+    Refusals are kept only in memory. After a failover, a budget that has a remainder counts as spent again from its
+    next refusal.
     """
 
     def __init__(self) -> None:
@@ -75,7 +76,7 @@ class SharedBudgets:
         if percent > sample.values["budget_percent"]:
             sample.values["budget_percent"] = percent
             sample.notes["budget_percent"] = _describe(account, name, "is at")
-        if self._is_blocking(account, name):
+        if percent >= 100 or self._is_blocking(account, name):
             sample.add("budgets_spent", 1)
             sample.notes.setdefault("budgets_spent", _describe(account, name, "is spent, at"))
 

@@ -20,6 +20,7 @@ from coordinator.api.v1.quota_pb2 import (
     GetQuotaUsageRequest,
     GetUsageHistoryRequest,
     QuotaOperation,
+    ResetQuotaBalanceRequest,
 )
 from coordinator.common.model import Clock, key_hash
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, OutcomeUnknown, Overloaded
@@ -31,7 +32,7 @@ from worker_agent.cluster.state.embedded import EmbeddedStore, locate_primary
 from worker_agent.cluster.state.interface import ShardHost
 from worker_agent.tasks.quotas import history
 from worker_agent.tasks.quotas.budgets import SharedBudgets
-from worker_agent.tasks.quotas.ledger import ACCOUNTS, STATE, Ledger, account_key, read_account
+from worker_agent.tasks.quotas.ledger import ACCOUNTS, STATE, Ledger, LedgerRequest, account_key, read_account
 
 CALLS_MAX = 2_000
 PAGE_ROWS = 200
@@ -46,7 +47,7 @@ PREFIXES_PER_PAUSE = 20
 A scan that finds nothing never yields by itself, and a query for a year has hundreds of prefixes.
 """
 
-Request = QuotaOperation | GetQuotaUsageRequest | EraseUsageHistoryRequest
+Request = LedgerRequest | EraseUsageHistoryRequest
 Page = list[tuple[str, bytes]]
 
 
@@ -191,6 +192,8 @@ class LedgerHost:
                 return ledger.apply(request)
             if isinstance(request, GetQuotaUsageRequest):
                 return ledger.describe(request)
+            if isinstance(request, ResetQuotaBalanceRequest):
+                return ledger.reset(request)
             return erasures[request.user]
 
         outcomes = [list(map(respond, call.requests)) for call in calls]

@@ -7,9 +7,9 @@ Invariants:
 - A reservation expires early when a later attempt of its task reserves, so a dead attempt never blocks its successor.
 - Between ticks, memory holds only the open reservations and the day's top users. Accounts live in storage.
 
-One tick is `begin`, `supply` with the rows that it names, any calls of `apply` and `describe`, and `take_rows`. The
-caller commits those rows and the changes in `history` together before it answers. If that fails, it discards the ledger
-and recovers a new one from storage.
+One tick is `begin`, `supply` with the rows that it names, any calls of `apply`, `reset` and `describe`, and
+`take_rows`. The caller commits those rows and the changes in `history` together before it answers. If that fails, it
+discards the ledger and recovers a new one from storage.
 
     account/SCOPE/NAME     an Account
     state/open/ID          a Reservation
@@ -21,9 +21,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
+from itertools import islice
 
 from coordinator.api.v1 import quota_pb2
-from coordinator.api.v1.quota_pb2 import GetQuotaUsageRequest, QuotaDecision, QuotaOperation, ReserveQuota
+from coordinator.api.v1.quota_pb2 import (
+    GetQuotaUsageRequest,
+    QuotaDecision,
+    QuotaOperation,
+    ReserveQuota,
+    ResetQuotaBalanceRequest,
+)
 from coordinator.common.model import check_key
 from coordinator.common.model.errors import (
     CoordinatorError,
@@ -36,9 +43,17 @@ from coordinator.common.model.errors import (
 from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.features.quotas import model
 from coordinator.features.quotas.model import format_amount
-from coordinator.features.quotas.policy import PRIORITY_MULTIPLIERS, Amounts, QuotaRules, Subject, has_built_in_budget
+from coordinator.features.quotas.policy import (
+    CLUSTER,
+    PRIORITY_MULTIPLIERS,
+    Amounts,
+    QuotaRules,
+    Subject,
+    has_built_in_budget,
+)
 from coordinator.features.quotas.usage import ERASED_USER, NAME_CHARS_MAX, check_model
-from worker_agent.tasks.quotas.account import Account, Shortage, rounded
+from worker_agent.tasks.quotas import corrections
+from worker_agent.tasks.quotas.account import HELD_RETRY_MS, Account, Shortage, rounded
 from worker_agent.tasks.quotas.budgets import SharedBudgets
 from worker_agent.tasks.quotas.charges import MARGINS, OTHER_USD, built_in_hold, charges_of, correction, margins
 from worker_agent.tasks.quotas.history import DAY_MS, NOTHING, Changes, Counts, Labels, day_of, read_counts
@@ -52,6 +67,8 @@ EXPIRY_SCAN_MS = 250
 SLICE_SHARE = 0.25
 """The fraction of a limit's remainder that one client may lease in advance, so that other clients get some too."""
 LATE_SETTLEMENT_MS = 3_600_000
+
+LedgerRequest = QuotaOperation | GetQuotaUsageRequest | ResetQuotaBalanceRequest
 
 _DONE = QuotaDecision(allowed=True)
 
@@ -86,6 +103,8 @@ class Ledger:
         self._accounts: dict[Subject, Account] = {}
         self._changed: set[Subject] = set()
         self._swept_keys: list[str] = []
+        self._ids_to_release: dict[Subject, list[str]] = {}
+        self._unranked_rows: dict[str, bytes | None] = {}
 
     def recover(self, key: str, row: bytes) -> None:
         """Load one stored row from under `STATE`."""
@@ -97,9 +116,7 @@ class Ledger:
 
     # A tick
 
-    def begin(
-        self, policy: QuotaRules, now_ms: int, requests: Iterable[QuotaOperation | GetQuotaUsageRequest]
-    ) -> list[str]:
+    def begin(self, policy: QuotaRules, now_ms: int, requests: Iterable[LedgerRequest]) -> list[str]:
         """Start a tick (a batch of requests with one commit), and return the keys of the account rows that it needs."""
         self._policy = policy
         self._now_ms = now_ms
@@ -112,6 +129,11 @@ class Ledger:
         for request in requests:
             if isinstance(request, GetQuotaUsageRequest):
                 needed.update(self._queried_subjects(request))
+            elif isinstance(request, ResetQuotaBalanceRequest):
+                subject = Subject(request.scope, request.name)
+                needed.update(corrections.subjects_of_reset(subject))
+                self._ids_to_release[subject] = self._find_pending_charges(subject)
+                touched_ids += self._ids_to_release[subject]
             elif request.HasField("reserve"):
                 reserve = request.reserve
                 needed.update(self._subjects(reserve))
@@ -131,6 +153,15 @@ class Ledger:
         if len(overdue_ids) <= model.OPERATIONS_MAX:  # Otherwise the next tick scans again.
             self._scanned_at_ms = self._now_ms
         return overdue_ids[: model.OPERATIONS_MAX]
+
+    def _find_pending_charges(self, subject: Subject) -> list[str]:
+        """Return the ids of as many of a subject's reservations with a pending charge as fit one commit."""
+        ids = (
+            reservation_id
+            for reservation_id, each in self._open.by_id.items()
+            if subject in each.subjects and corrections.has_pending_charge(each)
+        )
+        return list(islice(ids, model.OPERATIONS_MAX))
 
     def supply(self, rows: Sequence[bytes | None]) -> None:
         """Load the rows that `begin` named, and expire overdue reservations."""
@@ -163,6 +194,7 @@ class Ledger:
     def take_rows(self) -> dict[str, bytes | None]:
         """End the tick, and return the rows to write. None deletes a row."""
         rows = self._open.take_rows()
+        rows |= self._unranked_rows
         for key in self._swept_keys:
             rows[key] = None
         for subject in self._changed:
@@ -171,6 +203,8 @@ class Ledger:
             if subject.scope == "user":
                 rows |= self._rank(account)
         self._swept_keys.clear()
+        self._ids_to_release.clear()
+        self._unranked_rows.clear()
         self._accounts.clear()
         self._changed.clear()
         return rows
@@ -200,6 +234,42 @@ class Ledger:
         except CoordinatorError as error:
             return QuotaDecision(error=encode_error(error))
         return _DONE
+
+    # An operator's correction
+
+    def reset(self, request: ResetQuotaBalanceRequest) -> quota_pb2.ResetQuotaBalanceResponse:
+        """Replace an account's balance. First pass the request to `corrections.check_reset` and to `begin`."""
+        subject = Subject(request.scope, request.name)
+        ids = self._ids_to_release[subject]
+        for reservation_id in ids:
+            self._release_pending_charge(reservation_id)
+
+        changes = corrections.set_balance(self._accounts[subject], request.amounts)
+        if subject.scope == "user":
+            cluster = self._accounts[CLUSTER]
+            changes += corrections.set_balance(cluster, corrections.balance_after(cluster, of_user=changes))
+            for ranking in self._rankings.values():
+                self._unranked_rows |= ranking.remove(subject.name)
+        elif subject.scope == "instance":
+            unreserved = self._accounts[Subject("unreserved", subject.name)]
+            if unreserved.charged:  # It counts only where instances have a reserve.
+                changes += corrections.set_balance(unreserved, request.amounts)
+        self._changed.update(corrections.subjects_of_reset(subject))
+        return quota_pb2.ResetQuotaBalanceResponse(
+            corrections=changes, released_reservations=len(ids), is_done=len(ids) < model.OPERATIONS_MAX
+        )
+
+    def _release_pending_charge(self, reservation_id: str) -> None:
+        """Drop a reservation's estimate, which would otherwise bring a wrong charge back when it expires."""
+        reservation = self._open.by_id.get(reservation_id)
+        if reservation is None or reservation.has_expired:  # It was closed earlier in this tick.
+            return
+        released = corrections.without_pending_charge(reservation)
+        for subject in reservation.subjects:
+            self._accounts[subject].release(reservation.hold)
+            self._accounts[subject].hold(released.hold)
+        self._changed.update(reservation.subjects)
+        self._open.put(reservation_id, released)
 
     # Queries
 
@@ -315,6 +385,11 @@ class Ledger:
                 f"{limit}, so {amount} can never be allowed; ask for less or see `clusterctl quota set`"
             )
         delay_ms = math.ceil(shortage.delay_ms)
+        reason = f"{limit}, with {format_amount(shortage.usage)} used and {amount} requested"
+        is_spent_budget = shortage.limit_name in model.BUDGETS and delay_ms > HELD_RETRY_MS
+        # The refusal of a submission goes to its caller, who may be an end user.
+        if is_spent_budget and not shortage.limit_name.startswith("submissions_"):
+            reason += "; `clusterctl quota set` raises the limit, and `clusterctl quota reset` corrects wrong charges"
         return QuotaDecision(
             throttle_delay_ms=delay_ms,
             retry_after=(self._now_ms + delay_ms) / 1000,
@@ -322,7 +397,7 @@ class Ledger:
             limit=shortage.limit,
             limit_name=shortage.limit_name,
             scope=shortage.subject.scope,
-            reason=f"{limit}, with {format_amount(shortage.usage)} used and {amount} requested",
+            reason=reason,
         )
 
     # Renewing and closing a reservation

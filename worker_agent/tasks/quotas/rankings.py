@@ -1,6 +1,7 @@
 """The users who have used the most of a resource today. Pure.
 
-A user's score only grows, so keeping the largest scores is exact, and needs no scan of the accounts.
+A user's score only grows, so keeping the largest scores is exact, and needs no scan of the accounts. An operator's
+reset is the exception: the place that it frees stays empty until another user qualifies.
 """
 
 from __future__ import annotations
@@ -35,6 +36,10 @@ class Ranking:
         """Return the top users of a day, the heaviest first."""
         users = [user for user, score in self._scores.items() if score.day >= day]
         return sorted(users, key=lambda user: (-self._scores[user].amount, user))
+
+    def remove(self, user: str) -> dict[str, bytes | None]:
+        """Forget a user's score, and return the rows to write."""
+        return {self.prefix + user: None} if self._scores.pop(user, None) else {}
 
     def update(self, user: str, score: Score) -> dict[str, bytes | None]:
         """Take a user's new score, and return the rows to write. None deletes a row."""

@@ -16,6 +16,8 @@ from coordinator.api.v1.quota_pb2 import (
     GetUsageHistoryResponse,
     QuotaDecision,
     QuotaOperation,
+    ResetQuotaBalanceRequest,
+    ResetQuotaBalanceResponse,
 )
 from coordinator.api.v1.quota_pb2_grpc import QuotaServiceServicer
 from coordinator.common.model import Clock
@@ -23,7 +25,7 @@ from coordinator.common.model.errors import CoordinatorError, Forbidden, Invalid
 from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.common.runtime.grpc.handlers import Context
 from coordinator.common.tls import audit
-from coordinator.common.tls.interceptor import instance_of
+from coordinator.common.tls.interceptor import instance_of, peer_of
 from coordinator.features.auth.keys.grants import Grants
 from coordinator.features.monitoring.samples import Sample
 from coordinator.features.quotas.client import AsyncQuotasClient
@@ -31,6 +33,7 @@ from coordinator.features.quotas.model import OPERATIONS_MAX, RANKED, check_choi
 from worker_agent.cluster.state.interface import ShardHost
 from worker_agent.cluster.state.writes import check_user
 from worker_agent.tasks.quotas import history
+from worker_agent.tasks.quotas.corrections import check_reset
 from worker_agent.tasks.quotas.host import LedgerHost
 
 REFRESH_TIMEOUT_S = 1.0
@@ -124,4 +127,15 @@ class QuotaService(QuotaServiceServicer):
             (response,) = await self._host.request([request])
         else:
             response = await self._client.router.call("EraseUsageHistory", request)
+        return response
+
+    async def ResetQuotaBalance(self, request: ResetQuotaBalanceRequest, context: Context) -> ResetQuotaBalanceResponse:
+        # A forwarded call would arrive under this worker's identity instead of the operator's.
+        check_reset(request)
+        response: ResetQuotaBalanceResponse
+        (response,) = await self._host.request([request])
+        peer = peer_of(context)
+        for each in response.corrections:  # The record of the call itself has no amounts.
+            details = f"{each.counter}={each.after:.15g} was={each.before:.15g} scope={each.scope} name={each.name}"
+            audit.record(peer.name if peer else "anonymous", "QuotaCorrection", "ok", details, context.peer())
         return response

@@ -104,7 +104,8 @@ _BUDGET_SPENT = _rule(
     "budgets_spent > 0",
     "cluster",
     0.5,
-    "A shared budget blocks tasks. Raise it, or wait for the next UTC day or month; see `clusterctl quota usage`.",
+    "A shared budget blocks tasks. Raise it, or wait for the next UTC day or month. If `clusterctl quota usage --by "
+    "user` shows wrong charges, correct them with `clusterctl quota reset`.",
     pages=True,
 )
 _STARVED = _rule(
@@ -240,7 +241,7 @@ _BUILT_IN = (
     *_SYMPTOMS,
     _rule(
         "budget_nearly_spent",
-        "budget_percent >= 80%",
+        "budget_percent >= 80% and budget_percent < 100%",
         "cluster",
         0,
         "A shared budget is nearly spent. See `clusterctl quota usage --by user`.",

@@ -1,19 +1,35 @@
-"""clusterctl quota: show and change limits, and find the heaviest users."""
+"""clusterctl quota: show and change limits, correct balances, and find the heaviest users."""
 
 from __future__ import annotations
 
 import click
 
-from coordinator.api.records import GetQuotaUsageResponse, QuotaAccount, QuotaAllocation, QuotaRule
+from coordinator.api.records import (
+    GetQuotaUsageResponse,
+    QuotaAccount,
+    QuotaAllocation,
+    QuotaRule,
+    ResetQuotaBalanceResponse,
+)
 from coordinator.common.console.output import join_lines, join_sections
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.console.table import Column, table
 from coordinator.features.quotas.cli.usage import usage
 from coordinator.features.quotas.client import QuotasClient
-from coordinator.features.quotas.model import LIMITS, MEASURED, RANKED, SHOWN, TOP_USERS_MAX, format_amount, has_counter
+from coordinator.features.quotas.model import (
+    BALANCE_SCOPES,
+    LIMITS,
+    MEASURED,
+    RANKED,
+    SHOWN,
+    TOP_USERS_MAX,
+    format_amount,
+    has_counter,
+)
 from coordinator.features.quotas.policy import BASE_ALLOCATION, PROFILES, SCOPES, TIERS
 
 USAGE_COLUMNS = (Column("SCOPE"), Column("LIMIT"), Column("USED", right=True), Column("ALLOWED", right=True))
+CORRECTION_COLUMNS = (Column("SCOPE"), Column("COUNTER"), Column("BEFORE", right=True), Column("AFTER", right=True))
 RULE_COLUMNS = (Column("SCOPE"), Column("NAME"), Column("SETTINGS", wrap=True))
 _MODEL_COUNTERS = {
     "Tokens today": "tokens_per_day",
@@ -71,8 +87,11 @@ def rules(session: Session) -> None:
 @click.argument("arguments", nargs=-1, metavar="[NAME] [LIMIT=VALUE]...")
 @click.option("--tier", type=click.Choice(list(TIERS)), help="Multiply user limits by 0.5, 1, 2 or 4.")
 @click.option("--profile", type=click.Choice(list(PROFILES)), help="The limits that rules start from.")
+@click.option("--defaults", is_flag=True, help="First discard what was set for SCOPE, or for NAME in it.")
 @pass_session
-def set_quota(session: Session, scope: str, arguments: tuple[str, ...], tier: str | None, profile: str | None) -> None:
+def set_quota(
+    session: Session, scope: str, arguments: tuple[str, ...], *, tier: str | None, profile: str | None, defaults: bool
+) -> None:
     """Change limits, a user's tier or the cluster's profile.
 
     A daily or monthly budget for users replaces the built-in one of $10 a day.
@@ -98,37 +117,40 @@ def set_quota(session: Session, scope: str, arguments: tuple[str, ...], tier: st
       clusterctl quota set user usd_per_day=2 concurrency=4
       clusterctl quota set cluster usd_per_month=5000
       clusterctl quota set user ann --tier premium
+      clusterctl quota set user ann --defaults
       clusterctl quota set cluster --profile reference
     """
-    name = ""
-    if arguments and "=" not in arguments[0].rstrip("="):  # A base64 name may end with "=".
-        name, arguments = arguments[0], arguments[1:]
-        if not name or name.rstrip("=") in LIMITS:
-            raise click.UsageError(f"{name!r} is not a name or a limit; use NAME or LIMIT=VALUE")
-    limits = dict(map(_parse_limit, arguments))
-    if not (limits or tier or profile):
-        raise click.UsageError("nothing to change; give LIMIT=VALUE, --tier or --profile")
+    name, assignments = _split_name(arguments)
+    limits = dict(map(_parse_limit, assignments))
+    if not (limits or tier or profile or defaults):
+        raise click.UsageError("nothing to change; give LIMIT=VALUE, --tier, --profile or --defaults")
     quotas = session.client(QuotasClient)
-    quotas.set(scope, name, limits=limits, tier=tier or "", profile=profile or "")
+    quotas.set(scope, name, limits=limits, tier=tier or "", profile=profile or "", reset=defaults)
     session.show({}, lambda: f"Quota of {scope_label(scope, name)} updated.")
 
 
 @quota.command()
-@click.argument("scope", type=click.Choice(SCOPES), metavar="SCOPE")
-@click.argument("name", required=False)
+@click.argument("scope", type=click.Choice(BALANCE_SCOPES), metavar="SCOPE")
+@click.argument("arguments", nargs=-1, metavar="[NAME] [BUDGET=AMOUNT]...")
 @pass_session
-def reset(session: Session, scope: str, name: str | None) -> None:
-    """Discard what `quota set` has changed for SCOPE, or for NAME in it.
+def reset(session: Session, scope: str, arguments: tuple[str, ...]) -> None:
+    """Correct wrong charges: set what a user, an instance or the cluster has used.
+
+    Every counter becomes zero, except the daily and monthly budgets that you give an amount. The cluster's balance
+    changes by as much as a user's, so reset users first. Limits and `quota usage` stay as they are.
+    To allow more, use `quota set` instead. To undo that, use `quota set --defaults`.
 
     \b
     Examples:
       clusterctl quota reset user ann
+      clusterctl quota reset cluster usd_per_month=1200 usd_per_day=40
     """
-    if name == "":  # An unset variable of a script must not reset the limits of everyone.
-        raise click.UsageError("NAME is empty; omit it to reset the whole scope")
-    session.client(QuotasClient).set(scope, name or "", reset=True)
-    label = scope_label(scope, name or "")
-    session.show({}, lambda: f"Quota of {label} reset.")
+    name, assignments = _split_name(arguments)
+    if scope != "cluster" and not name:
+        raise click.UsageError(f"name the {scope} to reset; to discard limits, use `quota set {scope} --defaults`")
+    amounts = dict(map(_parse_amount, assignments))
+    response = session.client(QuotasClient).reset_balance(scope, name, amounts=amounts)
+    session.show(response, lambda: _describe_reset(response, scope_label(scope, name)))
 
 
 @quota.command()
@@ -150,6 +172,25 @@ def top(session: Session, limit: int, by: str) -> None:
         for account in response.accounts
     ]
     session.show(response, lambda: table(columns, rows) if rows else f"No user has used {by} today.")
+
+
+def _split_name(arguments: tuple[str, ...]) -> tuple[str, tuple[str, ...]]:
+    """Return the leading name, or "" if there is none, and the other arguments."""
+    if not arguments or "=" in arguments[0].rstrip("="):  # A base64 name may end with "=".
+        return "", arguments
+    name = arguments[0]
+    # An unset variable of a script must not change the limits of everyone.
+    if not name or name.rstrip("=") in LIMITS:
+        raise click.UsageError(f"{name!r} is not a name or a limit; use NAME or LIMIT=VALUE")
+    return name, arguments[1:]
+
+
+def _parse_amount(argument: str) -> tuple[str, float]:
+    name, _, value = argument.partition("=")
+    try:
+        return name, float(value)
+    except ValueError:
+        raise click.UsageError(f"invalid amount {argument!r}; use BUDGET=NUMBER, such as usd_per_month=12") from None
 
 
 def _parse_limit(argument: str) -> tuple[str, float | None]:
@@ -184,6 +225,17 @@ def _describe(response: GetQuotaUsageResponse, with_allocations: bool) -> str:
         allocations = table(columns, [_allocation_row(each) for each in response.allocations])
         blocks.append(join_lines("Allocation per task (granted/requested):", allocations))
     return join_sections(*blocks)
+
+
+def _describe_reset(response: ResetQuotaBalanceResponse, label: str) -> str:
+    rows = [
+        [scope_label(each.scope, each.name), each.counter, format_amount(each.before), format_amount(each.after)]
+        for each in response.corrections
+    ]
+    return join_lines(
+        table(CORRECTION_COLUMNS, rows) if rows else f"No counter of {label} has changed.",
+        f"Open reservations released: {response.released_reservations}.",
+    )
 
 
 def _usage_rows(account: QuotaAccount) -> list[list[str]]:

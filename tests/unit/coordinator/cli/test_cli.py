@@ -502,7 +502,10 @@ class TestCommands:
             ["events", "--follow", "audit"],
             ["rebalance", "set"],
             ["dev", "--app", "a:b", "check"],
+            ["quota", "set", "user", "", "--defaults"],
+            ["quota", "reset", "user"],
             ["quota", "reset", "user", ""],
+            ["quota", "reset", "cluster", "usd_per_month=unlimited"],
             ["rebalance", "plan", "--replicas", "3"],
         ],
     )

@@ -198,6 +198,36 @@ def test_clusterctl_sets_shows_and_ranks_quotas(
     assert "tier=enterprise" in clusterctl("quota rules")
     assert "OPEN CALLS zoe enterprise 12,345" in clusterctl("quota top")
     assert json.loads(clusterctl("-o json quota top"))["accounts"][0]["name"] == "zoe"
+    clusterctl("quota set user zoe --defaults")
+    assert "zoe" not in clusterctl("quota rules")
+    assert settled_tokens(client, "zoe") == 12_345
+
+
+def charge_a_million(client: ClusterClient, user: str) -> None:
+    client.quotas.settle(client.quotas.reserve(user, 1, cost_usd=1).reservation_id, 1, cost_usd=1_000_000)
+
+
+def test_an_operator_corrects_a_charge_that_has_stopped_everybody(
+    cluster: LocalCluster, client: ClusterClient, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The status names the command and then recovers, and the audit log has the amounts."""
+
+    def clusterctl(command: str) -> str:
+        run(["--config", str(cluster.config_path), *command.split()])
+        return " ".join("".join(capsys.readouterr()).split())
+
+    client.quotas.set("cluster", limits={"usd_per_month": 5_000})
+    try:
+        charge_a_million(client, "mallory")
+        assert "`clusterctl quota reset`" in client.quotas.reserve("honest", 1, cost_usd=1).reason
+        wait_until(lambda: "`clusterctl quota reset`" in clusterctl("status"), "the status names the command")
+        assert "unknown budget 'usd_per_year'" in clusterctl("quota reset user mallory usd_per_year=1")
+        assert "user mallory usd_per_month 1,000,000 2" in clusterctl("quota reset user mallory usd_per_month=2")
+        client.quotas.settle(client.quotas.reserve("honest", 1, cost_usd=1).reservation_id, 0)
+        wait_until(lambda: "shared budget" not in clusterctl("status"), "the status recovers")
+        assert "QuotaCorrection ok usd_per_month=2 was=1000000 scope=user name=mallory" in clusterctl("events audit")
+    finally:
+        client.quotas.set("cluster", reset=True)
 
 
 @pytest.mark.full

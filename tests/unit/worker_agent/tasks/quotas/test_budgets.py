@@ -51,19 +51,32 @@ def test_a_shared_budget_warns_and_then_is_the_first_problem(tmp_path: Path) -> 
     assert is_critical
 
 
+def test_a_budget_above_its_cap_is_spent_although_nobody_was_refused(tmp_path: Path) -> None:
+    driver = Driver(cluster={"tokens_per_month": 100})
+    leader = Leader(tmp_path)
+    assert driver.spend(1_000, is_sent=True)
+    leader.monitor.on_heartbeat("w1", Heartbeat(samples=[measure(driver).to_proto(Subject("node"))]))
+    leader.clock.advance(1)
+    leader.monitor.refresh(leader.state)
+    assert observe(leader.monitor, leader.state, BUILT_IN["budget_nearly_spent"])["cluster"].holds is False
+    ((text, _),) = alert_problems(leader.state, leader.monitor, leader.config.alerts, leader.clock.wall_ms())
+    assert "tokens_per_month is spent, at 1,000 of 100" in text
+    assert "`clusterctl quota reset`" in text
+
+
 @pytest.mark.parametrize("end", ["raised", "removed", "next day", "nobody asks"])
 def test_a_budget_stops_blocking(end: str) -> None:
     driver = Driver(cluster={"tokens_per_day": 100})
     driver.now_ms += DAY_MS // 2 - 1
     driver.now_ms -= REFUSAL_MS * (end == "nobody asks")
-    driver.spend(100)
-    driver.reserve(1)
-    assert levels(driver) == (100, 1)
+    driver.spend(98)
+    driver.reserve(3)
+    assert levels(driver) == (98, 1)
     if end in ("raised", "removed"):
         driver.policy = Driver(cluster={"tokens_per_day": 200} if end == "raised" else {}).policy
     else:
         driver.now_ms += REFUSAL_MS if end == "nobody asks" else 1
-    assert levels(driver) == ({"raised": 50, "nobody asks": 100}.get(end, 0), 0)
+    assert levels(driver) == ({"raised": 49, "nobody asks": 98}.get(end, 0), 0)
 
 
 def test_what_is_not_a_spent_shared_budget() -> None:
@@ -89,12 +102,12 @@ def test_a_budget_that_is_lowered_below_one_call_is_spent(limit: float) -> None:
 
 
 def test_refused_submissions_count_also_after_a_failover() -> None:
-    driver = Driver(cluster={"submissions_per_day": 1})
-    assert driver.reserve(0, spend={"submissions": 1}).allowed
+    driver = Driver(cluster={"submissions_per_day": 4})
+    assert driver.reserve(0, spend={"submissions": 3}).allowed
     driver.restart()
-    assert levels(driver) == (100, 0)
-    assert not driver.reserve(0, spend={"submissions": 1}).allowed
-    assert levels(driver) == (100, 1)
+    assert levels(driver) == (75, 0)
+    assert not driver.reserve(0, spend={"submissions": 2}).allowed
+    assert levels(driver) == (75, 1)
 
 
 def test_an_instance_is_named_until_it_falls_idle() -> None:

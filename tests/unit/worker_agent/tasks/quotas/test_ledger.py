@@ -25,7 +25,7 @@ from coordinator.features.quotas.model import TOP_USERS_MAX
 from coordinator.features.quotas.policy import QuotaRules, Rule, Subject
 from worker_agent.tasks.quotas.account import Account
 from worker_agent.tasks.quotas.history import DAY_MS
-from worker_agent.tasks.quotas.ledger import ACCOUNTS, STATE, Ledger
+from worker_agent.tasks.quotas.ledger import ACCOUNTS, STATE, Ledger, LedgerRequest
 
 
 class Driver:
@@ -44,7 +44,7 @@ class Driver:
             if key.startswith(STATE):
                 self.ledger.recover(key, row)
 
-    def begin(self, *requests: QuotaOperation | GetQuotaUsageRequest) -> None:
+    def begin(self, *requests: LedgerRequest) -> None:
         self.ledger.supply([self.rows.get(key) for key in self.ledger.begin(self.policy, self.now_ms, requests)])
 
     def commit(self) -> None:
