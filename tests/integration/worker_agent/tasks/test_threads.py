@@ -124,7 +124,7 @@ def test_a_user_talks_approves_and_reads_back(chats: Chats) -> None:
     assert user.request("POST", path).status_code == 400  # A request without a body approves nothing.
     assert user.request("POST", path, "w2", json=True).status_code == 204
     assert (until(events, "answer")["sender"], until(events, "end")["state"]) == ("user", "succeeded")
-    assert user.request("POST", path).status_code == 409
+    assert user.request("POST", path, json=True).status_code == 409
 
     page = user.request("GET", "/v1/threads/a?limit=3").json()
     assert [each["type"] for each in page["events"]] == ["tool", "assistant", "end"]

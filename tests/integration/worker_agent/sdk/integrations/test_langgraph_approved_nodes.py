@@ -7,6 +7,9 @@ from contextlib import nullcontext, suppress
 from typing import Any, Literal
 
 import pytest
+from langchain.agents import create_agent
+from langchain.agents.middleware import HumanInTheLoopMiddleware
+from langchain_openai import ChatOpenAI
 from langgraph.func import task
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import RetryPolicy, interrupt
@@ -16,7 +19,7 @@ from tests.integration.worker_agent.sdk.integrations.test_langgraph_declared_que
 from worker_agent import App, OutcomeUnknown, Step, TaskFailed, Throttled, current_context
 from worker_agent.common.conversation.history import OUTCOME_UNKNOWN
 from worker_agent.integrations.langgraph import durable
-from worker_agent.testing import AppTester
+from worker_agent.testing import AppTester, ModelReply, StandInModel, ToolCall
 
 pytestmark = pytest.mark.usefixtures("small_trust_store")
 
@@ -190,6 +193,42 @@ async def test_the_failure_of_another_node_does_not_cut_off_an_approved_one() ->
     assert bank.payments == 1
 
 
+async def test_the_failure_of_another_tool_does_not_cut_off_an_approved_one() -> None:
+    bank = Bank()
+    has_started = asyncio.Event()
+    has_failed = asyncio.Event()
+
+    async def pay() -> str:
+        """Pay."""
+        has_started.set()
+        await has_failed.wait()
+        await current_context().step("pay", bank.pay)
+        return "paid"
+
+    async def mail() -> str:
+        """Mail."""
+        await has_started.wait()
+        has_failed.set()
+        bank.mail()
+        return "mailed"
+
+    middleware: Any = HumanInTheLoopMiddleware({"pay": True})
+    app = App()
+
+    @app.task
+    async def turn() -> Any:
+        agent = durable(create_agent(ChatOpenAI(model="gpt-4.1"), [pay, mail], middleware=[middleware]))
+        state = await agent.ainvoke({"messages": [{"role": "user", "content": "Go."}]})
+        return sorted(each.text for each in state["messages"] if each.type == "tool")
+
+    both = ModelReply(tool_calls=[ToolCall("pay"), ToolCall("mail")])
+    async with AppTester(app, model=StandInModel([both, "Done."])) as tester:
+        await tester.start(turn, user="ann", task_id="t")
+        await answer_all(tester, "t", lambda _: True)
+        assert await tester.run(turn, user="ann", task_id="t") == ["mailed", "paid"]
+    assert bank.payments == 1
+
+
 @pytest.mark.parametrize("fails_in_step", [False, True])
 async def test_a_retry_policy_does_not_repeat_a_step_that_runs_at_most_once(fails_in_step: bool) -> None:
     bank = Bank()
@@ -201,6 +240,22 @@ async def test_a_retry_policy_does_not_repeat_a_step_that_runs_at_most_once(fail
 
     with pytest.raises(ConnectionError) if fails_in_step else nullcontext():
         await finish(one_node(node, retry_policy=RETRIES))
+    assert bank.payments == 1
+
+
+async def test_another_task_does_not_continue_a_tool_on_the_same_yes() -> None:
+    bank = Bank(Throttled(0.01))
+    graph = durable(build(*calls_tool(lambda: is_approved() and bank.pay_and_mail()), state=MessagesState))
+    app = App()
+
+    @app.task
+    async def turn(is_new: bool) -> Any:
+        state = await graph.ainvoke({"messages": []} if is_new else None, {"configurable": {"thread_id": "t"}})
+        return state["messages"][-1].text
+
+    async with AppTester(app) as tester:
+        await answer_all(tester, await tester.start(turn, {"is_new": True}, user="ann"), lambda _: True)
+        assert await tester.run(turn, {"is_new": False}, user="ann") == OUTCOME_UNKNOWN
     assert bank.payments == 1
 
 

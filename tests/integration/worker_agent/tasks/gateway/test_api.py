@@ -96,7 +96,7 @@ async def test_a_user_signals_only_their_own_task(http: Http) -> None:
         await call(http, signal, headers=ann, json={"by": "ann"})
     await call(http, signal, json=True)
     assert (await call(http, f"GET {task}?wait_s=30"))["result"] == [{"by": "ann"}, True]
-    assert (await call(http, signal, 409))["code"] == "TaskFinished"
+    assert (await call(http, signal, 409, json=True))["code"] == "TaskFinished"
 
 
 async def test_a_waiting_task_can_be_inspected_and_cancelled(http: Http, cluster: LocalCluster) -> None:
