@@ -21,7 +21,6 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.features.quotas.model import LEDGER_KEY
 from coordinator.features.quotas.policy import DEFAULT_USD_PER_DAY
-from coordinator.features.tasks.model import BUSY_MESSAGE
 from coordinator.features.tasks.notices import DEFAULTS
 from coordinator.local.dashboard import running_dashboard
 from coordinator.local.local_cluster import LocalCluster
@@ -131,7 +130,7 @@ async def send_burst(burst: Burst, http: aiohttp.ClientSession, *, headers: dict
     async def post_until_admitted(body: object) -> aiohttp.ClientResponse:
         while True:
             response = await http.post("/v1/chat/completions", json=body, headers=headers)
-            if response.status != 429 or BUSY_MESSAGE not in await response.text():
+            if response.status != 429 or "TooBusy" not in await response.text():
                 return response
             await asyncio.sleep(int(response.headers["Retry-After"]))
 
