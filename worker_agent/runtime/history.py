@@ -183,10 +183,11 @@ async def recorded_limits(replay: Replay, resources: Resources) -> HistoryLimits
     """Return the limits of a history. They are recorded, so that a change of `[llm]` does not change a replay."""
 
     async def fetch() -> str:
-        return json.dumps(await history_limits(resources))
+        limits = await history_limits(resources)
+        return json.dumps(limits._asdict())
 
     recorded = await replay.read("history limits", fetch, "limits")
-    return HistoryLimits(*json.loads(recorded or ""))
+    return HistoryLimits(**json.loads(recorded or ""))
 
 
 async def read_history(

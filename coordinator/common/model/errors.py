@@ -103,8 +103,8 @@ class Refused(DefiniteError):
 
 
 OTHER_VERSION_ADVICE = (
-    "check the address and version. If it runs code from before 0.1.0, use that code to let waiting tasks finish and "
-    "to export the users, and import them into a new cluster"
+    "check that it is the right daemon and release. Only if it runs code from before 0.1.0, let waiting tasks finish "
+    "and export the users with that code"
 )
 """What to do about a daemon that does not speak this code's protocol."""
 

@@ -166,7 +166,7 @@ class Conversations:
         wait_until(is_accepted, f"the gateway accepts a message of {user.id}")
 
     def _next(self, user: User) -> str:
-        """Return the next text. Approve the daily reminder, which earlier releases do not ask about."""
+        """Return the next text. Approve the daily reminder, if the assistant asks about it."""
         try:
             sent = self._site.bot.next(user.address, timeout_s=2 * WAIT_S)
             if sent.buttons and sent.text.endswith(DAILY_REMINDER):

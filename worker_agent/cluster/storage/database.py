@@ -102,9 +102,9 @@ CREATE INDEX requests_by_time ON requests(time_ms, version);
 CREATE TABLE log(
     sequence INTEGER PRIMARY KEY, epoch INTEGER NOT NULL, time_ms INTEGER NOT NULL, payload BLOB NOT NULL,
     crc INTEGER NOT NULL);
+CREATE TABLE unpurged(user BLOB PRIMARY KEY, sequence INTEGER NOT NULL) WITHOUT ROWID;
 """
-UNPURGED_SCHEMA = "CREATE TABLE unpurged(user BLOB PRIMARY KEY, sequence INTEGER NOT NULL) WITHOUT ROWID;"
-"""SQL for the table of erased users whose bytes may remain in the file. An empty name stands for any user."""
+"""`unpurged` lists the erased users whose bytes may remain in the file. An empty name stands for any user."""
 
 _SYNC_FAILED = {sqlite3.SQLITE_IOERR_FSYNC, sqlite3.SQLITE_IOERR_DIR_FSYNC}
 _CORRUPT_INDEX = 779
@@ -320,7 +320,7 @@ def make_database(new_path: Path, meta: Meta) -> sqlite3.Connection:
     )
     try:
         connection.executescript("PRAGMA synchronous=OFF; PRAGMA journal_mode=MEMORY; PRAGMA auto_vacuum=INCREMENTAL")
-        connection.executescript(f"BEGIN; {SCHEMA} {UNPURGED_SCHEMA} {INDEX_SCHEMA} COMMIT")
+        connection.executescript(f"BEGIN; {SCHEMA} {INDEX_SCHEMA} COMMIT")
         renew_log_token(connection)
         write_meta(connection, meta)
     except BaseException:

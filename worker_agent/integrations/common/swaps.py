@@ -57,20 +57,20 @@ class SwapCheck:
         self._is_done = True
         start = _Start(digest(instructions), self._history)
         recorded = await self._replay.recall(self._name)
-        if recorded == list(start):
+        if recorded == start._asdict():
             return
         if recorded:
             if await self._may_be_swapped(start):
                 self._pause_unless_accepted(start)
-            _edits.setdefault(self._ctx, {})[self._name] = _Edit(old=_Start(*recorded), new=start)
+            _edits.setdefault(self._ctx, {})[self._name] = _Edit(old=_Start(**recorded), new=start)
         # An edit is recorded too. Otherwise a later twin with the new instructions would make it look like a swap.
-        self._replay.remember(self._name, start)
+        self._replay.remember(self._name, start._asdict())
 
     async def _may_be_swapped(self, start: _Start) -> bool:
         edits = _edits.get(self._ctx, {})
         for name in [each for each in self._replay.journal.values if each.startswith(self._twins_prefix)]:
             edit = edits.get(name)
-            recorded = edit.old if edit else _Start(*await self._replay.recall(name))
+            recorded = edit.old if edit else _Start(**await self._replay.recall(name))
             if start == recorded:
                 return True
             # Equal runs, as in a loop, may have each other's replies.

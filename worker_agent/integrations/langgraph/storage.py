@@ -108,7 +108,7 @@ class Change(NamedTuple):
 
 
 class _Claim(NamedTuple):
-    """The result of trying to change a thread. Its step records it as a list."""
+    """The result of trying to change a thread. Its step records it as a dict."""
 
     holder: str
     """The id of the task that has locked the thread, or "" if the change has been made."""
@@ -241,22 +241,22 @@ async def change(name: str, thread_id: str, place: Any, make: Callable[[Stored],
     """
     adapter = current_adapter()
 
-    async def write(ended_holder: str) -> list[Any]:
+    async def write(ended_holder: str) -> dict[str, Any]:
         stored = await load(thread_id)
         while True:  # Until no other change comes first.
             holder, is_serial = stored.thread.run.hold if stored.thread.run else RunInfo("", is_serial=False)
             # Serial tasks never run side by side.
             if holder not in ("", ended_holder, adapter.ctx.task_id) and not (is_serial and adapter.is_serial):
-                return list(_Claim(holder))
+                return _Claim(holder)._asdict()
             made = await make(stored)
             if made is None or await stored.write(made.rows, is_reset=made.is_reset):
                 run_id = stored.thread.run.id if stored.thread.run else ""
                 may_have_reset = made is None or made.is_reset  # None: an earlier attempt may have made the change.
-                return list(_Claim("", stored.reset_position if may_have_reset else 0, run_id))
+                return _Claim("", stored.reset_position if may_have_reset else 0, run_id)._asdict()
 
     ended_holder = ""
     for waits in itertools.count():
-        claim = _Claim(*await adapter.step(name, [thread_id, place], partial(write, ended_holder), role="tool"))
+        claim = _Claim(**await adapter.step(name, [thread_id, place], partial(write, ended_holder), role="tool"))
         if not claim.holder:
             break
         # The app did not ask for this wait, so a timeout around the graph must not turn contention into an error.

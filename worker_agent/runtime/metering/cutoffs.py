@@ -30,7 +30,7 @@ def note_response(replay: Replay, response: ModelResponse) -> None:
     if reason:
         text = str((response.message or {}).get("content") or "")
         tail = text.strip()[-TAIL_CHARS:]
-        replay.remember(_PREFIX + digest(tail), [reason, tail])
+        replay.remember(_PREFIX + digest(tail), {"reason": reason, "tail": tail})
 
 
 async def finish_reason(replay: Replay, result: str) -> str:
@@ -43,11 +43,12 @@ async def finish_reason(replay: Replay, result: str) -> str:
         return ""
     reply = _reply_text(replay, result)
     for name in reversed(names):
-        reason, tail = await replay.recall(name)
+        cutoff = await replay.recall(name)
+        tail = cutoff["tail"]
         # A model can be cut off before its first word. That explains only an empty reply.
         is_the_end = reply.endswith(tail) if tail else not reply
         if is_the_end:
-            return str(reason)
+            return str(cutoff["reason"])
     return ""
 
 
