@@ -7,6 +7,8 @@ same charges again, so its reset changes nothing else: the cluster would be cred
 
 from __future__ import annotations
 
+import math
+
 from coordinator.api.v1.quota_pb2 import QuotaCorrection, ResetQuotaBalanceRequest
 from coordinator.common.model import check_key
 from coordinator.common.model.errors import InvalidRequest
@@ -61,7 +63,11 @@ def balance_after(cluster: Account, of_user: list[QuotaCorrection]) -> Amounts:
     """
     balance = dict(cluster.charged)
     for each in of_user:
-        balance[each.counter] = balance.get(each.counter, 0) - each.before + each.after
+        total = balance.get(each.counter, 0)
+        # An operator has then stated the cluster's total already. Subtracting would erase the others' real spending.
+        is_left_out_of_total = each.before > total and not math.isclose(each.before, total)
+        if not is_left_out_of_total:
+            balance[each.counter] = total - each.before + each.after
     return {name: amount for name, amount in balance.items() if not name.endswith("_burst")}
 
 

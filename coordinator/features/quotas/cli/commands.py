@@ -149,6 +149,8 @@ def reset(session: Session, scope: str, arguments: tuple[str, ...]) -> None:
     if scope != "cluster" and not name:
         raise click.UsageError(f"name the {scope} to reset; to discard limits, use `quota set {scope} --defaults`")
     amounts = dict(map(_parse_amount, assignments))
+    if scope == "cluster" and not amounts:
+        raise click.UsageError("state what the cluster has really used, such as usd_per_month=1200 or usd_per_month=0")
     response = session.client(QuotasClient).reset_balance(scope, name, amounts=amounts)
     session.show(response, lambda: _describe_reset(response, scope_label(scope, name)))
 

@@ -504,6 +504,7 @@ class TestCommands:
             ["dev", "--app", "a:b", "check"],
             ["quota", "set", "user", "", "--defaults"],
             ["quota", "reset", "user"],
+            ["quota", "reset", "cluster"],
             ["quota", "reset", "user", ""],
             ["quota", "reset", "cluster", "usd_per_month=unlimited"],
             ["rebalance", "plan", "--replicas", "3"],

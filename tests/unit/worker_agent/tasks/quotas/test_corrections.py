@@ -72,6 +72,14 @@ def test_a_reset_of_the_user_lets_everybody_work_again(state: str) -> None:
     assert driver.call(Usage(10, cost_usd=1), "ann").allowed
 
 
+def test_a_user_who_is_reset_after_the_cluster_leaves_its_stated_total() -> None:
+    driver = Driver(cluster=CAPS)
+    charge_a_million(driver)
+    reset(driver, "cluster", usd_per_month=1_200)
+    reset(driver, "user", "ann")
+    assert monthly_usd(driver) == {"user": 0, "cluster": 1_200}
+
+
 def test_a_repeated_reset_credits_the_cluster_once() -> None:
     driver = Driver()
     driver.call(Usage(10, cost_usd=3), "bob")
