@@ -176,10 +176,12 @@ async def test_words_for_the_model_reach_it(kind: str) -> None:
     assert "No such order." in told
 
 
-@pytest.mark.parametrize("kind", ["pydantic_ai", "batched", "bool in the tool"])
+@pytest.mark.parametrize("kind", ["pydantic_ai", "batched", "bool in the tool", "retry middleware"])
 async def test_words_for_the_user_end_the_turn(kind: str) -> None:
+    shop = Shop(kind, UserFacingError("The order is too old."))
     with pytest.raises((UserFacingError, TaskFailed), match="too old"):
-        await Shop(kind, UserFacingError("The order is too old.")).ask()
+        await shop.ask()
+    assert shop.payments == 1
 
 
 @pytest.mark.parametrize("kind", [*FRAMEWORKS, "raising", "nested"])
