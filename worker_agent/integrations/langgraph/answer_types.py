@@ -49,7 +49,7 @@ def parse_answer(message: str, schema: object) -> str | float | None:
     text = message.strip()
     for option in options_of(schema):
         value = _parse_as(text, option)
-        if value is not None and not find_violation(json.dumps(schema), value):
+        if value is not None and not find_violation(json.dumps(schema), value, may_backtrack=True):
             return value
     return None
 

@@ -16,6 +16,7 @@ from coordinator.api.v1.thread_pb2 import ExpectedAnswer, ThreadEvent
 from coordinator.apps.threads.controls import find_control
 from worker_agent.channels.model import text_of
 from worker_agent.common.answers import NEEDS_FORM, find_misfit
+from worker_agent.common.json_schema import options_of
 from worker_agent.tasks.gateway.chat.questions import ask
 from worker_agent.tasks.gateway.front_ends.runs import choose_answers
 from worker_agent.tasks.gateway.mcp import messages
@@ -79,3 +80,17 @@ def test_a_front_end_gets_the_schema_and_sends_its_object_unchanged() -> None:
     approval = ThreadEvent(type="approval", id="a", expects=expecting(Review))
     assert event_json("t", approval)["expects"]["schema"] == Review.model_json_schema()
     assert choose_answers([approval], {"a": {"approved": True}}) == {"a": {"approved": True}}
+
+
+def test_a_pattern_that_could_be_slow_turns_off_no_other_check() -> None:
+    """The owner leaves that pattern to the code that has asked."""
+    schema = {"type": "object", "properties": {"code": {"type": "string", "pattern": "^(?!XX).+"}}}
+    expected = ExpectedAnswer(schema=json.dumps(schema))
+    assert find_misfit(expected, {"code": 7})
+    assert not find_misfit(expected, {"code": "XX1"})
+    assert find_misfit(expected, {"code": "XX1"}, may_backtrack=True)
+
+
+@pytest.mark.parametrize("schema", [{"enum": ["tea", "jam"]}, {"oneOf": [{"const": "tea"}, {"const": "jam"}]}])
+def test_a_choice_has_the_type_of_its_values(schema: dict[str, Any]) -> None:
+    assert {option["type"] for option in options_of(schema)} == {"string"}
