@@ -2,6 +2,7 @@
 
 import agents
 import pydantic_ai
+from langchain_core.messages import HumanMessage
 from langchain_openai import ChatOpenAI
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode, tools_condition
@@ -34,7 +35,7 @@ pydantic_agent = pydantic_ai.Agent(f"openai:{MODEL}", name="shop", tools=[price]
 
 @app.task(serial="thread")
 async def with_langgraph(message: str) -> str:
-    result = await graph.ainvoke({"messages": [("user", message)]})
+    result = await graph.ainvoke(MessagesState(messages=[HumanMessage(message)]))
     return str(result["messages"][-1].content)
 
 
