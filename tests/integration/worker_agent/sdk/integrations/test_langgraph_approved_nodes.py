@@ -245,7 +245,7 @@ async def test_a_retry_policy_does_not_repeat_a_step_that_runs_at_most_once(fail
 
 async def test_another_task_does_not_continue_a_tool_on_the_same_yes() -> None:
     bank = Bank(Throttled(0.01))
-    graph = durable(build(*calls_tool(lambda: is_approved() and bank.pay_and_mail()), state=MessagesState))
+    graph = durable(build(*calls_tool(lambda: bank.pay_and_mail() if is_approved() else None), state=MessagesState))
     app = App()
 
     @app.task
