@@ -4,7 +4,7 @@ isort:skip_file
 The snapshot format of the replicated state.
 
 Repeated fields are sorted, so equal states encode to equal bytes. Fields are only ever added. `format_version`
-changes when their meaning does, and coordinator/core/machine/snapshot.py reads every older version.
+changes when their meaning does.
 """
 
 from collections import abc as _abc
