@@ -372,9 +372,8 @@ class UpgradeRequired(CoordinatorError):
         """Return the error for a data directory or a backup from before the first release."""
         return cls(
             f"{path} was written before release 0.1.0, in a format that this release cannot read. Nothing was changed. "
-            "With the code that wrote it, run its cluster, let the waiting tasks finish, and save each user with "
-            "`clusterctl users export`. Then start this release on new directories, and run `clusterctl users import`. "
-            "See tools/docs/operate/old-data.md"
+            "With the code that wrote it, run its cluster, let the waiting tasks finish, and export the users. Then "
+            "start this release on new directories, and import them. Use the scripts in tools/docs/operate/old-data.md"
         )
 
 

@@ -49,7 +49,7 @@ def check_refused(command: str, directory: Path) -> None:
     assert result.returncode == 1, result.stderr
     message = " ".join(result.stderr.split())
     assert message.count("was written before release 0.1.0") == 1, message
-    assert "let the waiting tasks finish, and save each user with `clusterctl users export`" in message
+    assert "let the waiting tasks finish, and export the users" in message
     assert "Traceback" not in message
     assert describe_files(directory) == before
 
@@ -164,7 +164,8 @@ def test_the_guide_moves_every_user(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         subprocess.run([sys.executable, "-c", export_script], cwd=tmp_path, check=True)
         for user in ("a/b", "ann"):
             client.users.erase(user)
-        subprocess.run([sys.executable, "-c", import_script], cwd=tmp_path, check=True)
+        for _ in range(2):  # An interrupted import is simply run again.
+            subprocess.run([sys.executable, "-c", import_script], cwd=tmp_path, check=True)
 
         assert client.blobs.get("a/b", "photo") == PHOTO
         assert client.threads.read("news", user="ann").events
