@@ -61,12 +61,16 @@ def describe_answer(schema: object) -> str:
 
 def _parse_as(text: str, option: Schema) -> str | float | None:
     choices = choices_of(option)
+    bare = text.rstrip(".!")  # People end a word or a number as they would a sentence.
     if choices and text not in choices:
-        return next((each for each in choices if str(each).casefold() == text.casefold()), None)
+        spellings = (text.casefold(), bare.casefold())
+        return next((each for each in choices if str(each).casefold() in spellings), None)
     if option["type"] == "string":
         return text or None
+    if "_" in text:  # Python would read "1_0" as 10.
+        return None
     with suppress(ValueError):
-        number = int(text) if option["type"] == "integer" else float(text)
+        number = int(bare) if option["type"] == "integer" else float(bare)
         if abs(number) < 2**63:  # A checkpoint holds no larger integer. This excludes "nan" too.
             return number
     return None

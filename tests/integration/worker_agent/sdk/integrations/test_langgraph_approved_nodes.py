@@ -16,9 +16,12 @@ from langgraph.types import RetryPolicy, interrupt
 
 from tests.integration.worker_agent.sdk.integrations.test_langgraph import Log, answer_all, build, serve
 from tests.integration.worker_agent.sdk.integrations.test_langgraph_declared_questions import calls_tool
+from tests.integration.worker_agent.sdk.integrations.test_langgraph_typed_questions import say
+from tests.integration.worker_agent.sdk.integrations.test_langgraph_typed_questions import serve as serve_chat
 from worker_agent import App, OutcomeUnknown, Step, TaskFailed, Throttled, current_context
 from worker_agent.common.conversation.history import OUTCOME_UNKNOWN
 from worker_agent.integrations.langgraph import durable
+from worker_agent.sdk.adapter import block_on
 from worker_agent.testing import AppTester, ModelReply, StandInModel, ToolCall
 
 pytestmark = pytest.mark.usefixtures("small_trust_store")
@@ -279,3 +282,25 @@ async def test_a_text_does_not_approve_its_tool() -> None:
         told = await tester.result(await tester.post(chat, "A-7", user="ann", thread="a"))
     assert "the mail has failed" in told
     assert OUTCOME_UNKNOWN not in told
+
+
+@pytest.mark.parametrize("schema", [bool, str])
+@pytest.mark.parametrize("place", ["node", "tool"])
+async def test_a_question_does_not_repeat_a_step_that_runs_at_most_once(place: str, schema: Any) -> None:
+    """LangGraph would run the code again from its top for the answer."""
+    bank = Bank()
+
+    def refund(_: Any = None) -> None:
+        is_approved()
+        block_on(current_context().step(Step("pay", inputs=[], at_most_once=True), bank.pay))
+        interrupt("Send a receipt?", response_schema=schema)
+
+    nodes = [refund] if place == "node" else calls_tool(lambda: refund())
+    async with serve_chat(*nodes) as tester:
+        await say(tester, "Hi")
+        question = tester.transcript("a", user="ann")[-1]
+        await tester.signal(question.turn, question.signal, True)
+        assert tester.transcript("a", user="ann")[-1].type != "approval"
+        with pytest.raises(TaskFailed, match=r"after a step with at_most_once.*@task"):
+            await tester.result(question.turn)
+    assert bank.payments == 1

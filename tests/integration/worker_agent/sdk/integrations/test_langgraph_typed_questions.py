@@ -69,6 +69,8 @@ async def decide(tester: AppTester, *, answer: object) -> Any:
     [
         (int, "seven", " 0 ", 0),
         (int | None, "9" * 30, "7", 7),
+        (int, "1_0", "7.", 7),
+        (Literal["yes", "no"], "yes, but", "Yes!", "yes"),
         (float, "nan", "1.5", 1.5),
         (Annotated[str, Field(min_length=2)], "n", "no", "no"),
         (Literal["red", "blue"], "green", "Blue", "blue"),
@@ -107,6 +109,43 @@ async def test_no_message_answers_an_approval(schema: Any) -> None:
     async with serve(asks(schema, "Pay?")) as tester:
         assert await say(tester, "Hi", "no, wrong address", "1") == ["approval: Pay?"] * 3
         assert await decide(tester, answer=True) == "True"
+
+
+async def regenerate(tester: AppTester) -> None:
+    last_message = [each for each in tester.transcript("a", user="ann") if each.type == "user"][-1]
+    await tester.regenerate("chat", last_message.position, user="ann", thread="a")
+
+
+@pytest.mark.parametrize("approval", ["typed", "typed earlier", "button earlier"])
+async def test_a_regenerated_answer_does_not_use_a_yes_again(approval: str) -> None:
+    payments = []
+    nodes = [asks(bool if approval == "button earlier" else Literal["yes", "no"], "Pay?")]
+    if approval != "typed":
+        nodes.append(asks(str, "Name?", "Email?"))
+    async with serve(*nodes, lambda _: payments.append("paid")) as tester:
+        await say(tester, "Hi")
+        if approval == "button earlier":
+            await decide(tester, answer=True)
+        else:
+            await say(tester, "yes")
+        if approval != "typed":
+            await say(tester, "Ann", "ann@example.com")
+        assert payments == ["paid"]
+
+        await regenerate(tester)
+        assert payments == ["paid"]
+        assert "Pay?" in [each.text for each in tester.transcript("a", user="ann")[-2:]]
+        if approval == "typed":
+            await say(tester, "yes")
+            assert payments == ["paid", "paid"]
+
+
+async def test_any_other_answer_can_be_regenerated() -> None:
+    async with serve(asks(int, "Order number?")) as tester:
+        await say(tester, "Hi", "7")
+        await regenerate(tester)
+        assert tester.transcript("a", user="ann")[-2].text == "7"
+        assert tester.transcript("a", user="ann")[-2].type == "assistant"
 
 
 async def test_a_message_after_a_stop_is_no_answer() -> None:
