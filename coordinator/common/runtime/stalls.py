@@ -83,7 +83,9 @@ class StallMonitor:
         while not self._stopped.wait(wait_s):
             wait_s = self._last_tick.elapsed_s + self._delay_s + 0.75 * self._threshold_s - time.monotonic()
             if wait_s <= 0:
-                self._stack, wait_s = _stack_of(loop_thread), self._threshold_s
+                # The first sample counts. A later one can fall between the end of the stall and the late timer.
+                self._stack = self._stack or _stack_of(loop_thread)
+                wait_s = self._threshold_s
 
 
 def _describe(spent: _Times) -> str:
