@@ -475,7 +475,8 @@ def test_the_cost_grows_linearly(place: Place) -> None:
     """With 16 times the input, a quadratic cost would be 256 times as high."""
     small = place.prepare(place.size // GROWTH)
     large = place.prepare(place.size)
-    process(small)  # Imports and compiled patterns do not count.
+    for warm_up in (small, large):  # Imports and compiled patterns do not count, and some are only for large input.
+        process(warm_up)
     assert count_lines(large) <= 2 * GROWTH * count_lines(small)
     assert measure_cpu_s(large) <= TIME_MARGIN * GROWTH * measure_cpu_s(small) + NOISE_S
 

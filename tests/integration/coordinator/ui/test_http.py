@@ -285,7 +285,7 @@ def test_a_thread_is_answered_stopped_and_deleted(url: str, secret: str, client:
     wait_for("/users?id=%3Cp%3Eia", path)
     assert visitor.post("/actions/answer", approval=approval.id, value="7", **thread).ok
     wait_for(opened, "&lt;private&gt; [b&#39;&lt;private&gt;&#39;] 7")
-    assert visitor.post("/actions/answer", approval=approval.id, **thread).status_code == 409
+    assert visitor.post("/actions/answer", approval=approval.id, value="true", **thread).status_code == 409
     post()
     assert visitor.post("/actions/stop-thread", **thread).json()["message"] == "Turns stopped: 1."
     wait_for(opened, "the task was cancelled")
