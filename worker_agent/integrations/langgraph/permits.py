@@ -13,12 +13,24 @@ cleared if the code
 from __future__ import annotations
 
 from collections.abc import Mapping
+from enum import StrEnum
 from typing import Any
 
 from langgraph.errors import GraphInterrupt
 
 from worker_agent.integrations.langgraph.run import GraphRun
 from worker_agent.sdk.internals import Internals
+
+
+class _Mark(StrEnum):
+    """What the journal says about the code that has a yes."""
+
+    RUNNING = "running"
+    """It has started, and must not start again."""
+    UNUSED = "unused"
+    """Cleared by rule 1 or 2. Its next start is marked again."""
+    JOURNALED = "journaled"
+    """Cleared for good, by rule 3."""
 
 
 def may_repeat(metadata: Mapping[str, Any] | None) -> bool:
@@ -46,10 +58,10 @@ class Permit:
     async def take(self) -> bool:
         """Journal the mark. Return False if it is there already, so that the code must not start."""
         mark = await self._replay.recall(self._mark)
-        if mark == "running":
+        if mark == _Mark.RUNNING:
             return False
-        if mark != "journaled":
-            self._replay.remember(self._mark, "running")
+        if mark != _Mark.JOURNALED:
+            self._replay.remember(self._mark, _Mark.RUNNING.value)
             self._is_marked = True
             await self._replay.writer.flush()
         return True
@@ -57,14 +69,14 @@ class Permit:
     async def on_stop(self, error: BaseException) -> None:
         """Apply rules 1 and 2 to code that has raised."""
         if self._is_marked and (isinstance(error, GraphInterrupt) or not self.is_used):
-            self._clear("unused")
+            self._clear(_Mark.UNUSED)
             await self._replay.writer.flush()
 
     def leave_to_journal(self) -> None:
         """Apply rule 3. The write that records the node's call also clears the mark."""
         if self._is_marked:
-            self._clear("journaled")
+            self._clear(_Mark.JOURNALED)
 
-    def _clear(self, reason: str) -> None:
-        self._replay.remember(self._mark, reason)
+    def _clear(self, reason: _Mark) -> None:
+        self._replay.remember(self._mark, reason.value)
         self._is_marked = False
