@@ -91,6 +91,17 @@ POSTGRES = Package(
     libraries=("libpq5", "libicu72", "libxml2", "libldap-2.5-0", "libsasl2-2"),
     program_directory="usr/lib/postgresql/15/bin",
 )
+NGINX = Package("nginx", "nginx", "1.22.1", "bookworm", "nginx", "-v", program_directory="usr/sbin")
+HAPROXY = Package(
+    "HAProxy",
+    "haproxy",
+    "2.6.12",
+    "bookworm",
+    "haproxy",
+    "-v",
+    libraries=("liblua5.3-0", "libopentracing-c-wrapper0", "libopentracing1"),
+    program_directory="usr/sbin",
+)
 
 
 def find(package: Package) -> Path | None:

@@ -7,8 +7,8 @@ import pytest
 from tests.integration.together.campaign import run
 from tests.support.faults.hosts import run_on_hosts
 from tests.support.servers.programs import require_program
-from tests.support.servers.proxies import HAPROXY
 from tests.support.waiting import WAIT_S
+from tools.dev.debian_package import HAPROXY
 
 pytestmark = [pytest.mark.campaign, pytest.mark.timeout(40 * WAIT_S)]
 

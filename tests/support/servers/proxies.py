@@ -6,28 +6,20 @@ import os
 import shlex
 import signal
 import subprocess
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 
+from coordinator.features.tasks.edge.model import Backend, Edge
+from coordinator.features.tasks.edge.render import RENDERERS
 from coordinator.local.daemons import program
 from coordinator.local.ports import free_ports
 from tests.support.waiting import wait_until
 from tools.dev.conda_package import CondaPackage
-from tools.dev.debian_package import Package
+from tools.dev.debian_package import HAPROXY
 
-NGINX = Package("nginx", "nginx", "1.22.1", "bookworm", "nginx", "-v", program_directory="usr/sbin")
-HAPROXY = Package(
-    "HAProxy",
-    "haproxy",
-    "2.6.12",
-    "bookworm",
-    "haproxy",
-    "-v",
-    libraries=("liblua5.3-0", "libopentracing-c-wrapper0", "libopentracing1"),
-    program_directory="usr/sbin",
-)
 TRAEFIK = CondaPackage("traefik", "3.7", "traefik")
+RELOAD_SIGNALS = {"nginx": "HUP", "haproxy": "USR2"}
 
 NGINX_MAIN = """
 daemon off;
@@ -62,24 +54,34 @@ class Proxy:
     def running(self, *watch_options: str) -> Iterator[None]:
         """Start the watcher, then the proxy. Does not wait until it listens."""
         self._directory.mkdir()
-        if self.name == "nginx":
-            (self._directory / "nginx.conf").write_text(NGINX_MAIN)
-        arguments, reload_signal = {
-            "nginx": ("-e stderr -p . -c nginx.conf", "HUP"),
-            "haproxy": ("-W -f agents.conf -p pid -n 500", "USR2"),
-            "traefik": (
-                f"--entrypoints.agents.address={self.address} --providers.file.filename={shlex.quote(str(self.file))} "
-                "--global.checknewversion=false",
-                "",
-            ),
-        }[self.name]
         watch = ["lb", "watch", self.name, "--file", self.file.name, "--listen", self.address, *watch_options]
-        if reload_signal:
-            watch += ["--reload", f"test ! -f pid || kill -{reload_signal} $(cat pid)"]
+        if self.name in RELOAD_SIGNALS:
+            watch += ["--reload", f"test ! -f pid || kill -{RELOAD_SIGNALS[self.name]} $(cat pid)"]
         with self._process(program("clusterctl"), "--config", self._config_path, *watch):
             wait_until(self.file.exists, f"{self.file} is written")
-            with self._process(self._executable, *shlex.split(arguments)):
+            with self._serving():
                 yield
+
+    @contextmanager
+    def running_for(self, backends: Iterable[Backend]) -> Iterator[None]:
+        """Start the proxy for fixed gateways, without a watcher. Does not wait until it listens."""
+        self._directory.mkdir()
+        self.file.write_text(RENDERERS[self.name](Edge(tuple(backends), listen=self.address)))
+        with self._serving():
+            yield
+
+    def _serving(self) -> AbstractContextManager[None]:
+        if self.name == "nginx":
+            (self._directory / "nginx.conf").write_text(NGINX_MAIN)
+        arguments = {
+            "nginx": "-e stderr -p . -c nginx.conf",
+            "haproxy": "-W -f agents.conf -p pid -n 500",
+            "traefik": (
+                f"--entrypoints.agents.address={self.address} --providers.file.filename={shlex.quote(str(self.file))} "
+                "--global.checknewversion=false"
+            ),
+        }[self.name]
+        return self._process(self._executable, *shlex.split(arguments))
 
     @contextmanager
     def _process(self, *command: str | Path) -> Iterator[None]:

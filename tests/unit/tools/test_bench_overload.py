@@ -24,12 +24,13 @@ def test_arrivals_are_spread_over_the_whole_time() -> None:
     assert [int(each) for each in times_s] == [10, 10, 11, 11, 12, 12]
 
 
-def test_goodput_counts_whole_replies_that_began_in_time() -> None:
+def test_goodput_counts_whole_replies_that_began_and_ended_in_time() -> None:
     """The model's thinking is no delay."""
     thoughtful = Turn(ANN, sent_s=10, think_s=5, first_token_s=16, ended_s=20)
-    report = report_of(PROMPT, thoughtful, LATE, REFUSED, BROKEN)
+    slow = Turn(ANN, sent_s=10, first_token_s=10.5, ended_s=17)
+    report = report_of(PROMPT, thoughtful, LATE, slow, REFUSED, BROKEN)
     assert report.goodput_per_s == 2 / 4
-    assert report.accepted_each_second() == [3, 0, 1, 0]
+    assert report.accepted_each_second() == [4, 0, 1, 0]
 
 
 def test_an_unfinished_turn_and_a_refused_call_are_lost() -> None:
@@ -38,26 +39,22 @@ def test_an_unfinished_turn_and_a_refused_call_are_lost() -> None:
     assert "refusals=1 lost=2 | first_token=500/30000" in report.describe()
 
 
-@pytest.mark.parametrize("turn", [LATE, REFUSED, BROKEN])
-def test_a_late_refused_or_lost_turn_is_beyond_the_capacity(turn: Turn) -> None:
-    assert report_of(PROMPT).is_within_capacity
-    assert not report_of(PROMPT, turn).is_within_capacity
-
-
 @pytest.mark.parametrize("capacity_per_s", [2, 9.9, 10, 75])
-async def test_the_search_ends_just_below_the_capacity(capacity_per_s: float) -> None:
-    async def sustains(rate_per_s: float) -> bool:
-        return rate_per_s <= capacity_per_s
+@pytest.mark.parametrize("loss_per_refusal", [0.05, 0.5])
+async def test_the_search_finds_the_highest_goodput(capacity_per_s: float, loss_per_refusal: float) -> None:
+    async def goodput_at(rate_per_s: float) -> float:
+        refusals_per_s = max(0, rate_per_s - capacity_per_s)
+        return max(0, min(rate_per_s, capacity_per_s) - loss_per_refusal * refusals_per_s)
 
-    assert capacity_per_s / 1.1 <= await find_capacity(sustains, tolerance=0.1) <= capacity_per_s
+    assert 0.85 * capacity_per_s <= await find_capacity(goodput_at, first_rate_per_s=10) <= capacity_per_s
 
 
-async def test_the_search_gives_up_on_a_server_that_sustains_nothing() -> None:
-    async def sustains(rate_per_s: float) -> bool:
-        return False
+async def test_the_search_gives_up_on_a_server_that_serves_nothing() -> None:
+    async def goodput_at(rate_per_s: float) -> float:
+        return 0
 
-    with pytest.raises(TurnError, match="not even"):
-        await find_capacity(sustains, tolerance=0.1)
+    with pytest.raises(TurnError, match="hardly any turn"):
+        await find_capacity(goodput_at, first_rate_per_s=10)
 
 
 @pytest.mark.parametrize(

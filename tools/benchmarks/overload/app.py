@@ -42,14 +42,28 @@ async def stall(ctx: Context) -> None:
     time.sleep(3)  # noqa: ASYNC251
 
 
+@app.task(serial=True)
+async def compute(ctx: Context) -> None:
+    """Read and write the user's state, and use 20 ms of CPU time in between."""
+    runs = await ctx.state.get("runs", 0)
+    for _ in range(10):
+        _spin(0.002)
+        await asyncio.sleep(0.01)
+    await ctx.state.put("runs", runs + 1)
+
+
 @app.task(priority="P5")
 async def chore(ctx: Context) -> None:
     """Use 60 ms of CPU time in the course of 4 s."""
     for _ in range(20):
-        until_s = time.thread_time() + 0.003
-        while time.thread_time() < until_s:
-            pass
+        _spin(0.003)
         await asyncio.sleep(0.2)
+
+
+def _spin(cpu_s: float) -> None:
+    until_s = time.thread_time() + cpu_s
+    while time.thread_time() < until_s:
+        pass
 
 
 @app.task(priority="P5")

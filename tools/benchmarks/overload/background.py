@@ -12,7 +12,7 @@ from tools.benchmarks.overload.load import DRAIN_S, Load, Trial, offer, sleep_un
 from tools.benchmarks.overload.report import Quantity, Report
 from tools.benchmarks.overload.servers import Server
 
-CHAT = Load(0.7)
+CHAT = Load(0.5)
 BATCH_TASKS = 250
 SUBMISSIONS_PER_S = 600
 """A low estimate. On a slower server, the first tasks start before the last are stored."""

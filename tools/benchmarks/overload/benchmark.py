@@ -3,13 +3,16 @@
 The clients and the model have another core. The turn is the README's, over HTTPS: 200 tokens at 50 a second, in a new
 thread of one of 1,500 users. Three P0 turns a second, of 5 tokens, run beside all but `burst` and `short`.
 
-- `capacity_per_s`, or C: the highest rate with nothing refused or lost, and a first token within 1 s at p99.
-- `goodput`: whole replies whose first token came within 2 s, per second, over our C.
+- `capacity_per_s`, or C: the highest goodput of a series of rising rates. Long replies, and tasks with a deadline,
+  each have a C of their own.
+- `goodput`: whole replies that began and ended within 2 s of the model's, per second, over our C.
 - `offered`, `accepted`, `refusals`: the ordinary users' turns, those that were not refused, and the refused requests.
 - `accepted_in_a_second`: the fewest and the most, which differ widely if turns are admitted in waves.
 - `lost`: any work that failed, turns that were unfinished 30 s after the last arrival, and refused P0 turns.
 - `first_token_ms`, `p0_ms`: of accepted turns, from when they were due or last retried, less the model's thinking.
   With up to 100 samples, p99 is the maximum.
+- `p0_calls`, `p0_rise_ms`: the number of P0 turns, and the longest delay of those in the load's first five seconds.
+- `timely_tasks`, `refused_tasks`, `late_tasks`: what became of the tasks with a deadline. The late ones were accepted.
 - `last_token_ms`: how much later a reply ended than it would have with the model alone.
 - `harness_lag_ms`: how late the clients sent their turns. If it is high, the run has measured the harness.
 - `cores`: the CPU time of each kind of process, for each second of arrivals. The master and the peer are `other`.
@@ -27,8 +30,9 @@ from __future__ import annotations
 import gc
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
+from enum import StrEnum
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -36,10 +40,11 @@ from typing import Any
 import uvloop
 
 from coordinator.common.runtime.open_files import raise_open_file_limit
-from tools.benchmarks.overload import background, channel
+from tools.benchmarks.overload import background, channel, deadlines
 from tools.benchmarks.overload.capacity import find_capacity
 from tools.benchmarks.overload.cores import pinned, usable_cores
 from tools.benchmarks.overload.load import Load, Trial, burst, offer, short_turns
+from tools.benchmarks.overload.proxy import behind_proxy
 from tools.benchmarks.overload.report import Report
 from tools.benchmarks.overload.servers import TOPOLOGIES, Server, Setup, our_server, peer_server
 from tools.benchmarks.result import OURS, Emit
@@ -50,23 +55,55 @@ from tools.dev.models import api_server
 MODEL = (sys.executable, "-m", "tools.benchmarks.overload.model")
 SYSTEMS = (OURS, PEER)
 OPTIONS = ("topology", "capacity", "seconds", "src")
-MULTIPLES = {"0.7": 0.7, "1": 1.0, "2": 2.0, "5": 5.0, "10": 10.0}
+MULTIPLES = {"0.6": 0.6, "1": 1.0, "2": 2.0, "5": 5.0, "10": 10.0}
 """The scenarios on the curve, and their offered load over the capacity."""
-SCENARIOS: dict[str, Callable[[Trial], Awaitable[Report]]] = {
-    **{name: partial(offer, Load(multiple)) for name, multiple in MULTIPLES.items()},
-    "retry": partial(offer, Load(5, retries_at_once=True)),
-    "fresh": partial(offer, Load(5, keeps_connections=False)),
-    "flood": partial(offer, Load(0.5, flood_multiple=4.5)),
-    "think": partial(offer, Load(5, think_s=5)),
-    "grpc": partial(offer, Load(5, uses_grpc=True)),
-    "burst": burst,
-    "short": short_turns,
-    "chores": partial(background.backlog, task="chore", count=250),
-    "greetings": partial(background.backlog, task="greet", count=3_000),
-    "channel": channel.flood,
+FIRST_RATE_PER_S = 10.0
+LONG_REPLY = Load(1, tokens=2_000)
+LONG_SEARCH_TRIAL_S = 60.0
+"""A long reply takes 40 s, so a shorter trial would never have all its streams open at once."""
+RETRIES = Load(5, retries_at_once=True)
+
+
+class Work(StrEnum):
+    """A kind of work that has a capacity of its own."""
+
+    TURNS = "turns"
+    LONG_REPLIES = "long-replies"
+    DEADLINES = "deadlines"
+
+
+@dataclass(frozen=True, slots=True)
+class Scenario:
+    """A load, and how it reaches the server."""
+
+    run: Callable[[Trial], Awaitable[Report]]
+    work: Work = Work.TURNS
+    proxy: str = ""
+
+
+SCENARIOS = {
+    **{name: Scenario(partial(offer, Load(multiple))) for name, multiple in MULTIPLES.items()},
+    "retry": Scenario(partial(offer, RETRIES)),
+    "fresh": Scenario(partial(offer, Load(5, keeps_connections=False))),
+    "flood": Scenario(partial(offer, Load(0.5, flood_multiple=4.5))),
+    "think": Scenario(partial(offer, Load(5, think_s=5))),
+    "long": Scenario(partial(offer, replace(LONG_REPLY, multiple=5)), work=Work.LONG_REPLIES),
+    "grpc": Scenario(partial(offer, Load(5, uses_grpc=True))),
+    "haproxy-retry": Scenario(partial(offer, RETRIES), proxy="haproxy"),
+    "haproxy-fresh": Scenario(partial(offer, Load(10, keeps_connections=False)), proxy="haproxy"),
+    "haproxy-flood": Scenario(partial(offer, Load(0.5, flood_multiple=4.5)), proxy="haproxy"),
+    "nginx-retry": Scenario(partial(offer, RETRIES), proxy="nginx"),
+    "nginx-fresh": Scenario(partial(offer, Load(10, keeps_connections=False)), proxy="nginx"),
+    "deadlines-1.5": Scenario(partial(deadlines.overload, 1.5), work=Work.DEADLINES),
+    "deadlines-3": Scenario(partial(deadlines.overload, 3), work=Work.DEADLINES),
+    "burst": Scenario(burst),
+    "short": Scenario(short_turns),
+    "chores": Scenario(partial(background.backlog, task="chore", count=250)),
+    "greetings": Scenario(partial(background.backlog, task="greet", count=3_000)),
+    "channel": Scenario(channel.flood),
     # These come last, because a cluster keeps the handler processes that it adds for a blocked loop.
-    "stall": background.stall,
-    "blocking": partial(offer, Load(5, task="blocking")),
+    "stall": Scenario(background.stall),
+    "blocking": Scenario(partial(offer, Load(5, task="blocking"))),
 }
 
 IdleServer = Callable[[], AbstractAsyncContextManager[Server]]
@@ -82,27 +119,27 @@ class Plan:
     topology: str = "one-worker"
     capacity: float = 0
     """C in turns a second; 0 to measure it."""
-    seconds: float = 16
+    seconds: float = 100
+    """That makes 300 P0 turns."""
     src: Path = ROOT
-    search_trial_s: float = 12
+    search_trial_s: float = 16
     """In less time, a queue absorbs more of an excess, and C comes out higher."""
-    search_tolerance: float = 0.11
     searches_peer: bool = True
 
 
 def run(emit: Emit, **options: Any) -> None:
-    """Measure every scenario, in about a quarter of an hour."""
+    """Measure every scenario, in a little over an hour."""
     _run(emit, replace(Plan(tuple(SCENARIOS)), **options))
 
 
 def run_default(emit: Emit, **options: Any) -> None:
-    """Measure the curve, in about eight minutes."""
+    """Measure the curve, in about 25 minutes."""
     _run(emit, replace(Plan(tuple(MULTIPLES)), **options))
 
 
 def run_quick(emit: Emit, **options: Any) -> None:
-    """Measure two points of the curve with a rough C, in about two minutes."""
-    plan = Plan(("0.7", "5"), seconds=6, search_trial_s=6, search_tolerance=0.25, searches_peer=False)
+    """Measure two points of the curve with a rough C and few P0 turns, in about two minutes."""
+    plan = Plan(("0.6", "5"), seconds=6, search_trial_s=6, searches_peer=False)
     _run(emit, replace(plan, **options))
 
 
@@ -139,7 +176,7 @@ class _Run:
         self._emit = emit
         self._plan = plan
         self._setup = setup
-        self._capacity_per_s = plan.capacity
+        self._capacities_per_s = {Work.TURNS: plan.capacity}
 
     async def measure(self) -> None:
         if OURS in self._plan.systems:
@@ -157,7 +194,7 @@ class _Run:
             warm_up = Trial(server, capacity_per_s=4, duration_s=3)
             await offer(Load(1, tokens=20), warm_up)
             if not self._plan.capacity:
-                self._capacity_per_s = await self._search(OURS, idle_server)
+                self._capacities_per_s[Work.TURNS] = await self._measure_capacity(OURS, idle_server, Work.TURNS)
             await self._run_scenarios(OURS, idle_server, self._plan.scenarios)
 
     async def _measure_peer(self) -> None:
@@ -165,26 +202,42 @@ class _Run:
         idle_server = partial(peer_server, self._setup)
         names = [name for name in self._plan.scenarios if name in MULTIPLES]
         if names and self._plan.searches_peer and not self._plan.capacity:
-            await self._search(PEER, idle_server)
+            await self._measure_capacity(PEER, idle_server, Work.TURNS)
         await self._run_scenarios(PEER, idle_server, names)
 
-    async def _search(self, system: str, idle_server: IdleServer) -> float:
-        async def sustains(rate_per_s: float) -> bool:
+    async def _measure_capacity(self, system: str, idle_server: IdleServer, work: Work) -> float:
+        async def goodput_at(load: Load, duration_s: float, rate_per_s: float) -> float:
             async with idle_server() as server:
-                trial = Trial(server, capacity_per_s=rate_per_s, duration_s=self._plan.search_trial_s)
-                report = await offer(Load(1), trial)
+                report = await offer(load, Trial(server, capacity_per_s=rate_per_s, duration_s=duration_s))
             print(f"{system} search at {rate_per_s:.1f}/s: {report.describe()}", file=sys.stderr)
-            return report.is_within_capacity
+            return report.goodput_per_s
 
-        capacity_per_s = round(await find_capacity(sustains, tolerance=self._plan.search_tolerance), 1)
-        print(f"{system} capacity: {capacity_per_s}", file=sys.stderr)
-        self._emit(system, "capacity_per_s", capacity_per_s, "1/s", {"topology": self._plan.topology})
+        if work is Work.TURNS:
+            trial = partial(goodput_at, Load(1), self._plan.search_trial_s)
+            capacity_per_s = await find_capacity(trial, first_rate_per_s=FIRST_RATE_PER_S)
+        elif work is Work.LONG_REPLIES:
+            trial = partial(goodput_at, LONG_REPLY, LONG_SEARCH_TRIAL_S)
+            capacity_per_s = await find_capacity(trial, first_rate_per_s=self._capacities_per_s[Work.TURNS] / 4)
+        else:
+            async with idle_server() as server:
+                capacity_per_s = await deadlines.measure_capacity(server)
+
+        capacity_per_s = round(capacity_per_s, 1)
+        print(f"{system} capacity for {work}: {capacity_per_s}", file=sys.stderr)
+        metric = "capacity_per_s" if work is Work.TURNS else f"{work.name.lower()}_capacity_per_s"
+        self._emit(system, metric, capacity_per_s, "1/s", {"topology": self._plan.topology})
         return capacity_per_s
 
     async def _run_scenarios(self, system: str, idle_server: IdleServer, names: Sequence[str]) -> None:
         for name in names:
-            async with idle_server() as server:
-                trial = Trial(server, capacity_per_s=self._capacity_per_s, duration_s=self._plan.seconds)
-                report = await SCENARIOS[name](trial)
+            scenario = SCENARIOS[name]
+            if scenario.work not in self._capacities_per_s:
+                self._capacities_per_s[scenario.work] = await self._measure_capacity(system, idle_server, scenario.work)
+            async with AsyncExitStack() as stack:
+                server = await stack.enter_async_context(idle_server())
+                if scenario.proxy:
+                    server = await stack.enter_async_context(behind_proxy(scenario.proxy, server))
+                capacity_per_s = self._capacities_per_s[scenario.work]
+                report = await scenario.run(Trial(server, capacity_per_s=capacity_per_s, duration_s=self._plan.seconds))
             print(f"{system} {name}: {report.describe()}", file=sys.stderr)
             report.emit(self._emit, system, {"topology": self._plan.topology, "scenario": name})

@@ -1,35 +1,37 @@
-"""Search for the highest rate that a server sustains."""
+"""Search for a server's highest goodput."""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Awaitable, Callable
 
 from tools.benchmarks.turn.systems import TurnError
 
-FIRST_RATE_PER_S = 10.0
-RATE_PER_S_MIN = 1.0
-STEP = 1.45
-"""Two bisections narrow this to 10 %, so a search from a good first rate takes four trials."""
+RATE_PER_S_MIN = 0.1
+STEP = 1.4
+SERVED_SHARE = 0.9
+"""A rate of which this much is goodput is below the peak, or close to it."""
 
 
-async def find_capacity(sustains: Callable[[float], Awaitable[bool]], *, tolerance: float) -> float:
-    """Return a sustained rate, once one that is higher by at most the share `tolerance` was not. Raises TurnError."""
-    good_per_s = 0.0
-    bad_per_s = math.inf
-    rate_per_s = FIRST_RATE_PER_S
-    while bad_per_s > good_per_s * (1 + tolerance):
-        if rate_per_s < RATE_PER_S_MIN:
-            raise TurnError(f"not even {bad_per_s:.1f} turns a second were served in time; stop other programs")
-        if await sustains(rate_per_s):
-            good_per_s = rate_per_s
-        else:
-            bad_per_s = rate_per_s
+async def find_capacity(goodput_at: Callable[[float], Awaitable[float]], *, first_rate_per_s: float) -> float:
+    """Return the highest goodput, from rates that rise until it no longer does. Raises TurnError.
 
-        if not good_per_s:
-            rate_per_s /= STEP
-        elif bad_per_s == math.inf:
-            rate_per_s *= STEP
-        else:
-            rate_per_s = math.sqrt(good_per_s * bad_per_s)
-    return good_per_s
+    `goodput_at` offers a rate, and returns the goodput. Both are per second.
+    """
+    rate_per_s = first_rate_per_s
+    best_per_s = await goodput_at(rate_per_s)
+
+    # If the first rate is already too high, the peak may lie below it.
+    lower_rate_per_s = rate_per_s
+    while best_per_s < SERVED_SHARE * lower_rate_per_s:
+        lower_rate_per_s /= STEP
+        if lower_rate_per_s < RATE_PER_S_MIN:
+            raise TurnError("hardly any turn was served in time; stop other programs")
+        if lower_rate_per_s > best_per_s:
+            best_per_s = max(best_per_s, await goodput_at(lower_rate_per_s))
+
+    while True:
+        rate_per_s *= STEP
+        goodput_per_s = await goodput_at(rate_per_s)
+        if goodput_per_s <= best_per_s:
+            return best_per_s
+        best_per_s = goodput_per_s

@@ -67,7 +67,7 @@ class CoreMeter:
         shares: defaultdict[str, float] = defaultdict(float)
         for process, total_s in used_s.items():
             with suppress(psutil.NoSuchProcess):
-                kind = _kind(process) if process in server else "harness"
+                kind = _kind(process) if process in server else _harness_kind(process)
                 shares[kind] += (total_s - self._before_s.get(process, 0)) / elapsed_s
         return dict(sorted(shares.items(), reverse=True))
 
@@ -79,6 +79,10 @@ def _cpu_times_s() -> dict[psutil.Process, float]:
             times = process.cpu_times()
             used_s[process] = times.user + times.system
     return used_s
+
+
+def _harness_kind(process: psutil.Process) -> str:
+    return "proxy" if process.name() in ("haproxy", "nginx") else "harness"
 
 
 def _kind(process: psutil.Process) -> str:

@@ -22,7 +22,7 @@ P0_PER_S = 3
 P0_TOKENS = 5
 RETRY_S = 10.0
 DRAIN_S = 30.0
-"""How long the clients go on reading after the last arrival."""
+"""How long the clients go on reading after the model should have ended the last reply."""
 LEAD_S = 0.05
 """Planning the turns must not make the first ones late."""
 BURST_TURNS = 60
@@ -147,12 +147,12 @@ def _plan(load: Load, trial: Trial, report: Report) -> None:
 
 
 async def _send_when_due(send: Send, turns: Sequence[Turn], report: Report) -> None:
-    until_s = report.begun_s + report.duration_s + DRAIN_S
+    end_s = report.begun_s + report.duration_s
     async with asyncio.TaskGroup() as group:
         for turn in turns:
             await sleep_until(turn.sent_s)
             report.harness_lags_s.append(max(0, time.monotonic() - turn.sent_s))
-            group.create_task(run_turn(send, turn, until_s=until_s))
+            group.create_task(run_turn(send, turn, until_s=end_s + turn.model_s + DRAIN_S))
 
 
 async def run_turn(send: Send, turn: Turn, *, until_s: float) -> None:

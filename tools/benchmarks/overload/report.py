@@ -12,8 +12,8 @@ from tools.benchmarks.overload.turn import Turn
 from tools.benchmarks.result import Emit, Params, emit_quantiles
 
 SLA_S = 2.0
-"""That of P2, the class of a chat turn."""
-CAPACITY_DELAY_S_MAX = 1.0
+"""That of P2, the class of a chat turn. A reply may begin, and end, this much later than the model's."""
+RISE_S = 5.0
 
 
 class Quantity(NamedTuple):
@@ -43,15 +43,8 @@ class Report:
 
     @property
     def goodput_per_s(self) -> float:
-        """The rate of whole replies that began in time."""
-        return sum(turn.is_answered and turn.first_token_delay_s < SLA_S for turn in self.turns) / self.duration_s
-
-    @property
-    def is_within_capacity(self) -> bool:
-        """Whether nothing was refused or lost, and replies began promptly."""
-        if self.failures() or any(turn.refusals for turn in self.turns):
-            return False
-        return _quantile(_first_token_delays_s(self.turns), 0.99) < CAPACITY_DELAY_S_MAX
+        """The rate of whole replies that began and ended in time."""
+        return sum(map(_is_timely, self.turns)) / self.duration_s
 
     def failures(self) -> Counter[str]:
         """Count the lost work by its reason."""
@@ -92,8 +85,12 @@ class Report:
         return "\n".join([line, *losses])
 
     def _values(self) -> dict[str, Quantity]:
+        calls = self.p0_turns
+        rise_s = [turn.first_token_delay_s for turn in calls if turn.sent_s < self.begun_s + RISE_S]
         return {
             **self.own_values,
+            "p0_calls": Quantity(len(calls), "turns"),
+            "p0_rise_ms": Quantity(round(1_000 * max(rise_s, default=0)), "ms"),
             "offered": Quantity(len(self.turns), "turns"),
             "accepted": Quantity(sum(not turn.is_refused for turn in self.turns), "turns"),
             "refusals": Quantity(sum(turn.refusals for turn in self.turns), "requests"),
@@ -109,6 +106,10 @@ class Report:
             "harness_lag": self.harness_lags_s,
         }
         return {metric: [1_000 * each for each in samples] for metric, samples in delays_s.items() if samples}
+
+
+def _is_timely(turn: Turn) -> bool:
+    return turn.is_answered and turn.first_token_delay_s < SLA_S and turn.last_token_delay_s < SLA_S
 
 
 def _first_token_delays_s(turns: Sequence[Turn]) -> list[float]:

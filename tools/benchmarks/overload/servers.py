@@ -72,6 +72,14 @@ class Setup:
 
 
 @dataclass(frozen=True, slots=True)
+class Installation:
+    """Where our cluster has its files, and the checkout whose code it runs."""
+
+    directory: Path
+    source: Path
+
+
+@dataclass(frozen=True, slots=True)
 class Server:
     """A running server, and its users."""
 
@@ -83,6 +91,7 @@ class Server:
     """They send the P0 turns."""
     flooder: User
     client: AsyncClusterClient | None = None
+    installation: Installation | None = None
 
     @property
     def cluster(self) -> AsyncClusterClient:
@@ -130,8 +139,9 @@ async def our_server(setup: Setup) -> AsyncIterator[Server]:
                 callers=itertools.cycle(users[:CALLERS]),
                 flooder=flooder,
                 client=client,
+                installation=Installation(directory / "serve", setup.source),
             )
-            await _wait_for_answers(server, count=3 * (topology.instances or topology.workers))
+            await wait_for_answers(server, count=3 * (topology.instances or topology.workers))
             yield server
 
 
@@ -152,7 +162,7 @@ async def peer_server(setup: Setup) -> AsyncIterator[Server]:
             callers=itertools.repeat(anyone),
             flooder=anyone,
         )
-        await _wait_for_answers(server, count=3)
+        await wait_for_answers(server, count=3)
         yield server
 
 
@@ -225,7 +235,7 @@ async def sign_in(http: HttpClient, name: str, service_token: str) -> User:
     return User(name, minted["token"])
 
 
-async def _wait_for_answers(server: Server, *, count: int) -> None:
+async def wait_for_answers(server: Server, *, count: int) -> None:
     """Have the handler processes of both classes load what their first model call needs."""
     http = HttpClient(server.endpoint, keeps_connections=False)
 

@@ -45,6 +45,11 @@ class Turn:
         return prompt(self.tokens, self.think_s)
 
     @property
+    def model_s(self) -> float:
+        """How long the reply takes with the model alone."""
+        return self.think_s + (self.tokens - 1) * TOKEN_INTERVAL_S
+
+    @property
     def is_answered(self) -> bool:
         """Whether a turn that has ended got its whole reply."""
         return not self.is_refused and not self.failure
@@ -57,7 +62,7 @@ class Turn:
     @property
     def last_token_delay_s(self) -> float:
         """How much later the reply ended than it would have with the model alone."""
-        return self.ended_s - self.sent_s - self.think_s - (self.tokens - 1) * TOKEN_INTERVAL_S
+        return self.ended_s - self.sent_s - self.model_s
 
 
 def prompt(tokens: int, think_s: float = 0.0) -> str:

@@ -16,7 +16,7 @@ NEW_CAPACITY_S = Target(high=60)
 UTILIZATION_PERCENT = Target(low=60, high=80)
 GOODPUT_MIN = {"5": 0.85, "10": 0.7, "retry": 0.7, "fresh": 0.85}
 GROWTH_MIN = {"one-copy-2": 1.7, "one-copy-4": 3, "three-copies-6": 1.6}
-LOAD_MULTIPLES = ("0.7", "1", "2", "5", "10")
+LOAD_MULTIPLES = ("1", "2", "5", "10")
 SHAPE_LABELS = {
     "one-copy-1": "1 worker, one copy",
     "one-copy-2": "2 workers, one copy",
@@ -102,7 +102,7 @@ def overload(run: Selection) -> str:
     rows = []
     for topology, cases in run.benchmark("overload").by("topology").items():
         for scenario, case in cases.by("scenario").items():
-            label = f"{scenario} C" if scenario in LOAD_MULTIPLES else f"`{scenario}`"
+            label = f"{scenario} C" if scenario[0].isdigit() else f"`{scenario}`"
             goodput = Target(low=GOODPUT_MIN.get(scenario))
             row = [
                 label if topology == "one-worker" else f"{label}, `{topology}`",

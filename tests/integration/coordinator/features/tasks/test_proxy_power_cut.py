@@ -15,8 +15,8 @@ from coordinator.features.tasks.edge.model import Backend, Edge
 from coordinator.features.tasks.edge.render import render_haproxy
 from tests.support.faults.hosts import run_on_hosts
 from tests.support.servers.programs import require_program
-from tests.support.servers.proxies import HAPROXY
 from tests.support.waiting import WAIT_S, wait_until
+from tools.dev.debian_package import HAPROXY
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(10 * WAIT_S)]  # The first run downloads the proxy.
 
