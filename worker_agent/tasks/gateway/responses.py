@@ -12,6 +12,7 @@ from grpc import StatusCode
 from coordinator.api.v1.task_pb2 import TaskOutput
 from coordinator.common.model.errors import CoordinatorError, PayloadTooLarge, QuotaExceeded, TooBusy
 from coordinator.common.runtime.grpc.errors import error_status, log_internal_error
+from coordinator.features.tasks.edge.model import BUSY_HEADER
 from worker_agent.cluster.telemetry.unserved import Unserved
 from worker_agent.tasks.gateway import schema
 
@@ -65,7 +66,9 @@ def describe_error(error: Exception) -> tuple[int, schema.Error]:
 
 def error_headers(error: Exception, status: int) -> dict[str, str]:
     """Return the headers that go with an error."""
-    if isinstance(error, QuotaExceeded | TooBusy):
+    if isinstance(error, TooBusy):
+        return {"Retry-After": str(math.ceil(error.retry_after_s)), BUSY_HEADER: "true"}
+    if isinstance(error, QuotaExceeded):
         return {"Retry-After": str(math.ceil(error.retry_after_s))}
     return _ERROR_HEADERS.get(status, {})
 

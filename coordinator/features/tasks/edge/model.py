@@ -12,6 +12,8 @@ from coordinator.common.model.options import check_id
 
 PROXY_KEY_PREFIX = "edge-"
 """Begins an Idempotency-Key that a proxy has added, so that a gateway can tell it from a client's own."""
+BUSY_HEADER = "X-Too-Busy"
+"""Marks a TooBusy response, so that a proxy can tell it from those for a quota or a full queue."""
 
 UNIT_WEIGHT = 5
 """The proxy weight of a worker with weight 1."""

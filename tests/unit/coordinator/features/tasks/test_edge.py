@@ -58,7 +58,7 @@ def test_nginx_defaults() -> None:
     for directive in (
         "least_conn",
         "server agent_1:8080 weight=5 max_fails=3 fail_timeout=30s",
-        "keepalive 32",
+        "keepalive 256",
         "listen 0.0.0.0:80",
         "proxy_set_header X-Real-IP $remote_addr",
         "proxy_connect_timeout 5s",
