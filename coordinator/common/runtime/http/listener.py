@@ -40,7 +40,7 @@ LAST_REQUEST_S = 1.0
 CLOSE_POLL_S = 0.01
 CREDIT_EARNED = 2
 CREDIT_MAX = 128
-"""Each connection that authenticates lets this many new ones pass the limits on anonymous floods. Those limits have no
+"""Each connection that authenticates lets this many new ones pass the rate limits on anonymous floods. Those have no
 priorities, so a phone call would otherwise wait behind a crowd of users who are about to be refused."""
 
 OnRefusal = Callable[[str, str, str, str], None]

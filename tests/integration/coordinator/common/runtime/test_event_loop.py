@@ -47,7 +47,8 @@ async def test_timers_run_between_tasks_that_became_ready_together() -> None:
     assert order == ["work", "timer", "work", "work", "work"]
 
 
-async def test_a_late_loop_accepts_few_connections() -> None:
+@pytest.mark.parametrize("has_credit", [False, True])
+async def test_a_late_loop_accepts_few_connections(has_credit: bool) -> None:
     """A flood stays in the kernel's backlog while the process is short of CPU time."""
     accepted = list[socket.socket]()
     with ExitStack() as stack:
@@ -55,7 +56,9 @@ async def test_a_late_loop_accepts_few_connections() -> None:
         listener.setblocking(False)
         for _ in range(100):
             stack.enter_context(socket.create_connection(listener.getsockname()))
-        accepting = accept_forever(listener, lambda each, _: accepted.append(stack.enter_context(each)), 1_600)
+        accepting = accept_forever(
+            listener, lambda each, _: accepted.append(stack.enter_context(each)), 1_600, has_credit=lambda: has_credit
+        )
         task = asyncio.create_task(accepting)
         for _ in range(12):
             block(1.5 * LATE_S)
