@@ -148,7 +148,7 @@ def _is_routine(offer: Offer, demand: PoolDemand) -> bool:
 def _can_wait_for_assignment(offer: Offer) -> bool:
     """Return whether an instance has no slot to take back, and is about to get a frame that can carry the demand."""
     is_reserve_known = offer.reserved_slots == offer.demand.reserved_slots
-    return bool(offer.unsent) and is_reserve_known and offer.free_slots(is_urgent=True) <= 0
+    return bool(offer.unsent) and is_reserve_known and offer.free_slots(is_urgent=offer.demand.priority == P0) <= 0
 
 
 def _asks_for_more(demand: PoolDemand, other: PoolDemand) -> bool:

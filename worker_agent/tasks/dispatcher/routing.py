@@ -286,7 +286,7 @@ def _without_outdated_allotments(offers: list[Offer], most_urgent: int) -> list[
     """
     current = []
     for offer in offers:
-        has_no_other_slot = offer.has_unused_allotment() and offer.load.free <= offer.load.allotted
+        has_no_other_slot = offer.has_unused_allotment() and offer.load.unreserved <= offer.load.allotted
         if not has_no_other_slot or offer.load.allotted_priority >= most_urgent:
             current.append(offer)
     return current

@@ -44,7 +44,7 @@ from coordinator.common.model import Clock
 from coordinator.common.model.clock import LEASE_MARGIN
 from coordinator.features.tasks.model import BATCH_BYTES, BATCH_TASKS_MAX
 from worker_agent.tasks.executor.owners.load_news import Urgency, urgency_of
-from worker_agent.tasks.executor.owners.slots import Slots
+from worker_agent.tasks.executor.owners.slots import EXTRA_P0_SLOTS, Slots
 
 CHECK_S = 0.25
 """The interval between calls of `Holder.check`, which expires leases and sends heartbeats and load updates."""
@@ -230,6 +230,7 @@ class Holder:
             for stream in self.streams:
                 stream.due_offers.add(offer.pool)
                 stream.wake()
+        pool.extra_for_p0 = EXTRA_P0_SLOTS if offer.status.is_elastic and slots else 0
         if slots != pool.slots or spare != pool.spare:
             has_grown = slots > pool.slots
             pool.slots = slots
@@ -412,9 +413,10 @@ class Holder:
 
         Otherwise they might assign tasks before the next `check`, only to have them declined.
         """
+        is_full_for_p0 = not self.pools[pool].free_for(None).total
         for stream in self.streams:
             sent = stream.sent_loads.get(pool)
-            if stream is not filled_by and sent is not None and sent.free:
+            if stream is not filled_by and sent is not None and (sent.free if is_full_for_p0 else sent.unreserved):
                 _send_load(stream, pool)
 
     def _on_reclaim(self, stream: Stream, held: Held, *, stored_writes: int) -> None:

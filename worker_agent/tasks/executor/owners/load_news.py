@@ -39,7 +39,7 @@ def urgency_of(load: PoolLoad, *, sent: PoolLoad, slots: int, outdated_s: float)
         return Urgency.IN_TURN
     change = max(abs(load.busy - sent.busy), abs(load.free - sent.free))
     is_minor = change <= MINOR_TASKS_MAX and change < MINOR_SHARE * slots
-    return Urgency.NOT_YET if is_minor or not load.free else Urgency.IN_TURN
+    return Urgency.NOT_YET if is_minor or not load.unreserved else Urgency.IN_TURN
 
 
 def _open_slots(load: PoolLoad) -> tuple[bool, bool, bool]:

@@ -14,6 +14,9 @@ Tasks are not preempted, so a few users' long tasks could shut everyone else out
 already has one running, and otherwise a *first* task. The users with additional tasks here get no more once they hold
 four fifths of the slots together. The rest is *kept* for first tasks, and allotted by the demand for those.
 
+An elastic pool's slots bound its memory only roughly, so P0 need not wait for one: it has a few *extra* slots. Other
+classes stop when `slots` are in use, P0's included, so the extra ones open again however many P0 tasks run.
+
 A lower priority number is more urgent, and 0 stands for no demand.
 """
 
@@ -35,6 +38,7 @@ DEMAND_S = 2.0
 AGEING_ALLOTMENTS = 9
 """How many slots go to more urgent classes before one goes to a dispatcher whose tasks are past their SLA."""
 SLOTS_PER_KEPT_SLOT = 5
+EXTRA_P0_SLOTS = 10
 WEIGHT_MIN = 0.01
 """The minimum weight of a dispatcher in the random draw for a slot, in case it reports no waiting users."""
 
@@ -45,6 +49,7 @@ class FreeSlots(Struct, frozen=True):
     """How many more tasks a pool would accept."""
 
     total: int
+    """The number of free slots for P0, with the extra ones."""
     unreserved: int
     """The number of free slots that are not reserved for P0."""
     additional: int
@@ -102,6 +107,8 @@ class Slots(Generic[Dispatcher]):
     def __init__(self, rng: Random) -> None:
         self.slots = 0
         """The pool's total number of slots; 0 while it takes no tasks."""
+        self.extra_for_p0 = 0
+        """How many P0 tasks the pool takes when all its slots are in use."""
         self.spare: int | None = None
         """How many more tasks the instance's quotas allow, if they limit that."""
         self.busy = 0
@@ -132,10 +139,12 @@ class Slots(Generic[Dispatcher]):
 
     def free_for(self, dispatcher: Dispatcher | None) -> FreeSlots:
         """Return the slots that are free or allotted to a dispatcher. For None, return those allotted to nobody."""
-        free = self.slots - self.busy
+        # Other classes can be over the limit, as in a shortage of memory. They do not take the extra slots.
+        busy_in_p0 = self.busy - self._busy_below_p0
+        free = self.extra_for_p0 + max(self.slots - self.busy, -busy_in_p0)
         if self.spare is not None:
             free = min(free, self.spare)
-        unreserved = self.slots - self._reserved - self._busy_below_p0
+        unreserved = self.slots - max(self.busy, self._reserved + self._busy_below_p0)
         additional = self._room_for_additional()
         for other, request in self._requests.items():
             if other != dispatcher:

@@ -83,3 +83,13 @@ async def test_p0_waits_for_neither_memory_nor_a_thread() -> None:
     await start(P0)
     with pytest.raises(TimeoutError):
         await start(P1)
+
+
+def test_p0_has_its_extra_slots_while_other_classes_are_over_the_limit() -> None:
+    """A shortage of memory lowers the limit."""
+    slots = pool_of(10)
+    slots.extra_for_p0 = 3
+    assert fill(slots, P1) == 8
+    slots.slots = 2
+    assert fill(slots, P1) == 0
+    assert fill(slots, P0) == 3
