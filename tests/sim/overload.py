@@ -31,7 +31,28 @@ PIECES = 8
 PIECE_S = 0.5
 PASS_CPU_S = 0.005
 PING_CPU_S = 0.0002
-CAPACITY_PER_S = 1 / ((START_PASSES + PIECES) * PASS_CPU_S)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Work:
+    """What each attempt does."""
+
+    think_s: float = 0
+    """How long its model takes to the first token."""
+    pieces: int = PIECES
+    worker_cpu_s: float = 0
+    """What each of its START_PASSES also costs the shard worker's loop."""
+
+    @property
+    def model_s(self) -> float:
+        return self.think_s + self.pieces * PIECE_S
+
+    @property
+    def capacity_per_s(self) -> float:
+        return 1 / ((START_PASSES + self.pieces) * PASS_CPU_S)
+
+
+CAPACITY_PER_S = Work().capacity_per_s
 """Of one instance."""
 
 
@@ -43,6 +64,7 @@ class Turn:
     first_token_s: float | None = None
     """After it was sent."""
     is_refused: bool = False
+    task_id: str = ""
 
 
 class Loop:
@@ -59,15 +81,22 @@ class Loop:
 
     async def give_credit(self, request: CreditRequest, answer: Callable[[], None]) -> None:
         async with self._rounds[request.is_background]:
-            await make_round(partial(self.compute, PING_CPU_S), is_background=request.is_background)
+            await make_round(partial(self.compute, PING_CPU_S), rest_factor=request.rest_factor)
         answer()
 
 
 class World:
-    """A fleet whose attempts run by themselves. A task whose arguments are "parent" first waits for three children."""
+    """A fleet whose attempts run by themselves.
 
-    def __init__(self, *, workers: int, instances: int, slots: int) -> None:
-        self.fleet = Fleet(workers=workers)
+    A task whose arguments are "parent" first waits for three children. With "brief", it does not think.
+    """
+
+    def __init__(self, *, workers: int, instances: int, slots: int, work: Work) -> None:
+        self.fleet = Fleet(workers=workers, request_own_credit=self._on_own_credit_request)
+        self.work = work
+        self.ended_s: dict[str, float] = {}
+        """By task id."""
+        self._worker_loop = Loop()
         self.tasks = BackgroundTasks()
         self.loops = {f"w{number}": Loop() for number in range(instances)}
         self.started_s: list[float] = []
@@ -84,6 +113,12 @@ class World:
 
     def _on_credit_request(self, loop: Loop, request: CreditRequest, answer: Callable[[], None]) -> None:
         self.tasks.spawn(loop.give_credit(request, answer))
+
+    def _on_own_credit_request(self, request: CreditRequest, answer: Callable[[], None]) -> None:
+        if self.work.worker_cpu_s:
+            self._on_credit_request(self._worker_loop, request, answer)
+        else:
+            answer()
 
     async def run(self) -> None:
         while True:
@@ -108,11 +143,19 @@ class World:
                 await self.first_token(child).wait()
         for _ in range(START_PASSES):
             await loop.compute(PASS_CPU_S)
+            if self.work.worker_cpu_s:
+                await self._worker_loop.compute(self.work.worker_cpu_s)
+        if self.work.think_s and attempt.assignment.arguments != '"brief"':
+            await asyncio.sleep(self.work.think_s)
         self.first_token(attempt.task_id).set()
-        for _ in range(PIECES):
-            await asyncio.sleep(PIECE_S)
+        if attempt in self.fleet.assigned:
+            attempt.write(outputs=[{"kind": "output"}], is_lazy=True)
+        first_token_s = self.now_s
+        for number in range(1, self.work.pieces + 1):
+            await asyncio.sleep(first_token_s + number * PIECE_S - self.now_s)
             await loop.compute(PASS_CPU_S)
-        attempt.finish()
+        if attempt in self.fleet.assigned:
+            self.ended_s[attempt.finish()] = self.now_s
 
     async def post(self, user: str = "", *, priority: str = "", arguments: str = "") -> Turn:
         """Submit a turn as the intake does, and wait for its first token or its refusal. By default its user is new."""
@@ -125,7 +168,7 @@ class World:
             nonce=str(number),
         )
         submission.id = model.new_task_id(submission, KEYS.task_id_key)
-        turn = Turn(sent_s=self.now_s)
+        turn = Turn(sent_s=self.now_s, task_id=submission.id)
         if await self._admit(submission):
             await self.first_token(submission.id).wait()
             turn.first_token_s = self.now_s - turn.sent_s
@@ -180,8 +223,10 @@ class World:
 
 
 @asynccontextmanager
-async def running_world(*, workers: int = 1, instances: int = 1, slots: int = 500) -> AsyncIterator[World]:
-    world = World(workers=workers, instances=instances, slots=slots)
+async def running_world(
+    *, workers: int = 1, instances: int = 1, slots: int = 500, work: Work | None = None
+) -> AsyncIterator[World]:
+    world = World(workers=workers, instances=instances, slots=slots, work=work or Work())
     with skipping_waits():
         world.tasks.spawn(world.run())
         try:

@@ -1,13 +1,16 @@
 """Admission control keeps the service steady at any load, and refuses nobody whom it could serve."""
 
 import asyncio
+import math
 from collections import Counter
+from contextlib import suppress
 
 import pytest
 
 from coordinator.common.config.scaling import PoolScalingSettings
+from coordinator.common.model.errors import WouldMissDeadline
 from coordinator.features.scaling.autoscaling.measuring.demand import DemandTracker
-from tests.sim.overload import CAPACITY_PER_S, Turn, count_refused, first_token_p99_s, running_world
+from tests.sim.overload import CAPACITY_PER_S, Turn, Work, count_refused, first_token_p99_s, running_world
 from tests.support.drivers.owner import POOL
 
 
@@ -154,3 +157,117 @@ async def test_callers_who_leave_take_no_capacity_with_them() -> None:
         turns = await world.offer(0.7, 6)
     assert count_refused(turns) == 0
     assert first_token_p99_s(turns) <= 0.5
+
+
+@pytest.mark.parametrize("multiple", [1.5, 3])
+@pytest.mark.parametrize(
+    ("slots", "work", "capacity_per_s"),
+    [
+        (5, Work(pieces=1), 8),
+        (500, Work(pieces=0), 20),
+        (500, Work(pieces=1), 18),
+        (500, Work(pieces=1, worker_cpu_s=0.01), 10),
+    ],
+    ids=["slots", "handlers that only compute", "handlers", "shard worker"],
+)
+async def test_accepted_tasks_meet_their_deadline_whatever_is_scarce(
+    slots: int, work: Work, capacity_per_s: float, multiple: float
+) -> None:
+    duration_s = 30
+    submitted_s = {}
+    async with running_world(slots=slots, work=work) as world:
+        for number in range(round(multiple * capacity_per_s * duration_s)):
+            await asyncio.sleep(1 / multiple / capacity_per_s)
+            with suppress(WouldMissDeadline):
+                submitted_s[world.fleet.submit(user=f"user{number}", deadline_s=5)] = world.now_s
+        await asyncio.sleep(6)
+    timely = [each for each, ended_s in world.ended_s.items() if ended_s <= submitted_s[each] + 5]
+    assert len(timely) >= 0.93 * len(submitted_s)
+    assert len(timely) >= 0.85 * capacity_per_s * duration_s
+
+
+async def test_accepted_tasks_meet_their_deadline_beside_many_turns() -> None:
+    """The turns fill most slots, which says nothing about how fast the short tasks start."""
+    submitted_s = {}
+    async with running_world(work=Work(think_s=20, pieces=0)) as world:
+        world.tasks.spawn(world.offer(0.7, 55))
+        await asyncio.sleep(25)
+        for number in range(900):
+            await asyncio.sleep(1 / 30)
+            with suppress(WouldMissDeadline):
+                task_id = world.fleet.submit(user=f"hurried{number}", deadline_s=5, arguments='"brief"')
+                submitted_s[task_id] = world.now_s
+        await asyncio.sleep(6)
+    timely = [each for each, at_s in submitted_s.items() if world.ended_s.get(each, math.inf) <= at_s + 5]
+    assert len(timely) >= 0.9 * len(submitted_s) > 200
+
+
+async def test_a_burst_of_tasks_that_can_meet_their_deadline_is_accepted() -> None:
+    """The few that run at first would take far longer over it."""
+    async with running_world() as world:
+        await world.offer(0.2, 10)
+        for number in range(80):
+            world.fleet.submit(user=f"burst{number}", deadline_s=15)
+            await asyncio.sleep(0.005)
+
+
+@pytest.mark.parametrize("screens", [False, True])
+@pytest.mark.parametrize("fault", ["silent", "gone"])
+@pytest.mark.parametrize("user", ["", "flooder"])
+async def test_an_overloaded_pool_keeps_refusing_without_an_instance(user: str, fault: str, screens: bool) -> None:
+    async with running_world() as world:
+        world.screens = screens
+        world.tasks.spawn(world.offer(5, 30, user=user))
+        await asyncio.sleep(5)
+        dispatcher = world.fleet.worker.node.dispatcher
+        if fault == "gone":
+            world.fleet.kill("w0")
+        else:
+            world.fleet.instances["w0"].is_frozen = True
+            dispatcher.set_silent(dispatcher.instance("w0"), True)
+        await asyncio.sleep(10)
+        # Some of those that ran wait to be tried again.
+        assert world.fleet.metrics()["queue_depth"] <= 70
+
+
+async def test_turns_queue_in_a_pool_that_has_yet_to_start() -> None:
+    async with running_world(instances=0) as world:
+        for _ in range(100):
+            world.tasks.spawn(world.post())
+            await asyncio.sleep(0.1)
+        assert world.fleet.metrics()["queue_depth"] == 100
+
+
+@pytest.mark.parametrize("work", [Work(think_s=5, pieces=24), Work(think_s=15, pieces=16)], ids=["5 s", "15 s"])
+async def test_a_model_that_thinks_makes_no_waves(work: Work) -> None:
+    """Most of a turn's cost comes after the thinking, when the pacer can no longer hold it back."""
+    duration_s = 60
+    async with running_world(work=work) as world:
+        world.screens = True
+        turns = await world.offer(3, duration_s)
+        await asyncio.sleep(work.model_s)
+    timely = [each for each in turns if world.ended_s.get(each.task_id, math.inf) <= each.sent_s + work.model_s + 2]
+    assert len(timely) >= 0.8 * work.capacity_per_s * duration_s
+
+
+async def test_a_model_that_thinks_does_not_prolong_an_overload() -> None:
+    """After an outage, any rate of starts is a surge."""
+    async with running_world(work=Work(think_s=5)) as world:
+        world.screens = True
+        world.tasks.spawn(world.offer(0.7, 40))
+        await asyncio.sleep(10)
+        await world.loops["w0"].compute(15)
+        await asyncio.sleep(15)
+        assert count_refused(await world.offer(0.7, 10)) == 0
+
+
+async def test_p0_starts_at_once_in_an_elastic_pool_whose_slots_are_full() -> None:
+    async with running_world(slots=20, work=Work(think_s=30)) as world:
+        for number in range(40):
+            world.fleet.submit(user=f"user{number}")
+        await asyncio.sleep(5)
+        assert len(world.started_s) == 20
+        for _ in range(3):
+            world.tasks.spawn(world.post(priority="P0"))
+        await asyncio.sleep(0.1)
+        assert len(world.started_s) == 23

@@ -330,7 +330,7 @@ class PoolLoad(_message.Message):
     pool: _builtins.str
     """The pool."""
     free: _builtins.int
-    """Slots that are free, or allotted to this dispatcher."""
+    """Slots that are free, or allotted to this dispatcher, with those that an elastic pool has only for P0."""
     unreserved: _builtins.int
     """Those of them that are not reserved for P0."""
     busy: _builtins.int
@@ -1206,19 +1206,23 @@ class CreditRequest(_message.Message):
 
     POOL_FIELD_NUMBER: _builtins.int
     IS_BACKGROUND_FIELD_NUMBER: _builtins.int
+    REST_FACTOR_FIELD_NUMBER: _builtins.int
     pool: _builtins.str
     """The pool."""
     is_background: _builtins.bool
     """Background tasks have credit of their own, which comes more slowly."""
+    rest_factor: _builtins.float
+    """After its round, the instance waits for this many times the round's duration."""
     def __init__(
         self,
         *,
         pool: _builtins.str = ...,
         is_background: _builtins.bool = ...,
+        rest_factor: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_background", b"is_background", "pool", b"pool"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_background", b"is_background", "pool", b"pool", "rest_factor", b"rest_factor"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -78,7 +78,7 @@ class AdmissionControl:
         self._unstored: set[Ticket] = set()
         """The tickets of turns that are admitted, but not yet stored and queued. One start is set aside for each."""
         self._turns_since_stored_task = 0
-        self._counted_users = TTLCache[str, bool](REFUSED_USERS_MAX, RETRIES_S, timer=self._clock.monotonic)
+        self._refused_users = TTLCache[str, bool](REFUSED_USERS_MAX, RETRIES_S, timer=self._clock.monotonic)
 
     # For the turn's owner
 
@@ -92,17 +92,18 @@ class AdmissionControl:
 
         Return None if admission control does not apply: the turn is not paced, or `SlotLimits` holds it back anyway.
         """
-        starts = self._pacer.count_starts(entry)
+        is_extra = self._has_waiting_turn(entry)
+        queue = self._queue_of(entry, is_extra=is_extra)
+        starts = self._count_starts(entry, queue)
         if starts == math.inf or self._limits.hold_reason(entry):
             return None
-        ticket = Ticket(entry=entry, arrived_s=self._clock.monotonic())
+        ticket = Ticket(entry=entry, arrived_s=self._clock.monotonic(), is_extra=is_extra)
         has_rivals = self.waiting_count or not all(key.is_admitted for key in self._ready.lanes)
         if not has_rivals and self._count_ahead(entry) < starts:
-            self._queue_of(entry, is_extra=False).count_passing(ticket.arrived_s)
+            queue.count_passing(ticket.arrived_s)
             self._admit(ticket)
         else:
-            ticket.is_extra = self._has_waiting_turn(entry)
-            self._queue_of(entry, is_extra=ticket.is_extra).add(ticket)
+            queue.add(ticket)
             self.waiting_count += 1
         return ticket
 
@@ -120,13 +121,13 @@ class AdmissionControl:
             is_extra = entry.user in expected_users or self._has_waiting_turn(entry)
             queue = self._queue_of(entry, is_extra=is_extra)
             if queue not in spare_starts:
-                spare_starts[queue] = self._count_spare_starts(entry)
+                spare_starts[queue] = max(0, self._count_starts(entry, queue) - self._count_ahead(entry))
             if expected[queue] < spare_starts[queue] + queue.count_room(now_s):
                 expected[queue] += 1
                 if entry.user:
                     expected_users.add(entry.user)
                 continue
-            refusals[entry] = self._record_refusal(entry)
+            refusals[entry] = self._record_refusal(entry, is_extra=is_extra)
             # A large batch alone is no overload. Screening would otherwise keep itself going.
             if queue.tickets or not spare_starts[queue]:
                 queue.note_overload(now_s)
@@ -136,7 +137,7 @@ class AdmissionControl:
         """Refuse a waiting turn."""
         self._queue_of(ticket.entry, is_extra=ticket.is_extra).remove(ticket)
         self.waiting_count -= 1
-        ticket.refusal = self._record_refusal(ticket.entry)
+        ticket.refusal = self._record_refusal(ticket.entry, is_extra=ticket.is_extra)
         ticket.on_decided()
 
     def leave(self, ticket: Ticket) -> None:
@@ -225,7 +226,7 @@ class AdmissionControl:
         """Return the next ticket of a queue that the pacer has room to start, or None."""
         if not queue.tickets:
             return None
-        starts = self._pacer.count_starts(queue.oldest.entry)
+        starts = self._count_starts(queue.oldest.entry, queue)
         for ticket in queue.in_order(now_s):
             if self._count_ahead(ticket.entry) < starts:
                 return ticket
@@ -233,8 +234,17 @@ class AdmissionControl:
                 break
         return None
 
-    def _count_spare_starts(self, entry: QueueEntry) -> float:
-        return max(0, self._pacer.count_starts(entry) - self._count_ahead(entry))
+    def _count_starts(self, entry: QueueEntry, queue: WaitingTurns) -> float:
+        """Return how many turns like this one may start now. It is infinite if all are to be stored.
+
+        Without a usable instance nothing is paced, so that turns queue while a pool starts from zero. But an overloaded
+        pool whose instances miss their checks keeps refusing, or its backlog would overwhelm them when they return.
+        """
+        starts = self._pacer.count_starts(entry)
+        has_refused = queue.is_overloaded(self._clock.monotonic()) or entry.user in self._refused_users
+        if starts == math.inf and has_refused and not self._pacer.has_instance(entry):
+            return 0
+        return starts
 
     def _count_ahead(self, entry: QueueEntry) -> int:
         """Return how many admitted turns must start before a new one. In a full pool, they wait for slots."""
@@ -257,11 +267,13 @@ class AdmissionControl:
         ticket.is_admitted = True
         ticket.on_decided()
 
-    def _record_refusal(self, entry: QueueEntry) -> TooBusy:
+    def _record_refusal(self, entry: QueueEntry, *, is_extra: bool) -> TooBusy:
         """Count a refused turn as demand, and return its error."""
-        if entry.user not in self._counted_users:
+        if not is_extra:  # One user's flood must not slow down the others.
+            self._pacer.on_overload()
+        if entry.user not in self._refused_users:
             self._meter.on_refused(entry)
             if entry.user:  # Callers without a user cannot be told apart.
-                self._counted_users[entry.user] = True
+                self._refused_users[entry.user] = True
         # The jitter is added here, so that clients which only obey Retry-After do not return together either.
         return TooBusy(BUSY_MESSAGE, retry_after_s=self._rng.uniform(RETRY_AFTER_S_MIN, RETRY_AFTER_S_MAX))

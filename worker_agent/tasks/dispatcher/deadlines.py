@@ -4,20 +4,24 @@ Under overload, a queue in arrival order starts every task just before its deadl
 finishes. The dispatcher prevents that twice. It refuses a submission whose predicted wait is too long, and it expires a
 task without starting it if too little time is left and another task can use the slot.
 
+The wait is predicted from the limit that holds the tasks back: from the slots and run times, or, if the tasks wait for
+the pacer, from how fast they have been starting.
+
 A task that awaits children or is suspended needs a slot several times. If it queued each time, new tasks would take the
 slots and none would finish. So these *continuations* go first, and their slot time counts as that task's own.
 
 Invariant: a wrong prediction does limited harm, because of these rules:
 
 - A task that would not wait is never refused, and no slot is left free for a prediction. New run times keep arriving.
-- Run times are forgotten. Without any, every task is accepted.
+- Run times are forgotten. Without any, no wait for a slot is predicted.
 - A handler's typical run time is the median over users, and another user's much longer backlog is not counted.
 """
 
 from __future__ import annotations
 
 import math
-from collections import Counter, defaultdict
+from bisect import bisect_left
+from collections import Counter, defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from statistics import median_low
@@ -41,6 +45,9 @@ MEMORY_S = 30.0
 """Seconds after a user's last run until their run times are forgotten, or twice their median if that is longer."""
 LINE_COUNTED_MAX = 256
 """How many of a user's serial tasks a prediction looks at."""
+STARTS_KEPT = 1_000
+DRAIN_WINDOW_S_MAX = 5.0
+"""The rate at which a paced queue drains is measured over the wait of its oldest task, but at most over this time."""
 CONTINUATIONS_MAX = 16
 """How often one run and its descendants may go to the front of their class as continuations.
 
@@ -147,6 +154,8 @@ class Forecast:
 
         One run of such a handler can absorb many queued serial tasks, so their number says little about the wait.
         """
+        self.starts_s = deque[float](maxlen=STARTS_KEPT)
+        """When the latest queued tasks started, on the monotonic clock. Admitted turns have not queued."""
         self._slot_times: defaultdict[str, _Times] = defaultdict(_Times)
         self._durations: defaultdict[str, _Times] = defaultdict(_Times)
         self._backlogs: defaultdict[tuple[Priority, str], _Backlog] = defaultdict(_Backlog)
@@ -215,6 +224,17 @@ class Forecast:
             return 0.0
         # Of the tasks ahead and this one, `free` start at once. The others wait for the work to drain.
         return work_s * (ahead + 1 - free) / (ahead + 1) / slots
+
+    def paced_wait_s(
+        self, entry: QueueEntry, *, rivals: Collection[str], weight: float, queued_s: float, now_s: float
+    ) -> float:
+        """Predict a new task's wait for the pacer, which has held tasks back for `queued_s`. See `queue_wait_s`."""
+        since_s = now_s - min(queued_s, DRAIN_WINDOW_S_MAX)
+        started = len(self.starts_s) - bisect_left(self.starts_s, since_s)
+        if started == STARTS_KEPT:
+            since_s = self.starts_s[0]
+        ahead = sum(each.own + each.others for each in self._ahead_of(entry, rivals, weight))
+        return ahead * (now_s - since_s) / max(1, started)
 
     def _ahead_of(self, entry: QueueEntry, rivals: Collection[str], weight: float) -> Iterator[_Ahead]:
         own_backlog = self._backlogs[entry.priority, entry.name].sizes[entry.user]

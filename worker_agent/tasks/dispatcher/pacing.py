@@ -26,11 +26,17 @@ from worker_agent.tasks.dispatcher.entries import QueueEntry
 from worker_agent.tasks.dispatcher.groups import OfferGroup, Tally
 from worker_agent.tasks.dispatcher.instances import Offer
 from worker_agent.tasks.dispatcher.routing import Routing
+from worker_agent.tasks.dispatcher.surges import SurgeDamper
 
 BEHIND_S = 0.1
 """Seconds for which an instance's credit may stay exhausted before the pacer skips that instance.
 
 Its negative balance then no longer reduces the starts that the other instances may take.
+"""
+BACKGROUND_REST_FACTOR = 3
+"""The event loops rest for this many times a round's duration before they renew the credit of background tasks.
+
+Those tasks then load the loops less, and leave room for turns that have yet to arrive.
 """
 FOREGROUND_S = 300.0
 """Seconds after the start of a P0 to P3 task during which P4 to P6 tasks are paced as background work.
@@ -84,6 +90,7 @@ class StartPacer:
         context: PoolContext,
         *,
         routing: Routing,
+        damper: SurgeDamper,
         count_running: Callable[[], int],
         on_credit: Callable[[], None],
     ) -> None:
@@ -92,6 +99,7 @@ class StartPacer:
         self._request_own_credit = context.request_own_credit
         self._foreground = context.foreground
         self._routing = routing
+        self._damper = damper
         self._count_running = count_running
         self._on_credit = on_credit
         self._own_credits = Credits()
@@ -133,6 +141,14 @@ class StartPacer:
         of_worker = unpaced + own_credit.balance
         return min(of_instances, of_worker)
 
+    def has_instance(self, entry: QueueEntry) -> bool:
+        """Return whether any usable instance has slots for a task."""
+        return bool(self._routing.usable_for(entry).slots)
+
+    def on_overload(self) -> None:
+        """Note that an ordinary turn has been refused."""
+        self._damper.on_refusal()
+
     def select_current(self, entry: QueueEntry, *, is_additional: bool) -> Tally:
         """Return the free slots for a task, on the instances that may run it and are not too far behind."""
         self._mark_late_credits()
@@ -156,6 +172,7 @@ class StartPacer:
         if not _count_unpaced(offer, is_yielding=is_yielding):
             credit = offer.credits.of(is_background=is_background)
             credit.spend(now_s)
+            self._damper.on_start(now_s)
             offer.note_change()
             if credit.balance == 0:
                 self._exhausted[credit] = offer
@@ -213,7 +230,8 @@ class StartPacer:
         self._on_credit()
 
     def _request_for(self, credit: Credit) -> CreditRequest:
-        return CreditRequest(pool=self._pool, is_background=credit.is_background)
+        rest_factor = BACKGROUND_REST_FACTOR if credit.is_background else self._damper.rest_factor()
+        return CreditRequest(pool=self._pool, is_background=credit.is_background, rest_factor=rest_factor)
 
 
 def _is_exempt(entry: QueueEntry) -> bool:

@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Iterator
 
 from coordinator.api.v1 import dispatch_pb2, task_pb2
+from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0 as P0
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P6 as BACKGROUND
 from coordinator.api.v1.dispatch_pb2 import AttemptResult, PoolLoad, PoolOffer
 from coordinator.api.v1.task_pb2 import Task
@@ -31,6 +32,7 @@ from worker_agent.tasks.dispatcher.pacing import StartPacer
 from worker_agent.tasks.dispatcher.queue_limits import QueueLimits
 from worker_agent.tasks.dispatcher.queues import Lane, ReadyQueues
 from worker_agent.tasks.dispatcher.routing import Routing, is_fit
+from worker_agent.tasks.dispatcher.surges import SurgeDamper
 from worker_agent.tasks.dispatcher.symptoms import FailureStreaks
 from worker_agent.tasks.dispatcher.throttles import FlowGates
 from worker_agent.tasks.dispatcher.waiting_turns import Ticket
@@ -77,6 +79,17 @@ class Pool:
             obstacles=self.obstacles,
             claims=self.claims,
         )
+        self.pacer = StartPacer(
+            name,
+            context,
+            routing=self.routing,
+            damper=SurgeDamper(context.clock, self.claims),
+            count_running=self._count_running,
+            on_credit=self._on_credit,
+        )
+        self.admission = AdmissionControl(
+            context, pacer=self.pacer, ready=self.ready, limits=self.limits, meter=self.meter
+        )
         self.queue_limits = QueueLimits(
             name,
             settings,
@@ -84,14 +97,9 @@ class Pool:
             counts=self.counts,
             ready=self.ready,
             routing=self.routing,
+            may_start=self.admission.may_start,
             forecast=self.forecast,
             meter=self.meter,
-        )
-        self.pacer = StartPacer(
-            name, context, routing=self.routing, count_running=self._count_running, on_credit=self._on_credit
-        )
-        self.admission = AdmissionControl(
-            context, pacer=self.pacer, ready=self.ready, limits=self.limits, meter=self.meter
         )
         self._gates = FlowGates()
         self._clock = context.clock
@@ -358,6 +366,8 @@ class Pool:
                 continue
             self.ready.record_claim(lane, now_ms)
             self.pacer.on_start(entry, offer, now_s)
+            if not entry.is_admitted and entry.priority != P0:
+                self.forecast.starts_s.append(now_s)
             if entry.priority == BACKGROUND:
                 self.limits.on_background_claim(now_s)
             entry.run = entry.run or RunTiming(started_ms=now_ms)
@@ -416,7 +426,7 @@ class Pool:
             return False
         # The prediction can be wrong, so it never leaves a slot unused.
         if not entry.owner.has_tasks_behind(entry):
-            free_slots = self.routing.usable_for(entry).count_free_slots()
+            free_slots = self.routing.usable_for(entry).count_free_slots(is_urgent=entry.priority == P0)
             starts = min(free_slots, self.pacer.count_starts(entry))
             if not 0 < starts < lane.size:
                 return False

@@ -6,8 +6,10 @@ totals of the other dispatchers are a heartbeat old, so a limit can be exceeded 
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import NamedTuple
 
+from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0 as P0
 from coordinator.common.model.errors import QueueFull, WouldMissDeadline
 from coordinator.features.tasks.settings import PoolSettings
 from worker_agent.tasks.dispatcher import usage
@@ -21,6 +23,11 @@ from worker_agent.tasks.dispatcher.routing import Routing
 
 ROOM_FACTOR = 9
 """A user may hold this many times the free space left in a queue or buffer. One user alone can thus fill 90 %."""
+PACED_S = 0.5
+"""How long a queued task must have waited for the pacer before a prediction counts that.
+
+The first starts of a burst say little about how fast the rest will start.
+"""
 
 
 class _Refusal(NamedTuple):
@@ -43,6 +50,7 @@ class QueueLimits:
         counts: TaskCounts,
         ready: ReadyQueues,
         routing: Routing,
+        may_start: Callable[[QueueEntry], bool],
         forecast: Forecast,
         meter: LoadMeter,
     ) -> None:
@@ -52,6 +60,7 @@ class QueueLimits:
         self._counts = counts
         self._ready = ready
         self._routing = routing
+        self._may_start = may_start
         self._forecast = forecast
         self._meter = meter
 
@@ -104,21 +113,35 @@ class QueueLimits:
         usable = self._routing.usable_for(entry)
         if not usable.offers:  # Nothing is known, and the pool may be about to scale up from zero.
             return 0.0
-        # The instances divide their slots among the dispatchers in proportion to the users who wait.
         weight = self._context.user_weight(entry.user)
+        queued_s = self._longest_wait_s(entry)
+        if queued_s >= PACED_S and not self._may_start(entry):  # Free slots are then of no use.
+            return self._forecast.paced_wait_s(
+                entry, rivals=usable.common_names, weight=weight, queued_s=queued_s, now_s=now_s
+            )
+        return self._forecast.queue_wait_s(
+            entry,
+            rivals=usable.common_names,
+            slots=usable.slots * self._share_of_slots(entry, weight),
+            free=usable.count_free_slots(is_urgent=entry.priority == P0),
+            weight=weight,
+            now_s=now_s,
+        )
+
+    def _longest_wait_s(self, entry: QueueEntry) -> float:
+        """Return for how long the oldest task of this class or a more urgent one has been ready."""
+        now_ms = self._context.clock.wall_ms()
+        due_ms = (lane.oldest.due_ms for lane in self._ready.lanes.values() if lane.priority <= entry.priority)
+        return (now_ms - min(due_ms, default=now_ms)) / 1000
+
+    def _share_of_slots(self, entry: QueueEntry, weight: float) -> float:
+        """Return this dispatcher's share of the slots. Instances divide them in proportion to the users who wait."""
         users_here = weight + sum(lane.weight for lane in self._ready.lanes.values() if lane.priority <= entry.priority)
         users_elsewhere = sum(
             self._context.others.use(usage.waiting_users(self._pool, priority))
             for priority in range(entry.priority + 1)
         )
-        return self._forecast.queue_wait_s(
-            entry,
-            rivals=usable.common_names,
-            slots=usable.slots * users_here / (users_here + users_elsewhere),
-            free=usable.count_free_slots(),
-            weight=weight,
-            now_s=now_s,
-        )
+        return users_here / (users_here + users_elsewhere)
 
 
 def _refusal(*, limit: int, here: int, elsewhere: float, of_user: int) -> _Refusal | None:

@@ -50,7 +50,7 @@ class Creditor:
         """Queue a credit request, and call `answer` after a round of pings to its pool's handler processes."""
         line = _Line(self._supervisor.group_of(request.pool), request.is_background)
         self._requested_s[line] = time.monotonic()
-        self._tasks.spawn(self._serve(line, answer))
+        self._tasks.spawn(self._serve(line, answer, rest_factor=request.rest_factor))
 
     def has_backlog(self, group: str) -> bool:
         """Return whether credit for background tasks was requested for a process group in the last BACKLOG_S."""
@@ -60,10 +60,10 @@ class Creditor:
         """Cancel the asyncio tasks that serve pending credit requests."""
         await self._tasks.close()
 
-    async def _serve(self, line: _Line, answer: Callable[[], None]) -> None:
+    async def _serve(self, line: _Line, answer: Callable[[], None], *, rest_factor: float) -> None:
         try:
             async with self._locks[line]:
-                await make_round(partial(self._ping, line.group), is_background=line.is_background)
+                await make_round(partial(self._ping, line.group), rest_factor=rest_factor)
         finally:  # The dispatcher does not ask twice.
             answer()
 

@@ -11,16 +11,11 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 ROUND_TRIPS = 20
-BACKGROUND_REST = 3
-"""After the round trips for background tasks, `make_round` sleeps for this many times their duration.
-
-Background tasks then load the event loops less, and leave room for turns that have yet to arrive.
-"""
 REST_S_MAX = 2.0
 
 
-async def make_round(round_trip: Callable[[], Awaitable[None]], *, is_background: bool) -> None:
-    """Wait for ROUND_TRIPS calls of `round_trip`, plus a pause for background tasks. More tasks may then start.
+async def make_round(round_trip: Callable[[], Awaitable[None]], *, rest_factor: float) -> None:
+    """Wait for ROUND_TRIPS calls of `round_trip`, and then for `rest_factor` times as long as they took.
 
     `round_trip` passes once through the event loops that the tasks need, so busier loops make the wait longer.
     """
@@ -28,8 +23,8 @@ async def make_round(round_trip: Callable[[], Awaitable[None]], *, is_background
     started_s = loop.time()
     for _ in range(ROUND_TRIPS):
         await round_trip()
-    if is_background:
-        await asyncio.sleep(min(BACKGROUND_REST * (loop.time() - started_s), REST_S_MAX))
+    if rest_factor > 0:
+        await asyncio.sleep(min(rest_factor * (loop.time() - started_s), REST_S_MAX))
 
 
 async def pass_own_loop() -> None:

@@ -182,7 +182,7 @@ class Owners:
         """
 
         async def answer_after_round() -> None:
-            await make_round(pass_own_loop, is_background=request.is_background)
+            await make_round(pass_own_loop, rest_factor=request.rest_factor)
             self.driver.apply(answer)
 
         self._tasks.spawn(answer_after_round())
