@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import shutil
-import signal
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -22,9 +21,9 @@ from tests.integration.together.model import WORD_DELAY_S, Model
 from tests.integration.together.network import OUTSIDE, PublicName, expose
 from tests.support.servers.messaging import BOT_SECRET, BOT_TOKEN, BotApi
 from tests.support.servers.notifications import Webhook
-from tests.support.servers.proxies import Proxy
 from tests.support.waiting import WAIT_S, wait_until
-from tools.dev import telephone
+from tools.dev import hosts, telephone
+from tools.dev.proxies import Proxy
 from worker_agent.examples import assistant
 from worker_agent.testing import StandInModel
 
@@ -158,12 +157,13 @@ class Site(Fleet):
         options = ["-server", "-bootstrap-expect=3", f"-bind={host.host}", f"-node={host.home.name}"]
         options += [f"-data-dir={host.home / 'consul'}", *(f"-retry-join={each.host}" for each in self.hosts)]
         with (host.home / "consul.log").open("a") as log:
-            subprocess.Popen([*_enter(host), self._consul, "agent", *options], stdout=log, stderr=log)
+            subprocess.Popen(hosts.on_host(host.number, str(self._consul), "agent", *options), stdout=log, stderr=log)
 
     def passing_in_consul(self, service: str) -> set[str]:
         """Return Consul's ids of a service's daemons that pass all their checks."""
         url = f"http://127.0.0.1:8500/v1/health/service/{service}?passing"
-        entries: list[dict[str, Any]] = json.loads(subprocess.check_output([*_enter(self.first), "curl", "-sS", url]))
+        command = hosts.on_host(self.first.number, "curl", "-sS", url)
+        entries: list[dict[str, Any]] = json.loads(subprocess.check_output(command))
         return {entry["Service"]["ID"] for entry in entries}
 
     # Machines
@@ -175,22 +175,13 @@ class Site(Fleet):
         return next(host for host in self.hosts if host.master_id == leader_id)
 
     def cut_power(self, host: Host) -> None:
-        """End a machine without a word. Its link goes first, or its kernel would close the connections."""
-        _set_link(host, "down")
-        host.signal_all(signal.SIGKILL)
+        """End a machine without a word."""
+        hosts.cut_power(host.number)
         host.kill()
 
     def restore_power(self, host: Host) -> None:
         """Boot a machine with its disk."""
-        _set_link(host, "up")
+        hosts.set_link(host.number, "up")
         self._start_consul(host)
         host.boot()
         host.wait_serving(2 * WAIT_S)
-
-
-def _enter(host: Host) -> list[str]:
-    return ["nsenter", f"--net=/run/netns/{host.home.name}"]
-
-
-def _set_link(host: Host, state: str) -> None:
-    subprocess.run(["ip", "link", "set", host.home.name.replace("h", "v"), state], check=True)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 import json
 import os
-import shutil
 import subprocess
 import sys
 import threading
@@ -22,20 +21,11 @@ from coordinator.client import ClusterClient, connect
 from coordinator.local.daemons import program
 from tests.support.faults import slow_sync
 from tests.support.waiting import wait_until
+from tools.dev.hosts import can_create_hosts, on_host, with_hosts
 
 ROOT = Path(__file__).parents[3]
-# The PID namespace ends every process when the script exits.
-UNSHARE = ["unshare", "--net", "--mount-proc", "--pid", "--kill-child"]
-NETWORK = """
-mount -t tmpfs none /run
-ip link set lo up; ip link add hub type bridge; ip address add 10.9.0.100/24 dev hub; ip link set hub up
-for n in 1 2 3 4 5 6; do
-    ip netns add h$n; ip link add v$n type veth peer name eth0 netns h$n; ip link set v$n master hub up
-    ip -n h$n address add 10.9.0.$n/24 dev eth0; ip -n h$n link set eth0 up; ip -n h$n link set lo up
-done
-"$@"
-"""
-MASTERS, WORKERS, OPERATOR = (1, 2, 3), (4, 5, 6), 100
+MASTERS = (1, 2, 3)
+WORKERS = (4, 5, 6)
 USERS = int(os.environ.get("HOSTS_USERS") or 24)
 """Lower it to measure delays on a machine that this many users saturate."""
 
@@ -160,7 +150,7 @@ def start(directory: Path, host: int, cgroups: Path | None, slow_sync_library: P
     if slow_sync_library:
         variables |= slow_sync.variables_for(slow_sync_library, host)
     daemon = str(program("coordinator" if role == "master" else "worker-agent"))
-    command = ["nsenter", f"--net=/run/netns/h{host}", daemon, "--id", f"{role[0]}{host}"]
+    command = on_host(host, daemon, "--id", f"{role[0]}{host}")
     if cgroups:
         command = ["sh", "-c", f'echo $$ > {cgroups}/h{host}/cgroup.procs; exec "$@"', "sh", *command]
     with (directory / f"h{host}.log").open("w") as log:
@@ -189,10 +179,9 @@ def loaded_cluster(
 
 def run_on_hosts(scenario: Callable[..., None], *paths: Path) -> None:
     """Call a module's function in a process that is connected to the hosts."""
-    unshare = UNSHARE if sys.platform == "linux" and os.geteuid() == 0 else [*UNSHARE, "--map-root-user"]
-    if not all(map(shutil.which, ("ip", "unshare", "nsenter"))) or subprocess.call([*unshare, "true"]):
+    if not can_create_hosts():
         pytest.skip("needs iproute2 and user namespaces")
     file, name = scenario.__code__.co_filename, scenario.__name__
     script = f"import pathlib, runpy, sys; runpy.run_path({file!r})[{name!r}](*map(pathlib.Path, sys.argv[1:]))"
-    command = [*unshare, "sh", "-ec", NETWORK, "sh", sys.executable, "-c", script, *map(str, paths)]
+    command = with_hosts(sys.executable, "-c", script, *map(str, paths))
     subprocess.run(command, env=os.environ | {"PYTHONPATH": str(ROOT)}, check=True)

@@ -20,9 +20,9 @@ from tests.support.cluster import Cluster
 from tests.support.samples import block
 from tests.support.servers.kubernetes_api import KubernetesApi
 from tests.support.servers.programs import KUBECTL, require_program
-from tests.support.servers.proxies import TRAEFIK
 from tests.support.terminal import Terminal, search_path
 from tests.support.waiting import WAIT_S, wait_until
+from tools.dev.proxies import TRAEFIK
 
 pytestmark = [pytest.mark.campaign, pytest.mark.timeout(INSTALL_S)]
 twice = pytest.mark.usefixtures("repetition")

@@ -18,9 +18,9 @@ from tests.support.gateway import gateway_address
 from tests.support.owners import owner_of
 from tests.support.providers import openai_environment
 from tests.support.servers.programs import require_program
-from tests.support.servers.proxies import Proxy
 from tests.support.waiting import WAIT_S, eventually, wait_until
 from tools.dev.debian_package import HAPROXY, NGINX, Package
+from tools.dev.proxies import Proxy
 from tools.dev.telephone import HUNG_UP, Caller, Exchange, Network
 from worker_agent.channels.phone.menu import UNAVAILABLE
 from worker_agent.channels.phone.tasks import HELLO, PIN_IS_SET, RECONNECTED

@@ -28,6 +28,7 @@ from tests.support.cluster import unique_name
 from tests.support.faults import hosts
 from tests.support.owners import owner_of
 from tests.support.waiting import WAIT_S, wait_until
+from tools.dev.hosts import OPERATOR, address_of
 
 pytestmark = [pytest.mark.campaign, pytest.mark.timeout(5 * WAIT_S), pytest.mark.usefixtures("bubblewrap")]
 
@@ -153,7 +154,7 @@ def partition(directory: Path) -> None:
     addresses = [f"10.9.0.{each}" for each in (*hosts.MASTERS, *hosts.WORKERS)]
     command = [str(program("clusterctl")), "init", "machines", str(directory), *addresses, f"--app={APP}"]
     subprocess.run(command, check=True, capture_output=True)
-    with Beacon.serving(f"10.9.0.{hosts.OPERATOR}") as beacon:
+    with Beacon.serving(address_of(OPERATOR)) as beacon:
         for path in directory.glob("machines/*/cluster.toml"):
             path.write_text(f'{path.read_text()}\n[sandbox]\nallowed_hosts = ["{beacon.address}"]\n')
         for host in (*hosts.MASTERS, *hosts.WORKERS):

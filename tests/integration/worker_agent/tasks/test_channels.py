@@ -32,13 +32,13 @@ from tests.support.cluster import unique_name
 from tests.support.gateway import gateway_address
 from tests.support.servers import scripted_model
 from tests.support.servers.programs import require_program
-from tests.support.servers.proxies import Proxy
 from tests.support.servers.scripted_model import ScriptedModel
 from tests.support.waiting import WAIT_S, wait_until
 from tests.support.webhooks import GoogleKey, Signed, sms, standard_request, twilio_request
 from tools.dev.conda_package import CondaPackage
 from tools.dev.debian_package import NGINX
 from tools.dev.environment import cache_directory, create_once, run
+from tools.dev.proxies import Proxy
 
 pytestmark = pytest.mark.behaviour
 

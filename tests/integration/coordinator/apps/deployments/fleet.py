@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 import httpx
-import psutil
 
 from coordinator.api import records
 from coordinator.client import ClusterClient
@@ -26,6 +25,7 @@ from tests.support.cluster import unique_name
 from tests.support.forking import run_clusterctl
 from tests.support.serving import Served
 from tests.support.waiting import WAIT_S, wait_until
+from tools.dev import hosts
 
 APP = "shop:app"
 USERS = 6
@@ -42,9 +42,9 @@ class Host(Served):
         self.current = self.home / "current"
         (self.home / "empty").mkdir()
         self.current.symlink_to("empty")
-        self._network = f"/run/netns/h{number}"
+        self.number = number
         python_path = f"{self.libraries}:{os.environ['PYTHONPATH']}"
-        prefix = ["nsenter", f"--net={self._network}", "env", f"PYTHONPATH={python_path}", f"PWD={self.current}"]
+        prefix = hosts.on_host(number, "env", f"PYTHONPATH={python_path}", f"PWD={self.current}")
         super().__init__(self.home / "fleet", f"10.9.0.{number}", prefix)
 
     @property
@@ -60,10 +60,7 @@ class Host(Served):
 
     def signal_all(self, number: int) -> None:
         """Signal every process of the machine, including its instances and handlers."""
-        for process_id in psutil.pids():
-            with suppress(OSError):
-                if os.path.samefile(f"/proc/{process_id}/ns/net", self._network):
-                    os.kill(process_id, number)
+        hosts.signal_all(self.number, number)
 
     def install(self, library: str, version: str) -> None:
         """Put an empty library on the machine, with the files that pip would write."""

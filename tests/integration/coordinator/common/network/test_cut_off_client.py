@@ -12,8 +12,9 @@ import pytest
 
 from coordinator.client import ClusterClient, connect
 from coordinator.local.daemons import program
-from tests.support.faults.hosts import OPERATOR, cut, loaded_cluster, run_on_hosts
+from tests.support.faults.hosts import cut, loaded_cluster, run_on_hosts
 from tests.support.waiting import WAIT_S
+from tools.dev.hosts import OPERATOR
 
 pytestmark = [pytest.mark.campaign, pytest.mark.timeout(4 * WAIT_S)]
 

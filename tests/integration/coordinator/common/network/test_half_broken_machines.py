@@ -15,7 +15,6 @@ import pytest
 from tests.support.faults.delay import delayed
 from tests.support.faults.hosts import (
     MASTERS,
-    OPERATOR,
     WORKERS,
     Load,
     cut,
@@ -27,6 +26,7 @@ from tests.support.faults.hosts import (
 from tests.support.faults.overload import busy_cores, limit_cores
 from tests.support.faults.slow_sync import build_library, slow_syncs
 from tests.support.waiting import WAIT_S, wait_until
+from tools.dev.hosts import OPERATOR
 
 pytestmark = [pytest.mark.campaign, pytest.mark.timeout(8 * WAIT_S)]
 

@@ -11,8 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.faults.hosts import MASTERS, OPERATOR, cut, loaded_cluster, run_on_hosts
+from tests.support.faults.hosts import MASTERS, cut, loaded_cluster, run_on_hosts
 from tests.support.waiting import WAIT_S, wait_until
+from tools.dev.hosts import OPERATOR
 
 pytestmark = [pytest.mark.campaign, pytest.mark.timeout(8 * WAIT_S)]
 

@@ -16,9 +16,9 @@ from coordinator.common.tls.certificates import Role, leaf_files
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.gateway import gateway_address, gateway_cluster
 from tests.support.servers.programs import require_program
-from tests.support.servers.proxies import TRAEFIK, Proxy
 from tests.support.waiting import WAIT_S, eventually, wait_until
 from tools.dev.debian_package import HAPROXY, NGINX
+from tools.dev.proxies import TRAEFIK, Proxy
 
 pytestmark = [
     pytest.mark.behaviour,

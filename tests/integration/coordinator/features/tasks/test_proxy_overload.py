@@ -14,9 +14,9 @@ from aiohttp.test_utils import RawTestServer
 from coordinator.features.tasks.edge.model import Backend
 from tests.support.app_cluster import app_cluster
 from tests.support.servers.programs import require_program
-from tests.support.servers.proxies import TRAEFIK, Proxy
 from tests.support.waiting import WAIT_S, eventually
 from tools.dev.debian_package import HAPROXY, NGINX
+from tools.dev.proxies import TRAEFIK, Proxy
 
 pytestmark = [
     pytest.mark.behaviour,

@@ -17,6 +17,7 @@ from tests.support.faults.hosts import run_on_hosts
 from tests.support.servers.programs import require_program
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.debian_package import HAPROXY
+from tools.dev.hosts import on_host, set_link
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(10 * WAIT_S)]  # The first run downloads the proxy.
 
@@ -48,10 +49,10 @@ def test_a_call_is_closed_although_the_caller_keeps_talking(tmp_path: Path) -> N
 def cut_power_during_call(directory: Path, haproxy: Path) -> None:
     config = directory / "haproxy.cfg"
     config.write_text(render_haproxy(Edge((Backend("w1", "10.9.0.1:7501", weight=1),), listen="127.0.0.1:8080")))
-    subprocess.Popen(["nsenter", "--net=/run/netns/h1", sys.executable, "-c", GATEWAY])
+    subprocess.Popen(on_host(1, sys.executable, "-c", GATEWAY))
     subprocess.Popen([haproxy, "-f", config, "-n", "10"], env=os.environ | HAPROXY.environment)
     with wait_until(try_to_call, "a call is connected") as call, suppress(ConnectionError):
-        subprocess.run(["ip", "link", "set", "v1", "down"], check=True)
+        set_link(1, "down")
         deadline_s = time.monotonic() + 1.5 * WAIT_S
         while time.monotonic() < deadline_s:
             call.sendall(EMPTY_FRAME)

@@ -9,17 +9,19 @@ import subprocess
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
+from typing import IO
 
 from coordinator.features.tasks.edge.model import Backend, Edge
 from coordinator.features.tasks.edge.render import RENDERERS
 from coordinator.local.daemons import program
+from coordinator.local.local_cluster import wait_until
 from coordinator.local.ports import free_ports
-from tests.support.waiting import wait_until
 from tools.dev.conda_package import CondaPackage
 from tools.dev.debian_package import HAPROXY
 
 TRAEFIK = CondaPackage("traefik", "3.7", "traefik")
 RELOAD_SIGNALS = {"nginx": "HUP", "haproxy": "USR2"}
+START_TIMEOUT_S = 120.0
 
 NGINX_MAIN = """
 daemon off;
@@ -39,13 +41,17 @@ http {
 
 
 class Proxy:
-    """One proxy and its watcher. Their output goes to the test's."""
+    """One proxy and its watcher."""
 
-    def __init__(self, executable: Path, config_path: Path, *, address: str = "") -> None:
-        """Keep its files beside the cluster's configuration. By default, listen on a free port of loopback."""
+    def __init__(self, executable: Path, config_path: Path, *, address: str = "", log: IO[bytes] | None = None) -> None:
+        """Keep its files beside the cluster's configuration.
+
+        By default, listen on a free port of loopback, and share this process's output.
+        """
         self.name = executable.name
         self.address = address or f"127.0.0.1:{free_ports(1)[0]}"
         self._executable = executable
+        self._log = log
         self._config_path = config_path
         self._directory = config_path.parent / self.name
         self.file = self._directory / ("agents.yml" if self.name == "traefik" else "agents.conf")
@@ -58,7 +64,7 @@ class Proxy:
         if self.name in RELOAD_SIGNALS:
             watch += ["--reload", f"test ! -f pid || kill -{RELOAD_SIGNALS[self.name]} $(cat pid)"]
         with self._process(program("clusterctl"), "--config", self._config_path, *watch):
-            wait_until(self.file.exists, f"{self.file} is written")
+            wait_until(self.file.exists, START_TIMEOUT_S, f"{self.file} is written")
             with self._serving():
                 yield
 
@@ -86,7 +92,9 @@ class Proxy:
     @contextmanager
     def _process(self, *command: str | Path) -> Iterator[None]:
         environment = {**os.environ, **HAPROXY.environment}
-        with subprocess.Popen(command, cwd=self._directory, env=environment, process_group=0) as process:
+        with subprocess.Popen(
+            command, cwd=self._directory, env=environment, stdout=self._log, stderr=self._log, process_group=0
+        ) as process:
             try:
                 yield
             finally:
