@@ -45,7 +45,10 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--record", action="store_true", help="save the results; tools/generate then writes the page")
     parser.add_argument("--trace", type=Path, metavar="PATH", help="a CSV trace of the load (tasks, quota, scaling)")
     parser.add_argument("--systems", metavar="A,B", help="only these systems (overload, scaling, stream, turn, waits)")
-    parser.add_argument("--scenarios", metavar="A,B", help="only these scenarios (growth, overload, scaling, stream)")
+    parser.add_argument(
+        "--scenarios", metavar="A,B", help="only these scenarios (availability, growth, overload, scaling, stream)"
+    )
+    parser.add_argument("--seconds", type=float, help="the length of each scenario (availability, growth, overload)")
     overload = parser.add_argument_group("options of overload")
     overload.add_argument("--topology", help="one-worker (default), three-workers, one-instance or two-instances")
     overload.add_argument("--capacity", type=float, metavar="C", help="turns a second; skips the search and the peer")
@@ -54,7 +57,6 @@ def main(arguments: list[str]) -> int:
     growth.add_argument("--runs", type=int, help="how often each shape is measured (default: 3)")
     growth.add_argument("--rate", type=float, help="turns a second in the scenario cost (default: 2)")
     both = parser.add_argument_group("options of growth and overload")
-    both.add_argument("--seconds", type=float, help="how long turns arrive in each scenario")
     both.add_argument("--src", type=Path, metavar="CHECKOUT", help="run the server from another checkout")
     options = parser.parse_args(arguments)
     if options.name is None:
