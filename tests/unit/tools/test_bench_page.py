@@ -45,11 +45,48 @@ def test_a_loss_against_the_best_variant_of_a_peer_is_bold(metric: str, cells: s
     assert cells in page_of(*(Result("cron", system, metric, value, "", params) for system, value in values.items()))
 
 
-@pytest.mark.parametrize(("failed", "cells"), [(0, "| 100 | **Not shown** |"), (1, "| **99.95** | **Missed** |")])
-def test_a_short_run_never_meets_the_objective_of_availability(failed: int, cells: str) -> None:
-    params: dict[str, str | int] = {"fleet": "instances", "workers": 12, "phase": "kills"}
-    counts = {"requests": 2_000, "failed_requests": failed}
-    assert cells in page_of(*(Result("scale", OURS, metric, count, "", params) for metric, count in counts.items()))
+def availability_of(caller: str, *, kind: str = "unplanned", **values: float) -> list[Result]:
+    params = {"fault": "some fault", "kind": kind, "caller": caller}
+    return [Result("availability", OURS, metric, value, "", params) for metric, value in values.items()]
+
+
+def counters_with(*, ran_twice: int) -> list[Result]:
+    values = {"ran_twice": ran_twice, "answered_but_not_stored": 0}
+    return [Result("availability", OURS, metric, value, "") for metric, value in values.items()]
+
+
+@pytest.mark.parametrize(
+    ("requests", "bad", "counters", "cells"),
+    [
+        (30_000, 3, counters_with(ran_twice=0), "| 99.99 | Met |"),
+        (30_000, 4, counters_with(ran_twice=0), "| **99.987** | **Missed** |"),
+        (30_000, 0, counters_with(ran_twice=1), "| 100 | **Missed** |"),
+        (30_000, 0, [], "| 100 | **Not shown** |"),
+        (2_000, 0, counters_with(ran_twice=0), "| 100 | **Not shown** |"),
+    ],
+)
+def test_only_a_whole_run_meets_the_objective_of_availability(
+    requests: int, bad: int, counters: list[Result], cells: str
+) -> None:
+    counted = availability_of("haproxy", requests=requests, bad_requests=bad)
+    not_counted = availability_of("nginx", requests=30_000, bad_requests=100)
+    assert cells in page_of(*counted, *not_counted, *counters)
+
+
+@pytest.mark.parametrize(
+    ("caller", "kind", "lost", "delay"),
+    [
+        ("nginx", "unplanned", "0.5", "3"),
+        ("client", "unplanned", "**0.5**", "3"),
+        ("nginx", "planned", "**0.5**", "**3**"),
+    ],
+)
+def test_the_target_for_a_fault_depends_on_its_kind_and_the_caller(
+    caller: str, kind: str, lost: str, delay: str
+) -> None:
+    page = page_of(*availability_of(caller, kind=kind, lost_s=0.5, delay_s_max=3))
+    assert f"| `some fault` | {lost} |" in page
+    assert f"| `some fault` | {delay} |" in page
 
 
 def test_the_chart_has_a_point_for_each_result() -> None:

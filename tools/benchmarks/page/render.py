@@ -7,7 +7,7 @@ from pathlib import Path
 from string import Template
 
 from tools.benchmarks.main import benchmarks
-from tools.benchmarks.page import charts, peers, scaling, targets
+from tools.benchmarks.page import availability, charts, peers, scaling, targets
 from tools.benchmarks.page.selection import Selection
 from tools.benchmarks.page.tables import cell, figure_table, table
 from tools.benchmarks.records import PAGE, RATIOS_CHART, SCALING_CHART, Record
@@ -31,6 +31,10 @@ def render_benchmarks(records: Sequence[Record]) -> dict[Path, str]:
         tasks=peers.side_by_side(peers.tasks(run)),
         model_calls=peers.one_by_one(peers.model_calls(run)),
         residents=peers.side_by_side(peers.residents(run)),
+        availability=availability.callers(run),
+        lost_traffic=availability.lost_traffic(run),
+        delays=availability.delays(run),
+        counters=availability.counters(run),
         large_fleets=scaling.large_fleets(run),
         chat_phases=scaling.chat_phases(run),
         autoscaling=scaling.autoscaling(run),

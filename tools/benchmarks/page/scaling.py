@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from tools.benchmarks.page import availability
 from tools.benchmarks.page.selection import Selection, difference, percent, ratio
 from tools.benchmarks.page.tables import ANY, ZERO, Column, Figure, Target, case_table, cell, figure_table, table
 from tools.benchmarks.result import OURS
@@ -11,7 +12,6 @@ from tools.benchmarks.result import OURS
 INSTANCES = Target(low=100)
 CRITICAL_MS = Target(high=500)
 FIRST_TOKEN_MS = Target(high=1_500)
-AVAILABILITY_PERCENT_MIN = 99.99
 NEW_CAPACITY_S = Target(high=60)
 UTILIZATION_PERCENT = Target(low=60, high=80)
 GOODPUT_MIN = {"5": 0.85, "10": 0.7, "retry": 0.7, "fresh": 0.85}
@@ -54,8 +54,8 @@ def objectives(run: Selection) -> str:
         [
             "Availability",
             "99.99 %",
-            "[Requests answered through restarts and kills](#large-fleets), %",
-            *_judge_availability(fleets),
+            "[Requests answered in time, with a fault each minute](#availability), %",
+            *availability.judge(run),
         ],
         [
             "Autoscaling latency",
@@ -84,17 +84,6 @@ def _judge(value: float | None, target: Target) -> tuple[str, str]:
     if value is None:
         return "", "**Not shown**"
     return cell(value, target), "**Missed**" if target.is_missed_by(value) else "Met"
-
-
-def _judge_availability(fleets: Selection) -> tuple[str, str]:
-    """A run of minutes can miss the objective, but cannot show that a year would meet it."""
-    failed_share = ratio(fleets.total("failed_requests"), fleets.total("requests"))
-    if failed_share is None:
-        return "", "**Not shown**"
-    answered_percent = 100 * (1 - failed_share)
-    if answered_percent < AVAILABILITY_PERCENT_MIN:
-        return f"**{answered_percent:.5g}**", "**Missed**"
-    return f"{answered_percent:.5g}", "**Not shown**"
 
 
 def overload(run: Selection) -> str:

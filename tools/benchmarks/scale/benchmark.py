@@ -1,10 +1,10 @@
-"""Availability and master load in large clusters on this machine. There is no peer.
+"""Failed requests and master load in large clusters on this machine. There is no peer.
 
 - `instances`: 50 and then 100 real workers, all but four stateless, run tasks for 500 users (instances.py).
 - `protocol`: 1,000 workers that speak the session protocol but store nothing hold 16,384 shards (protocol.py).
 
-All have three real masters, and go through start-up, a rolling restart and kills (scenario.py). The targets are 99.99%
-of requests answered and no unplanned election. Results also go to standard error as they are measured.
+All have three real masters, and go through start-up, a rolling restart and kills (scenario.py). The targets are no
+failed request and no unplanned election. Results also go to standard error as they are measured.
 """
 
 from __future__ import annotations

@@ -1,10 +1,9 @@
 """The phases of the scale benchmark, and what is measured in each.
 
 Requests arrive on a fixed schedule whatever happens to earlier ones. One fails if it has no result after the client's
-default timeout. A run is too short to prove 99.99%, which allows one failure in 10,000, so the counts are reported too.
+default timeout.
 
-To bound the run time, the rolling restart covers all masters but only as many workers as fit in its time, and kills
-come faster than once a minute. The availability at one kill a minute is extrapolated from the failures per kill.
+To bound the run time, the rolling restart covers all masters but only as many workers as fit in its time.
 """
 
 from __future__ import annotations
@@ -81,7 +80,7 @@ class Scenario:
                     await self._measure_usage(kill_interval_s)
                 async with self._phase("rolling restart"), self._load("rolling restart"):
                     await self._restart(restart_s)
-                async with self._phase("kills"), self._load("kills", kills=3):
+                async with self._phase("kills"), self._load("kills"):
                     await self._kill(kill_interval_s)
                 async with self._phase("recovery without load"), asyncio.timeout(START_TIMEOUT_S):
                     await self._wait_until_serving()
@@ -179,7 +178,7 @@ class Scenario:
         return text
 
     @asynccontextmanager
-    async def _load(self, phase: str, kills: int = 0) -> AsyncIterator[None]:
+    async def _load(self, phase: str) -> AsyncIterator[None]:
         """Send requests for the duration of the block, and report their outcomes."""
         rate, errors = self._fleet.requests_per_s, Counter[str]()
         requests: list[asyncio.Task[float]] = []
@@ -208,9 +207,5 @@ class Scenario:
                 print(f"errors: {dict(errors)}", file=sys.stderr)
             self._report(phase, "requests", len(times_ms), "requests")
             self._report(phase, "failed_requests", errors.total(), "requests")
-            self._report(phase, "availability", 100 - 100 * errors.total() / len(times_ms), "%")
             for name, share in (("p50", 0.5), ("p99", 0.99)):
                 self._report(phase, f"request_ms_{name}", times_ms[int(share * len(times_ms))], "ms")
-        if kills:
-            failed_share = errors.total() / max(len(times_ms), kills * 60 * rate)
-            self._report("a kill every minute, extrapolated", "availability", 100 - 100 * failed_share, "%")
