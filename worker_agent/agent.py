@@ -369,7 +369,7 @@ class WorkerAgent:
             self._tokens,
             self._executor,
             credentials=credentials,
-            clock=self._clock,
+            clock=self._cluster_clock,
             health=self._gateway_health,
             sign_in=self._config.sign_in,
             unserved=self._unserved,

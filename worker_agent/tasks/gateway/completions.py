@@ -42,6 +42,7 @@ from worker_agent.tasks.gateway.responses import count_if_unserved, error_header
 from worker_agent.tasks.gateway.room import return_room
 from worker_agent.tasks.gateway.routes import EVENT_STREAM, KEEPALIVE_S, TaskRoutes, audited, trace_context
 from worker_agent.tasks.gateway.threads import BODY_BYTES_MAX, PARSED_HERE_BYTES, parse_file, read_limited
+from worker_agent.tasks.gateway.watched import RepeatedElsewhere, find_repeat, remaining_s
 
 QUIET_S = schema.WAIT_S_MAX
 """After this long, a reply that is not streamed begins with white space, so that proxies keep the connection."""
@@ -113,6 +114,8 @@ class ChatRoutes:
             return response
         try:
             await self._stream(request, reply, turn.include_usage)
+        except RepeatedElsewhere:
+            raise  # The caller still waits for this turn.
         except (asyncio.CancelledError, ConnectionError):
             # A chat client's Stop only closes the connection. With a thread or a key, it can come back for the reply.
             if not turn.has_thread and not has_own_key(request.headers):
@@ -123,7 +126,7 @@ class ChatRoutes:
 
     async def _respond(self, request: web.Request, reply: _Reply) -> None:
         response = reply.response
-        quiet_until_s = self._clock.monotonic() + QUIET_S
+        quiet_until_s = self._clock.monotonic() + remaining_s(request, QUIET_S)
         response.content_type = "application/json"
 
         async def keep_alive() -> None:
@@ -322,7 +325,8 @@ async def _start_turn(request: web.Request, router: TaskRouter, *, scope: Scope,
     )
     if thread is not None:
         check_thread_id(thread)
-    continued = await answer_question(router, chat, definition, user=user, thread=thread or "")
+    repeat = find_repeat(request)
+    continued = await answer_question(router, chat, definition, user=user, thread=thread or "", repeat=repeat)
     if continued:
         task_id = continued.id
     elif thread is None:

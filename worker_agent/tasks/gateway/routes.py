@@ -46,9 +46,10 @@ from worker_agent.tasks.gateway.openapi import openapi_document
 from worker_agent.tasks.gateway.pacing import WAIT_S_MAX, RequestPacer
 from worker_agent.tasks.gateway.responses import describe_error, encode_event, encode_output, json_response
 from worker_agent.tasks.gateway.room import TOKEN_USER, return_room, take_room
+from worker_agent.tasks.gateway.watched import remaining_s
 
 KEEPALIVE_S = 2.0
-"""Interval at which a stream sends a comment, so that proxies keep it open, and checks its token again."""
+"""Interval at which a stream sends a comment, and checks its token again. It is half of `SILENCE_S_MAX`."""
 EVENT_STREAM = "text/event-stream"
 TRACE_HEADERS = ("traceparent", "tracestate", "baggage")
 TOO_MANY_REQUESTS = "You are sending requests too quickly. Please try again in a few seconds."
@@ -160,7 +161,7 @@ class TaskRoutes:
             return await self._stream(request, router, outcome.id, encode_event("accepted", schema.encode(accepted)))
         # The task exists now. An error response would make the caller submit it again.
         with suppress(CoordinatorError):
-            task = await self.wait(router, outcome.id, query.wait_s)
+            task = await self.wait(router, outcome.id, remaining_s(request, query.wait_s))
             if task:
                 return await _respond(request, router, schema.Task.from_proto(task))
         return json_response(accepted, 202, {"Location": f"/v1/tasks/{outcome.id}"})
@@ -169,7 +170,7 @@ class TaskRoutes:
         _, router = await self.authorize(request, "GetTask")
         task_id = request.match_info["id"]
         query = parse_query(request, schema.WaitQuery)
-        task = await self.wait(router, task_id, query.wait_s) or await router.get(task_id)
+        task = await self.wait(router, task_id, remaining_s(request, query.wait_s)) or await router.get(task_id)
         return await _respond(request, router, schema.Task.from_proto(task))
 
     async def _cancel(self, request: web.Request) -> web.StreamResponse:

@@ -41,6 +41,7 @@ from worker_agent.tasks.gateway.routes import TaskRoutes
 from worker_agent.tasks.gateway.schedules import ScheduleRoutes
 from worker_agent.tasks.gateway.secrets import secret_routes
 from worker_agent.tasks.gateway.threads import ThreadRoutes
+from worker_agent.tasks.gateway.watched import serve_watched
 from worker_agent.tasks.gateway.webhooks import WebhookRoutes
 
 LINGER_S = 3.0
@@ -78,6 +79,7 @@ class Gateway:
         # Bodies are streamed, so this limits only what is buffered.
         application = web.Application(middlewares=[report_errors], client_max_size=PAYLOAD_INLINE_BYTES_MAX)
         application[UNSERVED] = unserved
+        serve_watched(application, clock)
         provide_room(application)
         application.add_routes([web.get("/health", self._handle_health), *self._routes.table()])
         application.add_routes(ScheduleRoutes(self._routes, cluster.schedules).table())

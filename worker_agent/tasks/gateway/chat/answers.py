@@ -16,15 +16,19 @@ from coordinator.features.tasks.router import TaskRouter
 from coordinator.features.tasks.waits import new_answer
 from worker_agent.common.conversation.codes import find_code
 from worker_agent.tasks.gateway.chat.questions import Reaction, find_reaction, number_of
-from worker_agent.tasks.gateway.chat.request import ChatRequest, last_user_text, previous_reply
+from worker_agent.tasks.gateway.chat.request import ChatRequest, InvalidParameter, last_user_text, previous_reply
+from worker_agent.tasks.gateway.watched import Repeat
 
 
 async def answer_question(
-    router: TaskRouter, chat: ChatRequest, definition: TaskDefinition, *, user: str, thread: str
+    router: TaskRouter, chat: ChatRequest, definition: TaskDefinition, *, user: str, thread: str, repeat: Repeat | None
 ) -> TaskInfo | None:
     """If a request answers a question, send that answer, and return the task as it was before.
 
     Without a thread, any other message cancels the task whose question it follows, or behind which it would wait.
+
+    Raises:
+        InvalidParameter: A proxy has repeated an answer, and its question is no longer open.
     """
     text = last_user_text(chat)
     code = "" if thread else find_code(text)
@@ -41,9 +45,17 @@ async def answer_question(
             with suppress(Refused, TaskFinished):  # Its wait has just ended.
                 await router.signal(task.id, answer)
                 return task
+    is_answer = bool(code) or (reaction is not None and reaction.is_yes is not None)
+    if repeat and is_answer:  # As a new message, it could make the agent do again what it has just allowed.
+        raise InvalidParameter(
+            "a gateway has failed, and may have passed on this answer before; look for its turn with GET /v1/tasks",
+            code="ambiguous_retry",
+        )
     if thread:
         return None
     for task in asking:
+        if repeat and task.submitted_unix_ms > repeat.since_unix_ms:  # The first attempt has started it.
+            continue
         numbers = [number_of(question, signal) for question in task.questions for signal in question.signals]
         if would_wait or (reaction and reaction.is_yes is None and reaction.number in numbers):
             with suppress(TaskFinished):

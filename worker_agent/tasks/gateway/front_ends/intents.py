@@ -47,6 +47,8 @@ class Copy:
     """What the user has done, if the protocol says that."""
     has_other_files: bool = False
     """Whether the thread has a message with this id, but with other attachments."""
+    is_repeat_of_stored: bool = False
+    """Whether a proxy has repeated the request, and the message with this id was stored since the first attempt."""
 
 
 @dataclass(frozen=True)
@@ -118,6 +120,8 @@ def _for_stored_message(copy: Copy, thread: Thread, events: Sequence[ThreadEvent
     is_unchanged = copy.message.text == stored.text and not copy.has_other_files
     is_latest = not any(each.type == "user" and each.position > stored.position for each in events)
     is_unfinished = any(each.id == stored.turn for each in thread.turns)
+    if copy.is_repeat_of_stored and is_unchanged:  # An edit or a regeneration would otherwise run again.
+        return Join(stored)
     if copy.action == "send" and (is_unchanged or copy.reply_ids):
         return Join(stored)
     if copy.action is None:

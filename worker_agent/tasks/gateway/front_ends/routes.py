@@ -30,6 +30,7 @@ from worker_agent.tasks.gateway.front_ends.runs import HISTORY_EVENTS, RECENT_EV
 from worker_agent.tasks.gateway.responses import describe_error, error_headers, json_response
 from worker_agent.tasks.gateway.routes import TaskRoutes, submitting, trace_context
 from worker_agent.tasks.gateway.threads import ThreadRoutes, attachment_url, parse_file, read_json
+from worker_agent.tasks.gateway.watched import Repeat, find_repeat
 
 Json = dict[str, Any]
 Batches = AsyncGenerator[list[Json], None]
@@ -61,7 +62,7 @@ class FrontEndRoutes:
         run = FrontEndRun(calls, body.thread_id)
         await run.load(RECENT_EVENTS)
         copy = ag_ui.read_copy(body, run.page.thread)
-        intent = await _decide(run, copy) if copy else intents.Join(None)
+        intent = await _decide(run, copy, find_repeat(request)) if copy else intents.Join(None)
 
         # The run consists of the turns that it answers, and of its message's turn. Without a new message, it also
         # joins every unfinished turn.
@@ -105,7 +106,7 @@ class FrontEndRoutes:
         # The client also sends an answer that it has held back. That one loses against this message, which may say no.
         await run.load(RECENT_EVENTS)
         copy = body.read_copy()
-        intent = await _decide(run, copy)
+        intent = await _decide(run, copy, find_repeat(request))
         try:
             outcome = await _carry_out(request, token, run, intent, copy=copy, page=body.page)
         except TooBusy as error:  # `useChat` shows the body as it is.
@@ -187,13 +188,15 @@ class FrontEndRoutes:
         return response
 
 
-async def _decide(run: FrontEndRun, copy: intents.Copy) -> intents.Intent:
+async def _decide(run: FrontEndRun, copy: intents.Copy, repeat: Repeat | None) -> intents.Intent:
     """Return what a request means, given a run that has loaded the recent events."""
     if run.has_earlier and not intents.is_next_message(copy, run.events):
         await run.load(HISTORY_EVENTS)
     stored = next((each for each in run.events if each.type == "user" and each.id == copy.message.id), None)
     if stored and not await _has_same_files(run, stored, copy.message.files):
         copy = replace(copy, has_other_files=True)
+    if stored and repeat and stored.unix_ms > repeat.since_unix_ms:
+        copy = replace(copy, is_repeat_of_stored=True)
     return intents.decide(copy, run.page.thread, run.events, has_earlier=run.has_earlier)
 
 

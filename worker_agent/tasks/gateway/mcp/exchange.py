@@ -78,7 +78,8 @@ class Exchange:
         """Whether the client uses an MCP revision without `initialize`, and states its capabilities in each request."""
         self._has_tasks = False
         """Whether the client supports MCP's tasks extension."""
-        self._is_answered = False
+        self._is_under_way = False
+        """Whether the stream of a call has begun, and has not had the result yet."""
 
     async def respond(self) -> web.StreamResponse:
         """Return the response. An error is a JSON-RPC error, except for a refusal of the token."""
@@ -248,14 +249,16 @@ class Exchange:
                 lambda error: _event(self._error(_rpc_error(error))),
             )
         finally:
-            # In revision 2026-07-28, a client cancels a call by closing its connection.
+            # In revision 2026-07-28, a client cancels a call by closing its connection. Before the stream has begun,
+            # it may be a proxy that closes, to repeat the request elsewhere.
             transport = self._request.transport
             is_closed = transport is None or transport.is_closing()
-            if self._is_modern and is_closed and not self._is_answered:
+            if self._is_modern and is_closed and self._is_under_way:
                 with suppress(CoordinatorError):
                     await shield(self._router.cancel(task_id))
 
     async def _events(self, task_id: str, progress_token: str | int | None) -> AsyncGenerator[bytes, None]:
+        self._is_under_way = True
         # Clients before 2025-11-25 fail on an event without data.
         if self._request.headers.get("Mcp-Protocol-Version") == messages.HANDSHAKE_VERSIONS[-1]:
             yield encode_event("message", "", f"{task_id} {json.dumps(self._id)}")
@@ -283,7 +286,7 @@ class Exchange:
                     yield _event({"jsonrpc": "2.0", "id": f"{task_id} {question_id}", **request})
             else:
                 result = await self._outcome(update.task)
-        self._is_answered = True
+        self._is_under_way = False
         yield _event(self._result(result))
 
     def _notes(self, task_id: str, update: task_pb2.TaskUpdate, questions: list[task_pb2.TaskQuestion]) -> list[str]:
