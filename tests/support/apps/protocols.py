@@ -56,6 +56,11 @@ async def cut(ctx: Context, message: str, how: str) -> str | None:
     return None if how == "emit" else "something else" if how == "private" else text
 
 
+@app.task(chat=True, serial=True)
+async def ask_once(ctx: Context, message: str) -> str:
+    return str(await ctx.wait_for("ok", senders="user", prompt="Go on?"))
+
+
 @app.task(mcp="quick")
 def greet(name: str) -> str:
     return f"Hello, {name}!"

@@ -8,10 +8,17 @@ Under overload, a proxy absorbs what costs a gateway CPU time without being work
 - It keeps its connections to the gateways, so a new client costs them no TLS handshake.
 - Busy is not down. If all gateways look unhealthy, it uses them all, like Envoy's panic mode.
 - HAProxy itself refuses a request that comes again right after a gateway has refused it.
+
+A frozen gateway neither answers nor closes. HAProxy *watches* the requests that it can repeat: they pass through a TCP
+relay in the same process, which closes a connection on which the gateway is silent. HAProxy then repeats the request
+as it does after a crash. A live gateway is never silent, because it sends heartbeats (gateway/watched.py). Only a relay
+can count those: the timeout of an HTTP backend ignores them, and health checks miss one frozen worker of several that
+share a port.
 """
 
 from __future__ import annotations
 
+import hashlib
 import json
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -19,7 +26,7 @@ from typing import Any
 import yaml
 
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.tasks.edge.model import BUSY_HEADER, PROXY_KEY_PREFIX, Edge
+from coordinator.features.tasks.edge.model import BUSY_HEADER, PROXY_KEY_PREFIX, SILENCE_S_MAX, WATCHED_HEADER, Edge
 from coordinator.features.tasks.model import BUSY_MESSAGE, RETRY_AFTER_S_MIN
 from coordinator.features.tasks.screening import EARLY_RETRY_HOLD_S
 
@@ -28,6 +35,14 @@ IDLE_CONNECTIONS = 256
 """How many idle connections nginx keeps in each of its processes, and Traefik for each gateway."""
 REFUSAL_MEMORY_S = 0.8 * RETRY_AFTER_S_MIN
 """How long HAProxy remembers a refusal. It is less than any Retry-After, so a client that obeys that is never held."""
+REPEATED_BODY_BYTES_MAX = 128 << 10
+"""The largest body that HAProxy can repeat. Each open request or stream takes a whole buffer: 10,000 take 1.8 GB."""
+BUFFER_BYTES = REPEATED_BODY_BYTES_MAX + (40 << 10)
+"""It has room for the 32 KiB of headers that a gateway takes, so a body that fills it is over the limit above."""
+BUFFER_FILL_S = 60.0
+"""The time limit for filling the buffer. A gateway takes an upload as slow as 64 KiB in 20 s, and so must HAProxy."""
+RELAY_BACKLOG_MAX = 100
+"""How many requests may wait for a relay to accept them. Further ones go to the gateways directly, unwatched."""
 
 
 def render_nginx(edge: Edge) -> str:
@@ -85,6 +100,7 @@ server {{
     proxy_set_header X-Real-IP $remote_addr;
     proxy_set_header Idempotency-Key $agent_idempotency_key;
     proxy_next_upstream_tries {len(servers)};
+    proxy_set_header {WATCHED_HEADER} "";
     proxy_connect_timeout 5s;
     proxy_send_timeout 60s;
     proxy_read_timeout 60s;
@@ -119,6 +135,13 @@ def render_haproxy(edge: Edge) -> str:
     # HAProxy 2.6.12 ignores tcp-ut on the line `default-server`.
     servers = [f"server {each.id} {each.address} weight {each.weight} tcp-ut 10s" for each in edge.backends]
     server_options = f"pool-purge-delay 60s init-addr libc,none{backend_tls}"
+    # After a reload, the old process still serves its idle connections, and there `nbsrv` is always 0.
+    health_checks = [f"srv_is_up(agent_backend/{each.id})" for each in edge.backends] or ["always_false"]
+    health_rules = [f"acl has_healthy_gateway {check}" for check in health_checks]
+    watched_servers = [
+        f"server {each.id} {_relay_address(edge, number)} weight {each.weight} track agent_backend/{each.id}"
+        for number, each in enumerate(edge.backends, start=1)
+    ]
     return f"""\
 # {NOTICE}
 # The distribution's own file, which this one then replaces, is what makes HAProxy give up root.
@@ -127,6 +150,10 @@ global
     user haproxy
     group haproxy
 .endif
+
+global
+    # Only a request that fits one buffer can be repeated.
+    tune.bufsize {BUFFER_BYTES}
 
 defaults
     mode http
@@ -153,19 +180,30 @@ frontend agent_frontend
     bind {edge.listen}{public_tls}
     # Keep idle connections through a reload, so that no request races with their closing.
     option idle-close-on-response
-    option http-buffer-request
+    http-request wait-for-body time {BUFFER_FILL_S:g}s
 {_indent(_haproxy_repeat_rules())}
     http-request set-header X-Real-IP %[src]
     http-request set-header Idempotency-Key {PROXY_KEY_PREFIX}%[uuid] unless {{ req.fhdr(Idempotency-Key) -m len gt 0 }}
+{_indent(_haproxy_watch_rules())}
     use_backend agent_refused if {{ var(txn.request),in_table(agent_refused) }}
     # Busy is not down: while all gateways fail their checks, use them all.
-    use_backend agent_unchecked if {{ nbsrv(agent_backend) eq 0 }}
+{_indent(health_rules)}
+    use_backend agent_unchecked unless has_healthy_gateway
+    use_backend agent_watched if METH_POST starts_turn fits_buffer relay_has_room
+    use_backend agent_watched if METH_GET follows_turn relay_has_room
     default_backend agent_backend
 
 backend agent_backend
     option httpchk GET /health
     default-server check inter 1s fall 2 rise 1 {server_options}
 {_indent(servers)}
+
+backend agent_watched
+    http-request set-header {WATCHED_HEADER} %[date(0,ms)]
+    # A gateway that is cut off after its heartbeats has sent junk.
+    retry-on conn-failure empty-response junk-response
+    default-server {server_options}
+{_indent(watched_servers)}
 
 backend agent_unchecked
     # A machine whose gateway is only busy still accepts a connection at once.
@@ -177,7 +215,55 @@ backend agent_refused
     stick-table type binary len 20 size 100k expire {round(1000 * REFUSAL_MEMORY_S)}ms
     timeout tarpit {EARLY_RETRY_HOLD_S:g}s
 {_indent(_haproxy_refusals())}
+
+# The relays of agent_watched. Each closes a connection on which its gateway is silent.
+defaults
+    mode tcp
+    timeout connect {SILENCE_S_MAX:g}s
+    timeout server {SILENCE_S_MAX:g}s
+    timeout client 60s
+    retries 0
+
+listen agent_relay
+{_indent(_haproxy_relays(edge))}
 """
+
+
+def _haproxy_watch_rules() -> list[str]:
+    """Return the conditions for watching a request: it starts or follows a turn, and can be repeated."""
+    return [
+        f"http-request del-header {WATCHED_HEADER}",
+        "acl starts_turn path_reg ^/v1/(tasks|ag-ui|ai-sdk)/[^/]+$ ^/v1/threads/[^/]+/(messages|regenerate)$",
+        "acl starts_turn path /v1/chat/completions /mcp",
+        "acl follows_turn path_reg ^/v1/(tasks|threads)/[^/]+(/events)?$ ^/v1/ai-sdk/ ^/mcp$",
+        f"acl fits_buffer req.body_len le {REPEATED_BODY_BYTES_MAX}",
+        "# A relay's connections count against maxconn too. If callers have taken all, they must not wait for one.",
+        "http-request set-var(txn.relayed) fe_conn(agent_relay)",
+        f"acl relay_has_room be_conn(agent_watched),sub(txn.relayed) lt {RELAY_BACKLOG_MAX}",
+        "# After a reload, the old process uses the relays of the new one.",
+        "acl relay_has_room stopping",
+    ]
+
+
+def _haproxy_relays(edge: Edge) -> list[str]:
+    """Return a socket for each gateway, and the rule that connects the two."""
+    lines: list[str] = []
+    for number, backend in enumerate(edge.backends, start=1):
+        lines += [
+            f"bind {_relay_address(edge, number)} id {number}",
+            f"use-server {backend.id} if {{ so_id {number} }}",
+            f"server {backend.id} {backend.address} init-addr libc,none",
+        ]
+    return lines or [f"bind {_relay_address(edge, 0)}  # No gateway is available, and HAProxy wants a socket."]
+
+
+def _relay_address(edge: Edge, number: int) -> str:
+    """Return the name of a relay's socket, which differs from those of the machine's other proxies.
+
+    It has a number and not a gateway's id. After a reload, the old process then still finds relays for its requests.
+    """
+    proxy = hashlib.sha256(edge.listen.encode()).hexdigest()[:16]
+    return f"abns@agents-{proxy}-{number}"
 
 
 def _haproxy_repeat_rules() -> list[str]:
@@ -230,7 +316,7 @@ def render_traefik(edge: Edge) -> str:
     router: dict[str, Any] = {
         "entryPoints": ["agents"],
         "rule": "PathPrefix(`/`)",
-        "middlewares": ["agents-retry"],
+        "middlewares": ["agents-headers", "agents-retry"],
         "service": "agents",
     }
 
@@ -253,7 +339,10 @@ def render_traefik(edge: Edge) -> str:
     document: dict[str, Any] = {
         "http": {
             "routers": {"agents": router},
-            "middlewares": {"agents-retry": {"retry": {"attempts": 4}}},
+            "middlewares": {
+                "agents-headers": {"headers": {"customRequestHeaders": {WATCHED_HEADER: ""}}},
+                "agents-retry": {"retry": {"attempts": 4}},
+            },
             "services": services,
             "serversTransports": {"agents": transport},
         }

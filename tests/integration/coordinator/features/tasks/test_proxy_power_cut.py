@@ -6,12 +6,15 @@ import socket
 import subprocess
 import sys
 import time
-from contextlib import suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from functools import partial
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
 
-from coordinator.features.tasks.edge.model import Backend, Edge
+from coordinator.features.tasks.edge.model import SILENCE_S_MAX, Backend, Edge
 from coordinator.features.tasks.edge.render import render_haproxy
 from tests.support.faults.hosts import run_on_hosts
 from tests.support.servers.programs import require_program
@@ -60,6 +63,33 @@ def cut_power_during_call(directory: Path, haproxy: Path) -> None:
             if is_readable and not call.recv(1_000):
                 return
         pytest.fail("the call is still open")
+
+
+def test_requests_go_to_the_other_machine(tmp_path: Path) -> None:
+    """Some meet an open connection to the dead one, and some try to open one."""
+    run_on_hosts(cut_power_between_requests, tmp_path, require_program(HAPROXY))
+
+
+def cut_power_between_requests(directory: Path, haproxy: Path) -> None:
+    backends = (Backend("w1", "10.9.0.1:7501", weight=1), Backend("w2", "10.9.0.2:7501", weight=1))
+    config = directory / "haproxy.cfg"
+    config.write_text(render_haproxy(Edge(backends, listen="127.0.0.1:8080")))
+    for host in (1, 2):
+        subprocess.Popen(["nsenter", f"--net=/run/netns/h{host}", sys.executable, "-c", GATEWAY])
+        wait_until(partial(is_answered, f"10.9.0.{host}:7501"), f"gateway {host} listens")
+    subprocess.Popen([haproxy, "-f", config, "-n", "100"], env=os.environ | HAPROXY.environment)
+    wait_until(partial(is_answered, "127.0.0.1:8080"), "HAProxy listens")
+    with ThreadPoolExecutor(10) as callers:
+        assert all(callers.map(is_answered, ["127.0.0.1:8080"] * 2))
+        subprocess.run(["ip", "link", "set", "v1", "down"], check=True)
+        assert all(callers.map(is_answered, ["127.0.0.1:8080"] * 10))
+
+
+def is_answered(address: str) -> bool:
+    with suppress(OSError), closing(HTTPConnection(address, timeout=2 * SILENCE_S_MAX)) as connection:
+        connection.request("POST", "/v1/tasks/chat", "{}")
+        return connection.getresponse().status == 200
+    return False
 
 
 def try_to_call() -> socket.socket | None:

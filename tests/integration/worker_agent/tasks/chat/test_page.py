@@ -1,4 +1,4 @@
-"""The gateway's chat page in Chromium. The last test kills a worker."""
+"""The gateway's chat page in Chromium. The last tests freeze and kill a worker."""
 
 from __future__ import annotations
 
@@ -6,13 +6,14 @@ import asyncio
 import base64
 import json
 from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 
 import pytest
 import pytest_asyncio
-from playwright.async_api import Browser, FilePayload, Locator, Page, Route, async_playwright, expect
+from playwright.async_api import Browser, Error, FilePayload, Locator, Page, Response, Route, async_playwright, expect
 
 from coordinator.apps.threads.calls import File
 from coordinator.apps.threads.controls import ANSWER_NEEDS_BUTTON
@@ -22,9 +23,12 @@ from coordinator.local.ports import free_ports
 from tests.support.accessibility import serious_faults
 from tests.support.markdown_cases import CASES
 from tests.support.owners import owner_of
+from tests.support.servers.programs import require_program
 from tests.support.servers.scripted_model import call, script
 from tests.support.threads import Chats, User, chat_cluster
-from tests.support.waiting import WAIT_S
+from tests.support.waiting import WAIT_S, eventually
+from tools.dev.debian_package import HAPROXY, NGINX, Package
+from tools.dev.proxies import Proxy
 
 pytestmark = [pytest.mark.full, pytest.mark.asyncio(loop_scope="module")]
 WORDS = "one **two** three four five six seven eight"
@@ -605,6 +609,36 @@ async def test_a_refused_message_that_arrives_is_sent(page: Page, chats: Chats, 
         await expect(replies(page)).to_have_text(["ONE", "TWO"])
     await expect(composer(page)).to_have_value("")
     await expect(page.get_by_role("alert")).to_be_hidden()
+
+
+@pytest.mark.timeout(10 * WAIT_S)  # The first run downloads the proxy.
+@pytest.mark.parametrize("package", [HAPROXY, NGINX], ids=lambda package: package.program)
+async def test_a_reply_outlasts_a_frozen_gateway(page: Page, chats: Chats, package: Package) -> None:
+    """Its stream falls silent without closing, as after a power cut. Another gateway sends the rest."""
+    user = chats.user(["chat"])
+    proxy = Proxy(require_program(package), chats.cluster.config_path)
+    streams: list[Response] = []
+    page.on("response", lambda response: streams.append(response) if "/events" in response.url else None)
+
+    async def is_serving() -> bool:
+        with suppress(Error):
+            return (await page.request.get(f"http://{proxy.address}/health")).ok
+        return False
+
+    with proxy.running():
+        await eventually("the proxy serves", is_serving)
+        chats.model.hold(f"{user.name}/model/0")
+        await page.goto(f"http://{proxy.address}/chat#token={user.token}")
+        await send(page, script(user.name, WORDS))
+        await expect(replies(page)).to_have_text([HALF])
+        gateway = streams[-1].headers["x-instance-id"]
+        with chats.frozen(gateway):
+            chats.model.release(f"{user.name}/model/0")
+            await expect(replies(page)).to_have_text([WHOLE])
+            assert streams[-1].headers["x-instance-id"] != gateway
+            await send(page, "still there?")
+            await expect(replies(page)).to_have_text([WHOLE, "2: still there?"])
+            await expect(page.get_by_role("status")).to_be_empty()
 
 
 async def test_a_failover_in_the_middle_of_a_reply(page: Page, chats: Chats) -> None:
