@@ -25,7 +25,8 @@ def judge(run: Selection) -> tuple[str, str]:
         return "", "**Not shown**"
     answered = _format_answered(requests=requests, bad=bad)
     wrong_counts = results.values("ran_twice") + results.values("answered_but_not_stored")
-    if bad * REQUESTS_PER_BAD_MIN > requests or any(wrong_counts):
+    bad_for_client = results.where(caller="client").total("bad_requests")
+    if bad * REQUESTS_PER_BAD_MIN > requests or bad_for_client or any(wrong_counts):
         return answered, "**Missed**"
     has_ended = bool(wrong_counts)
     return answered, "Met" if has_ended and requests >= REQUESTS_MIN else "**Not shown**"

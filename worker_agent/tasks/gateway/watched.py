@@ -5,7 +5,7 @@ silent, and not one that waits for admission, for a failover or for a model. HAP
 on a 1xx response, which many clients take for the final one. Once a stream has begun, its keepalives do the same job.
 
 A repeat has the same bytes as the first attempt. The gateway can only tell it by its age, for which the request has
-the time at which the proxy received it.
+the time at which the proxy had all of it.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ PROXY_KEY_PREFIX = "edge-"
 BUSY_HEADER = "X-Too-Busy"
 """Marks a TooBusy response, so that a proxy can tell it from those for a quota or a full queue."""
 WATCHED_HEADER = "X-Watched-Since"
-"""Asks a gateway for heartbeats until it responds. The value is when the proxy received the request, in Unix ms."""
+"""Asks a gateway for heartbeats until it responds. The value is when the proxy had the whole request, in Unix ms."""
 SILENCE_S_MAX = 4.0
 """How long a gateway may send nothing for a watched request, before the proxy takes it for frozen."""
 
