@@ -194,7 +194,8 @@ async def test_a_caller_who_goes_on_during_the_guard_has_all_words_checked(
 async def test_a_caller_who_goes_on_after_the_guard_has_no_words_repeated(world: World, caller: Caller) -> None:
     await call(caller)
     hold = Hold()
-    world.model.script.append(ModelReply("What?", hold=hold))
+    # It stalls in the middle. Half of a text could be spoken before the caller goes on.
+    world.model.script.append(ModelReply(tool_calls=[ToolCall("pay_bill", {"amount": 40})], hold=hold))
     await caller.say("I want")
     await hold.wait()
     await caller.say("tea")
