@@ -84,7 +84,8 @@ def plan_confinement(config: ClusterConfig, settings: WorkerSettings, source: Pa
         own: A directory that the child processes can write to although it is beneath a hidden one. It is created.
     """
     needed = policy.needed_paths(config.llm.api_key_file, sys.prefix, *sys.path)
-    private = list(policy.spare(policy.secrets_of_worker(config, settings, source), needed))
+    # Every child process is given these paths. Without the nested ones, their number does not grow with the daemons.
+    private = without_nested(list(policy.spare(policy.secrets_of_worker(config, settings, source), needed)))
     secrets = [*private, *filter(None, [config.llm.api_key_file])]
 
     def plan(options: Sequence[str], variables: dict[str, str], gaps: Sequence[str]) -> Confinement:

@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
+from typing import NamedTuple
 
 import psutil
 
@@ -63,6 +64,33 @@ _DAEMON_COMMAND = re.compile(
 """Matches the arguments of a master or worker, each followed by a NUL."""
 
 
+class DaemonFiles(NamedTuple):
+    """What a daemon's command line and variables say about where its files are."""
+
+    source: Path
+    """Its configuration file, or the record of its join."""
+    is_joined: bool = False
+    data_directory: str = ""
+    """The override of that setting, if any. So is the next field."""
+    certificate_directory: str = ""
+
+    def private_paths(self) -> list[Path]:
+        """Read the configuration, and return the daemon's private paths."""
+        if self.is_joined:
+            return _daemon_paths(self.source, Path("data"), Path("certificates"))
+        document = {}
+        with suppress(OSError, ValueError):
+            document = tomllib.loads(self.source.read_text(encoding="utf-8-sig"))
+
+        def setting(section: str, key: str, default: str) -> str:
+            table = document.get(section)
+            return str(table.get(key, default)) if isinstance(table, dict) else default
+
+        data = Path(self.data_directory or setting("cluster", "data_directory", "data"))
+        certificates = Path(self.certificate_directory or setting("security", "directory", "certificates"))
+        return [path for path in _daemon_paths(self.source, data, certificates) if os.path.exists(path)]
+
+
 def secrets_of_worker(config: ClusterConfig, settings: WorkerSettings, source: Path | None) -> list[str]:
     """Return a worker's private paths. `source` is the file that its configuration came from."""
     data = Path(config.data_directory)
@@ -78,16 +106,23 @@ def secrets_of_account() -> list[str]:
     with suppress(OSError):  # A path that is created later could not be covered.
         state_directory().mkdir(parents=True, exist_ok=True)
     paths = [state_directory(), *(Path(os.environ[name]) for name in FILE_VARIABLES if os.environ.get(name))]
-    # Where `clusterctl` would find the operator's credentials.
+    # The daemons of one machine mostly share their files, which are then read only once.
+    locations = set(_locate_running_daemons())
     if os.path.exists(os.environ.get(CONFIG_VARIABLE) or CONFIG_NAME):
-        paths += paths_of_command([], {CONFIG_VARIABLE: os.environ.get(CONFIG_VARIABLE, "")}, Path.cwd())
+        # Where `clusterctl` would find the operator's credentials.
+        locations.add(locate_files([], {CONFIG_VARIABLE: os.environ.get(CONFIG_VARIABLE, "")}, Path.cwd()))
+    for location in filter(None, locations):
+        paths += location.private_paths()
+    return [os.path.abspath(os.path.expanduser(path)) for path in paths]
+
+
+def _locate_running_daemons() -> Iterator[DaemonFiles | None]:
     for process in psutil.process_iter():
         with suppress(psutil.Error, OSError):
             arguments = process.cmdline()
             # Another account's process must not decide what is hidden.
             if _DAEMON_COMMAND.match("\0".join([*arguments, ""])) and process.uids().real == os.getuid():
-                paths += paths_of_command(arguments, process.environ(), Path(process.cwd()))
-    return [os.path.abspath(os.path.expanduser(path)) for path in paths]
+                yield locate_files(arguments, process.environ(), Path(process.cwd()))
 
 
 def service_sockets() -> list[str]:
@@ -96,24 +131,22 @@ def service_sockets() -> list[str]:
     return list(filter(os.path.exists, (path.format(uid=os.geteuid()) for path in paths)))
 
 
-def paths_of_command(arguments: list[str], environment: Mapping[str, str], directory: Path) -> list[Path]:
-    """Return the private paths of a daemon that was started with these arguments and variables in `directory`."""
+def locate_files(arguments: list[str], environment: Mapping[str, str], directory: Path) -> DaemonFiles | None:
+    """Return where a daemon keeps its files, if it was started with these arguments and variables in `directory`. Pure.
+
+    Return None if they are in the account's state directory.
+    """
     options = dict(pairwise(part for argument in arguments for part in argument.split("=", 1)))
-    if joined := options.get("--dir") or environment.get("WORKER_AGENT_DIR"):
-        return _daemon_paths(directory / joined / "join.json", Path("data"), Path("certificates"))
+    joined = options.get("--dir") or environment.get("WORKER_AGENT_DIR")
+    if joined:
+        return DaemonFiles(directory / joined / "join.json", is_joined=True)
     if "--join" in options or "WORKER_AGENT_JOIN" in environment:
-        return []  # It uses the default directory.
-    source, document = directory / (options.get("--config") or environment.get(CONFIG_VARIABLE) or CONFIG_NAME), {}
-    with suppress(OSError, ValueError):
-        document = tomllib.loads(source.read_text(encoding="utf-8-sig"))
-
-    def setting(section: str, key: str, default: str) -> Path:
-        table = document.get(section)
-        value = table.get(key, default) if isinstance(table, dict) else default
-        return Path(environment.get(f"CLUSTER__{section}__{key}".upper()) or str(value))
-
-    data, certificates = setting("cluster", "data_directory", "data"), setting("security", "directory", "certificates")
-    return [path for path in _daemon_paths(source, data, certificates) if os.path.exists(path)]
+        return None
+    return DaemonFiles(
+        directory / (options.get("--config") or environment.get(CONFIG_VARIABLE) or CONFIG_NAME),
+        data_directory=environment.get("CLUSTER__CLUSTER__DATA_DIRECTORY", ""),
+        certificate_directory=environment.get("CLUSTER__SECURITY__DIRECTORY", ""),
+    )
 
 
 def _daemon_paths(source: Path | None, data: Path, certificates: Path) -> list[Path]:

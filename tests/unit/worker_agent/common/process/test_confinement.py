@@ -39,14 +39,18 @@ def test_keys_and_shards_stay_hidden_in_the_working_directory(tmp_path: Path) ->
     """The directory itself cannot be hidden, because the app needs it."""
     config, key, _, _ = create(tmp_path, "cluster.toml", "worker.key", "w1/lock", "agent.py")
     Path(config).write_text('[cluster]\ndata_directory = "."\n[security]\ndirectory = "."\n')
-    paths = map(str, policy.paths_of_command(["worker-agent"], {}, tmp_path))
+    files = policy.locate_files(["worker-agent"], {}, tmp_path)
+    assert files is not None
+    paths = map(str, files.private_paths())
     assert set(policy.spare(paths, [str(tmp_path)])) == {config, key, f"{tmp_path}/w1"}
 
 
 def test_the_certificates_of_the_operator_who_joined_a_worker_are_hidden(tmp_path: Path) -> None:
     config, record, _ = create(tmp_path, "w1/cluster.toml", "w1/operator.json", "prod/operator.key")
     Path(record).write_text(f'{{"certificate_directory": "{tmp_path}/prod"}}')
-    assert tmp_path / "prod" in policy.paths_of_command(["worker-agent", f"--config={config}"], {}, Path("/"))
+    files = policy.locate_files(["worker-agent", f"--config={config}"], {}, Path("/"))
+    assert files is not None
+    assert tmp_path / "prod" in files.private_paths()
 
 
 def test_without_landlock_the_worker_runs_and_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
