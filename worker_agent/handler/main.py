@@ -54,6 +54,7 @@ from worker_agent.common.protocol.commands import (
     ListWebhooks,
     Load,
     Ping,
+    Pong,
     PoolNeeds,
     ReadStoppedCall,
     RouteWebhook,
@@ -201,7 +202,7 @@ class _Service:
                 starts, self._starts = self._starts, {}
                 return command.respond((metrics.drain_latencies(), list(starts.items())))
             case Ping():
-                return command.respond(None)
+                return command.respond(Pong(answered_s=time.monotonic(), has_children=_has_children()))
             case CheckDependencies(timeout_s):
                 return command.respond(await self._runner.check_dependencies(timeout_s))
             case CallChangedModels():
@@ -339,6 +340,15 @@ class _Service:
             await self._runner.close()
         except (Exception, Throttled):
             traceback.print_exc()
+
+
+def _has_children() -> bool:
+    """Return whether this process has a child. Other systems than Linux tell the worker itself."""
+    if sys.platform == "linux":
+        with contextlib.suppress(ChildProcessError):
+            os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)  # It neither waits nor reaps.
+            return True
+    return False
 
 
 def _needs_of(app: App, pool: str) -> PoolNeeds:

@@ -7,21 +7,28 @@ hung disk, so run it in a thread.
 from __future__ import annotations
 
 import os
-from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 import psutil
 
 from coordinator.common.runtime.cgroups import read_cgroup_limits, read_text, usable_cores
-from worker_agent.common.process.cgroup_limits import read_limits
+from worker_agent.common.process import tree
+from worker_agent.common.process.cgroup_limits import own_share
 
 UNAVAILABLE = (OSError, RuntimeError, AttributeError, ValueError, LookupError, psutil.Error)
 PACKETS_MIN = 100
 """With fewer packets in a sample, one retransmission would already exceed 1%."""
 
 Readings = Iterator[tuple[str, float | None]]
+
+
+class _Footprint(NamedTuple):
+    process: psutil.Process
+    cpu_s: float
+    resident_bytes: int
 
 
 class ResourceSampler:
@@ -32,7 +39,8 @@ class ResourceSampler:
         self._directory = directory
         self._root = root
         self._process = psutil.Process()
-        self._parent_ids: dict[int, int] = {}
+        self._footprints: list[_Footprint] = []
+        self._descendants_bytes = 0
         self._counters: dict[object, float] = {}
         self._previous: dict[object, float] = {}
         self._sampled_at_s = self._elapsed_s = 0.0
@@ -58,9 +66,9 @@ class ResourceSampler:
 
     def _instance(self) -> Readings:
         memory = psutil.virtual_memory()
-        cores = usable_cores(read_limits(self._root))
         # Alerts and restarts follow the percentages. One of several workers may safely exceed its share of the machine.
         limits = read_cgroup_limits(self._root)
+        cores = usable_cores(own_share(limits))
         cores_used, memory_bytes = self._process_tree()
         yield "cpu_cores", cores
         yield "cpu_cores_used", cores_used
@@ -72,36 +80,33 @@ class ResourceSampler:
 
     def _process_tree(self) -> tuple[float | None, int]:
         """Return the cores and bytes that this process and its descendants use."""
-        total_s, memory_bytes, rates = 0.0, 0, []
-        for process in (self._process, *self._descendants()):
+        total_s = 0.0
+        rates = []
+        footprints = []
+        for process in (self._process, *tree.descendants()):
             with suppress(psutil.Error), process.oneshot():
                 times = process.cpu_times()
-                total_s += times.user + times.system + times.children_user + times.children_system
-                rates.append(self._rate(process, times.user + times.system))
-                memory_bytes += process.memory_info().rss if process is self._process else own_bytes(process)
+                cpu_s = times.user + times.system
+                total_s += cpu_s + times.children_user + times.children_system
+                rates.append(self._rate(process, cpu_s))
+                footprints.append(_Footprint(process, cpu_s, process.memory_info().rss))
+        own, *descendants = footprints
+        memory_bytes = own.resident_bytes + self._measure_descendants(descendants)
         # The total includes short-lived children, but drops when one exits without being credited to its parent, as on
         # Windows. The surviving processes then give a lower bound.
         total = self._rate("tree", total_s)
         has_rates = any(rate is not None for rate in rates)
         return max(total or 0, sum(filter(None, rates))) if has_rates else None, memory_bytes
 
-    def _descendants(self) -> list[psutil.Process]:
-        if not psutil.LINUX:
-            return self._process.children(recursive=True)
-        # On Linux that reads a file for every process of the host. Read only those that are new since the last sample.
-        known, self._parent_ids = self._parent_ids, {}
-        children: defaultdict[int, list[int]] = defaultdict(list)
-        for process_id in psutil.pids():
-            with suppress(psutil.Error):
-                parent_id = known[process_id] if process_id in known else psutil.Process(process_id).ppid()
-                self._parent_ids[process_id] = parent_id
-                children[parent_id].append(process_id)
-        found, waiting = [], children.pop(self._process.pid, [])
-        while waiting:
-            waiting += children.pop(process_id := waiting.pop(), [])
-            with suppress(psutil.Error):
-                found.append(psutil.Process(process_id))
-        return found
+    def _measure_descendants(self, footprints: list[_Footprint]) -> int:
+        """Return the descendants' memory. That walks their page tables, so it is skipped unless one of them has run."""
+        if footprints != self._footprints:
+            self._footprints = footprints
+            self._descendants_bytes = 0
+            for each in footprints:
+                with suppress(psutil.Error):
+                    self._descendants_bytes += own_bytes(each.process)
+        return self._descendants_bytes
 
     def _host_cpu(self) -> Readings:
         times = psutil.cpu_times()._asdict()

@@ -19,7 +19,11 @@ def divide_limits(worker_count: int) -> None:
 
 def read_limits(root: Path = Path("/")) -> CgroupLimits:
     """Return the limits, from the `proc` and `sys` file systems under `root`."""
-    limits = read_cgroup_limits(root)
+    return own_share(read_cgroup_limits(root))
+
+
+def own_share(limits: CgroupLimits) -> CgroupLimits:
+    """Return this worker's part of its cgroup's limits."""
     if _worker_count == 1:
         return limits
     memory_bytes = min(limits.memory_bytes, psutil.virtual_memory().total)

@@ -23,6 +23,7 @@ from typing import IO, Any, Protocol
 
 import psutil
 
+from worker_agent.common.process import tree
 from worker_agent.common.process.finder import RunFinder, signal_all, wait_for_exit
 from worker_agent.common.process.restrictions import kernel
 from worker_agent.common.process.watchdog_main import RUN_ID_VARIABLE
@@ -204,6 +205,7 @@ class RunProcess:
         """Set during the grace period of `stop`."""
         self._is_stopping = False
         self._stopped = asyncio.Event()
+        tree.add(handle.get_pid(), may_have_children=True)
 
     @classmethod
     async def start(

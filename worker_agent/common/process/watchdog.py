@@ -17,7 +17,7 @@ from typing import Any
 
 from coordinator.common.model import Monotonic
 from coordinator.common.model.clock import NO_LEASE
-from worker_agent.common.process import watchdog_main
+from worker_agent.common.process import tree, watchdog_main
 
 RESTART_S = 0.5
 """Delay before restarting the watchdog, which keeps a crash loop cheap."""
@@ -56,6 +56,8 @@ class Watchdog:
         `directory` is removed if the agent dies before the run ends.
         """
         files = f"files {run_id} {os.fsencode(directory).hex()}\n" if directory else ""
+        if not self._runs:
+            self._send_lease()
         self._runs[run_id] = f"begin {run_id}\n{files}"
         self._send(self._runs[run_id])
 
@@ -66,9 +68,10 @@ class Watchdog:
             self._send(f"end {run_id}\n")
 
     def set_lease_end(self, until: Monotonic) -> None:
-        """Send the new expiry time of the session lease."""
+        """Record the new expiry time of the session lease. A watchdog without runs is not woken for it."""
         self._lease_until = until
-        self._send(f"lease {until!r}\n")
+        if self._runs:
+            self._send_lease()
 
     async def stop(self) -> None:
         """Shut the watchdog down and wait for it to exit."""
@@ -97,12 +100,16 @@ class Watchdog:
             except OSError as error:
                 _log.error("cannot start the watchdog, so runs would survive a crash of this agent: %s", error)
             else:
-                messages = [f"lease {self._lease_until!r}\n", *self._runs.values()]
-                self._send("".join(messages))
+                tree.add(self._process.pid, may_have_children=False)
+                self._send_lease()
+                self._send("".join(self._runs.values()))
                 status = await self._process.wait()
                 self._process = None
                 _log.warning("watchdog exited with status %d; restarting it", status)
             await asyncio.sleep(RESTART_S)
+
+    def _send_lease(self) -> None:
+        self._send(f"lease {self._lease_until!r}\n")
 
     def _send(self, text: str) -> None:
         if self._process is None or self._process.stdin is None or self._process.stdin.is_closing():

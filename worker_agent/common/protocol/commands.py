@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Literal, TypeAlias
+from typing import Literal, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -152,7 +152,15 @@ class CollectLatencies(Request[tuple[list[tuple[str, str, str, int, int]], list[
     """
 
 
-class Ping(Request[None]):
+class Pong(NamedTuple):
+    """The answer to a `Ping`."""
+
+    answered_s: float
+    """On the host's monotonic clock. A worker that is short of CPU time reads the answer much later."""
+    has_children: bool
+
+
+class Ping(Request[Pong]):
     """Show that the event loop is running."""
 
 

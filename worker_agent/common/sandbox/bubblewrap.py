@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from coordinator.common.config.sdk import SandboxSettings
+from worker_agent.common.process import tree
 from worker_agent.common.process.restrictions import kernel, seccomp
 from worker_agent.common.sandbox.mounts import Mounts
 
@@ -135,6 +136,7 @@ class Bubblewrap:
                 pass_fds=passed,
                 process_group=0,
             )
+            tree.add(process.pid, may_have_children=True)
             assert process.stdout
             first_line = process.stdout.readline()
             if first_line != READY:

@@ -13,6 +13,7 @@ from functools import partial
 
 import psutil
 
+from worker_agent.common.process import tree
 from worker_agent.common.process.watchdog_main import RUN_ID_VARIABLE
 from worker_agent.common.sandbox.client import Child
 from worker_agent.common.sandbox.output import LINE_BYTES_MAX
@@ -61,6 +62,7 @@ class DirectClient:
             start_new_session=sys.platform != "win32",
         )
         self._running.append((transport, protocol))
+        tree.add(transport.get_pid(), may_have_children=True)
         assert protocol.stdin
         assert protocol.stdout
         assert protocol.stderr

@@ -22,6 +22,7 @@ import psutil
 
 from coordinator.common.runtime.files import TEMPORARY_VARIABLES, remove_tree
 from coordinator.common.runtime.threads import in_thread
+from worker_agent.common.process import tree
 from worker_agent.common.process.child import RunProcess, describe_exit
 from worker_agent.common.process.confinement.inherited import InheritedConfinement
 from worker_agent.common.process.temporary import create_directory
@@ -203,6 +204,7 @@ class ForkServer:
                 )
                 variables = dict.fromkeys(TEMPORARY_VARIABLES, temporary)
                 self._child = await launch.execute(SERVER_MODULE, self, variables, stdin=theirs.fileno())
+            tree.note_children(self._child.process_id, has_children=False)  # Each fork is added by itself.
             preparing = asyncio.create_task(self._prepare(request))
             watching = asyncio.create_task(self._watch(self._child))
             await self._ending.wait()

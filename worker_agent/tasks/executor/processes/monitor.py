@@ -15,6 +15,8 @@ from collections.abc import Callable
 
 import psutil
 
+from worker_agent.common.protocol.commands import Pong
+
 MONITOR_INTERVAL_S = 0.5
 UNRESPONSIVE_S = 1.0
 BLOCKED_S_MIN = 2.0
@@ -54,7 +56,7 @@ class ProcessMonitor:
         process_id: int,
         *,
         bytes_max: int,
-        ping: Callable[[], asyncio.Future[None]],
+        ping: Callable[[], asyncio.Future[Pong]],
         retire: Callable[[str], None],
         kill: Callable[[str], None],
     ) -> None:
@@ -67,7 +69,7 @@ class ProcessMonitor:
         self._retire = retire
         self._kill = kill
         self._initial_bytes = 0
-        self._ping: asyncio.Future[None] | None = None
+        self._ping: asyncio.Future[Pong] | None = None
         self._cpu_s = self._read_cpu_s()
         """The process's CPU time at the last check."""
 

@@ -16,6 +16,7 @@ import psutil
 
 from coordinator.common.model.errors import Overloaded
 from worker_agent.common.argument_cost import TOO_COSTLY, cpu_s_max
+from worker_agent.common.process import tree
 from worker_agent.common.process.environment import without_secrets
 from worker_agent.tasks.rpc.arguments import schema
 
@@ -63,6 +64,7 @@ class CheckerProcess:
             self._child = subprocess.Popen(
                 command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=without_secrets()
             )
+            tree.add(self._child.pid, may_have_children=False)
             assert self._child.stdout is not None
             pickle.load(self._child.stdout)  # Its imports do not count toward the limit.
         return self._child

@@ -6,6 +6,7 @@ from unittest.mock import Mock
 import psutil
 import pytest
 
+from worker_agent.common.protocol.commands import Pong
 from worker_agent.tasks.load import handler_loop
 from worker_agent.tasks.load.handler_loop import HandlerLoop
 from worker_agent.tasks.load.loops import LoopTimes, LoopUse
@@ -68,10 +69,27 @@ async def test_a_handler_is_busy_while_a_ping_waits(monkeypatch: pytest.MonkeyPa
     handler = HandlerLoop(psutil.Process().pid, send_ping=loop.create_future)
     ping = handler.ping()
     assert handler.ping() is ping
-    loop.call_later(blocked_s, ping.set_result, None)
+    loop.call_later(blocked_s, ping.set_result, Pong(answered_s=loop.time() + blocked_s, has_children=False))
     await asyncio.sleep(50)
-    handler.measure()
+    handler.measure(blocked_s=0 if ping.done() else 50)
     assert handler.use.busy_share == pytest.approx(min(1, blocked_s / 50))
+
+
+@pytest.mark.usefixtures("virtual_time")
+@pytest.mark.parametrize("read_after_s", [40, 60], ids=["it reads the answer late", "it has yet to read it"])
+async def test_a_starved_worker_does_not_take_its_handler_for_busy(
+    monkeypatch: pytest.MonkeyPatch, read_after_s: int
+) -> None:
+    """It would start another handler process."""
+    loop = asyncio.get_running_loop()
+    monkeypatch.setattr(handler_loop, "time", Mock(monotonic=loop.time))
+    monkeypatch.setattr(handler_loop, "read_loop_times", lambda _, **times: IDLE._replace(**times))
+    handler = HandlerLoop(psutil.Process().pid, send_ping=loop.create_future)
+    pong = Pong(answered_s=loop.time(), has_children=False)
+    loop.call_later(read_after_s, handler.ping().set_result, pong)
+    await asyncio.sleep(50)
+    handler.measure(blocked_s=0)
+    assert handler.use.own_share == 0
 
 
 def test_a_steady_load_between_two_steps_is_reported_once() -> None:
