@@ -183,6 +183,13 @@ class ShardMapCache(TableCache):
             table = await self.refresh(timeout_s)
         return table.worker_addresses()
 
+    async def wait_for_workers(self, interval_s: float) -> None:
+        """After `poll_workers`, wait for at least `interval_s`, and then until it may return other addresses."""
+        digest = self._digests.announced(SHARD_WORKERS)
+        is_current = self._table is not None and self._table.generation >= int.from_bytes(digest)
+        held_digest = digest if is_current else b""
+        await self._digests.wait_for_poll(SHARD_WORKERS, held_digest, interval_s, wanted=asyncio.Event())
+
     async def refresh(self, timeout_s: float) -> ShardTable:
         """Fetch a new table, or wait for the fetch in progress. While backing off, return the cached table."""
         fetch = self.start_fetch()

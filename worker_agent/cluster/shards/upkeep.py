@@ -17,7 +17,7 @@ from coordinator.common.model import key_hash
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.space import measure_space
 from coordinator.common.runtime.threads import in_thread
-from coordinator.common.runtime.ticks import next_tick
+from coordinator.common.runtime.ticks import next_tick, until_tick_s
 from worker_agent.cluster.shards.host import Shards
 from worker_agent.cluster.shards.shard import LocalShard
 from worker_agent.cluster.state.space import FULL, LOW
@@ -62,7 +62,7 @@ class DiskUpkeep:
 
     async def _measure(self) -> None:
         while True:
-            delay_s = MEASURE_S_MAX
+            delay_s = until_tick_s(MEASURE_S_MAX)
             with suppress(OSError):
                 free_bytes, reserve_bytes = await in_thread(measure_space, self._shards.directory)
                 self.level = FULL if free_bytes < reserve_bytes else LOW if free_bytes < 2 * reserve_bytes else 0

@@ -11,6 +11,7 @@ import aiohttp
 
 from coordinator.common.config.addresses import split_address
 from coordinator.common.discovery.interface import LayerCheck
+from coordinator.common.runtime.ticks import next_tick
 from coordinator.features.tasks.balancing.health import (
     HEALTHY,
     STARTING_INTERVAL_S,
@@ -110,9 +111,8 @@ class HealthProbes:
             self.publish(self._verdict())
 
     async def _repeat(self, name: str, probe: Callable[[], Awaitable[str]]) -> None:
-        check, loop = self._checks[name], asyncio.get_running_loop()
+        check = self._checks[name]
         while True:
-            started_s = loop.time()
             try:
                 async with asyncio.timeout(check.layer.timeout_s):
                     check.record(await probe())
@@ -123,7 +123,7 @@ class HealthProbes:
                     _log.warning("%s health check failed: %s", name, error)
                 check.record(f"probe failed ({type(error).__name__})")
             self.publish(self._verdict())
-            await asyncio.sleep(started_s + check.interval_s - loop.time())
+            await next_tick(check.interval_s)
 
     async def _probe_application(self) -> str:
         await self._application.ping()

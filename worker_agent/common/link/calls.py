@@ -28,6 +28,7 @@ from coordinator.common.model.errors import CoordinatorError, InvalidRequest, Ou
 from coordinator.common.rpc.channels import MESSAGE_BYTES_MAX
 from coordinator.common.rpc.errors import error_of_detail
 from coordinator.common.runtime.grpc.errors import encode_error, log_internal_error
+from coordinator.common.runtime.ticks import until_tick_s
 from coordinator.common.tls.tls import reason_of
 from worker_agent.common.link.frames import FrameProtocol
 
@@ -238,7 +239,8 @@ class Link(FrameProtocol):
             return
         if not self._has_written:
             self.send((PING, 0, b""), OVERHEAD_BYTES)
-        self._has_written, self._timer = False, self.loop.call_later(PING_S, self.check)
+        self._has_written = False
+        self._timer = self.loop.call_later(until_tick_s(PING_S), self.check)
 
     def on_frame(self, frame: bytes | bytearray) -> None:
         self._silent_pings = 0

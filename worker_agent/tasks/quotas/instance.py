@@ -21,6 +21,7 @@ from coordinator.api.v1.quota_pb2 import QuotaDecision, QuotaOperation, RenewQuo
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import CoordinatorError, GrantExpired, QuotaExceeded, QuotaTooSmall
 from coordinator.common.model.usage import Usage
+from coordinator.common.runtime.ticks import next_tick
 from coordinator.features.quotas.client import AsyncQuotasClient
 from coordinator.features.quotas.model import BUDGETS, TASK_RESOURCES, TTL_S_MAX
 from coordinator.features.quotas.policy import Amounts, Subject
@@ -99,7 +100,7 @@ class InstanceQuotas:
         self._client.policy_cache.latest()  # Start loading it before the first task arrives.
         renewal_s = min(self._ttl_s / TTL_LEASES, RENEWAL_S_MAX)
         while True:
-            await asyncio.sleep(renewal_s / ROUNDS_PER_RENEWAL)
+            await next_tick(renewal_s / ROUNDS_PER_RENEWAL)
             for reservation_id, reservation in self._open.items():
                 reservation.rounds += 1
                 if reservation.rounds % ROUNDS_PER_RENEWAL == 0:

@@ -18,11 +18,11 @@ from coordinator.common.model.errors import CoordinatorError, TimedOut, Unreacha
 from coordinator.common.rpc.state.calls import StateCalls
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.backoff import Backoff
-from coordinator.common.runtime.ticks import DelayedEvent, next_tick
+from coordinator.common.runtime.ticks import DelayedEvent, until_tick_s
 from worker_agent.tasks.executor.owners.holder import CHECK_S, Holder, Stream
 
 MAP_CHECK_S = 1.0
-"""How often the shard map is polled. A new shard worker copies a shard before it owns it, so no task is delayed."""
+"""The shortest interval between polls of the shard map. A new shard worker first copies a shard, so no task waits."""
 MAP_TIMEOUT_S = 5.0
 RECONNECT_S_MAX = 2.0
 FLUSH_POLL_S = 0.01
@@ -90,7 +90,7 @@ class Streams:
                     addresses = table.worker_addresses()
                 self._connect_to(addresses)
             if self._connections:
-                await next_tick(MAP_CHECK_S)
+                await self._calls.map.wait_for_workers(MAP_CHECK_S)
             else:  # It can run nothing until it knows a shard worker.
                 await asyncio.sleep(CHECK_S)
 
@@ -136,7 +136,7 @@ class Streams:
         own pings find that.
         """
         while True:
-            await asyncio.wait([reader], timeout=self._lease_s / 2)
+            await asyncio.wait([reader], timeout=until_tick_s(self._lease_s / 2))
             if reader.done():
                 return reader.result()
             # Measure up to the last heartbeat instead of now, so that a stall of this process blames nobody.

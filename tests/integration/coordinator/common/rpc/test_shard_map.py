@@ -1,5 +1,6 @@
 """The load that a client's shard map puts on the masters."""
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -57,6 +58,16 @@ async def test_moves_among_the_same_workers_cost_an_instance_no_fetch(workers_ch
         connections.digests.announce(digests, FOREVER_S)
         assert await cache.poll_workers(TIMEOUT_S) == {"w1:1"}
         assert cache.fetches == fetches
+
+
+async def test_an_instance_sleeps_until_other_workers_are_announced() -> None:
+    async with fetched_map() as (cache, connections, _):
+        connections.digests.announce({SHARD_WORKERS: (5).to_bytes(8)}, FOREVER_S)
+        waiting = asyncio.create_task(cache.wait_for_workers(interval_s=0))
+        await cache.refresh(TIMEOUT_S)  # Many turns of the event loop.
+        assert not waiting.done()
+        connections.digests.announce({SHARD_WORKERS: (6).to_bytes(8)}, FOREVER_S)
+        await asyncio.wait_for(waiting, TIMEOUT_S)
 
 
 @pytest.mark.parametrize(("backoff_s", "generation"), [(FOREVER_S, 5), (0, 7)])

@@ -30,7 +30,7 @@ class Call:
         self._frames: asyncio.Queue[InstanceFrame] = asyncio.Queue()
         self.write, self.cancel = self._frames.put, Mock()
         table = AsyncMock(return_value=Mock(worker_addresses=lambda: {"w1:1"}))
-        shard_map = Mock(poll_workers=AsyncMock(return_value={"w1:1"}), refresh=table)
+        shard_map = Mock(poll_workers=AsyncMock(return_value={"w1:1"}), wait_for_workers=asyncio.sleep, refresh=table)
         link = Mock(dispatch=Mock(Attach=lambda: self))
         calls = Mock(connect=AsyncMock(return_value=link), map=shard_map)
         clock = Mock(monotonic=asyncio.get_running_loop().time)
