@@ -9,7 +9,9 @@
     owners <--> executor --> handler processes                  with --app
     HTTP /health, /metrics <-- status of all components
 
-Startup takes the directory lock, binds the servers, registers their addresses with discovery, and opens the session.
+Startup begins in foundation.py. It then binds the servers, registers their addresses with discovery, and opens the
+session.
+
 Shutdown stops and reports the runs, sends Goodbye to the leader, deregisters, and closes the servers. It takes at most
 `step_grace_s`, twice `stop_grace_s` and a few seconds, even if no other node responds.
 """
@@ -21,39 +23,32 @@ import logging
 import random
 import secrets
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
-from contextlib import AsyncExitStack, suppress
+from collections.abc import Awaitable, Callable, Collection, Coroutine
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import psutil
 
 from coordinator.api.v1 import session_pb2, types_pb2
-from coordinator.apps.deployments.storage import ArchiveStorage
-from coordinator.client import AsyncClusterClient
-from coordinator.common.config.env_file import EnvironmentFile
 from coordinator.common.config.machine_share import MachineShare
-from coordinator.common.config.settings import ClusterConfig, WorkerSettings
+from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.discovery import make_discovery
 from coordinator.common.discovery.interface import Discovery, Registration
 from coordinator.common.discovery.telemetry import ConsulCollector, with_consul_state
-from coordinator.common.model import UNSET_MS, Clock, SystemClock, WallMs
+from coordinator.common.model import UNSET_MS, WallMs
 from coordinator.common.model.clock import CLOCK_OFFSET_WARN_S, LEASE_MARGIN
-from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.workers import InProcessWorker
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.build import build_version
 from coordinator.common.runtime.cgroups import usable_cores
-from coordinator.common.runtime.endpoints import local_address, worker_endpoints
-from coordinator.common.runtime.files import read_if_exists
+from coordinator.common.runtime.endpoints import local_address
 from coordinator.common.runtime.http.server import HttpServer
-from coordinator.common.runtime.lock import DirectoryLock
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.runtime.ticks import Activity, next_tick
 from coordinator.common.tls import audit, certificates
-from coordinator.common.tls.credentials import Credentials, daemon_credentials
+from coordinator.common.tls.credentials import Credentials
 from coordinator.features.auth.access.guard import Guard
 from coordinator.features.auth.keys.grants import Grants
 from coordinator.features.auth.tokens.verifier import TokenVerifier
@@ -66,8 +61,7 @@ from worker_agent.cluster.cron.launcher import Launcher, LaunchStats
 from worker_agent.cluster.cron.service import LaunchService
 from worker_agent.cluster.replication.interface import ReplicaRole
 from worker_agent.cluster.replication.transport import Replication
-from worker_agent.cluster.session.assignments import AssignmentTracker, Stored, decode
-from worker_agent.cluster.session.cluster_clock import ClusterClock
+from worker_agent.cluster.session.assignments import AssignmentTracker, Stored
 from worker_agent.cluster.session.driver import SessionDriver
 from worker_agent.cluster.session.interface import End, SessionTimeouts
 from worker_agent.cluster.session.key_cache import KeyCache
@@ -92,14 +86,14 @@ from worker_agent.cluster.telemetry.reporter import MetricsReporter
 from worker_agent.cluster.telemetry.speed import SpeedProbes
 from worker_agent.cluster.telemetry.system import compute_metrics, read_counters
 from worker_agent.cluster.telemetry.unserved import Unserved
-from worker_agent.common.link.client import Links
-from worker_agent.common.link.relay import Relays
 from worker_agent.common.process.cgroup_limits import read_limits
-from worker_agent.common.process.confinement.plan import app_directory, plan_confinement, releases_directory
+from worker_agent.common.process.confinement.plan import app_directory
+from worker_agent.common.process.heap import import_in_thread
 from worker_agent.common.process.stop_barrier import StopBarrier
 from worker_agent.common.protocol.settings import SdkSettings
+from worker_agent.foundation import Foundation
 from worker_agent.readiness import Readiness
-from worker_agent.server import LINK_METHODS, WorkerServer
+from worker_agent.server import WorkerServer
 from worker_agent.tasks.load.meter import UtilizationMeter
 from worker_agent.tasks.load.shard_rates import ShardRates
 from worker_agent.tasks.load.utilization import AppLoad
@@ -107,7 +101,6 @@ from worker_agent.tasks.owner.host import Owners
 from worker_agent.tasks.owner.retention import released_holders
 from worker_agent.tasks.quotas.service import QuotaService
 from worker_agent.tasks.releases.mirror import ReleaseMirror
-from worker_agent.tasks.releases.store import ReleaseStore
 from worker_agent.tasks.rpc.app import AppService
 from worker_agent.tasks.rpc.callers import Callers, check_user_access
 from worker_agent.tasks.rpc.deliveries import Deliveries
@@ -120,10 +113,8 @@ from worker_agent.tasks.state_access import check_access
 from worker_agent.tasks.users.service import UserService
 
 if TYPE_CHECKING:
-    from worker_agent.tasks.executor.executor import Executor
     from worker_agent.tasks.gateway.server import Gateway
 
-ASSIGNMENT_FILE = "assignment.bin"
 STORES_DIRECTORY = "shards"
 HANDOFF_TIMEOUT_S = 1.0
 """How long shutdown waits for primaries to finish their in-flight writes."""
@@ -142,51 +133,39 @@ class WorkerAgent:
     """A worker process. It runs until it is stopped or the masters permanently end its session."""
 
     def __init__(
-        self,
-        config: ClusterConfig,
-        settings: WorkerSettings,
-        *,
-        clock: Clock | None = None,
-        rng: random.Random | None = None,
-        times: SessionTimeouts | None = None,
-        accepted_cluster_id: str = "",
-        config_source: Path | None = None,
-        env_file: EnvironmentFile | None = None,
-        load_config: Callable[[Mapping[str, str]], ClusterConfig] | None = None,
-        share: MachineShare | None = None,
+        self, foundation: Foundation, *, accepted_cluster_id: str = "", share: MachineShare | None = None
     ) -> None:
+        """Create an agent on a foundation that stays open until `run` has returned."""
+        self._foundation = foundation
+        self._config = foundation.config
+        self._settings = foundation.settings
+        self._clock = foundation.clock
+        self._cluster_clock = foundation.cluster_clock
+        self._directory = foundation.directory
+        self._endpoints = foundation.endpoints
+        self._credentials = foundation.credentials
+        self._confinement = foundation.confinement
+        self._cluster = foundation.cluster
+        self._links = foundation.links
+        self._executor = foundation.executor
+        self._heartbeat_s = foundation.heartbeat_s
+        self._slowdown = self._heartbeat_s / self._config.session.heartbeat_s
+        """The factor by which this worker's heartbeats and session timeouts are slower. Above 1 for a stateless
+        worker."""
+        self._accepted_cluster_id = accepted_cluster_id
         self._share = share
         self._tasks_ended: StopBarrier | None = None
         self._requests_ended: StopBarrier | None = None
-        self._config = config
-        self._settings = settings
-        self._config_source = config_source
-        self._env_file = env_file
-        self._load_config = load_config
-        self._clock = clock or SystemClock()
-        self._cluster_clock = ClusterClock(self._clock)
-        self._rng = rng or random.Random()
-        self._heartbeat_s = config.session.for_worker(settings.stateless).heartbeat_s
-        self._slowdown = self._heartbeat_s / config.session.heartbeat_s
-        """The factor by which this worker's heartbeats and session timeouts are slower. Above 1 for a stateless
-        worker."""
-        self._session_timeouts = times or SessionTimeouts().slowed(self._slowdown)
-        self._accepted_cluster_id = accepted_cluster_id
-        self._directory = Path(config.data_directory) / settings.id
         self._unserved = Unserved()
-        self._assignment_path = self._directory / ASSIGNMENT_FILE
         self._stop_reason = ""
         self._stop = asyncio.Event()
         self._launch_stats = LaunchStats()
-        self._executor: Executor | None = None
         self._step_grace_s = self._settings.step_grace_s
         self._gateway: Gateway | None = None
         self._probes: HealthProbes | None = None
-        self._metrics = session_pb2.NodeMetrics()
         self._activity = Activity()
         self._progress = (0, 0, 0)
         """The session, assignment and writes at the last heartbeat."""
-        self._credentials: Credentials | None = None
         self.ready = asyncio.Event()
         """Set once the servers are listening and the session has started connecting."""
         self.grpc_address = ""
@@ -238,55 +217,15 @@ class WorkerAgent:
     # Startup
 
     async def _start(self, stack: AsyncExitStack) -> None:
-        self._endpoints = await in_thread(worker_endpoints, self._settings, self._config.masters)
-        lock = DirectoryLock(self._directory)
-        await in_thread(lock.acquire)
-        stack.callback(lock.release)
-        stored = await in_thread(self._read_assignment)
-        credentials = daemon_credentials(self._config, certificates.Role.WORKER, self._settings.id)
-        self._credentials = credentials
-        own = app_directory(self._config, self._settings.id)
-        self._confinement = await in_thread(plan_confinement, self._config, self._settings, self._config_source, own)
-        for gap in self._confinement.gaps:
-            _log.warning("%s", gap)
+        credentials = self._credentials
         discovery = self._discovery = make_discovery(self._config)
-        masters = [master.grpc_address for master in self._config.masters]
-        self._cluster = await stack.enter_async_context(AsyncClusterClient(masters, credentials=credentials))
-        self._cluster.master_connections.learn(stored.assignment.masters if stored else ())
-        self._links = Links(credentials, LINK_METHODS)
-        stack.push_async_callback(self._links.close)
-        connections = self._cluster.worker_connections
-        self._relays = Relays(self._links, self._shard_workers, connections.retire)
-        stack.push_async_callback(self._relays.close)
-        connections.use_links(self._links.channel, self._relays.grpc_address)
-        self._cluster.task_router.catalog.instance_id = self._settings.id
-        self._archives = ArchiveStorage(self._cluster.task_router.calls)
-        unpacked = releases_directory(self._config, self._settings.id)
-        self._releases = ReleaseStore(
-            self._directory, unpacked, self._archives.fetch, is_confined=bool(self._confinement.options)
-        )
-        stack.callback(self._releases.close)
-        if self._settings.app:
-            from worker_agent.tasks.executor.executor import Executor
-
-            self._executor = Executor(
-                self._config,
-                self._settings,
-                self._cluster,
-                self._cluster_clock,
-                lambda: self._metrics,
-                credentials.loaded.leaf.constraints if credentials else None,
-                self._confinement,
-                store=self._releases,
-                was_connected_at=lambda at_ms: self._driver.was_connected_at(at_ms),
-                env_file=self._env_file,
-                load_config=self._load_config,
-                used_bytes=lambda: self._reporter.resources.get("memory_bytes", 0),
-            )
-            stack.push_async_callback(self._executor.close)
-            await self._executor.load()
+        if "gateway" in self._endpoints:  # While the app is still loading.
+            await import_in_thread("worker_agent.tasks.gateway.server")
+        if self._executor is not None:
             self._probes = HealthProbes(self._config.health, self._executor, lambda: self._status().verdict)
-        node = self._build_components(discovery, stored, credentials)
+        node = self._build_components(discovery, self._foundation.stored, credentials)
+        self._foundation.was_connected_at = self._driver.was_connected_at
+        self._foundation.used_bytes = lambda: self._reporter.resources.get("memory_bytes", 0)
         stack.push_async_callback(self._guard.stop)
         await self._guard.start()
         stack.push_async_callback(self._tokens.close)
@@ -297,6 +236,7 @@ class WorkerAgent:
         if credentials is None or credentials.identity.role is certificates.Role.WORKER:
             stack.push_async_callback(self._keys.stop)
             await self._keys.start()
+        await self._foundation.wait_until_loaded()
         grpc_bound = await self._server.start(self._endpoints.get("peer"))
         self.grpc_address = node.grpc_address = self._endpoints["grpc"].advertised(grpc_bound)
         if not self._settings.stateless:
@@ -314,7 +254,8 @@ class WorkerAgent:
         loops = self._upkeep, self._jobless_loops, self._disk, self._blob_collector, self._sources
         stack.push_async_callback(_start_tasks(*(each.run() for each in loops)))
         if not self._settings.stateless:
-            mirror = ReleaseMirror(self._releases, self._cluster.master_connections, self._cluster.task_router.catalog)
+            catalog = self._cluster.task_router.catalog
+            mirror = ReleaseMirror(self._foundation.releases, self._cluster.master_connections, catalog)
             stack.push_async_callback(_start_tasks(self._speed.run(), mirror.run()))
         readiness = Readiness(self._cluster, self._status)
         stack.push_async_callback(_start_tasks(readiness.run()))
@@ -382,10 +323,6 @@ class WorkerAgent:
         if self._gateway is not None:
             await self._gateway.close()
 
-    def _read_assignment(self) -> Stored | None:
-        content = read_if_exists(self._assignment_path)
-        return None if content is None else decode(content, str(self._assignment_path))
-
     def _build_components(
         self, discovery: Discovery, stored: Stored | None, credentials: Credentials | None
     ) -> types_pb2.Node:
@@ -407,11 +344,11 @@ class WorkerAgent:
         self._session = WorkerSession(
             node,
             self._config.name,
-            self._rng,
+            random.Random(),
             cluster_id=cluster_id,
             # Generations are log indexes of one cluster. Two restores of the same backup start from the same index.
             generation=stored.assignment.generation if stored and stored.cluster_id == cluster_id else 0,
-            times=self._session_timeouts,
+            times=SessionTimeouts().slowed(self._slowdown),
         )
         self._assignments = AssignmentTracker(stored, self._config.state.min_in_sync)
         state = self._config.state
@@ -498,9 +435,9 @@ class WorkerAgent:
             ScheduleService(self._owners, core.send, router, callers, arguments=self._intake.arguments),
             BlobService(blobs, callers.identify, partial(check_user_access, self._owners)),
             UserService(core, blobs, self._owners, self._disk, sdk, forget, has_issuer=bool(self._issuer)),
-            AppService(self._executor, node.id, store=self._releases, storage=self._archives),
+            AppService(self._executor, node.id, store=self._foundation.releases, storage=self._foundation.archives),
             self._guard,
-            self._relays,
+            self._foundation.relays,
         )
         recorded = self._executor.recorded if self._executor else RecordedMetrics(self._clock.monotonic())
         observations = recorded.observations, self._owners.metrics.observations
@@ -520,7 +457,7 @@ class WorkerAgent:
             launcher=self._launcher,
             discovery=discovery,
             clock=self._cluster_clock,
-            assignment_path=self._assignment_path,
+            assignment_path=self._foundation.assignment_path,
             metrics=self._on_heartbeat,
             reporter=self._reporter,
             masters=masters,
@@ -592,10 +529,11 @@ class WorkerAgent:
         while True:
             after = read_counters(process)
             resources = self._reporter.resources
-            self._metrics = compute_metrics(before, after, resources)
+            metrics = compute_metrics(before, after, resources)
             before = after
             app = self._executor.app_load() if self._executor else AppLoad()
-            self._metrics.utilization.CopyFrom(meter.measure(app, used_bytes=resources.get("memory_bytes", 0)))
+            metrics.utilization.CopyFrom(meter.measure(app, used_bytes=resources.get("memory_bytes", 0)))
+            self._foundation.metrics = metrics
             await self._activity.next_tick(max(self._heartbeat_s, SAMPLE_INTERVAL_S))
 
     async def _refresh_registration(self, discovery: Discovery) -> None:
@@ -625,16 +563,11 @@ class WorkerAgent:
     def _certificate_expires_ms(self) -> WallMs:
         return self._credentials.expires_ms if self._credentials else UNSET_MS
 
-    async def _shard_workers(self) -> set[str]:
-        """Return the shard workers' gRPC addresses. Without the masters, use the last known shard map."""
-        shard_map = self._cluster.task_router.calls.map
-        with suppress(CoordinatorError):
-            await shard_map.poll(self._heartbeat_s)
-        return shard_map.cached.worker_addresses() if shard_map.cached else set()
-
     async def _probed_peers(self) -> Collection[str]:
         """Return the addresses of the workers that share a shard with this one, or of all while it is out."""
-        return await self._shard_workers() if self._session.is_slow else self._replication.open_addresses()
+        if self._session.is_slow:
+            return await self._foundation.shard_workers()
+        return self._replication.open_addresses()
 
     def _gateway_health(self) -> str:
         """Return the worker's health, unless it reaches no primary and can therefore answer no request."""
@@ -645,7 +578,7 @@ class WorkerAgent:
 
     def _node_metrics(self) -> session_pb2.NodeMetrics:
         metrics = session_pb2.NodeMetrics()
-        metrics.CopyFrom(self._metrics)
+        metrics.CopyFrom(self._foundation.metrics)
         metrics.open_streams = self._server.open_calls
         metrics.write_ms = self._state.core.write_times.mean_ms(asyncio.get_running_loop().time())
         metrics.rejected_per_s = self._state.core.admission.rejected.per_s(asyncio.get_running_loop().time())
@@ -664,7 +597,7 @@ class WorkerAgent:
         metrics.peer_address = self._server.links.address
         metrics.unreachable_peer_ports.update(self._links.unreachable_ports())
         metrics.unreachable_peers.extend(sorted(self._links.broken))
-        metrics.relayed_peers.extend(sorted(self._relays.detours))
+        metrics.relayed_peers.extend(sorted(self._foundation.relays.detours))
         metrics.unwritable_shards = sum(bool(shard.problem) for shard in self._shards.shards)
         metrics.disk_level = self._disk.level if self._shards.shards else 0
         if abs(skew_ms := self._cluster_clock.skew_ms) > 1000 * CLOCK_OFFSET_WARN_S:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -33,10 +33,14 @@ from coordinator.common.runtime.files import named_working_directory
 from coordinator.common.runtime.open_files import raise_open_file_limit
 from coordinator.common.runtime.reload import Reloader
 from coordinator.common.runtime.stalls import StallMonitor
+from coordinator.common.runtime.threads import in_thread
 from worker_agent.cluster.session.interface import End
 from worker_agent.common.process.environment import is_secret
-from worker_agent.common.process.heap import trim_periodically
+from worker_agent.common.process.heap import import_in_thread, trim_periodically, without_garbage_collection
 from worker_agent.common.process.priority import lower_priority
+
+if TYPE_CHECKING:
+    from worker_agent.agent import WorkerAgent
 
 EXIT_TIMEOUT_S = 3.0
 """How long remaining threads may run after the agent has stopped."""
@@ -162,7 +166,6 @@ def main(
         if share:
             settings = share.settings(worker_id, first=settings)
         raise_open_file_limit()
-        build_version()  # Reads files, so not on the event loop.
         source = Path(config.data_directory).with_name("join.json") if join else config_path
         end = _run(config, settings, accept_cluster, load_config, source, env_file, share=share)
     except (CoordinatorError, OSError) as error:
@@ -249,22 +252,26 @@ async def _run_agent(
     share: MachineShare | None,
 ) -> End:
     reloader = Reloader(partial(load_config, os.environ))
-    # Imported late so that `--version`, `--help` and configuration errors do not wait for gRPC to load.
-    from worker_agent.agent import WorkerAgent
-
-    # Reduce GC pauses: imported objects live forever, and reference counting frees most others.
-    gc.collect()
-    gc.freeze()
     gc.set_threshold(GC_THRESHOLD)
-    agent = WorkerAgent(
-        config,
-        settings,
-        accepted_cluster_id=accept_cluster,
-        config_source=source,
-        env_file=env_file,
-        load_config=load_config,
-        share=share,
-    )
+    # Imported late so that `--version`, `--help` and configuration errors do not wait for gRPC to load.
+    with without_garbage_collection():
+        from worker_agent.foundation import Foundation
+
+    foundation = Foundation(config, settings, config_source=source, env_file=env_file, load_config=load_config)
+    async with foundation.opened():
+        # Meanwhile, another process imports the app.
+        await import_in_thread("worker_agent.agent")
+        await in_thread(build_version)
+        from worker_agent.agent import WorkerAgent
+
+        agent = WorkerAgent(foundation, accepted_cluster_id=accept_cluster, share=share)
+        end = await _supervise(agent, reloader, config=config, settings=settings)
+    _schedule_forced_exit(end)
+    return end
+
+
+async def _supervise(agent: WorkerAgent, reloader: Reloader, *, config: ClusterConfig, settings: WorkerSettings) -> End:
+    """Run the agent, along with what concerns the whole process: signals, its priority and its memory."""
     on_stop_signal(lambda name: agent.request_stop(f"received {name}", is_hurried=name == "SIGINT"))
     background = [asyncio.create_task(reloader.run(agent.reload))]
     if settings.stateless:
@@ -275,7 +282,6 @@ async def _run_agent(
         end = await agent.run()
     for task in background:
         task.cancel()
-    _schedule_forced_exit(end)
     return end
 
 

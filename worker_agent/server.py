@@ -47,27 +47,13 @@ from coordinator.common.runtime.grpc.errors import ErrorInterceptor
 from coordinator.common.runtime.grpc.handlers import Continuation, generic_handlers_only, wrap_handler
 from coordinator.common.tls.credentials import Credentials, add_port
 from coordinator.features.auth.access.guard import SERVICE_NAME, Guard
-from worker_agent.cluster.replication.transport import OPEN_METHOD
-from worker_agent.common.link.relay import RELAY_METHOD, Relays
+from worker_agent.common.link.relay import Relays
 from worker_agent.common.link.server import LinkServer
+from worker_agent.link_methods import LINK_METHODS
 from worker_agent.tasks.rpc.service import TaskService
 
 STOP_GRACE_S = 1.0
 """Grace period for in-flight calls at shutdown."""
-LINK_METHODS = (
-    OPEN_METHOD,
-    RELAY_METHOD,
-    "/coordinator.v1.TaskService/SubmitTasks",
-    "/coordinator.v1.TaskService/ScreenTurns",
-    "/coordinator.v1.TaskService/FollowTasks",
-    "/coordinator.v1.TaskService/SignalTask",
-    "/coordinator.v1.TaskService/ReadThread",
-    "/coordinator.v1.DispatchService/GetTaskStatuses",
-    "/coordinator.v1.DispatchService/Deliver",
-    "/coordinator.v1.DispatchService/Attach",
-    "/coordinator.v1.QuotaService/ApplyQuota",
-)
-"""What every task passes through. Workers call these on their links."""
 
 
 class WorkerServer:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.thread_pb2 import (
@@ -26,8 +26,10 @@ from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refus
 from coordinator.common.model.keys import check_key, key_hash
 from coordinator.features.blobs import transfer
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
-from coordinator.features.tasks.router import TaskRouter
 from coordinator.features.tasks.waits import new_answer
+
+if TYPE_CHECKING:  # Handler processes import this module, and would otherwise load gRPC and TLS for nothing.
+    from coordinator.features.tasks.router import TaskRouter
 
 
 class File(NamedTuple):

@@ -29,10 +29,11 @@ def build_id(root: Path) -> str:
             prefix = Path(directory).relative_to(root).as_posix()
             for name in names:
                 if name.endswith(SUFFIXES) and not name.startswith("."):
-                    paths[f"{prefix}/{name}"] = Path(directory, name)
+                    paths[f"{prefix}/{name}"] = os.path.join(directory, name)
     digest = hashlib.sha256()
     for name, path in sorted(paths.items()):
-        content = path.read_bytes().replace(b"\r\n", b"\n")  # Git converts line ends on Windows.
+        with open(path, "rb", buffering=0) as file:  # With `Path`, reading a thousand small files takes twice as long.
+            content = file.read().replace(b"\r\n", b"\n")  # Git converts line ends on Windows.
         digest.update(name.encode() + b"\0" + content + b"\0")
     return digest.hexdigest()[:ID_LENGTH]
 

@@ -60,7 +60,7 @@ from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
 from worker_agent.common.link.client import Links
 from worker_agent.common.link.relay import RELAY_METHOD
-from worker_agent.server import LINK_METHODS
+from worker_agent.link_methods import LINK_METHODS
 
 pytestmark = pytest.mark.full
 

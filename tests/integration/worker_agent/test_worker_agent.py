@@ -40,6 +40,7 @@ from tests.support.waiting import WAIT_S
 from worker_agent.agent import WorkerAgent
 from worker_agent.cluster.session.assignments import decode
 from worker_agent.cluster.session.interface import End
+from worker_agent.foundation import Foundation
 
 PRIMARY = session_pb2.REPLICA_ROLE_PRIMARY
 JOINING = session_pb2.REPLICA_ROLE_JOINING
@@ -94,18 +95,20 @@ async def running(
     directory: Path, *masters: FakeMaster, worker_id: str = "w1", **settings: Any
 ) -> AsyncIterator[tuple[WorkerAgent, asyncio.Task[End]]]:
     """Start an agent and wait until it is ready. Stop it on exit if it is still running."""
-    agent = WorkerAgent(make_config(directory, *masters), WorkerSettings(id=worker_id, zone="z1", **settings))
-    task = asyncio.create_task(agent.run())
-    ready = asyncio.create_task(agent.ready.wait())
-    await asyncio.wait({task, ready}, timeout=WAIT_S, return_when=asyncio.FIRST_COMPLETED)
-    ready.cancel()
-    if task.done():
-        await task
-    try:
-        yield agent, task
-    finally:
-        agent.request_stop("the test is over")
-        await asyncio.wait_for(asyncio.gather(task, return_exceptions=True), WAIT_S)
+    foundation = Foundation(make_config(directory, *masters), WorkerSettings(id=worker_id, zone="z1", **settings))
+    async with foundation.opened():
+        agent = WorkerAgent(foundation)
+        task = asyncio.create_task(agent.run())
+        ready = asyncio.create_task(agent.ready.wait())
+        await asyncio.wait({task, ready}, timeout=WAIT_S, return_when=asyncio.FIRST_COMPLETED)
+        ready.cancel()
+        if task.done():
+            await task
+        try:
+            yield agent, task
+        finally:
+            agent.request_stop("the test is over")
+            await asyncio.wait_for(asyncio.gather(task, return_exceptions=True), WAIT_S)
 
 
 async def health_of(agent: WorkerAgent) -> tuple[int, dict[str, Any]]:

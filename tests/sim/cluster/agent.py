@@ -15,7 +15,7 @@ from coordinator.common.rpc.masters import Masters
 from coordinator.common.runtime.files import read_if_exists
 from tests.sim.cluster.transports import ForwardingLinks, PeerTransport
 from tests.support.fakes.dispatcher import IdleDispatcher
-from worker_agent.agent import ASSIGNMENT_FILE, HANDOFF_TIMEOUT_S, STORES_DIRECTORY
+from worker_agent.agent import HANDOFF_TIMEOUT_S, STORES_DIRECTORY
 from worker_agent.cluster.session.assignments import AssignmentTracker, decode
 from worker_agent.cluster.session.cluster_clock import ClusterClock
 from worker_agent.cluster.session.driver import SessionDriver
@@ -28,6 +28,7 @@ from worker_agent.cluster.storage.commit_loop import CommitLoop
 from worker_agent.cluster.telemetry.histograms import HistogramReporter
 from worker_agent.cluster.telemetry.recorded import RecordedMetrics
 from worker_agent.cluster.telemetry.reporter import MetricsReporter
+from worker_agent.foundation import ASSIGNMENT_FILE
 
 if TYPE_CHECKING:
     from tests.sim.cluster.worker import Worker

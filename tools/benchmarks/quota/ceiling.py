@@ -28,7 +28,7 @@ from coordinator.local.local_cluster import LocalCluster
 from tools.benchmarks.result import OURS, Emit, Params
 from tools.benchmarks.tasks.systems import Testbed
 from worker_agent.common.link.client import Links
-from worker_agent.server import LINK_METHODS
+from worker_agent.link_methods import LINK_METHODS
 
 COPIES = 3
 INSTANCES = 100

@@ -7,15 +7,14 @@ names. Any other is loaded in a thread, by its first call.
 from __future__ import annotations
 
 import asyncio
-import gc
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from importlib import import_module
 from typing import TYPE_CHECKING
 
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.extras import requires_extra
+from worker_agent.common.process.heap import without_garbage_collection
 from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.runtime.llm.accounts import PREFIXES, Accounts, Api
 from worker_agent.runtime.llm.library.catalog import import_factory
@@ -36,7 +35,7 @@ def import_clients(settings: LlmSettings) -> list[Api]:
     imported = []
     for api in wanted:
         # The app may use other clients. If it does call `ctx.llm`, that reports the error.
-        with suppress(ConfigError), _without_garbage_collection():
+        with suppress(ConfigError), without_garbage_collection():
             import_factory(api)
             _import_common()
             imported.append(api)
@@ -79,16 +78,3 @@ def _import_common() -> None:
         import_module("worker_agent.sdk.llm")
         import_module("worker_agent.runtime.llm.chat.client")
     _is_imported = True
-
-
-@contextmanager
-def _without_garbage_collection() -> Iterator[None]:
-    """Pause the collector. The imports leave almost no garbage, and looking for it takes a tenth of their time."""
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        gc.freeze()  # Otherwise the next collection would do the work that was saved.
-        if was_enabled:
-            gc.enable()

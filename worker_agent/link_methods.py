@@ -1,0 +1,19 @@
+"""The methods that workers call on their links, and not over gRPC."""
+
+from worker_agent.cluster.replication.transport import OPEN_METHOD
+from worker_agent.common.link.relay import RELAY_METHOD
+
+LINK_METHODS = (
+    OPEN_METHOD,
+    RELAY_METHOD,
+    "/coordinator.v1.TaskService/SubmitTasks",
+    "/coordinator.v1.TaskService/ScreenTurns",
+    "/coordinator.v1.TaskService/FollowTasks",
+    "/coordinator.v1.TaskService/SignalTask",
+    "/coordinator.v1.TaskService/ReadThread",
+    "/coordinator.v1.DispatchService/GetTaskStatuses",
+    "/coordinator.v1.DispatchService/Deliver",
+    "/coordinator.v1.DispatchService/Attach",
+    "/coordinator.v1.QuotaService/ApplyQuota",
+)
+"""What every task passes through. Workers call these on their links."""
