@@ -18,7 +18,7 @@ from tools.dev.environment import ROOT
 
 PART_OPTIONS = ("topology", "systems", "scenarios", "shapes")
 """These choose a part of a benchmark, which has a record of its own. So does --trace."""
-SIZE_OPTIONS = ("capacity", "runs", "rate", "seconds")
+SIZE_OPTIONS = ("capacity", "runs", "rate", "seconds", "instances")
 
 
 def benchmarks() -> dict[str, str]:
@@ -49,6 +49,7 @@ def main(arguments: list[str]) -> int:
         "--scenarios", metavar="A,B", help="only these scenarios (availability, growth, overload, scaling, stream)"
     )
     parser.add_argument("--seconds", type=float, help="the length of each scenario (availability, growth, overload)")
+    parser.add_argument("--instances", type=int, metavar="N", help="the size of the fleet (fleet; default: 100)")
     overload = parser.add_argument_group("options of overload")
     overload.add_argument("--topology", help="one-worker (default), three-workers, one-instance or two-instances")
     overload.add_argument("--capacity", type=float, metavar="C", help="turns a second; skips the search and the peer")
@@ -95,7 +96,7 @@ def main(arguments: list[str]) -> int:
             parser.error(f"the {options.name} benchmark does not take --{option}")
         if not set(selection[option]) <= set(offered):
             parser.error(f"--{option} takes some of: {','.join(offered)}")
-    for option in ("topology", "capacity", "runs", "rate", "seconds", "src"):
+    for option in ("topology", "capacity", "runs", "rate", "seconds", "instances", "src"):
         if getattr(options, option) is None:
             continue
         if option not in getattr(module, "OPTIONS", ()):

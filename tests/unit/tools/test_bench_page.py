@@ -94,3 +94,23 @@ def test_the_chart_has_a_point_for_each_result() -> None:
     growth = Result("growth", OURS, "emulated_capacity_per_s", 15, "1/s", {"shape": "one-copy-4"})
     chart = render_benchmarks([record_of(overload), record_of(growth)])[SCALING_CHART]
     assert len(ElementTree.fromstring(chart).findall("{*}circle")) == 2
+
+
+@pytest.mark.parametrize(
+    ("working", "failed_by_phase", "cells"),
+    [
+        (100, {"steady": 0, "kills": 0, "restart": 0, "starved machine": 50}, "| 100 | Met |"),
+        (100, {"steady": 0, "kills": 1, "restart": 0}, "| 100 | **Missed** |"),
+        (99, {"steady": 0, "kills": 0, "restart": 0}, "| 99 | **Not shown** |"),
+        (100, {"steady": 0}, "(#large-fleets) |  | **Not shown** |"),
+    ],
+)
+def test_a_hundred_instances_must_all_work_and_lose_no_request(
+    working: int, failed_by_phase: dict[str, int], cells: str
+) -> None:
+    spread = Result("fleet", OURS, "instances_with_work", working, "")
+    failures = [
+        Result("fleet", OURS, "failed_requests", failed, "", {"phase": phase})
+        for phase, failed in failed_by_phase.items()
+    ]
+    assert cells in page_of(spread, *failures)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -33,13 +34,19 @@ class CpuGroup:
                 self.members.write_text(str(process.pid))
 
     def limit(self, cores: float) -> None:
-        """Set the quota that the processes share."""
-        quota_us = round(cores * PERIOD_US)
+        """Set the quota that the processes share. It may be infinite."""
+        unlimited = "max" if self._is_v2 else "-1"
+        quota_us = unlimited if math.isinf(cores) else str(round(cores * PERIOD_US))
         if self._is_v2:
             (self._directory / "cpu.max").write_text(f"{quota_us} {PERIOD_US}")
         else:
             (self._directory / "cpu.cfs_period_us").write_text(str(PERIOD_US))
-            (self._directory / "cpu.cfs_quota_us").write_text(str(quota_us))
+            (self._directory / "cpu.cfs_quota_us").write_text(quota_us)
+
+    def set_weight(self, factor: int) -> None:
+        """Give the group this many times the usual share of CPU time, when that is short."""
+        name, usual = ("cpu.weight", 100) if self._is_v2 else ("cpu.shares", 1024)
+        (self._directory / name).write_text(str(factor * usual))
 
     def remove(self) -> None:
         """Remove the group, and those that a worker has made in it for its sandboxes."""

@@ -7,7 +7,7 @@ from pathlib import Path
 from string import Template
 
 from tools.benchmarks.main import benchmarks
-from tools.benchmarks.page import availability, charts, peers, scaling, targets
+from tools.benchmarks.page import availability, charts, fleet, peers, scaling, targets
 from tools.benchmarks.page.selection import Selection
 from tools.benchmarks.page.tables import cell, figure_table, table
 from tools.benchmarks.records import PAGE, RATIOS_CHART, SCALING_CHART, Record
@@ -35,6 +35,7 @@ def render_benchmarks(records: Sequence[Record]) -> dict[Path, str]:
         lost_traffic=availability.lost_traffic(run),
         delays=availability.delays(run),
         counters=availability.counters(run),
+        fleet=fleet.figures(run),
         large_fleets=scaling.large_fleets(run),
         chat_phases=scaling.chat_phases(run),
         autoscaling=scaling.autoscaling(run),

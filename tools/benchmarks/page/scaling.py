@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
-from tools.benchmarks.page import availability
+from tools.benchmarks.page import availability, fleet
 from tools.benchmarks.page.selection import Selection, difference, percent, ratio
 from tools.benchmarks.page.tables import ANY, ZERO, Column, Figure, Target, case_table, cell, figure_table, table
 from tools.benchmarks.result import OURS
 
-INSTANCES = Target(low=100)
 CRITICAL_MS = Target(high=500)
 FIRST_TOKEN_MS = Target(high=1_500)
 NEW_CAPACITY_S = Target(high=60)
@@ -30,20 +27,16 @@ SHAPE_LABELS = {
 
 def objectives(run: Selection) -> str:
     """Judge the run by the specification's objectives."""
-    fleets = run.benchmark("scale").where(fleet="instances")
     scaling = run.benchmark("scaling")
-    instances = max(_sizes_without_failures(fleets), default=None)
     p0_ms = run.benchmark("overload").highest("p0_ms", of="p99")
     new_capacity_s = scaling.value("new_capacity_s")
     utilization = scaling.value("utilization_percent", phase="steady")
-    is_large = instances is not None and not INSTANCES.is_missed_by(instances)
     rows = [
         [
             "Horizontal scaling",
             "1 to 100+ instances",
-            "[Most instances run without a failed request](#large-fleets)",
-            cell(instances),
-            "Met" if is_large else "**Not shown**",
+            "[Instances that take work, while no request fails through faults](#large-fleets)",
+            *fleet.judge(run),
         ],
         [
             "Response time",
@@ -71,13 +64,6 @@ def objectives(run: Selection) -> str:
         ],
     ]
     return table(["Objective", "Target", "Measure", "Result", "Verdict"], rows)
-
-
-def _sizes_without_failures(fleets: Selection) -> Iterator[float]:
-    for fleet in fleets.by("workers").values():
-        has_ended = fleet.values("requests", phase="kills") and not fleet.values("not_completed")
-        if has_ended and fleet.total("failed_requests") == 0:
-            yield float(fleet.results[0].params["workers"])
 
 
 def _judge(value: float | None, target: Target) -> tuple[str, str]:
@@ -148,19 +134,18 @@ def turn_cost(run: Selection) -> str:
 
 
 def large_fleets(run: Selection) -> str:
-    """Add up the phases of each fleet."""
+    """Add up the phases of each cluster of protocol workers."""
     rows = []
-    for kind, fleets in run.benchmark("scale").by("fleet").items():
-        for size, fleet in fleets.by("workers").items():
-            row = [
-                f"{size} protocol workers" if kind == "protocol" else f"{size} instances",
-                cell(fleet.total("requests")),
-                cell(fleet.total("failed_requests"), ZERO),
-                cell(fleet.total("unplanned_elections"), ZERO),
-                cell(fleet.value("leader_cpu")),
-            ]
-            rows.append(row)
-    return table(["Fleet", "Requests", "Failed", "Unplanned elections", "Leader's CPU, % of a core"], rows)
+    for size, case in run.benchmark("scale").where(fleet="protocol").by("workers").items():
+        row = [
+            size,
+            cell(case.total("requests")),
+            cell(case.total("failed_requests"), ZERO),
+            cell(case.total("unplanned_elections"), ZERO),
+            cell(case.value("leader_cpu")),
+        ]
+        rows.append(row)
+    return table(["Protocol workers", "Requests", "Failed", "Unplanned elections", "Leader's CPU, % of a core"], rows)
 
 
 def chat_phases(run: Selection) -> str:

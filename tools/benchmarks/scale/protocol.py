@@ -185,7 +185,6 @@ def _report(entry: session_pb2.ShardAssignment) -> session_pb2.ReplicaReport:
 class ProtocolFleet:
     """Implements `Fleet`."""
 
-    name = "protocol"
     requests_per_s = 25.0
 
     def __init__(self, directory: Path, *, workers: int, shards: int) -> None:

@@ -1,4 +1,4 @@
-"""The app that the real instances of the scale benchmark run."""
+"""The app that the instances of the fleet benchmark run."""
 
 import asyncio
 
@@ -13,3 +13,9 @@ async def turn(ctx: Context) -> None:
     turns = await ctx.state.get("turns", 0)
     await asyncio.sleep(0.1)
     await ctx.state.put("turns", turns + 1)
+
+
+@app.task
+async def occupy(seconds: float) -> None:
+    """Hold a slot, so that the next task goes to another instance."""
+    await asyncio.sleep(seconds)

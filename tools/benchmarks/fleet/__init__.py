@@ -1,0 +1,1 @@
+"""A hundred real instances on one machine."""
