@@ -257,6 +257,8 @@ async def _run_agent(
     with without_garbage_collection():
         from worker_agent.foundation import Foundation
 
+    stop_signal: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+    on_stop_signal(stop_signal.set_result)
     foundation = Foundation(config, settings, config_source=source, env_file=env_file, load_config=load_config)
     async with foundation.opened():
         # Meanwhile, another process imports the app.
@@ -265,14 +267,18 @@ async def _run_agent(
         from worker_agent.agent import WorkerAgent
 
         agent = WorkerAgent(foundation, accepted_cluster_id=accept_cluster, share=share)
+        stop_signal.add_done_callback(lambda done: _stop(agent, signal_name=done.result()))
         end = await _supervise(agent, reloader, config=config, settings=settings)
     _schedule_forced_exit(end)
     return end
 
 
+def _stop(agent: WorkerAgent, *, signal_name: str) -> None:
+    agent.request_stop(f"received {signal_name}", is_hurried=signal_name == "SIGINT")
+
+
 async def _supervise(agent: WorkerAgent, reloader: Reloader, *, config: ClusterConfig, settings: WorkerSettings) -> End:
-    """Run the agent, along with what concerns the whole process: signals, its priority and its memory."""
-    on_stop_signal(lambda name: agent.request_stop(f"received {name}", is_hurried=name == "SIGINT"))
+    """Run the agent, along with what concerns the whole process: reloads, its priority and its memory."""
     background = [asyncio.create_task(reloader.run(agent.reload))]
     if settings.stateless:
         background.append(asyncio.create_task(_lower_priority_when(agent.ready)))

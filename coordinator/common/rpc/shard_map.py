@@ -187,8 +187,9 @@ class ShardMapCache(TableCache):
         """After `poll_workers`, wait for at least `interval_s`, and then until it may return other addresses."""
         digest = self._digests.announced(SHARD_WORKERS)
         is_current = self._table is not None and self._table.generation >= int.from_bytes(digest)
-        held_digest = digest if is_current else b""
-        await self._digests.wait_for_poll(SHARD_WORKERS, held_digest, interval_s, wanted=asyncio.Event())
+        held_digest = digest if is_current else b""  # An empty one matches no announcement.
+        never = asyncio.Event()
+        await self._digests.wait_for_poll(SHARD_WORKERS, held_digest, interval_s, wanted=never)
 
     async def refresh(self, timeout_s: float) -> ShardTable:
         """Fetch a new table, or wait for the fetch in progress. While backing off, return the cached table."""

@@ -11,7 +11,7 @@ app = App()
 async def turn(ctx: Context) -> None:
     """Read the user's state, wait as for a short model call, and write the state."""
     turns = await ctx.state.get("turns", 0)
-    await asyncio.sleep(0.1)
+    await asyncio.sleep(1)
     await ctx.state.put("turns", turns + 1)
 
 

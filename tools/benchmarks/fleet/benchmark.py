@@ -5,11 +5,11 @@ It needs root, for cgroups, and about 150 MiB for each instance. `--instances` s
 - `start`: the CPU time with which one instance begins to take tasks, around the tenth and for the last ones.
 - `idle`: the CPU use of an instance, and what each adds to the leader's and a shard worker's. The size at which
   those would use half a core extends the straight line through their use with no instances and with all.
-- `steady`, `kills`, `restart`: requests arrive while nothing happens; while a shard worker, an instance and the leader
-  are killed in turn; and while ten instances restart at once. The target is that none fails.
+- `steady`, `kills`, `restart`: requests arrive while nothing happens; while a shard worker, a working instance and
+  the leader are killed in turn; and while ten instances restart at once. The target is that none fails.
 - `spread`: how many instances take a task when there are enough for all.
 - `starved instances`, `starved machine`: those processes get almost no CPU time for a while, and requests fail.
-  `recovery_s` is the time from its return until the last request that failed or took over `PROMPT_S`.
+  `recovery_s` is the time from its return until the sending of the last request that failed or exceeded `PROMPT_S`.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import math
 import sys
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from statistics import median
@@ -43,7 +44,8 @@ COMPARED_STARTS = 6
 SETTLING_S = 10.0
 """A daemon slows its timers only some seconds after its last work."""
 STARVED_CORES = 0.05
-PROMPT_S = 2.0
+PROMPT_S = 3.0
+"""A request's task takes 1 s."""
 SPREAD_ROUNDS_MAX = 4
 SPREAD_TASKS_EACH = 4
 SPREAD_TASK_S = 3.0
@@ -116,7 +118,7 @@ class _Phases:
             async with scenario.phase("spread"):
                 await self._spread()
             async with scenario.phase("kills"), scenario.load("kills"):
-                await scenario.kill_in_turn(self._durations.kill_interval_s)
+                await self._kill_in_turn()
             async with scenario.phase("restart"), scenario.load("restart"):
                 await self._restart_together()
             await self._starve("starved instances", {instances: STARVED_CORES})
@@ -182,6 +184,27 @@ class _Phases:
             if takers >= names:
                 break
         self._report("spread", "instances_with_work", len(takers), "instances")
+
+    async def _kill_in_turn(self) -> None:
+        interval_s = self._durations.kill_interval_s
+        await self._scenario.kill_worker(self._fleet.shard_worker_ids[0], interval_s)
+        await self._scenario.kill_worker(await self._find_working_instance(), interval_s)
+        await self._scenario.kill_leader(interval_s)
+
+    async def _find_working_instance(self) -> str:
+        """Return an instance that has just begun a request. At this rate, most are idle."""
+        earlier = await self._working_instances()
+        while True:
+            working = await self._working_instances()
+            begun = [name for name, count in working.items() if count > earlier[name]]
+            if begun:
+                return begun[0]
+            earlier = working
+
+    async def _working_instances(self) -> Counter[str]:
+        """Return the number of running requests by instance."""
+        pools = await self._scenario.client.pools.list()
+        return Counter({instance.id: instance.running for pool in pools for instance in pool.instances})
 
     async def _restart_together(self) -> None:
         # In a small fleet, some must be left to serve.

@@ -30,11 +30,13 @@ def figures(run: Selection) -> str:
     steady = fleet.where(phase="steady")
     last_start_s = fleet.value("last_start_cpu_s")
     start_growth = ratio(last_start_s, fleet.value("tenth_start_cpu_s"))
+    slowest_ms = max(_values(fleet, "request_ms_max"), default=None)
     rows = [
         Figure("Instances that took work", fleet.value("instances_with_work"), INSTANCES),
         Figure("Requests a second", steady.value("requests_per_s")),
         Figure("Requests", _total(fleet, "requests")),
         Figure("Failed requests", _total(fleet, "failed_requests"), ZERO),
+        Figure("The slowest request, ms (its task takes 1,000)", slowest_ms),
         Figure("CPU time of the last instance's start, s", last_start_s),
         Figure("That over the tenth instance's", start_growth, Target(high=1.25)),
         Figure("An idle instance, % of a core", idle.value("instance_cpu")),
@@ -52,7 +54,11 @@ def figures(run: Selection) -> str:
     return figure_table(rows)
 
 
+def _values(fleet: Selection, metric: str) -> list[float]:
+    return [value for phase in JUDGED_PHASES for value in fleet.values(metric, phase=phase)]
+
+
 def _total(fleet: Selection, metric: str) -> float | None:
     """Add up a metric over the judged phases, or return None if one of them is missing."""
-    values = [value for phase in JUDGED_PHASES for value in fleet.values(metric, phase=phase)]
+    values = _values(fleet, metric)
     return sum(values) if len(values) == len(JUDGED_PHASES) else None

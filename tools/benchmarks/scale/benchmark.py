@@ -60,7 +60,9 @@ def _measure(emit: Emit, *, workers: int, shards: int, restart_s: float, kill_in
                 async with scenario.phase("rolling restart"), scenario.load("rolling restart"):
                     await _restart(fleet, scenario, restart_s)
                 async with scenario.phase("kills"), scenario.load("kills"):
-                    await scenario.kill_in_turn(kill_interval_s)
+                    await scenario.kill_worker(fleet.worker_ids[0], kill_interval_s)
+                    await scenario.kill_worker(fleet.worker_ids[-1], kill_interval_s)
+                    await scenario.kill_leader(kill_interval_s)
                 async with scenario.phase("recovery without load"), asyncio.timeout(START_TIMEOUT_S):
                     await scenario.wait_until_serving()
 

@@ -86,13 +86,16 @@ class Scenario:
             await asyncio.to_thread(self._cluster.wait_rejoined, master_id)
         await self.recover([])
 
-    async def kill_in_turn(self, interval_s: float) -> None:
-        """Kill the first worker, the last worker and the leader in turn. Each stays down for most of its interval."""
-        for worker_id in (self._fleet.worker_ids[0], self._fleet.worker_ids[-1]):
-            await self._fleet.kill(worker_id)
-            await asyncio.sleep(0.8 * interval_s)
-            await self.recover([worker_id])
-        self._cluster.kill(leader := await self.leader())
+    async def kill_worker(self, worker_id: str, interval_s: float) -> None:
+        """Kill a worker, and start it again when most of the interval has passed."""
+        await self._fleet.kill(worker_id)
+        await asyncio.sleep(0.8 * interval_s)
+        await self.recover([worker_id])
+
+    async def kill_leader(self, interval_s: float) -> None:
+        """Kill the leader, and start it again when most of the interval has passed."""
+        leader = await self.leader()
+        self._cluster.kill(leader)
         self._leader_faults += 1
         await asyncio.sleep(0.8 * interval_s)
         self._cluster.start([leader])
@@ -185,5 +188,6 @@ class Scenario:
             times_ms = sorted(1_000 * each.elapsed_s for each in outcomes)
             self.report(phase, "requests", len(times_ms), "requests")
             self.report(phase, "failed_requests", errors.total(), "requests")
+            self.report(phase, "request_ms_max", times_ms[-1], "ms")
             for name, share in (("p50", 0.5), ("p99", 0.99)):
                 self.report(phase, f"request_ms_{name}", times_ms[int(share * len(times_ms))], "ms")

@@ -18,7 +18,10 @@ INTERVAL_S = 20.0
 
 @contextmanager
 def without_garbage_collection() -> Iterator[None]:
-    """Pause the collector for imports. They leave almost no garbage, and looking for it takes a tenth of their time."""
+    """Pause the collector for imports, and then exempt all existing objects from it for good.
+
+    Imports leave almost no garbage, and looking for it takes a tenth of their time.
+    """
     was_enabled = gc.isenabled()
     gc.disable()
     try:

@@ -42,9 +42,13 @@ class HandlerLoop:
         """Update `use`. Raises psutil.Error once the process is gone.
 
         Args:
-            blocked_s: How long the loop is known to have been blocked since the unanswered ping was sent.
+            blocked_s: How long the loop is known to have been blocked since the last ping was sent.
         """
-        times = read_loop_times(self._process, unanswered_s=self._answered_waits_s + blocked_s)
+        unanswered_s = self._answered_waits_s
+        if self._ping is not None and blocked_s:
+            unanswered_s += blocked_s
+            tree.note_children(self._process.pid, has_children=True)  # It may be waiting for a program.
+        times = read_loop_times(self._process, unanswered_s=unanswered_s)
         self.use.observe(times, time.monotonic())
 
     def _on_answer(self, ping: asyncio.Future[Pong]) -> None:

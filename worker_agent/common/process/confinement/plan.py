@@ -17,7 +17,7 @@ from worker_agent.common.process import exec_limited
 from worker_agent.common.process.bytecode import BYTECODE_VARIABLE
 from worker_agent.common.process.confinement import policy
 from worker_agent.common.process.restrictions import kernel
-from worker_agent.common.process.restrictions.paths import is_within, outermost, without_nested
+from worker_agent.common.process.restrictions.paths import is_within, outermost, without_covered, without_nested
 from worker_agent.common.process.temporary import reset_prefix
 
 UNCONFINED = "handlers and cron jobs can read and change the worker's keys, data, configuration, memory and environment"
@@ -84,8 +84,7 @@ def plan_confinement(config: ClusterConfig, settings: WorkerSettings, source: Pa
         own: A directory that the child processes can write to although it is beneath a hidden one. It is created.
     """
     needed = policy.needed_paths(config.llm.api_key_file, sys.prefix, *sys.path)
-    # Every child process is given these paths. Without the nested ones, their number does not grow with the daemons.
-    private = without_nested(list(policy.spare(policy.secrets_of_worker(config, settings, source), needed)))
+    private = list(policy.spare(policy.secrets_of_worker(config, settings, source), needed))
     secrets = [*private, *filter(None, [config.llm.api_key_file])]
 
     def plan(options: Sequence[str], variables: dict[str, str], gaps: Sequence[str]) -> Confinement:
@@ -103,7 +102,8 @@ def plan_confinement(config: ClusterConfig, settings: WorkerSettings, source: Pa
     releases.mkdir(exist_ok=True)
     releases.chmod(0o755)  # For jobs of other accounts, which reach it only through their mounts.
     read_only = policy.code_paths()
-    hidden = private + without_nested(list(policy.spare(policy.secrets_of_account(), needed)))
+    # Every child process is given these paths, so their number should not grow with that of the daemons.
+    hidden = without_covered(private) + without_nested(list(policy.spare(policy.secrets_of_account(), needed)))
     secrets += hidden
     options = [*_repeat("--hide", hidden), *_repeat("--read-only", read_only), "--own", str(own)]
     options += ["--show", str(releases)]

@@ -26,6 +26,19 @@ def without_nested(paths: list[str]) -> list[str]:
     return sorted({path for path in paths if os.path.realpath(path) in tops})
 
 
+def without_covered(paths: list[str]) -> list[str]:
+    """Leave out each path that is a plain entry of another one. Symbolic links stay, because they must be pinned."""
+    given = set(paths)
+    return [path for path in paths if os.path.islink(path) or not _is_plainly_beneath(path, given)]
+
+
+def _is_plainly_beneath(path: str, directories: set[str]) -> bool:
+    parent = os.path.dirname(path)
+    if parent in directories:
+        return True
+    return parent != path and not os.path.islink(parent) and _is_plainly_beneath(parent, directories)
+
+
 def route(path: str) -> list[str]:
     """Return every entry that a lookup of `path` passes, including symbolic links. Replacing one would redirect it."""
     entries, directory, names, links = [], "/", path.split("/"), 0

@@ -9,7 +9,7 @@ from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from worker_agent.common.process.confinement import policy
 from worker_agent.common.process.confinement.plan import find_gaps, plan_confinement
 from worker_agent.common.process.restrictions import kernel
-from worker_agent.common.process.restrictions.paths import all_except, outermost, route
+from worker_agent.common.process.restrictions.paths import all_except, outermost, route, without_covered
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="confinement needs Linux")
 
@@ -23,6 +23,14 @@ def create(directory: Path, *names: str) -> list[str]:
 
 def test_a_common_prefix_is_not_a_parent() -> None:
     assert outermost(["/no/a/b", "/no/a-b", "/no/a", "/no/ab"]) == ["/no/a", "/no/a-b", "/no/ab"]
+
+
+def test_a_link_is_covered_neither_by_its_directory_nor_by_its_target(tmp_path: Path) -> None:
+    create(tmp_path, "data/certificates/key", "disk/shards/file")
+    (tmp_path / "certificates").symlink_to("data/certificates")
+    (tmp_path / "data/w1").symlink_to("../disk")
+    kept = [f"{tmp_path}/{name}" for name in ("data", "certificates", "data/w1")]
+    assert without_covered([*kept, f"{tmp_path}/data/certificates/key", f"{tmp_path}/data/w1/shards"]) == kept
 
 
 def test_a_route_includes_links_and_their_targets(tmp_path: Path) -> None:
