@@ -1,7 +1,10 @@
 """Discovery through Consul: daemons register with a health check and watch each other with blocking queries.
 
 An anti-entropy loop compares the desired registration with the Consul agent's every few seconds and registers again if
-they differ. This handles both outages and data loss in Consul. Query results are cached under three rules:
+they differ. This handles both outages and data loss in Consul. The token is part of a registration: the agent keeps it,
+and needs it for every later update of the catalog. With a revoked one, a check would keep its last status for ever.
+
+Query results are cached under three rules:
 
 1. An error never changes the known masters. The last result remains, with the configured masters as a fallback.
 2. Health is unknown from the first failed request until Consul has been back long enough for every daemon to register
@@ -88,6 +91,8 @@ class ConsulDiscovery:
         self._rng = rng or random.Random()
         self._client: ConsulClient | None = None
         self._desired: Registration | None = None
+        self._registered_token: str | None = None
+        """The token of this process's last registration; None before the first. The agent does not reveal it."""
         self._has_changed = asyncio.Event()
         self._views: dict[str, tuple[ServiceInstance, ...] | None] = {}
         """The instances that Consul last reported, by watched service name; None before the first response."""
@@ -141,6 +146,7 @@ class ConsulDiscovery:
         """Use the configuration's token for further requests, unless a token file overrides it."""
         if self._client is not None and not self._access.token_file:
             self._client.token = config.discovery.consul.token or None
+            self._has_changed.set()
 
     async def masters(self) -> tuple[MasterAddress, ...]:
         """Return the leader, then healthy masters, unhealthy masters, and those known only from the configuration."""
@@ -200,7 +206,7 @@ class ConsulDiscovery:
                     await self._has_changed.wait()
 
     async def _reconcile(self, client: ConsulClient) -> None:
-        """Register the service unless the Consul agent already has an identical entry."""
+        """Register the service unless the Consul agent already has an identical entry with the current token."""
         desired = self._desired
         if desired is None:
             await client.status.leader()
@@ -213,8 +219,10 @@ class ConsulDiscovery:
         self.is_in_maintenance = bool(check_ids & {SERVICE_MAINTENANCE_PREFIX + service_id, NODE_MAINTENANCE_CHECK})
         checks = [self._membership_check(desired), *(self._layer_check(desired, layer) for layer in desired.layers)]
         desired_ids = {check["CheckID"] for check in checks}
+        token = client.token or ""
         is_same = (
             actual is not None
+            and token == self._registered_token
             and (actual["Service"], actual["Address"], actual["Port"]) == (desired.service, address, int(port))
             and (actual["Tags"] or []) == tags
             and (actual["Meta"] or {}) == meta
@@ -231,6 +239,7 @@ class ConsulDiscovery:
                 check=checks[0],
                 extra_checks=checks[1:],
             )
+            self._registered_token = token
             logger.info("registered in Consul as %s of service %s, tags %s", service_id, desired.service, tags)
         # Consul's `replace-existing-checks` would also remove the operator's checks.
         for check_id in check_ids - desired_ids:

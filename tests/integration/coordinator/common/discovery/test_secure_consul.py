@@ -10,6 +10,7 @@ import tempfile
 import urllib.request
 import uuid
 from collections.abc import Iterator
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from pathlib import Path
 
@@ -24,7 +25,7 @@ from coordinator.local.consul_agent import ConsulAgent, consul_get
 from coordinator.local.errors import LocalError
 from coordinator.local.ports import free_ports
 from tests.support.cluster import Cluster
-from tests.support.servers.consul import discovery_at, health_server, worker
+from tests.support.servers.consul import asked, discovery_at, health_process, health_server, worker
 from tests.support.waiting import eventually, wait_until
 
 pytestmark = pytest.mark.full
@@ -150,6 +151,38 @@ async def test_a_planned_rotation_causes_no_error(
             await registrant.register(worker(http_address))
             await eventually("the worker is seen", lambda: "w1" in watcher.healthy("worker-agent").ids)
     assert "rejected" not in caplog.text
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_a_daemon_that_dies_after_a_rotation_becomes_critical(
+    consul: SecureConsul, token_file: Path, monkeypatch: pytest.MonkeyPatch, restarts: bool
+) -> None:
+    """The agent gets the new token, whether the daemon rereads its file or crashes and starts with another."""
+    monkeypatch.setenv("CONSUL_HTTP_ADDR", consul.socket_url)  # TLS connections would close after the event loop.
+    old_accessor = consul.create_token(token_file)
+
+    async def catalog_shows(status: str) -> bool:
+        checks = await asked(consul, "/v1/health/checks/worker-agent")
+        return [check["Status"] for check in checks if check["ServiceID"] == "test-rotated"] == [status]
+
+    async with AsyncExitStack() as stack:
+        process, http_address = await stack.enter_async_context(health_process())
+        registration = worker(http_address, "rotated")
+        discovery = await stack.enter_async_context(discovery_at(consul))
+        await discovery.register(registration)
+        await eventually("it passes", lambda: catalog_shows("passing"))
+        await asyncio.to_thread(consul.run, "acl", "token", "delete", f"-id={old_accessor}")
+        await eventually("the token is rejected", lambda: discovery.consul_state == "token rejected")
+        if restarts:
+            token_file = token_file.with_name("new-token")
+            monkeypatch.setenv("CONSUL_HTTP_TOKEN_FILE", str(token_file))
+        await asyncio.to_thread(consul.create_token, token_file)
+        if restarts:
+            discovery = await stack.enter_async_context(discovery_at(consul))
+            await discovery.register(registration)
+        await eventually("the new token is accepted", lambda: discovery.consul_state == "connected")
+        process.kill()
+        await eventually("it is critical", lambda: catalog_shows("critical"))
 
 
 def test_tls_is_verified(consul: SecureConsul, tmp_path: Path) -> None:
