@@ -265,6 +265,7 @@ class WorkerAgent:
         registry.register(self._histograms)
         parts = health_parts(self._status) | {"ready": readiness.respond}
         http = HttpServer(self._endpoints["http"].bind, self._health, registry, parts, on_refusal=audit.refused)
+        self._membership_path = http.exclusive_path(WORKER_PATH)
         http_bound = await http.start()
         self.http_address = node.http_address = self._endpoints["http"].advertised(http_bound)
         stack.push_async_callback(http.stop)
@@ -513,7 +514,7 @@ class WorkerAgent:
             http_address=self.http_address,
             tags=(self._settings.zone,) if self._settings.zone else (),
             meta=tuple(sorted(meta.items())),
-            health_path=WORKER_PATH,
+            health_path=self._membership_path,
             layers=self._probes.discovery_checks() if self._probes else (),
         )
 

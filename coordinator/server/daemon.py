@@ -384,6 +384,7 @@ class MasterDaemon:
             http_address=self._settings.http_address,
             tags=("leader" if is_leader else "follower",),
             meta=tuple(sorted(meta.items())),
+            health_path=self._http.exclusive_path("/health"),
         )
 
 

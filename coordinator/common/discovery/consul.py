@@ -13,6 +13,10 @@ Query results are cached under three rules:
    cached result would never be refreshed.
 3. Only instances whose metadata names this cluster count, so clusters can share one Consul.
 
+A daemon that crashes and returns on another agent leaves its entry on the first, which it cannot reach. That entry's
+check names the earlier process, so it fails even if the address is the same, and the agent drops it after
+DEREGISTER_AFTER_S. Until then the daemon removes it from the catalog, again whenever that agent puts it back.
+
 A daemon changes only its own checks. Consul stores maintenance mode as a separate check, so that mode survives a
 new registration and a restart of the daemon.
 
@@ -93,6 +97,8 @@ class ConsulDiscovery:
         self._desired: Registration | None = None
         self._registered_token: str | None = None
         """The token of this process's last registration; None before the first. The agent does not reveal it."""
+        self._has_stale_entries: bool | None = None
+        """Whether the catalog has ever listed this daemon on another node; None until it has been asked."""
         self._has_changed = asyncio.Event()
         self._views: dict[str, tuple[ServiceInstance, ...] | None] = {}
         """The instances that Consul last reported, by watched service name; None before the first response."""
@@ -137,7 +143,7 @@ class ConsulDiscovery:
             await client.close()
 
     async def _deregister(self, client: ConsulClient, service_id: str) -> None:
-        if SERVICE_MAINTENANCE_PREFIX + service_id in await _read_check_ids(client, service_id):
+        if SERVICE_MAINTENANCE_PREFIX + service_id in await _read_checks(client, service_id):
             logger.info("%s stays registered in Consul, which would otherwise forget its maintenance mode", service_id)
         else:
             await client.agent.service.deregister(service_id)
@@ -215,7 +221,8 @@ class ConsulDiscovery:
         host, _, port = desired.grpc_address.rpartition(":")
         address, tags, meta = host.strip("[]"), list(desired.tags), self._meta(desired)
         actual = (await client.agent.services(filter_expr=f'ID == "{service_id}"')).get(service_id)
-        check_ids = await _read_check_ids(client, service_id)
+        actual_checks = await _read_checks(client, service_id)
+        check_ids = set(actual_checks)
         self.is_in_maintenance = bool(check_ids & {SERVICE_MAINTENANCE_PREFIX + service_id, NODE_MAINTENANCE_CHECK})
         checks = [self._membership_check(desired), *(self._layer_check(desired, layer) for layer in desired.layers)]
         desired_ids = {check["CheckID"] for check in checks}
@@ -245,6 +252,23 @@ class ConsulDiscovery:
         for check_id in check_ids - desired_ids:
             if check_id.startswith((MEMBERSHIP_CHECK_PREFIX, LAYER_CHECK_PREFIX)):
                 await client.agent.check.deregister(check_id)
+        # The query costs Consul a pass over all instances, so only a daemon that has moved repeats it.
+        own_check = actual_checks.get(MEMBERSHIP_CHECK_PREFIX + service_id)
+        if own_check and self._has_stale_entries is not False:
+            await self._remove_stale_entries(client, desired, own_node=own_check["Node"])
+
+    async def _remove_stale_entries(self, client: ConsulClient, registration: Registration, *, own_node: str) -> None:
+        """Remove this daemon's failing entries on other nodes from the catalog."""
+        service_id = self._service_id(registration)
+        _, entries = await client.health.service(registration.service, filter_expr=f'Service.ID == "{service_id}"')
+        elsewhere = [entry for entry in entries if entry["Node"]["Node"] != own_node]
+        self._has_stale_entries = bool(elsewhere or self._has_stale_entries)
+        for entry in elsewhere:
+            # One that passes has not been checked since, or belongs to a second process with this id.
+            if not _is_passing(entry):
+                node = entry["Node"]["Node"]
+                await client.remove_from_catalog(node, service_id)
+                logger.info("removed the stale entry of %s on Consul node %s", service_id, node)
 
     def _membership_check(self, registration: Registration) -> dict[str, Any]:
         """Build the Consul check of the daemon's `health_path`, which must pass before a new worker is admitted."""
@@ -315,15 +339,11 @@ class ConsulDiscovery:
             service = entry["Service"]
             meta = service["Meta"] or {}
             if meta.get("cluster") == self._cluster_name and meta.get("id") and meta.get("grpc_address"):
-                # A worker whose application is failing can still hold shards and run cron jobs.
-                checks = [
-                    each for each in entry["Checks"] if not each.get("CheckID", "").startswith(LAYER_CHECK_PREFIX)
-                ]
                 instances.append(
                     ServiceInstance(
                         id=meta["id"],
                         grpc_address=meta["grpc_address"],
-                        is_passing=all(check["Status"] == "passing" for check in checks),
+                        is_passing=_is_passing(entry),
                         tags=frozenset(service["Tags"] or ()),
                     )
                 )
@@ -376,10 +396,17 @@ class ConsulDiscovery:
         return asyncio.get_running_loop().time()
 
 
-async def _read_check_ids(client: ConsulClient, service_id: str) -> set[str]:
-    """Return the ids of a service's checks, and that of its node's maintenance mode if that is on."""
+def _is_passing(entry: dict[str, Any]) -> bool:
+    """Return whether the checks of a health query's entry pass, apart from those of the application."""
+    # A worker whose application is failing can still hold shards and run cron jobs.
+    checks = [each for each in entry["Checks"] if not each.get("CheckID", "").startswith(LAYER_CHECK_PREFIX)]
+    return all(check["Status"] == "passing" for check in checks)
+
+
+async def _read_checks(client: ConsulClient, service_id: str) -> dict[str, dict[str, Any]]:
+    """Return a service's checks by id, and that of its node's maintenance mode if that is on."""
     selection = f'ServiceID == "{service_id}" or CheckID == "{NODE_MAINTENANCE_CHECK}"'
-    return set(await client.agent.checks(filter_expr=selection))
+    return dict(await client.agent.checks(filter_expr=selection))
 
 
 def go_duration(duration_s: float) -> str:

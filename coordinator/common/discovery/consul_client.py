@@ -6,12 +6,14 @@ for plain HTTP, and supports only session-wide timeouts. Its base classes accept
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
 import aiohttp
 import consul.base
+from consul.callback import CB
 from yarl import URL
 
 from coordinator.common.discovery.consul_access import ConsulAccess, read_token
@@ -89,6 +91,11 @@ class ConsulClient(consul.base.Consul):  # type: ignore[misc]
         if self._access.token_file:
             with suppress(ConfigError):
                 self.token = await in_thread(read_token, self._access.token_file) or self.token
+
+    async def remove_from_catalog(self, node: str, service_id: str) -> None:
+        """Remove a node's service. Consul rejects `catalog.deregister`, which puts the token into the body too."""
+        body = json.dumps({"Datacenter": self.dc or "", "Node": node, "ServiceID": service_id})
+        await self.http.put(CB.boolean(), "/v1/catalog/deregister", data=body, headers=self.prepare_headers())
 
     async def close(self) -> None:
         """Close the connections."""

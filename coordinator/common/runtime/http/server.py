@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import secrets
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
@@ -54,6 +55,7 @@ class HttpServer:
     ) -> None:
         self._address = address
         self._health = {"/health": health} | {f"/health/{name}": part for name, part in (parts or {}).items()}
+        self._id = secrets.token_hex(8)
         self._posts = posts or {}
         self._registry = registry
         self._expositions = expositions
@@ -96,7 +98,13 @@ class HttpServer:
             self._next_metrics.cancel()
             self._next_metrics = None
 
+    def exclusive_path(self, health_path: str) -> str:
+        """Return a form of a health path that fails at any other server, such as a later one at the same address."""
+        return f"{health_path}?server={self._id}"
+
     async def _handle_health(self, request: web.Request) -> web.Response:
+        if request.query.get("server", self._id) != self._id:
+            return web.Response(status=410, text="this check is for an earlier process at this address")
         try:
             status, document = self._health[request.path]()
             body = json.dumps(document, separators=(",", ":"), ensure_ascii=False)

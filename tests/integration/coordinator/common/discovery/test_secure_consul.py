@@ -13,13 +13,14 @@ from collections.abc import Iterator
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 from click.testing import CliRunner
 
 from coordinator.cli.main import cli
 from coordinator.common.config.settings import ConsulSettings, DiscoverySettings, PlacementSettings
-from coordinator.common.discovery.consul_access import load_access
+from coordinator.common.discovery.consul_access import ConsulAccess, load_access
 from coordinator.common.discovery.consul_client import ConsulClient
 from coordinator.local.consul_agent import ConsulAgent, consul_get
 from coordinator.local.errors import LocalError
@@ -85,6 +86,27 @@ class SecureConsul(ConsulAgent):
         return str(token["AccessorID"])
 
 
+class ClientAgent(ConsulAgent):
+    """A second node in the datacenter of a `SecureConsul`, named after its directory."""
+
+    def __init__(self, directory: Path, server: SecureConsul) -> None:
+        super().__init__(directory, binary=Path(server.command[0]))
+        settings = {
+            "node_name": directory.name,
+            "retry_join": [f"127.0.0.1:{server._ports['serf_lan']}"],
+            "acl": {"enabled": True, "default_policy": "deny", "tokens": {"agent": ROOT_TOKEN}},
+        }
+        directory.mkdir()
+        (directory / "client.json").write_text(json.dumps(settings), encoding="utf-8")
+
+    @property
+    def command(self) -> list[str]:
+        return [str(self._binary), "agent", f"-config-file={self.config}", f"-config-file={self.directory}/client.json"]
+
+    def get(self, path: str) -> object:
+        return consul_get(ConsulAccess(self.address, token=ROOT_TOKEN), path)
+
+
 @pytest.fixture(scope="module")
 def consul(consul_binary: Path) -> Iterator[SecureConsul]:
     # pytest's own directories can be too long for a socket path.
@@ -135,6 +157,50 @@ def test_a_token_is_revoked_and_rotated(consul: SecureConsul, tmp_path: Path, to
         )
         consul.create_token(token_file)
         expect("coordinator_consul_up", "healthy", "connected")
+
+
+def test_a_worker_that_returns_on_another_agent_is_listed_once(
+    consul: SecureConsul, tmp_path: Path, token_file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It crashes and keeps its address. First its earlier agent stays, and then one dies with it."""
+    (port,) = free_ports(1)
+    monkeypatch.setenv("CLUSTER__WORKERS__W1__HTTP_ADDRESS", f"127.0.0.1:{port}")
+    consul.create_token(token_file)
+    with (
+        ClientAgent(tmp_path / "first", consul) as first,
+        ClientAgent(tmp_path / "second", consul) as second,
+        Cluster(
+            tmp_path / "cluster",
+            masters=1,
+            workers=1,
+            discovery=DiscoverySettings("consul"),
+            change=lambda config: replace(config, placement=PlacementSettings(shards=1, replicas=1)),
+        ) as cluster,
+    ):
+        service_id = f"{cluster.config.name}-w1"
+
+        def listed(query: str = "") -> list[str]:
+            entries: Any = consul.get(f"/v1/health/service/worker-agent{query}")
+            return [entry["Node"]["Node"] for entry in entries if entry["Service"]["ID"] == service_id]
+
+        def start_worker(address: str, node: str) -> None:
+            monkeypatch.setenv("CONSUL_HTTP_ADDR", address)
+            cluster.start(["w1"])
+            wait_until(lambda: listed() == listed(query="?passing") == [node], f"w1 is listed only on {node}")
+
+        cluster.start(["m1"])
+        start_worker(first.address, "first")
+        cluster.kill("w1")
+        start_worker(second.address, "second")
+
+        def is_expiring() -> bool:
+            checks: Any = first.get("/v1/agent/checks")
+            return "earlier process" in checks[f"service:{service_id}"]["Output"]
+
+        wait_until(is_expiring, "the first agent's check fails")
+        second.kill()
+        cluster.kill("w1")
+        start_worker(consul.socket_url, consul.id)
 
 
 async def test_a_planned_rotation_causes_no_error(
