@@ -42,19 +42,48 @@ on_beta worker-agent --id w2 --join alpha:7201 --token "$token" --dir w2 &
 until clusterctl status check | tee check.txt | grep 'all 3 daemons answer'; do :; done
 clusterctl nodes list -o json > nodes.json
 """
+SILENT_NAME_SERVER = """
+ip link set lo up
+# Packets to the name server leave, and nothing comes back.
+ip link add eth0 type veth peer name void
+ip address add 10.9.0.1/24 dev eth0; ip link set eth0 up; ip link set void up
+ip neighbour add 10.9.0.53 lladdr 02:00:00:00:00:53 dev eth0
+echo nameserver 10.9.0.53 > resolv.conf; mount --bind resolv.conf /etc/resolv.conf
+echo 10.9.0.1 alpha > hosts; mount --bind hosts /etc/hosts
+
+coordinator --id m1 &
+worker-agent --id w1 &
+until token=$(clusterctl nodes tokens create --role worker); do :; done
+worker-agent --id w2 --join alpha:7201 --token "$token" --dir w2 &
+until clusterctl status check | grep 'all 3 daemons answer'; do :; done
+clusterctl wait
+"""
+
+
+def run_in_namespaces(script: str, directory: Path) -> None:
+    """Run a script that must succeed, with the configuration and certificates of a master and a worker."""
+    if not (shutil.which("ip") and shutil.which("unshare")) or subprocess.call([*UNSHARE, "true"]):
+        pytest.skip("needs iproute2 and user namespaces")
+    path = directory / "other-name.toml"
+    path.write_text(CONFIG, encoding="utf-8")
+    ensure_cluster(directory / "certificates", load(path), ["w1"])
+    variables = {"CLUSTER_CONFIG": str(path), "PATH": f"{program('clusterctl').parent}:{os.environ['PATH']}"}
+    subprocess.run(
+        [*UNSHARE, "sh", "-ec", script], cwd=directory, env=os.environ | variables, check=True, timeout=WAIT_S
+    )
+
+
+def test_the_hosts_file_is_enough_while_the_name_server_is_silent(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A configured worker, a joining one and clusterctl all reach the master by its name."""
+    monkeypatch.delenv("GRPC_DNS_RESOLVER", raising=False)  # This process has set it.
+    run_in_namespaces(SILENT_NAME_SERVER, tmp_path)
 
 
 def test_daemons_do_not_advertise_loopback_to_other_machines(tmp_path: Path) -> None:
     """Loopback mistakes are explained. Default and joined workers are reachable. $CLUSTER_CONFIG names the file."""
-    if not (shutil.which("ip") and shutil.which("unshare")) or subprocess.call([*UNSHARE, "true"]):
-        pytest.skip("needs iproute2 and user namespaces")
-    path = tmp_path / "other-name.toml"
-    path.write_text(CONFIG, encoding="utf-8")
-    ensure_cluster(tmp_path / "certificates", load(path), ["w1"])
-    variables = {"CLUSTER_CONFIG": str(path), "PATH": f"{program('clusterctl').parent}:{os.environ['PATH']}"}
-    subprocess.run(
-        [*UNSHARE, "sh", "-ec", SCRIPT], cwd=tmp_path, env=os.environ | variables, check=True, timeout=WAIT_S
-    )
+    run_in_namespaces(SCRIPT, tmp_path)
     assert b"resolves to the loopback address 127.0.1.1" in (tmp_path / "master.error").read_bytes()
     assert b"is a loopback address, but a master is at alpha:7101" in (tmp_path / "worker.error").read_bytes()
     nodes = json.loads((tmp_path / "nodes.json").read_bytes())["nodes"]
