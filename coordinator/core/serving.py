@@ -81,6 +81,11 @@ class Master(Protocol):
         ...
 
     @property
+    def has_failed(self) -> bool:
+        """Whether a fatal error, such as a full disk, has occurred. A shutdown is then no clean stop."""
+        ...
+
+    @property
     def certificate_expires_ms(self) -> WallMs:
         """When this master's certificate expires; 0 without TLS."""
         ...

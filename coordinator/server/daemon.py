@@ -299,6 +299,7 @@ class MasterDaemon:
     # Failures
 
     def _on_fatal(self, error: BaseException) -> None:
+        self._master.has_failed = True
         if self._failure is not None and not self._failure.done():
             self._failure.set_exception(error)
 

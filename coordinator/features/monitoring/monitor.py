@@ -236,7 +236,7 @@ class Monitor:
     # History
 
     async def follow(self) -> None:
-        """Poll for samples while another master leads. At shutdown, tell the other masters of the clean stop."""
+        """Poll for samples while another master leads. At a clean stop, tell the other masters."""
         try:
             while True:
                 await asyncio.sleep(self._interval_ms / 1000)
@@ -245,7 +245,7 @@ class Monitor:
                 with suppress(NoLeader):
                     self._record((await self._call_leader("GetLatestFrames", request)).frames)
         finally:
-            if self._master.stopping.is_set():
+            if self._master.stopping.is_set() and not self._master.has_failed:
                 request = self._report()
                 request.is_stopping, request.after_unix_ms = True, self._master.clock.wall_ms()
                 others = {each.id for each in self._master.config.masters} - {self._master.self_id}

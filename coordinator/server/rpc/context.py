@@ -76,6 +76,8 @@ class MasterContext:
     started_ms: WallMs
     stopping: asyncio.Event
     """Set when shutdown begins, which ends all streams."""
+    has_failed: bool = False
+    """See `Master.has_failed`."""
     credentials: Credentials | None = None
     machine: MachineFiles = field(default_factory=MachineFiles)
     heartbeat: Callable[[str], session_pb2.NodeMetrics | None] = lambda node_id: None

@@ -114,7 +114,7 @@ def test_corrupt_master_refuses_to_start_and_the_others_continue(tmp_path: Path)
 
 
 def test_a_full_disk_stops_one_master_and_loses_nothing(tmp_path: Path) -> None:
-    """A leader or follower with a full disk exits with an error, and catches up once there is space."""
+    """A leader or follower with a full disk exits with an error, is reported, and catches up once there is space."""
     with ExitStack() as disks:
         for master_id in ("m1", "m2", "m3"):
             disks.enter_context(small_disk(tmp_path / "data" / master_id))
@@ -137,6 +137,9 @@ def test_a_full_disk_stops_one_master_and_loses_nothing(tmp_path: Path) -> None:
             with_one_away = [one for one in cluster.master_ids if one != full]
             made += write(cluster, 5)
             wait_until(lambda: all(holds(cluster, one, made) for one in with_one_away), "the others have all")  # noqa: B023
+            status = cluster.client().status()
+            assert "clean stop" not in str(status.progress)
+            assert any(f"master {full} at" in problem for problem in status.problems[: status.critical_problems])
             start(cluster, full)
             wait_until(
                 lambda: cluster.process(full).process_id is None or holds(cluster, full, made[:1]),  # noqa: B023
