@@ -16,6 +16,7 @@ from coordinator.api.conversion import to_proto
 from coordinator.client import ClusterClient
 from coordinator.common.console.formatting import local_time
 from coordinator.common.console.nodes import get_node
+from coordinator.common.model.formatting import format_names
 from coordinator.features.cron.codec import job_spec_from_proto, launch_from_proto
 from coordinator.features.cron.launches.retries import should_retry_loss
 
@@ -73,6 +74,8 @@ class DrainMonitor:
         self._force = force
         self._now = now
         self._jobless_since_s: float | None = None
+        self._job_ids: list[str] = []
+        """The jobs that the worker owns. They are listed again only when their number changes."""
         self._runs: list[ActiveRun] = []
         self._count = 0
         """The worker's run count at the last refresh. Includes runs of deleted jobs."""
@@ -81,7 +84,7 @@ class DrainMonitor:
     def left(self) -> str | None:
         """Describe what the drain is waiting for, or return None if it is complete."""
         view, now_s = get_node(self._client, self._node_id), self._now()
-        if moving := _moving_text(view):
+        if moving := self._moving_text(view):
             self._jobless_since_s = None
             return f"{self._node_id}: {moving}"
         if self._force:
@@ -104,7 +107,7 @@ class DrainMonitor:
         """Describe what remains and what stopping the worker would do to its runs. Return "" if it is empty."""
         view = get_node(self._client, self._node_id)
         self._refresh(view)
-        parts = [_moving_text(view), _tasks_text(view), self._runs_text()]
+        parts = [self._moving_text(view), _tasks_text(view), self._runs_text()]
         ends = [f"{run.job_id} {'starts over elsewhere' if run.is_retried else 'is lost'}" for run in self._runs]
         if _tasks_text(view):
             ends.append("its tasks are interrupted")
@@ -117,18 +120,24 @@ class DrainMonitor:
         self._runs = [] if view.node.is_stateless else runs_on(self._client, self._node_id)
         self._count, self._refreshed_at_s = runs_of(view), self._now()
 
+    def _moving_text(self, view: records.NodeView) -> str:
+        """Describe the shards and jobs that have yet to move, or return ""."""
+        if not (view.replicas or view.joining or view.jobs):
+            return ""
+        text = f"{view.replicas} shards and {view.jobs} jobs left, {view.primaries} as primary"
+        # An instance's own certificate may not list jobs.
+        if not view.jobs or view.node.is_stateless:
+            return text
+        if len(self._job_ids) != view.jobs:
+            jobs = [each.job for each in self._client.cron.list().jobs]
+            self._job_ids = sorted(job.spec.id for job in jobs if job.owner == self._node_id)
+        return f"{text}; waiting for another owner of {format_names(self._job_ids)}" if self._job_ids else text
+
     def _runs_text(self) -> str:
         names = [str(run) for run in self._runs]
         if self._count > len(names):
             names.append(f"{self._count - len(names)} more reported by the worker")
         return f"runs left: {', '.join(names)}" if names else ""
-
-
-def _moving_text(view: records.NodeView) -> str:
-    """Describe the shards and jobs that have yet to move, or return ""."""
-    if not (view.replicas or view.joining or view.jobs):
-        return ""
-    return f"{view.replicas} shards and {view.jobs} jobs left, {view.primaries} as primary"
 
 
 def _tasks_text(view: records.NodeView) -> str:

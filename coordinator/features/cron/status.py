@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 
 from coordinator.api.v1 import cluster_pb2
@@ -24,12 +24,13 @@ _FAILURE_STATES = (LaunchState.FAILED, LaunchState.TIMED_OUT, LaunchState.LOST, 
 
 
 def problems(state: State, now_ms: WallMs) -> list[str]:
-    """Return warnings about unowned jobs and schedules that cannot launch."""
+    """Return warnings about unowned jobs, blocked drains, and schedules that cannot launch."""
     found = []
     orphans = sorted(job.id for job in JOBS.of(state).values() if not job.owner)
     if orphans:
         have = "job has" if len(orphans) == 1 else "jobs have"
         found.append(f"{len(orphans)} cron {have} no owner: {format_names(orphans)}")
+    found += _blocked_drains(state)
     defined = {"", *TASKS.of(state), *PIPELINES.of(state)}
     submitted = {job.spec.task for job in JOBS.of(state).values() if not job.paused}
     if unknown := sorted(submitted - defined):
@@ -52,13 +53,31 @@ def problems(state: State, now_ms: WallMs) -> list[str]:
 
 
 def drain_problems(state: State, node_id: str) -> list[str]:
-    """Return a problem if the worker owns jobs and no other worker can take them."""
-    has_successor = any(
-        node.id != node_id and node.may_run_jobs and not is_draining(node) for node in state.nodes.values()
-    )
-    if not has_successor and any(job.owner == node_id for job in JOBS.of(state).values()):
-        return [f"no other worker can own the cron jobs of {node_id}"]
-    return []
+    """Return a problem for each set of required labels with which the worker's jobs would have no other owner."""
+    owned: defaultdict[tuple[tuple[str, str], ...], list[str]] = defaultdict(list)
+    for job in JOBS.of(state).values():
+        if job.owner == node_id:
+            owned[job.spec.required_labels].append(job.id)
+    others = [node for node in state.nodes.values() if node.id != node_id]
+    successors = [node for node in others if node.may_run_jobs and not is_draining(node)]
+    found = []
+    for labels, job_ids in sorted(owned.items()):
+        if any(node.has_labels(labels) for node in successors):
+            continue
+        needed = ", ".join(f"{name}={value}" for name, value in labels)
+        successor = f"a worker with the labels {needed}" if labels else "a worker"
+        found.append(
+            f"no other worker can own these cron jobs of {node_id}: {format_names(sorted(job_ids))}; "
+            f"start {successor}, or change or delete the jobs"
+        )
+    return found
+
+
+def _blocked_drains(state: State) -> list[str]:
+    """Return a warning for each drain that cannot end. Its jobs have lost their last successor since it began."""
+    owners = {job.owner for job in JOBS.of(state).values()}
+    draining = sorted(node.id for node in state.nodes.values() if node.drain_requested and node.id in owners)
+    return [f"the drain of {name} cannot end: {each}" for name in draining for each in drain_problems(state, name)]
 
 
 def fill_status(response: cluster_pb2.GetStatusResponse, state: State) -> None:

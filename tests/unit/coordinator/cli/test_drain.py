@@ -37,6 +37,8 @@ class FakeCluster:
         self.counted: int | None = None
         """Overrides the number of runs that the worker reports."""
         self.looks = 0
+        self.owner = "w2"
+        """The owner of all jobs."""
         self.tasks, self.accepts_tasks = 0, False
         self.heartbeat_age_ms = 0
 
@@ -55,7 +57,12 @@ class FakeCluster:
             running_launches=launches, running_tasks=self.tasks, accepts_tasks=self.accepts_tasks
         )
         view = records.NodeView(
-            node=node, replicas=self.shards, connected=True, heartbeat_age_ms=self.heartbeat_age_ms, metrics=metrics
+            node=node,
+            replicas=self.shards,
+            jobs=len(JOBS) if self.owner == node.id else 0,
+            connected=True,
+            heartbeat_age_ms=self.heartbeat_age_ms,
+            metrics=metrics,
         )
         return records.ListNodesResponse(nodes=[view])
 
@@ -64,7 +71,8 @@ class FakeCluster:
         self.looks += 1
         specs = [CronJobSpec(id=name, schedule="* * * * *", command=("true",), retry=JOBS[name]) for name in JOBS]
         jobs = [
-            records.CronJob(spec=from_proto(records.CronJobSpec, job_spec_to_proto(spec)), owner="w2") for spec in specs
+            records.CronJob(spec=from_proto(records.CronJobSpec, job_spec_to_proto(spec)), owner=self.owner)
+            for spec in specs
         ]
         return records.ListJobsResponse(jobs=[records.CronJobView(job=job, running=1) for job in jobs])
 
@@ -105,6 +113,16 @@ def test_a_worker_is_empty_once_its_runs_have_ended() -> None:
     assert waiting.left() == "w1: runs left: 1 more reported by the worker"
     cluster.counted = 0
     assert waiting.left() is None
+
+
+def test_a_drain_names_the_jobs_that_stay() -> None:
+    """It lists them once, however long it waits."""
+    cluster = FakeCluster()
+    cluster.owner = "w1"
+    monitor = DrainMonitor(cluster, "w1")  # type: ignore[arg-type]
+    for _ in range(2):
+        assert str(monitor.left()).endswith("waiting for another owner of nightly, tick")
+    assert cluster.looks == 1
 
 
 def test_a_drain_waits_for_tasks() -> None:

@@ -14,7 +14,8 @@ from coordinator.core.placement import Plan, Planner
 from coordinator.core.placement.plan import Exclusions
 from coordinator.core.placement.projection import ring_member
 from coordinator.core.placement.ring import shard_position
-from coordinator.features.cron.status import drain_problems
+from coordinator.features.cron import status as cron_status
+from coordinator.features.cron.model import CronJob, CronJobSpec
 from tests.support.fakes.placement import (
     NOW_MS,
     assigned,
@@ -170,8 +171,23 @@ def test_the_drain_check_lists_the_moves_that_would_empty_the_worker() -> None:
 def test_drain_check_considers_cron_jobs() -> None:
     """The last worker cannot go while it owns jobs."""
     state = with_job_decisions(with_jobs(assigned(cluster(named(1), 4, replicas=1), PLANNER), "job"), PLANNER)
-    problems = drain_problems(state, "w1")
+    problems = cron_status.drain_problems(state, "w1")
     assert any("cron jobs" in problem for problem in problems)
+
+
+def test_the_status_names_the_job_that_blocks_a_drain() -> None:
+    """The other worker with the job's label has gone down since the drain began."""
+    labels = (("gpu", "yes"),)
+    nodes = [
+        replace(worker("w1", state=NodeState.DRAINING), labels=labels),
+        replace(worker("w2", state=NodeState.DOWN), labels=labels),
+        worker("w3"),
+    ]
+    job = CronJob(CronJobSpec("train", "* * * * *", required_labels=labels), owner="w1")
+    state = with_job_decisions(with_jobs(cluster(nodes), job), PLANNER)
+    (warning,) = cron_status.problems(state, NOW_MS)
+    assert warning.startswith("the drain of w1 cannot end: no other worker can own these cron jobs of w1: train;")
+    assert not cron_status.problems(with_node(state, replace(worker("w2"), labels=labels)), NOW_MS)
 
 
 def test_pause_allows_only_repairs_and_drains() -> None:
