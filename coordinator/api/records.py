@@ -2688,6 +2688,10 @@ class PlanRebalanceResponse(Record, proto="cluster.PlanRebalanceResponse"):
     """True while rebalancing is paused. Repairs and drains continue."""
     traffic_peak_to_average: float = 0.0
     """The ratio of the highest weighted rate of operations to the average; 0 without traffic."""
+    deferred: Sequence[str] = field(default_factory=list)
+    """Human-readable goals that wait for a later round of balancing, for example for the end of a cooldown."""
+    running_moves: int = 0
+    """The number of moves in progress, which the plan assumes to succeed."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

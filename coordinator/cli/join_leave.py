@@ -347,7 +347,10 @@ def _wait_for_share(session: Session, worker: LocalWorker, process: psutil.Proce
         return
     load = f"{view.replicas} shards, {view.primaries} as primary ({percent(view.key_share)} of the keys)"
     session.show(view, lambda: f"{node} joined in {elapsed}: {load}, {view.jobs} jobs")
-    if client.shards.plan_rebalance().paused:
+    plan = client.shards.plan_rebalance()
+    if plan.deferred:
+        session.say(f"rebalancing continues later ({'; '.join(plan.deferred)}); see `clusterctl rebalance wait`")
+    if plan.paused:
         session.say("rebalancing is paused; run `clusterctl rebalance resume` to move shards to it")
 
 

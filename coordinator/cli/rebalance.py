@@ -55,9 +55,14 @@ def traffic_text(plan: records.PlanRebalanceResponse) -> str:
     return text
 
 
+def _obstacle_lines(plan: records.PlanRebalanceResponse) -> list[str]:
+    refusals = [paragraph(refusal, "not possible: ") for refusal in plan.refusals]
+    return [*refusals, *(paragraph(goal, "waiting: ") for goal in plan.deferred)]
+
+
 def plan_text(plan: records.PlanRebalanceResponse) -> str:
     """Format a plan's moves and their effect on the balance."""
-    lines = [paragraph(refusal, "not possible: ") for refusal in plan.refusals]
+    lines = _obstacle_lines(plan)
     if plan.paused:
         lines.append("rebalancing is paused: only repairs and drains would start")
     if plan.moves:
@@ -75,7 +80,7 @@ def plan_text(plan: records.PlanRebalanceResponse) -> str:
 
 def activity_text(plan: records.PlanRebalanceResponse, moves: records.ListMovesResponse) -> str:
     """Format the current balance and the active moves."""
-    lines = [paragraph(refusal, "not possible: ") for refusal in plan.refusals]
+    lines = _obstacle_lines(plan)
     lines += [
         f"rebalancing is {'paused: only repairs and drains start' if plan.paused else 'on'}",
         f"{len(moves.moves)} moves in progress, {len(plan.moves)} more planned",
@@ -96,11 +101,13 @@ def settings_text(settings: records.Settings) -> str:
 
 
 def left_to_move(client: ClusterClient) -> str | None:
-    """Describe the remaining moves, or return None if there are none."""
-    running, plan = client.moves.list().moves, client.shards.plan_rebalance()
-    if not running and (not plan.moves or plan.paused):
+    """Describe what remains while `clusterctl status` says "rebalancing", or else return None."""
+    # One response has all of it. Between two, a move could start and be in neither.
+    plan = client.shards.plan_rebalance()
+    if not (plan.running_moves or plan.moves or plan.deferred):
         return None
-    return f"{len(running)} moves in progress, {len(plan.moves)} planned, balance {plan.peak_to_average_before:.3f}"
+    moves = f"{plan.running_moves} moves in progress, {len(plan.moves)} planned"
+    return "; ".join([f"{moves}, balance {plan.peak_to_average_before:.3f}", *plan.deferred])
 
 
 @click.group(cls=Group)
@@ -189,7 +196,9 @@ def change(session: Session, copy_rate: int | None, replicas: int | None) -> Non
 @click.option("--wait-timeout", type=float, default=3600.0, show_default=True, help="Seconds to wait.")
 @pass_session
 def wait(session: Session, wait_timeout: float) -> int:
-    """Wait until no moves are active or planned.
+    """Wait until rebalancing has ended.
+
+    That includes the wait for shards that have just moved, which rest for `placement.move_cooldown_s`.
 
     \b
     Examples:
@@ -201,4 +210,9 @@ def wait(session: Session, wait_timeout: float) -> int:
             echo(f"error: {left_to_move(client)} after {duration(wait_timeout)}; rebalancing continues", err=True)
             return 1
         session.say(f"no moves are active or planned, after {duration(progress.elapsed_s)}")
+    plan = client.shards.plan_rebalance()
+    for line in _obstacle_lines(plan):
+        session.say(line)
+    if plan.paused:
+        session.say("rebalancing is paused, so the load may be uneven; see `clusterctl rebalance resume`")
     return 0

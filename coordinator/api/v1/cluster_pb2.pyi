@@ -1490,6 +1490,8 @@ class PlanRebalanceResponse(_message.Message):
     KEY_SHARE_MOVED_FIELD_NUMBER: _builtins.int
     PAUSED_FIELD_NUMBER: _builtins.int
     TRAFFIC_PEAK_TO_AVERAGE_FIELD_NUMBER: _builtins.int
+    DEFERRED_FIELD_NUMBER: _builtins.int
+    RUNNING_MOVES_FIELD_NUMBER: _builtins.int
     peak_to_average_before: _builtins.float
     """Ratio of the highest weighted load to the average, before the plan."""
     peak_to_average_after: _builtins.float
@@ -1500,6 +1502,8 @@ class PlanRebalanceResponse(_message.Message):
     """True while rebalancing is paused. Repairs and drains continue."""
     traffic_peak_to_average: _builtins.float
     """The ratio of the highest weighted rate of operations to the average; 0 without traffic."""
+    running_moves: _builtins.int
+    """The number of moves in progress, which the plan assumes to succeed."""
     @_builtins.property
     def moves(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlannedMove]:
         """The moves in the order in which they would start."""
@@ -1512,6 +1516,10 @@ class PlanRebalanceResponse(_message.Message):
     def loads(self) -> _containers.RepeatedCompositeFieldContainer[Global___LoadChange]:
         """Loads, sorted by worker."""
 
+    @_builtins.property
+    def deferred(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Human-readable goals that wait for a later round of balancing, for example for the end of a cooldown."""
+
     def __init__(
         self,
         *,
@@ -1523,10 +1531,12 @@ class PlanRebalanceResponse(_message.Message):
         key_share_moved: _builtins.float = ...,
         paused: _builtins.bool = ...,
         traffic_peak_to_average: _builtins.float = ...,
+        deferred: _abc.Iterable[_builtins.str] | None = ...,
+        running_moves: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["key_share_moved", b"key_share_moved", "loads", b"loads", "moves", b"moves", "paused", b"paused", "peak_to_average_after", b"peak_to_average_after", "peak_to_average_before", b"peak_to_average_before", "refusals", b"refusals", "traffic_peak_to_average", b"traffic_peak_to_average"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deferred", b"deferred", "key_share_moved", b"key_share_moved", "loads", b"loads", "moves", b"moves", "paused", b"paused", "peak_to_average_after", b"peak_to_average_after", "peak_to_average_before", b"peak_to_average_before", "refusals", b"refusals", "running_moves", b"running_moves", "traffic_peak_to_average", b"traffic_peak_to_average"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -91,6 +91,11 @@ class Plan:
     wake_ms: WallMs | None = None
     """When the next repair delay or move cooldown ends and may change the plan; None if there is none."""
 
+    @property
+    def blocked(self) -> list[str]:
+        """The refusals that waiting does not resolve."""
+        return [refusal for refusal in self.refusals if refusal not in self.deferred]
+
     def peak_to_average_of(self, rates: Mapping[str, float]) -> float:
         """Return the peak-to-average ratio of `rates`, the traffic by worker id; 0 without traffic.
 

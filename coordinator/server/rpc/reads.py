@@ -328,7 +328,9 @@ class ClusterReads:
     async def _plan(self, state: State) -> cluster_pb2.PlanRebalanceResponse:
         plan = await self._parts.driver.planning.dry_run(Planner.plan, state, self._master.clock.wall_ms())
         response = cluster_pb2.PlanRebalanceResponse(
-            refusals=plan.refusals,
+            refusals=plan.blocked,
+            deferred=plan.deferred,
+            running_moves=len(state.moves),
             peak_to_average_before=plan.peak_to_average_before,
             peak_to_average_after=plan.peak_to_average_after,
             key_share_moved=plan.key_share_moved,

@@ -202,8 +202,7 @@ def _problems_by_severity(state: State, inputs: StatusInputs) -> tuple[list[str]
     if not state.cluster_id:
         found = _master_problems(inputs.masters, is_bootstrapped=False)
         return [*found, "the cluster is not initialized yet; the first leader will bootstrap it"], []
-    blocked = [refusal for refusal in inputs.plan.refusals if refusal not in inputs.plan.deferred]
-    refusals, replication = [*inputs.refusals, *blocked], _replication_problems(state)
+    refusals, replication = [*inputs.refusals, *inputs.plan.blocked], _replication_problems(state)
     if restart_explains_missing_replicas(state, inputs.now_ms):
         refusals, replication = [each for each in refusals if not is_blocked_repair(each)], []
     critical = [

@@ -56,3 +56,12 @@ def test_a_drain_that_would_strand_a_job_is_refused(cluster: Cluster) -> None:
     finally:
         client.cron.delete("train")
         client.cron.delete("compact")
+
+
+def test_waiting_for_the_balance_outlasts_the_cooldown(cluster: Cluster) -> None:
+    """Every shard has just moved, so at first no move to the returning worker is active or planned."""
+    for node in ("w1", "w2"):
+        run(cluster, f"nodes drain {node} --wait --force")
+        run(cluster, f"nodes undrain {node}")
+    run(cluster, "rebalance wait")
+    assert all(view.replicas for view in cluster.client().nodes.list().nodes)
