@@ -11,7 +11,7 @@ from coordinator.client import ClusterClient
 from coordinator.common.console.formatting import local_time
 from coordinator.common.console.output import join_lines
 from coordinator.common.console.session import RunnableGroup, Session, pass_session
-from coordinator.common.console.table import WIDTH, paragraph
+from coordinator.common.console.table import WIDTH, is_for_terminal, paragraph
 from coordinator.common.console.times import period_options
 from coordinator.common.feature_list import FEATURES
 from coordinator.features.auth.access.cli.commands import audit
@@ -27,7 +27,7 @@ def event_text(event: records.Event) -> str:
     """Format an event's time, kind, subject and message."""
     head = f"{local_time(event.at_unix_ms)}  {event.kind:<7}  {event.subject:<8}  "
     line = f"{head}{event.message}"
-    if len(line) <= WIDTH:
+    if len(line) <= WIDTH or not is_for_terminal():
         return line
     if len(head) <= HEAD_MAX:
         return paragraph(event.message, head)

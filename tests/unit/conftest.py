@@ -1,6 +1,7 @@
 """These tests start no process and no server."""
 
 import os
+import sys
 from collections.abc import AsyncIterator
 
 import pytest
@@ -17,3 +18,9 @@ async def virtual_time() -> AsyncIterator[None]:
     """Make the test's event loop jump to its next timer instead of sleeping. The test must not wait for threads."""
     with skipping_waits():
         yield
+
+
+@pytest.fixture
+def terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make standard output count as a terminal, for which tables wrap."""
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)

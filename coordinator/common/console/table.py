@@ -1,11 +1,13 @@
-"""Render tables of at most 100 columns, identically on a terminal and in a pipe, without truncating anything.
+"""Render tables, without truncating anything.
 
-Messages and lists may wrap; IDs never do. If the columns still do not fit, each row becomes a block of lines.
+On a terminal they have at most 100 columns. Messages and lists may wrap; IDs never do. If the columns still do not fit,
+each row becomes a block of lines. In a pipe or a file, each row is one line of any length, for `grep` and `awk`.
 """
 
 from __future__ import annotations
 
 import io
+import sys
 import textwrap
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -35,18 +37,28 @@ class Column:
     """Whether to align cells to the right, as for numbers."""
 
 
+def is_for_terminal() -> bool:
+    """Return whether output must fit `WIDTH`. Otherwise nothing wraps."""
+    return sys.stdout.isatty()
+
+
 def table(columns: Sequence[Column], rows: Sequence[Sequence[str]]) -> str:
-    """Render a header and rows within `WIDTH` terminal cells."""
+    """Render a header and rows."""
     columns = [replace(column, title=escape(column.title)) for column in columns]
+    header = [column.title for column in columns]
+    if not is_for_terminal():
+        return _one_line_each(columns, [header, *rows])
     rows = [[safe(cell) for cell in row] for row in rows]
     widths = _widths(columns, rows)
     if widths is None:
         return _blocks(columns, rows)
-    return _render(columns, [[column.title for column in columns], *rows], widths)
+    return _render(columns, [header, *rows], widths)
 
 
 def facts(pairs: Sequence[tuple[str, str]]) -> str:
     """Render name-value pairs, one per line, with the values aligned and wrapped."""
+    if not is_for_terminal():
+        return _one_line_each((Column(""), Column("")), pairs)
     pairs = [(escape(name), safe(value)) for name, value in pairs]
     name_width = max((cell_len(name) for name, _ in pairs), default=0)
     value_width = max(WRAPPED_WIDTH_MIN, WIDTH - name_width - len(GAP))
@@ -63,10 +75,18 @@ def paragraph(text: str, first: str = "") -> str:
     """Wrap text between words, with `first` as a prefix and a matching hanging indent."""
     text, first = safe(text), escape(first)
     indent = " " * len(first)
+    width = WIDTH if is_for_terminal() else sys.maxsize
     lines = textwrap.wrap(
-        text, WIDTH, initial_indent=first, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False
+        text, width, initial_indent=first, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False
     )
     return join_lines(*lines)
+
+
+def _one_line_each(columns: Sequence[Column], rows: Sequence[Sequence[str]]) -> str:
+    rows = [[escape(cell) for cell in row] for row in rows]  # Unlike `safe`, this escapes the newlines of a block too.
+    widths = [max((cell_len(row[index]) for row in rows), default=0) for index in range(len(columns))]
+    lines = [GAP.join(_pad(*cell) for cell in zip(columns, row, widths, strict=True)) for row in rows]
+    return join_lines(*(line.rstrip() for line in lines))
 
 
 def _longest_word(text: str) -> int:

@@ -13,9 +13,11 @@ from coordinator.api.records import CronJobSpec
 from coordinator.cli import main as cli_main
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.provision import ensure
+from coordinator.local.daemons import program
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.cluster import unique_name
 from tests.support.forking import run_clusterctl
+from tests.support.terminal import at_keyboard
 from tests.unit.coordinator.cli.test_cli import free_address
 
 
@@ -46,6 +48,20 @@ def test_completion_asks_the_cluster(shared_cluster: LocalCluster) -> None:
         line = f"clusterctl --config {shared_cluster.config_path} {words}"
         variables = {"_CLUSTERCTL_COMPLETE": "bash_complete", "COMP_WORDS": line, "COMP_CWORD": str(line.count(" "))}
         assert {answer.split(",")[1] for answer in run_clusterctl(variables=variables).stdout.splitlines()} == wanted
+
+
+def test_only_a_terminal_gets_wrapped_tables(shared_cluster: LocalCluster) -> None:
+    """The row of a job with a long id is one line in a pipe, and a block of lines on a terminal."""
+    job_id = unique_name("long" * 12)
+    shared_cluster.client().cron.apply([CronJobSpec(id=job_id, schedule="0 0 29 2 *", command=["true"])])
+    arguments = ("--config", shared_cluster.config_path, "cron", "list")
+    try:
+        (row,) = [line for line in run_clusterctl(*arguments).stdout.splitlines() if job_id in line]
+        assert "0 0 29 2 *" in row
+        with at_keyboard(program("clusterctl"), *arguments) as keyboard:
+            keyboard.read_to(f"{job_id}\nSCHEDULE")
+    finally:
+        shared_cluster.client().cron.delete(job_id)
 
 
 def test_completion_without_a_cluster_is_silent(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -32,9 +32,10 @@ from coordinator.cli.status import status_text
 from coordinator.common.config.loader import render
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.console import formatting
+from coordinator.common.console.output import multiline
 from coordinator.common.console.progress import Progress, wait_until
 from coordinator.common.console.structure import to_plain
-from coordinator.common.console.table import WIDTH, Column, facts, table
+from coordinator.common.console.table import WIDTH, Column, facts, paragraph, table
 from coordinator.common.model.errors import ConfigError
 from coordinator.core import machine
 from coordinator.features.cron.cli.formatting import jobs_text, launches_table
@@ -136,6 +137,18 @@ class TestFormatting:
         assert formatting.percent(part) == text
 
 
+@given(st.lists(st.tuples(st.text(), st.text().map(lambda text: multiline(f"{text}\n{text} " * 60))), max_size=4))
+def test_each_row_is_one_line_in_a_pipe(rows: list[tuple[str, str]]) -> None:
+    """That holds for every way to lay out rows, even if a cell is long or has lines of its own."""
+    columns = (Column("ID"), Column("WHY", wrap=True))
+    assert len(table(columns, rows).split("\n")) == 1 + len(rows)
+    assert len(facts([("first", "row"), *rows]).split("\n")) == 1 + len(rows)
+    for _, text in rows:
+        assert "\n" not in paragraph(text, "warning: ")
+    assert "\n" not in event_text(records.Event(kind="cron", subject="a" * 63, message="long " * 30))
+
+
+@pytest.mark.usefixtures("terminal")
 class TestTable:
     def test_wide_characters_and_markup(self) -> None:
         """Columns align by terminal width, and user data is never parsed as markup."""
@@ -226,6 +239,7 @@ class TestStructuredOutput:
 
 
 class TestViews:
+    @pytest.mark.usefixtures("terminal")
     def test_status_shows_warnings_first(self) -> None:
         """Warnings come first in the status output."""
         answer = records.GetStatusResponse(
@@ -241,6 +255,7 @@ class TestViews:
         assert "2 active, 1 down" in text
         assert_fits(text)
 
+    @pytest.mark.usefixtures("terminal")
     def test_tables_fit_with_long_names(self) -> None:
         """All tables keep the width and the ids with names as long as those of Kubernetes pods."""
         pod, other = "fleet-worker-5d8f7c9b6d-x2vqk", "fleet-worker-5d8f7c9b6d-7hjk2"
@@ -262,6 +277,7 @@ class TestViews:
             assert_fits(text)
             assert pod in text
 
+    @pytest.mark.usefixtures("terminal")
     def test_copy_progress_is_shown(self) -> None:
         """The list and the detail view show a copy's progress, rate and remaining time, or "-" if unknown."""
         moves = [records.Move(id=number, shard_id=9, source="w1", target="w2", reason="balance") for number in (7, 8)]
@@ -554,6 +570,7 @@ def test_rebalance_changes_the_number_of_replicas() -> None:
     client.change_settings.assert_called_once_with(copy_bytes_per_s=None, replicas=3)
 
 
+@pytest.mark.usefixtures("terminal")
 def test_an_event_with_a_long_name_stays_readable() -> None:
     """The message of an event with a long subject gets its own lines, within the width."""
     event = records.Event(kind="cron", subject="a" * 63, message="owner is w3, was nobody; " * 5)

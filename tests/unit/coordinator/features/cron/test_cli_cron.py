@@ -52,6 +52,7 @@ def spec_of(**fields: object) -> CronJobSpec:
     return CronJobSpec(**{"id": "tick", "schedule": "30 2 * * *", "command": ("true",), **fields})  # type: ignore[arg-type]
 
 
+@pytest.mark.usefixtures("terminal")
 class TestList:
     def test_list_shows_running_waiting_and_lateness(self) -> None:
         """The list has NOW and LATE columns, counts ages from the due time, and fits the width."""
@@ -103,6 +104,7 @@ class TestList:
         assert " paused " in text.splitlines()[-1]
 
 
+@pytest.mark.usefixtures("terminal")
 class TestShow:
     def test_next_times_in_the_zone_and_in_utc_with_their_notes(self) -> None:
         """Next times appear in local time and UTC, with the time remaining and a note on DST changes."""
