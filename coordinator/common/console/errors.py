@@ -6,7 +6,7 @@ from contextlib import contextmanager
 import click
 
 from coordinator.common.console.output import echo, join_lines, safe
-from coordinator.common.console.session import Session
+from coordinator.common.console.session import Session, Target
 from coordinator.common.model.error_help import help_note
 from coordinator.common.model.errors import (
     ConfigError,
@@ -33,21 +33,25 @@ def explain(error: CoordinatorError, session: Session) -> tuple[str, int]:
             return join_lines(*error.problems), EXIT_FAILED
         case WorkerUnreachable():
             return str(error), EXIT_FAILED
-        case Unreachable():
-            addresses, source = session.masters()
-            if problem := next(filter(None, (tls_problem(one, session.credentials()) for one in addresses)), ""):
-                return f"cannot connect securely to {', '.join(addresses)} (from {source}): {problem}", EXIT_FAILED
-            return (
-                f"cannot reach the cluster at {', '.join(addresses)} (from {source}); start the masters, "
-                "or specify them with --address HOST:PORT or --config FILE",
-                EXIT_UNREACHABLE,
-            )
+        case Unreachable() if session.target:
+            return _explain_unreachable(session.target)
+        case Unreachable():  # The command has made a connection of its own, as a join does.
+            return str(error), EXIT_UNREACHABLE
         case NoLeader() | NotLeader():
             return f"{error}; a majority of the masters must run: see `clusterctl masters list`", EXIT_UNREACHABLE
         case IndefiniteError():
             return f"{error}; the outcome is unknown, so check before retrying", EXIT_IN_DOUBT
         case _:
             return str(error), EXIT_FAILED
+
+
+def _explain_unreachable(target: Target) -> tuple[str, int]:
+    tried = f"{', '.join(target.addresses)} (from {target.source})"
+    for address in target.addresses:
+        problem = tls_problem(address, target.credentials)
+        if problem:
+            return f"cannot connect securely to {tried}: {problem}", EXIT_FAILED
+    return f"cannot reach the cluster at {tried}; {target.advice}", EXIT_UNREACHABLE
 
 
 @contextmanager

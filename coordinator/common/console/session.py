@@ -21,25 +21,48 @@ from coordinator.common.tls.credentials import Credentials
 Client = TypeVar("Client")
 
 
+@dataclass(frozen=True, slots=True)
+class Target:
+    """The masters that a session calls."""
+
+    addresses: tuple[str, ...]
+    credentials: Credentials | None
+    source: str
+    """Where the addresses are from, for error messages."""
+    advice: str
+    """What to do if none of them answers."""
+
+
 @dataclass(slots=True)
 class Session(ClusterLocator):
     """One invocation of clusterctl."""
 
     output: str = "table"
     timeout_s: float = 10.0
+    target: Target | None = field(default=None, repr=False)
+    """None until the first client is requested, or `connect` is called."""
     _connection: Connection | None = field(default=None, repr=False)
 
     def client(self, namespace: Callable[[Connection], Client]) -> Client:
         """Return a blocking client, such as `CronClient`, on the session's connection."""
-        if self._connection is None:
-            addresses = self.masters()[0]
-            self._connection = Connection(addresses, timeout_s=self.timeout_s, credentials=self.credentials())
-        return self._connection.shared(namespace)
+        connection = self._connection or self._open(self._locate())
+        return connection.shared(namespace)
 
     def connect(self, addresses: list[str], credentials: Credentials | None) -> None:
         """Use these masters and credentials instead of looking for them."""
         self.close()
-        self._connection = Connection(addresses, timeout_s=self.timeout_s, credentials=credentials)
+        advice = "check that the masters run, and that this machine may reach those ports"
+        self._open(Target(tuple(addresses), credentials, source="the masters' grpc_address", advice=advice))
+
+    def _locate(self) -> Target:
+        addresses, source = self.masters()
+        advice = "start the masters, or specify them with --address HOST:PORT or --config FILE"
+        return Target(addresses, self.credentials(), source=source, advice=advice)
+
+    def _open(self, target: Target) -> Connection:
+        self.target = target
+        self._connection = Connection(target.addresses, timeout_s=self.timeout_s, credentials=target.credentials)
+        return self._connection
 
     def close(self) -> None:
         """Close the connection."""

@@ -228,5 +228,7 @@ def _call(method: str, request: object, identity: credentials.Credentials | None
         try:
             return getattr(EnrolmentServiceStub(channel), method)(request, timeout=REQUEST_TIMEOUT_S)
         except grpc.RpcError as error:
-            kind = Forbidden if error.code() is grpc.StatusCode.PERMISSION_DENIED else Unreachable
-            raise kind(f"{address}: {error.details()}") from None
+            if error.code() is grpc.StatusCode.PERMISSION_DENIED:
+                raise Forbidden(f"{address}: {error.details()}") from None
+            advice = "this machine must reach the masters' grpc_address too"
+            raise Unreachable(f"{address}: {error.details()} ({advice})") from None
