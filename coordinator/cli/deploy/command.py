@@ -57,7 +57,8 @@ def deploy(
 
     The command rehearses the unfinished tasks here, and tries the release on one instance of each pool, which calls a
     changed model once. If that fails, nothing changes. Otherwise every instance changes over by itself, also one that
-    starts later. It exits with 1 if one cannot.
+    starts later. It exits with 1 if one cannot. It names the tasks that the release removes, and refuses to remove all
+    of them without --replace-all-tasks.
 
     \b
     Examples:
@@ -112,13 +113,15 @@ def roll_out(
     calls.upload(plan.archive, deployment)
     if options.is_forced:
         deployment.release.is_forced = True
-        pools = proof.pools_without_proof(session, plan, options)
+        contents = proof.contents_without_proof(session, plan, options)
     else:
         try:
-            pools = proof.prove(session, plan, options)
+            contents = proof.prove(session, plan, options)
         except CoordinatorError as error:
             reasons = error.problems if isinstance(error, ConfigError) else [str(error)]
             raise ConfigError([*reasons, "nothing was deployed; fix that, or skip these checks with --force"]) from None
+    proof.check_removed_tasks(session, deployment, contents, options)
+    pools = contents.pools
     if pool and values and pool not in pools:
         raise DefiniteError(f"app {app} has no pool {pool!r}; use one of {', '.join(pools)}")
     deployment.release.pools[:] = pools

@@ -42,6 +42,7 @@ class RolloutOptions:
 
     is_dry_run: bool
     is_forced: bool
+    replaces_all_tasks: bool
     tasks_max: int
     skips_hooks: bool
     account: Account | None
@@ -55,6 +56,12 @@ _ROLLOUT_OPTIONS = (
     ),
     click.option(
         "--force", "is_forced", is_flag=True, help="Skip the rehearsal and the trial, even if that pauses tasks."
+    ),
+    click.option(
+        "--replace-all-tasks",
+        "replaces_all_tasks",
+        is_flag=True,
+        help="Confirm that the release keeps none of the app's tasks.",
     ),
     click.option(
         "--tasks",

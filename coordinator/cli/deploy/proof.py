@@ -1,10 +1,12 @@
-"""Prove a planned release before it becomes current, and find out which pools it has."""
+"""Prove a planned release before it becomes current, and find out which pools and tasks it has."""
 
 from __future__ import annotations
 
 from contextlib import suppress
+from typing import NamedTuple
 
-from coordinator.api.v1.release_pb2 import Deployment
+from coordinator.api.v1.catalog_pb2 import Catalog
+from coordinator.api.v1.release_pb2 import Deployment, Release
 from coordinator.apps.deployments.rehearsal.dependents import find_dependents
 from coordinator.apps.deployments.rehearsal.job import AppOutline
 from coordinator.apps.deployments.rehearsal.process import CannotRehearse
@@ -12,11 +14,21 @@ from coordinator.apps.deployments.rehearsal.report import report_text, report_to
 from coordinator.cli.deploy.options import RolloutOptions
 from coordinator.cli.deploy.plan import Plan
 from coordinator.cli.deploy.rehearsing import outline_of, rehearse_plan, sample_of_app
+from coordinator.cli.deploy.removed_tasks import RemovedTasks
 from coordinator.cli.deploy.trials import Trials
 from coordinator.client import ClusterClient
 from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import Session
+from coordinator.common.console.structure import Plain
 from coordinator.common.model.errors import ConfigError, DefiniteError
+
+
+class Contents(NamedTuple):
+    """What a release is found to have."""
+
+    pools: list[str]
+    definitions: Catalog | None
+    """Its tasks and pipelines; None if it has not been imported anywhere."""
 
 
 def dry_run(session: Session, plan: Plan, options: RolloutOptions) -> bool:
@@ -25,14 +37,16 @@ def dry_run(session: Session, plan: Plan, options: RolloutOptions) -> bool:
     sample = sample_of_app(session, app, options.tasks_max)
     outline, report = rehearse_plan(session, plan, sample, runs_hooks=not options.skips_hooks, account=options.account)
     dependents = find_dependents(session, app=app, definitions=outline.catalog())
-    is_refused = bool(report.refusal or dependents)
-    plain = report_to_plain(report) | {"is_refused": is_refused, "dependents": [*dependents]}
-    session.show(plain, lambda: join_lines(report_text(report), *filter(None, [report.refusal, *dependents])))
-    return is_refused
+    removed = _find_removed(session, app, outline.catalog())
+    refusals = [each for each in (report.refusal, *dependents, removed.refusal(options)) if each]
+    findings: dict[str, Plain] = {"dependents": [*dependents], "removed_tasks": [*removed.names]}
+    plain = report_to_plain(report) | {"is_refused": bool(refusals), **findings}
+    session.show(plain, lambda: join_lines(report_text(report), *filter(None, [removed.warning]), *refusals))
+    return bool(refusals)
 
 
-def prove(session: Session, plan: Plan, options: RolloutOptions) -> list[str]:
-    """Rehearse an uploaded release, try it on instances, and return its pools. Raises CoordinatorError."""
+def prove(session: Session, plan: Plan, options: RolloutOptions) -> Contents:
+    """Rehearse an uploaded release, and try it on instances. Raises CoordinatorError."""
     deployment = plan.deployment
     is_removal = deployment.release.is_removal  # Then only the workers have the code.
     outline = None if is_removal else _rehearse(session, plan, options)
@@ -48,17 +62,32 @@ def prove(session: Session, plan: Plan, options: RolloutOptions) -> list[str]:
         dependents = find_dependents(session, app=deployment.app, definitions=outline.catalog())
         if dependents:
             raise ConfigError(dependents)
-    trials.on_pools(pools)
-    return pools
+    tried_definitions = trials.on_pools(pools)
+    return Contents(pools, outline.catalog() if outline else tried_definitions)
 
 
-def pools_without_proof(session: Session, plan: Plan, options: RolloutOptions) -> list[str]:
-    """Return a release's pools, as well as this machine can tell them."""
+def contents_without_proof(session: Session, plan: Plan, options: RolloutOptions) -> Contents:
+    """Return what a release has, as well as this machine can tell."""
     release = plan.deployment.release
-    if not release.is_removal and not release.copy_of:
+    if not release.is_removal and not _keeps_code(release):
         with suppress(CannotRehearse):
-            return outline_of(session, plan, options.account).pools
-    return known_pools(session, plan.deployment)
+            outline = outline_of(session, plan, options.account)
+            return Contents(outline.pools, outline.catalog())
+    return Contents(known_pools(session, plan.deployment), definitions=None)
+
+
+def check_removed_tasks(session: Session, deployment: Deployment, contents: Contents, options: RolloutOptions) -> None:
+    """Name the tasks that a release removes. Raises ConfigError if it removes all without a confirmation."""
+    if contents.definitions is None:
+        if not _keeps_code(deployment.release):
+            echo("warning: the release has not been imported, so it may remove tasks unnoticed", err=True)
+        return
+    removed = _find_removed(session, deployment.app, contents.definitions)
+    if removed.names:
+        echo(f"warning: {removed.warning}", err=True)
+    refusal = removed.refusal(options)
+    if refusal:
+        raise ConfigError([refusal, "nothing was deployed"])
 
 
 def known_pools(session: Session, deployment: Deployment) -> list[str]:
@@ -67,6 +96,15 @@ def known_pools(session: Session, deployment: Deployment) -> list[str]:
         return list(deployment.release.pools)
     tasks = session.client(ClusterClient).tasks.catalog().tasks.values()
     return sorted({task.pool for task in tasks if task.app == deployment.app})
+
+
+def _find_removed(session: Session, app: str, planned: Catalog) -> RemovedTasks:
+    return RemovedTasks.find(app, current=session.client(ClusterClient).tasks.catalog(), planned=planned)
+
+
+def _keeps_code(release: Release) -> bool:
+    """Return whether a release is a copy of the current one."""
+    return bool(release.copy_of) and release.copy_of == release.number - 1
 
 
 def _rehearse(session: Session, plan: Plan, options: RolloutOptions) -> AppOutline | None:
@@ -80,9 +118,7 @@ def _rehearse(session: Session, plan: Plan, options: RolloutOptions) -> AppOutli
             session, plan, sample, runs_hooks=not options.skips_hooks, account=options.account
         )
     except CannotRehearse as error:
-        release = plan.deployment.release
-        keeps_code = release.copy_of and release.copy_of == release.number - 1
-        if not keeps_code:
+        if not _keeps_code(plan.deployment.release):
             raise
         # A key must be replaceable from a machine without the app's libraries.
         echo(f"warning: the current code does not run here, so it is only tried: {error.problems[0]}", err=True)

@@ -11,6 +11,7 @@ from collections.abc import Collection, Sequence
 
 from coordinator.api.v1 import release_pb2
 from coordinator.api.v1.app_pb2 import TrialResult
+from coordinator.api.v1.catalog_pb2 import Catalog
 from coordinator.api.v1.release_pb2 import Deployment, InstanceRollout
 from coordinator.apps.deployments.rehearsal.job import AppOutline
 from coordinator.cli.deploy.calls import DeployCalls
@@ -43,13 +44,18 @@ class Trials:
             AppOutline(definitions=result.definitions.SerializeToString(), pools=list(result.pools)) if result else None
         )
 
-    def on_pools(self, pools: Collection[str]) -> None:
-        """Try it in each of these pools that no earlier trial has covered."""
+    def on_pools(self, pools: Collection[str]) -> Catalog | None:
+        """Try it in each of these pools that no earlier trial has covered. Return what it defines, if it was tried."""
+        definitions = None
         for pool in pools:
             if pool in self._proved_pools:
                 continue
-            if not self._try_one_of(self._instances_of(pool) or self._start_instance(pool), pools):
+            result = self._try_one_of(self._instances_of(pool) or self._start_instance(pool), pools)
+            if result:
+                definitions = result.definitions
+            else:
                 echo(f"warning: pool {pool} has no instance that answers, so the release was not tried there", err=True)
+        return definitions
 
     def _live_instances(self) -> list[InstanceRollout]:
         instances = self._calls.releases_of(self._deployment.app).instances

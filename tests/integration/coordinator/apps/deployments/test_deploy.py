@@ -62,6 +62,15 @@ def read_file(path: str) -> list[str]:
 async def write_file(ctx) -> None:
     await ctx.step("write", pathlib.Path("out.txt").touch)
 """
+PIPELINE = '\napp.pipeline("steps", ask)\n'
+OTHER_PROJECT = """
+from worker_agent import App
+
+app = App()
+
+@app.task
+def translate() -> None: ...
+"""
 YEARLY = "0 0 1 1 *"
 WORKERS: dict[str, dict[str, Any]] = {
     "w1": {"app": "shop:app"},
@@ -549,6 +558,32 @@ def test_a_schedule_of_a_removed_task_refuses(site: Site) -> None:
     finally:
         site.client.schedules.delete("greeting", user="ann")
     site.run_deploy()
+
+
+@pytest.mark.full
+def test_a_release_that_removes_every_task_needs_a_confirmation(site: Site) -> None:
+    """Every way to deploy asks for it, and names the tasks. One that keeps a task only names the others."""
+    site.deploy(SOURCE + PIPELINE)
+    names = ", ".join(sorted({*site.client.tasks.catalog().tasks, "steps"}))
+    releases = site.listed().releases
+    site.write(OTHER_PROJECT)
+    for command in ("deploy", "deploy --force -o json", "releases remove"):
+        status, said = site.try_command(*command.split())
+        assert (status, f"removes the task(s) {names}\n" in said, "--replace-all-tasks" in said) == (1, True, True), (
+            said
+        )
+    status, said = site.try_deploy("--dry-run", "-o", "json")
+    assert (status, ", ".join(json.loads(said)["removed_tasks"])) == (EXIT_WOULD_REFUSE, names)
+    assert site.listed().releases == releases
+
+    site.run_deploy("--replace-all-tasks", "--grace", "0")
+    wait_until(lambda: set(site.client.tasks.catalog().tasks) == {"translate"}, "only the new task is left")
+    for command in ("releases rollback", "releases rollback --force"):
+        status, said = site.try_command(*command.split())
+        assert (status, "removes the task(s) translate\n" in said) == (1, True), said
+    site.run("releases", "rollback", "--replace-all-tasks")
+    wait_until(lambda: "translate" not in site.client.tasks.catalog().tasks, "the first project is back")
+    assert "warning: this release removes the task(s) steps\n" in site.deploy(SOURCE)
 
 
 @pytest.mark.full
