@@ -1,9 +1,11 @@
 """Sticky placement of job owners and backups, using consistent hashing with bounded loads.
 
 An owner keeps its jobs while it is eligible and within its load bound. If it is suspect, down, draining or removed, its
-first eligible backup takes over, because that worker already knows the job. A backup is replaced only when it is down,
-draining or removed; dispatch skips suspect backups anyway. Jobs carry no data, so a new worker immediately receives the
-jobs that exceed other owners' bounds.
+first eligible backup takes over. A backup prepares nothing, because every dispatch carries the job's definition. It is
+chosen in advance so that a launch has somewhere to go before the next round of placement.
+
+A backup is replaced only when it is down, draining or removed; dispatch skips suspect backups anyway. Jobs carry no
+data, so a new worker immediately receives the jobs that exceed other owners' bounds.
 
 A job's owner and backups must have all its `required_labels`. Such a job leaves an overloaded owner only for a matching
 worker with spare capacity.
