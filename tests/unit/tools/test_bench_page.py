@@ -45,6 +45,16 @@ def test_a_loss_against_the_best_variant_of_a_peer_is_bold(metric: str, cells: s
     assert cells in page_of(*(Result("cron", system, metric, value, "", params) for system, value in values.items()))
 
 
+def test_commands_and_task_jobs_are_each_compared_with_the_peers() -> None:
+    page = page_of(
+        Result("cron", OURS, "launches_per_s", 8, "", {"workers": "real"}),
+        Result("cron", OURS, "launches_per_s", 2, "", {"workers": "real", "job": "task"}),
+        Result("cron", "celery", "launches_per_s", 4, "", {"workers": "real"}),
+    )
+    assert "| Cron launches/s | 8 | 4 | Celery |" in page
+    assert "| Cron task launches/s | **2** | 4 | Celery |" in page
+
+
 def availability_of(caller: str, *, kind: str = "unplanned", **values: float) -> list[Result]:
     params = {"fault": "some fault", "kind": kind, "caller": caller}
     return [Result("availability", OURS, metric, value, "", params) for metric, value in values.items()]

@@ -2,7 +2,8 @@
 
 Our cluster uses the default settings: three masters commit the launch, and a worker starts the run. The peers are
 APScheduler (one process, in memory) and Celery beat with a worker and Redis. Their jobs call a function in an existing
-process; ours start a minimal process (ours.py). Every run records its own start time.
+process; ours start a minimal process (ours.py), or with `job` = `task` submit a durable task, whose handler runs in an
+existing process too. Every run records its own start time.
 
 - `lateness_ms`: time from the due time to the run's first instruction, with 10 jobs, or 100 with `--full`.
   `spread`: due times are spread over the second (`jitter_s` = 1). `burst`: all are at the start of the second.
@@ -32,8 +33,18 @@ from pathlib import Path
 from tools.benchmarks.cron import apscheduler_peer
 from tools.benchmarks.cron.celery_peer import CelerySystem
 from tools.benchmarks.cron.fake_workers import FakeWorkers
-from tools.benchmarks.cron.ours import OurCron, job_id, small, spec
-from tools.benchmarks.cron.runs import NS_PER_MS, NS_PER_S, Account, JobStart, account, first_after_s, most_per_s, per_s
+from tools.benchmarks.cron.ours import OurCron, job_id, small, spec, with_app
+from tools.benchmarks.cron.runs import (
+    NS_PER_MS,
+    NS_PER_S,
+    Account,
+    JobStart,
+    account,
+    first_after_s,
+    most_per_s,
+    parse_task_starts,
+    per_s,
+)
 from tools.benchmarks.result import OURS, Emit, Params, emit_quantiles
 from tools.dev.debian_package import PackageError
 
@@ -81,7 +92,7 @@ def run_default(emit: Emit) -> None:
 
 
 def run_quick(emit: Emit) -> None:
-    """Run a short version (about four minutes)."""
+    """Run a short version (about six minutes)."""
     run(emit, QUICK)
 
 
@@ -106,6 +117,7 @@ def _ours(emit: Emit, size: Size) -> None:
         _in_directory(lambda directory, start=start: _our_lateness(emit, size, start, directory))  # type: ignore[misc]
     _in_directory(lambda directory: _our_failovers(emit, size, directory))
     _in_directory(lambda directory: _our_rate(emit, size, directory))
+    _in_directory(lambda directory: _our_task_jobs(emit, size, directory))
     _in_directory(lambda directory: asyncio.run(_played_rate(emit, size, directory)))
 
 
@@ -203,6 +215,41 @@ def _our_rate(emit: Emit, size: Size, directory: Path) -> None:
             return per_s(system.runs(0), from_ns, time.time_ns())
 
         emit(OURS, "launches_per_s", most_per_s((25, 50, *size.rates), rate_of), "1/s", {"workers": "real"})
+
+
+def _our_task_jobs(emit: Emit, size: Size, directory: Path) -> None:
+    """Measure the lateness and the peak rate of jobs that submit a task."""
+    jobs = [job_id(number) for number in range(size.jobs)]
+    with OurCron(directory, change=with_app) as system:
+        system.start()
+        time.sleep(IDLE_S)  # The same pause as before the commands.
+        for start in STARTS:
+            jitter_s = 1.0 if start == "spread" else 0.0
+            system.apply([system.task_spec(number, jitter_s) for number in range(size.jobs)])
+            system.wait_running()
+            from_s = int(time.time()) + 1
+            until_s = from_s + size.seconds
+            time.sleep(until_s - time.time())
+            system.wait_started(until_s, OVERDUE_S_MAX)
+            params: Params = {"job": "task", "jobs": size.jobs, "start": start, "leader": "steady"}
+            _emit_account(emit, OURS, params, account(system.task_runs(size.jobs), jobs, from_s, until_s))
+            system.forget(size.jobs)
+        made = 0
+
+        def rate_of(count: int) -> float:
+            nonlocal made
+            system.apply([system.task_spec(number, 1.0) for number in range(made, count)])
+            made = count
+            time.sleep(RATE_WARM_UP_S)
+            from_ns = time.time_ns()
+            time.sleep(size.rate_s)
+            until_ns = time.time_ns()
+            starts = parse_task_starts(system.sink.read_text())
+            started = sum(from_ns <= start_ns < until_ns for _, start_ns in starts)
+            return started * NS_PER_S / (until_ns - from_ns)
+
+        rate = most_per_s((25, 50, *size.rates), rate_of)
+    emit(OURS, "launches_per_s", rate, "1/s", {"job": "task", "workers": "real"})
 
 
 async def _played_rate(emit: Emit, size: Size, directory: Path) -> None:

@@ -1,12 +1,14 @@
 """Our side of the cron benchmark: three masters, three workers, default settings, and a sink file for the runs.
 
 A run is `/bin/sh -c 'exec date "+$LAUNCH_TOKEN %s%N" >> SINK'`, the cheapest process that records its own start time
-and launch token. The stats therefore come from the runs, not from the launch history.
+and launch token. The stats therefore come from the runs, not from the launch history. A task job's run is the
+handler in app.py, which does the same with its task's id.
 """
 
 from __future__ import annotations
 
 import contextlib
+import json
 import shutil
 import time
 from collections.abc import Callable
@@ -20,7 +22,7 @@ from coordinator.api import records
 from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.local.local_cluster import LocalCluster, WaitTimeout, wait_until
-from tools.benchmarks.cron.runs import NS_PER_MS, JobStart, parse_ours
+from tools.benchmarks.cron.runs import NS_PER_MS, JobStart, parse_ours, parse_task_starts
 
 MASTERS, WORKERS = 3, 3
 BATCH = 500
@@ -90,6 +92,11 @@ class OurCron:
         date = shutil.which("date") or "/bin/date"
         return ["/bin/sh", "-c", f'exec {date} "+$LAUNCH_TOKEN %s%N" >> {self.sink}']
 
+    def task_spec(self, number: int, jitter_s: float) -> records.CronJobSpec:
+        """Build a once-per-second job that submits the task of app.py. The cluster must be `with_app`."""
+        arguments = json.dumps({"sink": str(self.sink)})
+        return replace(spec(number, [], jitter_s), task="tick", task_user=job_id(number), task_arguments=arguments)
+
     def apply(self, specs: list[records.CronJobSpec]) -> None:
         """Create the jobs in batches."""
         for first in range(0, len(specs), BATCH):
@@ -119,6 +126,20 @@ class OurCron:
                 first = launches[0]
                 offsets[first.job_id] = (first.due_unix_ms - first.scheduled_at_unix_ms) * NS_PER_MS
         return parse_ours(self.sink.read_text(), offsets)
+
+    def task_runs(self, jobs: int) -> list[JobStart]:
+        """Return the runs of task jobs recorded in the sink, for the launches that have ended."""
+        launch_of_task = {}
+        for number in range(jobs):
+            for launch in self.launches(job_id(number)):
+                if launch.output.startswith(b"task "):
+                    launch_of_task[launch.output.split()[1].decode()] = launch
+        runs = []
+        for task_id, start_ns in parse_task_starts(self.sink.read_text()):
+            if task_id in launch_of_task:
+                launch = launch_of_task[task_id]
+                runs.append(JobStart(launch.job_id, launch.due_unix_ms * NS_PER_MS, start_ns))
+        return runs
 
     def wait_started(self, until_s: int, timeout_s: float) -> None:
         """Wait up to `timeout_s` until every launch due before `until_s` has finished or been abandoned."""
@@ -155,6 +176,11 @@ class OurCron:
         """Restart a killed master and wait until it rejoins."""
         self.cluster.start([master_id])
         self.cluster.wait_rejoined(master_id)
+
+
+def with_app(config: ClusterConfig) -> ClusterConfig:
+    """Run app.py on every worker."""
+    return replace(config, workers=tuple(replace(each, app=f"{__package__}.app:app") for each in config.workers))
 
 
 def small(config: ClusterConfig) -> ClusterConfig:

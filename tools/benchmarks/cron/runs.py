@@ -98,6 +98,11 @@ def parse_ours(text: str, offset_ns: dict[str, int]) -> list[JobStart]:
     return runs
 
 
+def parse_task_starts(text: str) -> list[tuple[str, int]]:
+    """Parse `task_id start_ns` lines."""
+    return [(task_id, int(start)) for task_id, start in map(str.split, text.splitlines())]
+
+
 def parse_timed(text: str) -> list[JobStart]:
     """Parse `job due_ns start_ns` lines."""
     return [JobStart(job, int(due), int(start)) for job, due, start in map(str.split, text.splitlines())]

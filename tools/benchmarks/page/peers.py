@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from tools.benchmarks.page.scaling import LOAD_MULTIPLES
 from tools.benchmarks.page.selection import Selection, ratio
 from tools.benchmarks.page.tables import cell, table
+from tools.benchmarks.result import OURS
 
 PEER_NAMES = {
     "aiohttp": "Plain aiohttp",
@@ -145,10 +146,17 @@ def coordination(run: Selection) -> Iterator[Comparison]:
     yield from compare("Fullest of 100 workers over the mean", placement, "peak_to_average")
     yield from compare("First placement of 16,384 shards, s", placement.where(step="initial"), "plan_s")
 
-    cron = run.benchmark("cron")
+    yield from _cron(run, "Cron", job=None)
+    yield from _cron(run, "Cron task", job="task")
+
+
+def _cron(run: Selection, label: str, *, job: str | None) -> Iterator[Comparison]:
+    """Compare one kind of our jobs with the peers' only kind, which calls a function."""
+    results = run.benchmark("cron").results
+    cron = Selection([each for each in results if each.system != OURS or each.params.get("job") == job])
     for start, case in cron.where(leader="steady", of="p50").by("start").items():
-        yield from compare(f"Cron lateness ({start}), p50, ms", case, "lateness_ms")
-    yield from compare("Cron launches/s", cron.where(workers="real"), "launches_per_s")
+        yield from compare(f"{label} lateness ({start}), p50, ms", case, "lateness_ms")
+    yield from compare(f"{label} launches/s", cron.where(workers="real"), "launches_per_s")
 
 
 def storage(run: Selection) -> Iterator[Comparison]:
