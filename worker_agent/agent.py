@@ -583,6 +583,7 @@ class WorkerAgent:
         metrics.open_streams = self._server.open_calls
         metrics.write_ms = self._state.core.write_times.mean_ms(asyncio.get_running_loop().time())
         metrics.rejected_per_s = self._state.core.admission.rejected.per_s(asyncio.get_running_loop().time())
+        metrics.refuses_turns = self._owners.refuses_turns
         metrics.running_launches = self._launcher.running
         metrics.is_in_maintenance = self._discovery.is_in_maintenance
         if self._executor is not None:

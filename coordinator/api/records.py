@@ -1975,6 +1975,8 @@ class NodeMetrics(Record, proto="session.NodeMetrics"):
     too."""
     is_in_maintenance: bool = False
     """Its service or node is in Consul's maintenance mode."""
+    refuses_turns: bool = False
+    """Its dispatcher has just refused turns because of overload, other than those of a user who floods it."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

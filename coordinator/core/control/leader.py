@@ -126,7 +126,7 @@ class LeaderControl:
         self._memory_pressure = memory_pressure = MemoryPressureControl(
             state, config.placement, self._stats, self._membership.metrics, self._reports, tokens, now, stalls
         )
-        self._throttle = MoveThrottle(config.placement)
+        self._throttle = MoveThrottle()
         self._balance = BalanceControl(
             state,
             config.placement,
@@ -266,7 +266,7 @@ class LeaderControl:
         actions: list[Action] = []
         is_published = self._is_published(event)
         if is_published and isinstance(event, HeartbeatReceived):
-            self._throttle.take(now, event.node_id, event.heartbeat.metrics.write_ms)
+            self._throttle.take(event.node_id, event.heartbeat.metrics)
             if self._connectivity.take(now, self._state, event.node_id, event.heartbeat.metrics):
                 self._wakes[self._balance] = now
             if self._slow.needs_check(event.heartbeat.metrics):

@@ -24,7 +24,7 @@ from worker_agent.tasks.dispatcher.limits import SlotLimits
 from worker_agent.tasks.dispatcher.load import LoadMeter
 from worker_agent.tasks.dispatcher.pacing import StartPacer
 from worker_agent.tasks.dispatcher.queues import Lane, ReadyQueues, Tier
-from worker_agent.tasks.dispatcher.waiting_turns import Ticket, WaitingTurns
+from worker_agent.tasks.dispatcher.waiting_turns import OVERLOAD_S, Ticket, WaitingTurns
 
 DELAYED_S = 0.05
 """A turn that has waited this many seconds for admission counts as delayed, and other work then slows down.
@@ -78,7 +78,13 @@ class AdmissionControl:
         self._unstored: set[Ticket] = set()
         """The tickets of turns that are admitted, but not yet stored and queued. One start is set aside for each."""
         self._turns_since_stored_task = 0
+        self._refused_s = -math.inf
         self._refused_users = TTLCache[str, bool](REFUSED_USERS_MAX, RETRIES_S, timer=self._clock.monotonic)
+
+    @property
+    def refuses_turns(self) -> bool:
+        """Whether a turn was refused within OVERLOAD_S. The extra turns of a user who floods do not count."""
+        return self._clock.monotonic() < self._refused_s + OVERLOAD_S
 
     # For the turn's owner
 
@@ -271,6 +277,7 @@ class AdmissionControl:
         """Count a refused turn as demand, and return its error."""
         if not is_extra:  # One user's flood must not slow down the others.
             self._pacer.on_overload()
+            self._refused_s = self._clock.monotonic()
         if entry.user not in self._refused_users:
             self._meter.on_refused(entry)
             if entry.user:  # Callers without a user cannot be told apart.

@@ -367,6 +367,11 @@ class Owners:
         return DispatcherSamples(shards=shards, pools=pools, usage=dispatcher.usage())
 
     @property
+    def refuses_turns(self) -> bool:
+        """Whether any pool has just refused a turn because of overload."""
+        return any(pool.admission.refuses_turns for pool in self.node.dispatcher.pools.values())
+
+    @property
     def waiting(self) -> int:
         """The number of tasks owned by this worker that are ready to run and wait only for a free slot."""
         return sum(lane.size for pool in self.node.dispatcher.pools.values() for lane in pool.ready.lanes.values())

@@ -25,6 +25,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence, Set
 from concurrent.futures import Future
 from dataclasses import dataclass
+from functools import partial
 
 from coordinator.api.v1 import command_pb2
 from coordinator.common.config.settings import PlacementSettings
@@ -33,7 +34,7 @@ from coordinator.core.control.interface import Action, Applied, Event, ProposalE
 from coordinator.core.control.planning import InlinePlanning, Planning
 from coordinator.core.control.proposals import ProposalOutcome, Proposals
 from coordinator.core.control.shards.failed_copies import FailedCopies
-from coordinator.core.control.shards.throttle import RECHECK_S, MoveThrottle
+from coordinator.core.control.shards.throttle import MoveThrottle
 from coordinator.core.control.timers import earliest
 from coordinator.core.machine.state import MoveChanged, NodeChanged, SettingsChanged, ShardChanged, State
 from coordinator.core.placement.plan import Exclusions, Plan, PlannedMove, within_budgets
@@ -96,7 +97,7 @@ class BalanceControl:
         self._initial_plan: Future[list[tuple[int, tuple[str, ...]]]] | None = None
         self._crowded = crowded
         self._stalls = stalls if stalls is not None else FailedCopies()
-        self._throttle = throttle if throttle is not None else MoveThrottle(settings)
+        self._throttle = throttle if throttle is not None else MoveThrottle()
         self._initial = Proposals("assign", tokens)
         self._starts = Proposals("balance", tokens)
         self._unassigned = {shard.id for shard in state.shards.values() if shard.epoch == 0}
@@ -168,10 +169,15 @@ class BalanceControl:
             self._schedule_plan(now)
 
     def _on_move_changed(self, now: Monotonic, change: MoveChanged) -> None:
-        if change.after.phase is MovePhase.DONE and self._waiting:
-            self._waiting_due = earliest(self._waiting_due, Monotonic(now + DEBOUNCE_S))
-        elif change.after.has_ended:
+        phase = change.after.phase
+        was_copying = change.before is not None and change.before.phase is MovePhase.COPYING
+        has_copied = was_copying and phase is not MovePhase.COPYING
+        if has_copied:
+            self._throttle.on_copied(now, self._state, change.after)
+        if phase is MovePhase.ABORTED or (phase is MovePhase.DONE and not self._waiting):
             self._schedule_plan(now)
+        elif self._waiting and (has_copied or phase is MovePhase.DONE):
+            self._waiting_due = earliest(self._waiting_due, Monotonic(now + DEBOUNCE_S))
 
     def _on_shard_changed(self, now: Monotonic, change: ShardChanged, moved: Set[int]) -> None:
         before, after = change.before, change.after
@@ -285,10 +291,12 @@ class BalanceControl:
         """Propose the moves that the limits and the throttle allow, and queue the rest."""
         if self._is_damped(now):
             moves = [move for move in moves if move.kind in (MoveKind.REPAIR, MoveKind.DRAIN)]
-        admission = self._throttle.begin_round(now, self._state)
-        moves = within_budgets(moves, self._state, self._settings, admission.may_start)
+        self._throttle.begin_round(now, self._state)
+        may_start = partial(self._throttle.may_start, now, self._state)
+        moves = within_budgets(moves, self._state, self._settings, may_start)
         self._waiting = tuple(move for move in moves if not move.within_budget)[:WAITING_MAX]
-        self._waiting_due = Monotonic(now + RECHECK_S) if admission.has_throttled else None
+        retry_at = self._throttle.retry_at
+        self._waiting_due = None if retry_at is None else max(retry_at, Monotonic(now + DEBOUNCE_S))
         for move in moves:
             if move.within_budget:
                 command = command_pb2.Command(start_move=move.to_command())

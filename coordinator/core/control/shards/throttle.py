@@ -1,138 +1,137 @@
-"""Throttle moves when they slow down user writes. This is soft state derived from heartbeats.
+"""Pace shard moves, so that users do not notice them. This is soft state derived from heartbeats.
 
-Moves compete with user requests for CPU and disk. On a saturated worker, writes time out and each additional move slows
-the others. Each worker therefore has a window of concurrent moves, like TCP's congestion window (Jacobson 1988). A
-worker with write traffic starts at `WINDOW_INITIAL`. Each heartbeat doubles the window, up to the configured limits, or
-halves it if the mean write latency exceeds `LATENCY_MS_MAX`.
+Moves compete with user requests for CPU and disk, and most of their cost is per move, not per byte. Reacting to slow
+writes would come too late, because a rebalance of small shards is over within a few heartbeats. A worker with write
+traffic therefore takes part in one copy at a time, and then rests `REST_FACTOR` times as long as that copy took.
+The later phases of a move are not counted, because they mostly wait for messages.
 
-At a window of one, moves other than drains are also separated by a cooldown. They never stop entirely, because an
-overloaded cluster must be able to shift load to new workers.
-
-Repairs are never throttled: redundancy matters more than latency.
+- A worker that refuses turns or requests does not rest. It needs the relief that the moves bring.
+- Drains do not rest, because an operator is waiting.
+- Repairs are never throttled: redundancy matters more than latency.
 """
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable
+from dataclasses import dataclass
 
-from coordinator.common.config.settings import PlacementSettings
-from coordinator.common.model import Monotonic, MoveKind
+from coordinator.api.v1 import session_pb2
+from coordinator.common.model import Monotonic, Move, MoveKind, MovePhase
+from coordinator.core.control.timers import earliest
 from coordinator.core.machine.state import State
 from coordinator.core.placement.plan import PlannedMove, copy_sender
 
+REST_FACTOR = 2
+"""Copies then take a third of a worker's time, so the median write meets none."""
+REST_S_MAX = 1.0
 LATENCY_MS_MAX = 250.0
-WINDOW_INITIAL = 2
-COOLDOWN_S = 2.0
-RECHECK_S = 0.5
-"""Retry interval for throttled moves."""
-IDLE_RESET_S = 10.0
-"""Seconds without a move after which a worker with write traffic is limited to `WINDOW_INITIAL` moves again."""
+"""The mean write latency above which the status warns of a worker that throttles moves."""
 WARNING_S = 5.0
 """How long the status shows a warning after a move was throttled."""
 
 
+@dataclass(slots=True)
+class _Worker:
+    write_ms: float = 0.0
+    """Its mean write latency, or 0 if it had no writes."""
+    is_overloaded: bool = False
+    copying_since: Monotonic | None = None
+    rests_until: Monotonic | None = None
+    throttled_at: Monotonic | None = None
+    """When it last kept a move from starting."""
+
+    def may_copy(self, now: Monotonic, kind: MoveKind) -> bool:
+        if kind is MoveKind.REPAIR or not self.write_ms:
+            return True
+        if self.copying_since is not None:
+            return False
+        if kind is MoveKind.DRAIN or self.is_overloaded:
+            return True
+        return self.rests_until is None or now >= self.rests_until
+
+    def end_copy(self, now: Monotonic) -> None:
+        if self.copying_since is not None:
+            rest_s = min(REST_FACTOR * (now - self.copying_since), REST_S_MAX)
+            self.rests_until = Monotonic(now + rest_s)
+            self.copying_since = None
+
+
 class MoveThrottle:
-    """Tracks each worker's limit of concurrent shard moves (its *window*), which adapts to its write latency."""
+    """Decides which moves may start. Call `begin_round` before each pass over the planned moves."""
 
-    def __init__(self, settings: PlacementSettings) -> None:
-        self._window_max = 2 * settings.worker_moves_max
-        self._slow: dict[str, float] = {}
-        """Write latency of each slow worker, in milliseconds."""
-        self._throttled_at: dict[str, Monotonic] = {}
-        """When a slow worker last kept a move from starting."""
-        self._windows: dict[str, int] = {}
-        """The limit of concurrent moves, by worker id. `WINDOW_INITIAL` applies before a worker's first heartbeat."""
-        self._moving_at: dict[str, Monotonic] = {}
-        """When each worker was last seen in a move."""
+    def __init__(self) -> None:
+        self._workers: dict[str, _Worker] = {}
+        self.retry_at: Monotonic | None = None
+        """The earliest end of a rest that has kept a move from starting in this round."""
 
-    def take(self, now: Monotonic, node_id: str, write_ms: float) -> None:
-        """Adjust a worker's limit of concurrent moves to its mean write latency, which is 0 if it had no writes."""
-        self._slow.pop(node_id, None)
-        idle_s = now - self._moving_at.get(node_id, now - IDLE_RESET_S)
-        if not write_ms:
-            self._windows[node_id] = self._window_max
-        elif write_ms > LATENCY_MS_MAX:
-            self._slow[node_id] = write_ms
-            self._windows[node_id] = max(1, self.window(node_id) // 2)
-        elif idle_s >= IDLE_RESET_S:
-            self._windows[node_id] = WINDOW_INITIAL
-        elif idle_s <= 2 * RECHECK_S:
-            self._windows[node_id] = min(2 * self.window(node_id), self._window_max)
+    def take(self, node_id: str, metrics: session_pb2.NodeMetrics) -> None:
+        """Note a worker's load, from its heartbeat."""
+        worker = self._worker(node_id)
+        worker.write_ms = metrics.write_ms
+        worker.is_overloaded = metrics.refuses_turns or metrics.rejected_per_s > 0
 
-    def window(self, node_id: str) -> int:
-        """Return the worker's limit of concurrent moves."""
-        return self._windows.get(node_id, WINDOW_INITIAL)
+    def on_copied(self, now: Monotonic, state: State, move: Move) -> None:
+        """Start the rests after a move's copy. Waiting for the next round would count that wait as copying."""
+        for name in _participants(state, move):
+            self._worker(name).end_copy(now)
 
-    def begin_round(self, now: Monotonic, state: State) -> AdmissionRound:
-        """Begin a round of admission decisions, counting the moves already running."""
-        for gone in self._windows.keys() - state.nodes.keys():
-            self._slow.pop(gone, None)
-            self._throttled_at.pop(gone, None)
-            self._moving_at.pop(gone, None)
-            del self._windows[gone]
-        return AdmissionRound(self, now, state)
-
-    def note_moving(self, now: Monotonic, node_id: str) -> None:
-        """Record that the worker is involved in a move."""
-        self._moving_at[node_id] = now
-
-    def note_throttled(self, now: Monotonic, names: Iterable[str]) -> None:
-        """Record that a move between these workers was throttled."""
-        self._throttled_at.update((name, now) for name in names if name in self._slow)
-
-    def problems(self, now: Monotonic) -> tuple[str, ...]:
-        """Return a warning for each worker whose write latency is throttling moves."""
-        return tuple(
-            f"moves on {name} are throttled: writes take {self._slow[name]:.0f} ms, more than {LATENCY_MS_MAX:g} ms; "
-            "add workers if this persists"
-            for name, at in sorted(self._throttled_at.items())
-            if name in self._slow and now < at + WARNING_S
-        )
-
-    def is_cooling_down(self, now: Monotonic, node_id: str) -> bool:
-        """Return whether a worker has slow writes, is limited to one move, and was in a move within `COOLDOWN_S`."""
-        is_slow = node_id in self._slow and self.window(node_id) == 1
-        return is_slow and now < self._moving_at.get(node_id, now - COOLDOWN_S) + COOLDOWN_S
-
-
-class AdmissionRound:
-    """Decides, in one pass over the planned moves, which of them fit the workers' limits of concurrent moves.
-
-    Moves that copy nothing, such as primary transfers, are always admitted.
-    """
-
-    def __init__(self, throttle: MoveThrottle, now: Monotonic, state: State) -> None:
-        self._throttle = throttle
-        self._now = now
-        self._state = state
-        self._running: Counter[str] = Counter()
-        self.has_throttled = False
-        """True if any move was throttled in this round."""
+    def begin_round(self, now: Monotonic, state: State) -> None:
+        """Note which workers take part in a copy, and let those rest whose copies have ended."""
+        self.retry_at = None
+        for gone in self._workers.keys() - state.nodes.keys():
+            del self._workers[gone]
+        copying: set[str] = set()
         for move in state.moves.values():
-            if not move.has_ended and copy_sender(state, move):
-                self._count(move.target, state.shards[move.shard_id].primary)
+            if move.phase is MovePhase.COPYING:
+                copying.update(_participants(state, move))
+        for name, worker in self._workers.items():
+            if name not in copying:
+                worker.end_copy(now)
+        self._note_copying(now, copying)
 
-    def _count(self, *names: str) -> None:
-        self._running.update(names)
-        for name in names:
-            self._throttle.note_moving(self._now, name)
-
-    def may_start(self, move: PlannedMove) -> bool:
-        """Return whether a move may start, and if so count it as running."""
+    def may_start(self, now: Monotonic, state: State, move: PlannedMove) -> bool:
+        """Return whether a move may start, and if so count it as running. One that copies nothing always may."""
         if not move.sender:
             return True
         # The primary sends the data, whichever replica is leaving.
-        shard = self._state.shards.get(move.shard_id)
-        sender = (shard.primary if shard is not None else "") or move.sender
-        throttle, names = self._throttle, (move.target, sender)
-        has_cooldown = move.kind is not MoveKind.DRAIN  # An operator is waiting for a drain.
-        if move.kind is not MoveKind.REPAIR and any(
-            self._running[name] >= throttle.window(name) or (has_cooldown and throttle.is_cooling_down(self._now, name))
-            for name in names
-        ):
-            self.has_throttled = True
-            throttle.note_throttled(self._now, names)
+        shard = state.shards.get(move.shard_id)
+        sender = shard.primary if shard is not None and shard.primary else move.sender
+        names = (move.target, sender)
+        busy = [worker for worker in map(self._worker, names) if not worker.may_copy(now, move.kind)]
+        for worker in busy:
+            worker.throttled_at = now
+            if worker.copying_since is None:
+                self.retry_at = earliest(self.retry_at, worker.rests_until)
+        if busy:
             return False
-        self._count(*names)
+        self._note_copying(now, names)
         return True
+
+    def problems(self, now: Monotonic) -> tuple[str, ...]:
+        """Return a warning for each worker that throttles moves while its writes are slow."""
+        found = []
+        for name, worker in self._workers.items():
+            is_throttling = worker.throttled_at is not None and now < worker.throttled_at + WARNING_S
+            if is_throttling and worker.write_ms > LATENCY_MS_MAX:
+                found.append(
+                    f"moves on {name} are throttled: writes take {worker.write_ms:.0f} ms, more than "
+                    f"{LATENCY_MS_MAX:g} ms; add workers if this persists"
+                )
+        return tuple(sorted(found))
+
+    def _worker(self, name: str) -> _Worker:
+        if name not in self._workers:
+            self._workers[name] = _Worker()
+        return self._workers[name]
+
+    def _note_copying(self, now: Monotonic, names: Iterable[str]) -> None:
+        for worker in map(self._worker, names):
+            if worker.copying_since is None:
+                worker.copying_since = now
+
+
+def _participants(state: State, move: Move) -> tuple[str, ...]:
+    """Return the workers that receive and send a move's data, or none if it copies nothing."""
+    if not copy_sender(state, move):
+        return ()
+    return (move.target, state.shards[move.shard_id].primary)

@@ -12,7 +12,7 @@ from coordinator.features.tasks import model
 from tests.support.drivers.owner import CATALOG, POOL, Fleet
 from tests.support.fakes.grants import KEYS
 from worker_agent.tasks.dispatcher.context import YIELD_S
-from worker_agent.tasks.dispatcher.waiting_turns import BURST_WAIT_S, Ticket
+from worker_agent.tasks.dispatcher.waiting_turns import BURST_WAIT_S, OVERLOAD_S, Ticket
 
 UNPACED = 10
 Answers = list[Callable[[], None]]
@@ -182,3 +182,22 @@ def test_refused_callers_return_at_different_times_and_count_once_for_each_user(
     assert len(pauses_s) == 4
     assert min(pauses_s) >= 1
     assert sum(fleet.observed["refusal_rate"]) == 3
+
+
+@pytest.mark.parametrize(("users", "is_overload"), [(("ann", "bob", "eve"), True), (("mallory",) * 3, False)])
+def test_refusals_count_as_overload_for_a_while_unless_one_user_floods(
+    users: tuple[str, ...], is_overload: bool
+) -> None:
+    """The worker's heartbeats say so, and its shard moves then do not rest."""
+    fleet = Fleet()
+    answers = attach_paced(fleet)
+    submit_many(fleet, UNPACED + 1)
+    tickets = [request_admission(fleet, user) for user in users]
+    answers.pop()()
+    fleet.settle()
+    admission = fleet.worker.node.dispatcher.pool(POOL).admission
+    fleet.wait(BURST_WAIT_S + 0.1)
+    assert any(ticket and ticket.refusal for ticket in tickets)
+    assert admission.refuses_turns is is_overload
+    fleet.wait(OVERLOAD_S)
+    assert not admission.refuses_turns
