@@ -1362,8 +1362,11 @@ class LaunchStop(_message.Message):
 
     TOKEN_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
+    ONLY_IF_PENDING_FIELD_NUMBER: _builtins.int
     reason: _builtins.str
     """Human-readable reason."""
+    only_if_pending: _builtins.bool
+    """Ignore this message unless the attempt has been accepted and has not started."""
     @_builtins.property
     def token(self) -> Global___LaunchToken:
         """The attempt to cancel."""
@@ -1373,10 +1376,11 @@ class LaunchStop(_message.Message):
         *,
         token: Global___LaunchToken | None = ...,
         reason: _builtins.str = ...,
+        only_if_pending: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["token", b"token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["reason", b"reason", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["only_if_pending", b"only_if_pending", "reason", b"reason", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -37,9 +37,12 @@ class StopLaunch(Dispatch):
     scheduled_at_ms: WallMs
     attempt: int
     reason: str
+    only_if_pending: bool = False
+    """Whether to leave the attempt alone if it has started."""
 
     def to_proto(self) -> session_pb2.OpenResponse:
         token = session_pb2.LaunchToken(
             job_id=self.job_id, scheduled_at_unix_ms=self.scheduled_at_ms, attempt=self.attempt
         )
-        return session_pb2.OpenResponse(launch_stop=session_pb2.LaunchStop(token=token, reason=self.reason))
+        stop = session_pb2.LaunchStop(token=token, reason=self.reason, only_if_pending=self.only_if_pending)
+        return session_pb2.OpenResponse(launch_stop=stop)

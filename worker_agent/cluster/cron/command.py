@@ -44,7 +44,13 @@ def token_of(launch: AttemptMessage) -> str:
 
 def build_arguments(spec: types_pb2.CronJobSpec, confinement: Confinement = NO_CONFINEMENT) -> list[str]:
     """Return the command line, wrapped in exec_limited.py if the job is confined or uses any of its options."""
-    return exec_limited.command_line([*_options(spec), *confinement.options], _program(spec))
+    hold = ["--hold", "stdin"] if is_held(spec, confinement) else []
+    return exec_limited.command_line([*hold, *_options(spec), *confinement.options], _program(spec))
+
+
+def is_held(spec: types_pb2.CronJobSpec, confinement: Confinement) -> bool:
+    """Return whether the job's process is set up by exec_limited.py, and then waits to be released (hold.py)."""
+    return IS_POSIX and bool(_options(spec) or confinement.options)
 
 
 def unsupported_reason(spec: types_pb2.CronJobSpec) -> str:

@@ -13,8 +13,9 @@ A run without a result is left out of the next Hello and heartbeat. The leader t
 policy. This is safe only if its processes are gone, so `start` kills leftovers before the first Hello. A process that
 exits after the lease has expired never counts as a success: the launch may already belong to another worker.
 
-A dispatch arrives `start_in_ms` early, so that the journal write does not delay the start. Until then the leader can
-cancel it, and an agent that shuts down declines it.
+A dispatch arrives `start_in_ms` early, so that neither the journal write nor a command's confinement delays the start.
+The process is set up at once, and held until it is due (hold.py). A run has not started until it is released: the
+leader can cancel it, it needs the lease at that moment, and an agent that shuts down declines it.
 
 The worker has no queue. It declines a dispatch if all `launches_max` slots are in use, it is shutting down, the journal
 is not writable, no process can be created, or the platform cannot run the job. The decline is journaled (see
@@ -28,6 +29,7 @@ import asyncio
 import contextlib
 import logging
 import math
+import subprocess
 import uuid
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -48,10 +50,12 @@ from worker_agent.cluster.cron.command import (
     build_arguments,
     build_environment,
     describe_failure,
+    is_held,
     key_of,
     token_of,
     unsupported_reason,
 )
+from worker_agent.cluster.cron.hold import Hold
 from worker_agent.cluster.cron.journal import Begin, CommitQueue, LaunchJournal
 from worker_agent.cluster.cron.output import LaunchKey, LaunchOutputs, RunOutput
 from worker_agent.cluster.cron.program_check import ProgramCheck, ProgramChecker
@@ -71,7 +75,7 @@ REPORTED_OUTPUT_BYTES = 1_024
 
 @dataclass(slots=True)
 class CronRun:
-    """An accepted dispatch. It holds a slot, and gets a process when it is due."""
+    """An accepted dispatch. It holds a slot, and starts when it is due."""
 
     dispatch: session_pb2.LaunchDispatch
     key: LaunchKey
@@ -79,12 +83,16 @@ class CronRun:
     program: ProgramCheck | None
     """None if the job submits a task."""
     start_at: Monotonic
-    """When to start the process. Dispatches arrive slightly ahead of time."""
+    """When to start the program. Dispatches arrive slightly ahead of time."""
     stop: asyncio.Event = field(default_factory=asyncio.Event)
     run_id: str = field(default_factory=lambda: uuid.uuid4().hex)
     process: RunProcess | None = None
+    hold: Hold | None = None
+    """Set if the process waits to be released."""
+    is_pending: bool = True
+    """Whether the program or task can still be kept from starting."""
     running: session_pb2.LaunchReport | None = None
-    """The RUNNING report, once the process has started."""
+    """The RUNNING report, once the program has started."""
     cancelled: str = ""
     """Why the leader cancelled the run; empty if it did not."""
     abandoned: str = ""
@@ -99,11 +107,14 @@ class CronRun:
         return self.key.token
 
     async def wait_until_due(self, clock: Clock) -> None:
-        """Wait until the start time or a stop request. Abandon the run if reading its executable hangs."""
+        """Wait until the start time or a stop request."""
         while not self.stop.is_set() and (left_s := self.start_at - clock.monotonic()) > 0:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(left_s):
                     await self.stop.wait()
+
+    async def check_program(self) -> None:
+        """Abandon the run if reading its executable hangs."""
         if self.program and (problem := await self.program.wait()):
             self.abandoned = self.abandoned or problem
 
@@ -207,9 +218,10 @@ class Launcher:
         self.watchdog = Watchdog(self._lease_grace_s)
         self._lease_until = NO_LEASE
         self._orphans = OrphanSweeper(self.watchdog.end)
-        self._starting = asyncio.Lock()
-        """Limits process starts to one per loop iteration, because each blocks the loop until exec."""
         self._start_limit = StartLimit()
+        """It also limits process starts to one per loop iteration, because each blocks the loop until exec."""
+        self._release_limit = StartLimit()
+        """Separate, so that a run that is due does not wait for the setup of later ones."""
         self._stopping = False
 
     async def start(self) -> None:
@@ -235,7 +247,7 @@ class Launcher:
 
     @property
     def waiting(self) -> int:
-        """Number of accepted launches that are due but have no process yet."""
+        """Number of accepted launches that are due but have not started yet."""
         now = self._clock.monotonic()
         return sum(run.running is None and run.start_at <= now for run in self._runs.values())
 
@@ -308,6 +320,8 @@ class Launcher:
             self._on_report(buffered)
             return
         run = self._runs.get(key.token)
+        if stop.only_if_pending and (run is None or not run.is_pending):
+            return
         if run is not None:
             if run.cancelled:
                 return
@@ -427,6 +441,8 @@ class Launcher:
                 self.watchdog.end(run.run_id)
             if run.abandoned:  # No result is reported, so no ack will remove this entry.
                 self._refused.pop(run.token, None)
+            if run.hold is not None:
+                run.hold.close()
             run.output.end()
 
     async def _execute(self, run: CronRun) -> None:
@@ -436,8 +452,8 @@ class Launcher:
         except OSError as error:
             self._require_results().decline_unwritten(report, error)
             return
-        await run.wait_until_due(self._clock)
         if run.dispatch.spec.task:
+            await run.wait_until_due(self._clock)
             await self._run_task(run, report)
         else:
             await self._run_process(run, report)
@@ -453,13 +469,17 @@ class Launcher:
         await self._require_results().finish(report)
 
     def _may_start(self, run: CronRun, report: session_pb2.LaunchReport) -> bool:
-        """Return whether a due run may start. If not, the reason is in `report` or `run.abandoned`."""
+        """Return whether a run may start. If not, the reason is in `report` or `run.abandoned`."""
         if not self._has_lease():
             run.abandoned, run.discard_result = run.abandoned or "the session lease expired before the start", True
         if run.abandoned or run.cancelled:
             report.state, report.reason = types_pb2.LAUNCH_STATE_CANCELLED, run.cancelled
             return False
         return True
+
+    def _note_start(self, run: CronRun, report: session_pb2.LaunchReport) -> None:
+        run.is_pending = False
+        report.started_unix_ms = self._clock.wall_ms()
 
     def _report_running(self, run: CronRun, report: session_pb2.LaunchReport) -> None:
         run.running = report_of(run.key, types_pb2.LAUNCH_STATE_RUNNING, started_unix_ms=report.started_unix_ms)
@@ -471,7 +491,8 @@ class Launcher:
         assert self._router is not None, "pass `router` to the Launcher"
         if not self._may_start(run, report):
             return
-        report.started_unix_ms, timeout_s = self._clock.wall_ms(), run.dispatch.spec.timeout_s
+        self._note_start(run, report)
+        timeout_s = run.dispatch.spec.timeout_s
         self._report_running(run, report)
         task = (
             LoopLaunch(self._router, run.dispatch.spec)
@@ -493,9 +514,14 @@ class Launcher:
         report.exit_status, report.output = int(report.state != types_pb2.LAUNCH_STATE_SUCCEEDED), run.output.tail
 
     async def _run_process(self, run: CronRun, report: session_pb2.LaunchReport) -> None:
+        spec = run.dispatch.spec
+        # A Python job is not set up early, because it must get the release that is current when it is due.
+        if spec.python or not is_held(spec, self._confinement):
+            await run.wait_until_due(self._clock)
+        await run.check_program()
         async with AsyncExitStack() as stack:
             app_variables = None
-            if run.dispatch.spec.python and self._app_variables:
+            if spec.python and self._app_variables:
                 try:
                     app_variables = await stack.enter_async_context(self._app_variables())
                 except CoordinatorError as error:
@@ -504,9 +530,12 @@ class Launcher:
             run.process = await self._start_process(run, report, app_variables)
             if run.process is None:
                 return
-            self._report_running(run, report)
             try:
-                await self._supervise(run, run.process, report)
+                if run.hold is None or await self._release(run, report):
+                    self._report_running(run, report)
+                    await self._supervise(run, run.process, report)
+                else:
+                    await run.process.stop(0.0)
             except BaseException:
                 await run.process.stop(0.0)
                 raise
@@ -514,22 +543,30 @@ class Launcher:
     async def _start_process(
         self, run: CronRun, report: session_pb2.LaunchReport, app_variables: Mapping[str, str] | None
     ) -> RunProcess | None:
-        """Start the process, or return None with the reason in `report` or `run.abandoned`."""
+        """Create the process, or return None with the reason in `report` or `run.abandoned`."""
         spec = run.dispatch.spec
         arguments = build_arguments(spec, self._confinement)
         try:
             environment = build_environment(
                 run.dispatch, self._worker_id, self._confinement, app_variables=app_variables
             )
-            async with self._starting:
+            async with self._start_limit.turn:
                 if not (run.abandoned or run.cancelled):
                     await self._start_limit.wait()
                 if not self._may_start(run, report):
                     return None
-                report.started_unix_ms = self._clock.wall_ms()
+                if is_held(spec, self._confinement):
+                    run.hold = Hold()
+                else:
+                    self._note_start(run, report)
+                stdin = subprocess.DEVNULL if run.hold is None else run.hold.stdin.fileno()
                 self.watchdog.begin(run.run_id)
-                process = await RunProcess.start(arguments, environment, run.run_id, run.output, self._finder)
-                self._start_limit.add(process.process_id)
+                process = await RunProcess.start(
+                    arguments, environment, run.run_id, run.output, self._finder, stdin=stdin
+                )
+                if run.hold is not None:
+                    run.hold.stdin.close()
+                self._start_limit.add(process.process_id, run.hold)
         except OutOfResources as error:
             run.abandoned, report.started_unix_ms = f"cannot create a process: {error.strerror}", 0
             return None
@@ -540,6 +577,21 @@ class Launcher:
             return None
         run.output.on_full = lambda is_full: process.set_reading(not is_full)
         return process
+
+    async def _release(self, run: CronRun, report: session_pb2.LaunchReport) -> bool:
+        """Release a held process when it is due, or return False with the reason in `report` or `run.abandoned`."""
+        assert run.hold is not None
+        assert run.process is not None
+        await run.wait_until_due(self._clock)
+        async with self._release_limit.turn:
+            if not (run.abandoned or run.cancelled):
+                await self._release_limit.wait()
+            if not self._may_start(run, report):
+                return False
+            self._note_start(run, report)
+            run.hold.release()
+            self._release_limit.add(run.process.process_id)
+        return True
 
     async def _supervise(self, run: CronRun, process: RunProcess, report: session_pb2.LaunchReport) -> None:
         """Wait for exit, timeout or a stop request, and record the outcome in `report`."""

@@ -19,7 +19,7 @@ from coordinator.api.v1 import types_pb2
 from worker_agent.cluster.cron.command import build_arguments
 
 CHECK_TIMEOUT_S = 5.0
-"""Counted from the due time. Spinning up a disk or automounting can take a few seconds."""
+"""Counted from when the process would be created. Spinning up a disk or automounting can take a few seconds."""
 
 HEAD_BYTES = 256
 INTERPRETERS_MAX = 5

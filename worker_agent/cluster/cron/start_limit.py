@@ -10,39 +10,58 @@ import asyncio
 import os
 import time
 from collections.abc import Sized
+from dataclasses import dataclass
 from functools import cache
 
 import psutil
 
 from coordinator.common.runtime.cgroups import usable_cores
+from worker_agent.cluster.cron.hold import Hold
 from worker_agent.common.process.cgroup_limits import read_limits
 from worker_agent.common.process.priority import lower_session_priority
 
 START_S_MAX = 0.5
-"""A process counts as starting while it wants a CPU, for at most this long, so busy jobs cannot hold back others."""
+"""A program counts as starting while it wants a CPU, for at most this long, so busy jobs cannot hold back others."""
 POLL_S = 0.005
 
 
+@dataclass(frozen=True, slots=True)
+class _Start:
+    process_id: int
+    hold: Hold | None
+    until_s: float
+
+    def is_in_progress(self) -> bool:
+        """Return whether the process still competes for a CPU to get started."""
+        try:
+            status = psutil.Process(self.process_id).status()
+        except psutil.Error:
+            return False
+        if time.monotonic() < self.until_s:
+            return status in (psutil.STATUS_RUNNING, psutil.STATUS_DISK_SLEEP)
+        # The setup is a fixed amount of work. If it is slow, the machine is short of CPU, and more would make it worse.
+        return status == psutil.STATUS_RUNNING and self.hold is not None and self.hold.is_before_program()
+
+
 class StartLimit:
-    """Call `wait` before each start and `add` after it, for one run at a time."""
+    """Lets as many processes start at once as there are CPUs. Hold `turn` from `wait` until `add`."""
 
     def __init__(self) -> None:
+        self.turn = asyncio.Lock()
         self._starts_max = _cores()
-        self._until_s: dict[int, float] = {}
-        """By process id."""
+        self._starts: list[_Start] = []
 
-    def add(self, process_id: int) -> None:
+    def add(self, process_id: int, hold: Hold | None = None) -> None:
         """Count a new process."""
         if os.name == "posix":  # Windows reports a waiting process as running.
-            self._until_s[process_id] = time.monotonic() + START_S_MAX
+            self._starts.append(_Start(process_id, hold, until_s=time.monotonic() + START_S_MAX))
 
     async def wait(self) -> None:
         """Wait until another process may start. Always yields, so that not all start in one loop iteration."""
         await asyncio.sleep(0)
-        while len(self._until_s) >= self._starts_max:
-            now_s = time.monotonic()
-            self._until_s = {each: end_s for each, end_s in self._until_s.items() if now_s < end_s and _is_busy(each)}
-            if len(self._until_s) >= self._starts_max:
+        while len(self._starts) >= self._starts_max:
+            self._starts = [start for start in self._starts if start.is_in_progress()]
+            if len(self._starts) >= self._starts_max:
                 await asyncio.sleep(POLL_S)
 
 
@@ -58,10 +77,3 @@ async def lower_priority_if_crowded(process_id: int, runs: Sized) -> None:
 @cache
 def _cores() -> int:
     return max(1, int(usable_cores(read_limits())))
-
-
-def _is_busy(process_id: int) -> bool:
-    try:
-        return psutil.Process(process_id).status() in (psutil.STATUS_RUNNING, psutil.STATUS_DISK_SLEEP)
-    except psutil.Error:
-        return False

@@ -1,7 +1,7 @@
 """Load a run's secret files, apply its limits, user, confinement and working directory, then exec its program.
 
     python -I -S exec_limited.py [--secret NAME=PATH]... [--memory BYTES] [--cpu SECONDS] [--files COUNT]
-        [--user NAME] [--python-file PATH]... [--directory PATH]
+        [--user NAME] [--python-file PATH]... [--directory PATH] [--hold stdin]
         [--confine mounts|landlock] [--hide PATH]... [--read-only PATH]... [--own PATH] [--show PATH] [--join PID]
         -- PROGRAM [ARGUMENT...]
 
@@ -14,7 +14,10 @@ Order rules:
   changes, so they can stay private to the worker. Their contents never appear in arguments or errors.
 - Mounts need the worker's privileges, so they precede the change of user. Landlock drops them, so it follows.
 - Nothing is imported after the user changes, because the new user may be unable to read the standard library.
-- The working directory is entered after the user changes, so that the user's permissions apply.
+- The working directory is entered after the user changes, so that the user's permissions apply. It is
+  entered after the hold, because it may be replaced meanwhile.
+
+With `--hold`, the program starts once a byte arrives on the standard input, and never if that is closed first.
 
 With `--join`, the `--read-only` paths are frozen in the mount namespace of that confined process, instead of a new one.
 
@@ -130,6 +133,15 @@ def confine(pairs: list[tuple[str, str]], options: dict[str, str]) -> None:
         raise SetupError(f"{CONFINE_ERROR}{error.filename}: {error.strerror}") from None
 
 
+def wait_for_release() -> None:
+    """Wait for a byte on the standard input, and then replace that with the null device."""
+    if not os.read(0, 1):
+        raise SetupError("the worker did not release the process")
+    os.close(0)
+    null = os.open(os.devnull, os.O_RDWR)  # It gets the lowest free number, which is 0.
+    os.set_inheritable(null, True)
+
+
 def prepare(arguments: list[str]) -> dict[str, str]:
     """Apply the `--name value` options to this process, and return them. Raises SetupError."""
     pairs = [(name.removeprefix("--"), value) for name, value in zip(arguments[::2], arguments[1::2], strict=True)]
@@ -149,6 +161,8 @@ def prepare(arguments: list[str]) -> dict[str, str]:
                 f"user {options['user']!r} cannot read {path!r}; make the worker's Python environment readable by"
                 " that user, or use `command` instead of `python`"
             )
+    if "hold" in options:
+        wait_for_release()
     if "directory" in options:
         try:
             os.chdir(options["directory"])

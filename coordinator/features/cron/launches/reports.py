@@ -59,8 +59,9 @@ class Report:
 def never_starts(launch: Launch, report: Report) -> bool:
     """Return whether the attempt was declined, or was cancelled without a cancellation request.
 
-    The latter happens when a job is deleted and recreated before the launch is due. The old and new launches have the
-    same token, so the stop for the old one also cancels the new one.
+    The latter happens when the leader has recalled the attempt (commit_ahead.py). It also happens when a job is deleted
+    and recreated before the launch is due. The old and new launches have the same token, so the stop for the old one
+    also cancels the new one.
     """
     is_cancelled = report.message.state == types_pb2.LAUNCH_STATE_CANCELLED
     is_unwanted = launch.state is LaunchState.COMMITTED and not launch.cancel_reason

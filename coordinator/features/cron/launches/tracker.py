@@ -46,9 +46,10 @@ from coordinator.features.cron.launches.retries import (
 )
 from coordinator.features.cron.launches.tracked_attempt import TrackedAttempt, ack_pending, attempt_phase, lost_reason
 from coordinator.features.cron.launches.worker_slots import WorkerSlots
+from coordinator.features.cron.machine.skipped import EDITED
 from coordinator.features.cron.machine.tables import JOBS, LAUNCHES, LaunchChanged, LaunchKey
 from coordinator.features.cron.model import COMMIT_AHEAD_MS, CronJob, Launch, LaunchState
-from coordinator.features.cron.scheduler.commit_ahead import is_ahead, start_in_ms
+from coordinator.features.cron.scheduler.commit_ahead import is_ahead, is_unscheduled, start_in_ms
 from coordinator.features.cron.scheduler.overlap import may_begin, superseded
 from coordinator.features.cron.settings import CronSettings
 
@@ -262,6 +263,20 @@ class LaunchTracker:
             self._drop(key)
         return [StopLaunch(it.worker, *it.key, it.attempt, "the job was deleted") for it in early]
 
+    def recall_early(self, at: Moment, before: CronJob, after: CronJob) -> list[Action]:
+        """Take back the launches that were dispatched early, if the job was edited or has moved.
+
+        The worker's report then counts as a decline, so the launch is dispatched again with the current definition.
+        """
+        is_edited = before.spec != after.spec
+        reason = "the job was changed" if is_edited else "the job has moved"
+        actions: list[Action] = []
+        for launch in self.open_launches(after.id):
+            has_moved = before.owner != after.owner and launch.worker != after.owner
+            if is_ahead(launch, at.wall) and (is_edited or has_moved):
+                actions.append(StopLaunch(launch.worker, *launch.key, launch.attempt, reason, only_if_pending=True))
+        return actions
+
     # Decisions
 
     def reconcile(self, at: Moment, keys: Iterable[LaunchKey]) -> list[Action]:
@@ -300,6 +315,8 @@ class LaunchTracker:
             return self._stop(at, launch, tracked)
         if launch.state is not LaunchState.COMMITTED:
             return []
+        if is_ahead(launch, at.wall) and is_unscheduled(launch, job):
+            return [self._propose(launch, commands.cancel(launch, EDITED))]
         actions: list[Action] = []
         if tracked.dispatched_at is None or at.now >= tracked.dispatched_at + self._dispatch_timeout_s:
             wait_ms = start_in_ms(launch, at.wall, self._ahead_ms)

@@ -13,7 +13,8 @@ Between the commit and the due time:
 
 - Pausing the job withdraws the launch: the state machine marks it, and the leader sends a stop.
 - Deleting the job also makes the leader send a stop.
-- Editing the job does not change the committed launch.
+- Editing the job, or giving it another owner, recalls the attempt, and the launch is dispatched again. It is cancelled
+  if its time is no longer in the schedule.
 - A new leader dispatches it again with the remaining delay. A worker that is shutting down declines it.
 
 Decisions are batched at the start of each BATCH_WINDOW_MS, so 100 jobs spread over a second need 10 log entries.
@@ -24,7 +25,9 @@ early launch.
 from __future__ import annotations
 
 from coordinator.common.model import WallMs
-from coordinator.features.cron.model import Launch, LaunchState
+from coordinator.common.model.errors import InvalidRequest
+from coordinator.features.cron.model import CronJob, Launch, LaunchState, LaunchTrigger
+from coordinator.features.cron.schedule.parser import compile_schedule
 
 BATCH_WINDOW_MS = 100
 
@@ -32,6 +35,18 @@ BATCH_WINDOW_MS = 100
 def is_ahead(launch: Launch, wall: WallMs) -> bool:
     """Return whether the launch is committed to a worker but not yet due."""
     return launch.state is LaunchState.COMMITTED and launch.due_ms > wall
+
+
+def is_unscheduled(launch: Launch, job: CronJob) -> bool:
+    """Return whether an edit has removed the launch's time from the job's schedule."""
+    if launch.trigger is not LaunchTrigger.SCHEDULE or job.updated_ms < launch.committed_ms:
+        return False
+    try:
+        schedule = compile_schedule(job.spec.schedule, job.spec.time_zone)
+    except InvalidRequest:  # Such a job is never due.
+        return True
+    second_ms = launch.scheduled_at_ms // 1_000 * 1_000  # After a rewind, the key has a few milliseconds added.
+    return schedule.next_after(WallMs(second_ms - 1)) != second_ms
 
 
 def decide_at_ms(due_ms: WallMs, ahead_ms: int) -> WallMs:

@@ -256,6 +256,7 @@ class CronControl:
                         actions += self._launches.forget_job(at, before.id)
                     elif before is not None and after is not None and affects_launches(before, after):
                         freed.append(after.id)
+                        actions += self._launches.recall_early(at, before, after)
                 case NodeChanged():
                     workers_changed = True
                 case SettingsChanged():

@@ -168,16 +168,64 @@ def test_recreated_job_keeps_its_first_scheduled_time() -> None:
     assert [(order.node_id, order.launch.attempt) for order in harness.orders] == [("w1", 1), ("w1", 1), ("w2", 2)]
 
 
-def test_a_change_of_schedule_neither_repeats_nor_loses_a_time() -> None:
-    """A launch committed ahead runs unchanged, and the new schedule continues after it."""
-    harness = leading(overlap=OverlapPolicy.ALLOW)
-    harness.advance(0.2)
-    spec = types_pb2.CronJobSpec(id="tick", schedule="*/2 * * * * *", command=["true"])
-    harness.accept(apply_job=command_pb2.ApplyJob(spec=spec))
-    assert harness.stops == []
+def _recall_of(harness: CronHarness, reason: str) -> StopLaunch:
+    return StopLaunch("w1", *harness.launch(1).key, 1, reason, only_if_pending=True)
+
+
+def _edit(harness: CronHarness, **fields: Any) -> None:
+    harness.accept(apply_job=command_pb2.ApplyJob(spec=job_spec_to_proto(every_second(**fields))))
+
+
+@pytest.mark.parametrize("schedule", ["* * * * * *", "1-59 * * * * *"])
+def test_an_edit_recalls_an_early_launch_and_loses_no_time(schedule: str) -> None:
+    """If the time is still in the schedule, the new command runs then, and no attempt is counted for the old one."""
+    harness = leading()
+    harness.advance(0.101)
+    _edit(harness, schedule=schedule, command=("new",))
+    assert harness.stops == [_recall_of(harness, "the job was changed")]
+    harness.report("w1", report_of(harness.launch(1), LaunchState.CANCELLED))
+    [_, order] = harness.orders
+    assert (order.spec.command, order.start_in_ms, order.launch.attempts_counted) == (("new",), 400, 1)
+
+
+def test_a_launch_that_started_before_its_recall_runs_once() -> None:
+    """The worker ignores the recall, and its result stands."""
+    harness = leading()
+    harness.advance(0.5)
+    _edit(harness, command=("new",))
     harness.finish(harness.orders[0])
-    harness.advance(3.0)
-    assert harness.event_log() == [(1, "SUCCEEDED"), (2, "COMMITTED")]
+    assert (harness.launch(1).state, len(harness.orders)) == (LaunchState.SUCCEEDED, 1)
+
+
+def test_an_edit_leaves_a_launch_that_is_already_due() -> None:
+    """It may be running."""
+    harness = leading()
+    harness.advance(0.6)
+    _edit(harness, schedule="0 0 1 1 *")
+    assert (harness.stops, harness.launch(1).cancel_reason) == ([], "")
+
+
+def test_a_time_that_has_left_the_schedule_is_cancelled() -> None:
+    """Neither definition runs then, and the new schedule continues after it."""
+    harness = leading()
+    harness.advance(0.2)
+    _edit(harness, schedule="*/2 * * * * *")
+    assert harness.launch(1).cancel_reason == "the schedule was changed"
+    harness.report("w1", report_of(harness.launch(1), LaunchState.CANCELLED))
+    harness.advance(1.0)
+    assert harness.event_log() == [(1, "CANCELLED"), (2, "COMMITTED")]
+
+
+def test_an_early_launch_follows_its_job_to_a_new_owner() -> None:
+    """A change of the backups alone recalls nothing."""
+    harness = leading()
+    harness.advance(0.101)
+    harness.assign("tick", "w1", "w3")
+    assert harness.stops == []
+    harness.assign("tick", "w2", "w1")
+    assert harness.stops == [_recall_of(harness, "the job has moved")]
+    harness.report("w1", report_of(harness.launch(1), LaunchState.CANCELLED))
+    assert [(order.node_id, order.start_in_ms) for order in harness.orders] == [("w1", 500), ("w2", 400)]
 
 
 def test_attempt_lost_in_an_agent_restart_is_retried_at_once() -> None:
