@@ -6,7 +6,8 @@ every time eventually gets a launch or a record of why it had none.
 
 - At most one decision per job is in flight. Decisions made together share a log entry (server/leader.py).
 - A burst is processed in bounded steps, so that Raft and heartbeats keep running: due jobs wait in a priority queue
-  (RECONCILES_PER_SLICE, DECISIONS_IN_FLIGHT_MAX), and a launch without a free worker slot is committed as WAITING.
+  (RECONCILES_PER_SLICE, DECISIONS_IN_FLIGHT_MAX), and a launch without a free worker slot is committed as WAITING,
+  at a pace that leaves the masters time for other work (backlog.py).
 - The due time is the scheduled time plus the job's jitter. Launch keys and the watermark use the scheduled time.
   Unblocked launches are committed slightly early (commit_ahead.py). Higher priority classes are decided first.
 - A time is launched while `wall - due <= start_deadline_s`, so a failover loses no launches. Older times follow the
@@ -60,6 +61,7 @@ from coordinator.features.cron.machine.tables import JOBS, JobChanged, LaunchCha
 from coordinator.features.cron.model import COMMIT_AHEAD_MS, CronJob, LaunchState
 from coordinator.features.cron.schedule.parser import Schedule, compile_schedule
 from coordinator.features.cron.scheduler import commands, rewind
+from coordinator.features.cron.scheduler.backlog import BacklogPacer
 from coordinator.features.cron.scheduler.catch_up import CatchUpPlan
 from coordinator.features.cron.scheduler.catch_up_plans import CatchUpPlanner
 from coordinator.features.cron.scheduler.clock_monitor import ClockMonitor
@@ -98,6 +100,7 @@ class CronControl:
         self._launches = LaunchTracker(
             state, settings, tokens, self._clocks.last, lambda job_id: job_id in self._in_flight
         )
+        self._backlog = BacklogPacer(now, lambda job_id: job_id in self._in_flight)
         late, catch_up = split_late(state)
         self._catch_up_throttle = StartThrottle(catch_up, settings.catch_up_per_s, now, wall)
         self._late_throttle = StartThrottle(late, settings.catch_up_per_s, now, wall)
@@ -161,6 +164,8 @@ class CronControl:
         due = (*self._reported.take_due(at.now), *self._launches.timers.take_due(at.now))
         actions += self._reconcile_launches(at, due)
         self._enqueue(at, self._take_due(at.wall))
+        for job_id in self._backlog.take_deferred(at.now):
+            actions += self._reconcile(at, job_id)
         actions += self._reconcile_queued(at)
         actions += self._reconcile_jobs(at, self._backing_off)
         for job_id in self._skips.next_jobs():
@@ -231,6 +236,8 @@ class CronControl:
         times += [at.now + (self._due[0][0] - at.wall) / 1_000] if self._due else []
         moments = (self._launches.timers.next_wake(), self._reported.due_at, self._planner.next_slice)
         times += [moment for moment in moments if moment is not None]
+        if (round_at := self._backlog.next_round_at) is not None:
+            times.append(max(round_at, at.now + SLICE_S))
         times += [at.now + SLICE_S] if self._skips.is_waiting or self._can_dequeue() else []
         times += [self._jobs[job_id].backoff_until or at.now for job_id in self._backing_off]
         return Monotonic(max(at.now, min(times)))
@@ -361,7 +368,8 @@ class CronControl:
     ) -> command_pb2.Command | None:
         """Return the command that launches a due scheduled time, or records it as missed or skipped.
 
-        Returns None while the job waits for a worker, a catch-up plan, or the commit of an earlier run's result.
+        Returns None while the job waits for a worker, a catch-up plan, its turn in the backlog, or the commit of an
+        earlier run's result.
         """
         due_ms = WallMs(scheduled_ms + tracked.jitter_ms)
         deadline_ms = WallMs(due_ms + round(job.spec.start_deadline_s * 1_000))
@@ -415,17 +423,26 @@ class CronControl:
 
     def _launch(
         self, at: Moment, job: CronJob, scheduled_ms: WallMs, due_ms: WallMs, deadline_ms: WallMs, workers: list[str]
-    ) -> command_pb2.Command:
-        """Build the command that commits a due launch: to a worker, or as WAITING if it is late or has no slot."""
-        if at.wall - due_ms > ON_TIME_MS:
+    ) -> command_pb2.Command | None:
+        """Build the command that commits a due launch: to a worker, or as WAITING if it is late or has no slot.
+
+        Returns None if `BacklogPacer` defers it.
+        """
+        tracked = self._jobs[job.id]
+        if at.wall - due_ms > ON_TIME_MS and tracked.deferred_ms != scheduled_ms:
+            if not self._backlog.admit(at.now, job):
+                return None
             start_ms = self._late_throttle.take_before(at.now, at.wall, deadline_ms)
             if start_ms > at.wall:
                 return commands.commit_waiting(job, scheduled_ms, "throttled because it is late", start_ms)
-        worker = self._jobs[job.id].take_reservation(workers) or self._launches.choose_worker(workers)
-        if not worker:
-            # With `not_before_ms` set, the overlap policy counts the launch as started (see `is_only_late`).
-            return commands.commit_waiting(job, scheduled_ms, "waiting for a free worker slot", due_ms)
-        return commands.commit(job, scheduled_ms, worker)
+        worker = tracked.take_reservation(workers) or self._launches.choose_worker(workers)
+        if worker:
+            return commands.commit(job, scheduled_ms, worker)
+        if not self._backlog.admit(at.now, job):
+            tracked.deferred_ms = scheduled_ms
+            return None
+        # With `not_before_ms` set, the overlap policy counts the launch as started (see `is_only_late`).
+        return commands.commit_waiting(job, scheduled_ms, "waiting for a free worker slot", due_ms)
 
     def _mark_starved(self, job: CronJob, tracked: TrackedJob, due_ms: WallMs) -> None:
         """Record when and why the job ran out of workers. A worker or job change triggers reconciliation."""

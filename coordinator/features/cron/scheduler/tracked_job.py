@@ -30,6 +30,8 @@ class TrackedJob:
     """The first due time for which no worker was available."""
     starved_reason: str = ""
     """Why no worker was available at `starved_ms`."""
+    deferred_ms: WallMs | None = None
+    """The scheduled time that was on time, but had no slot and was deferred. It is not throttled for being late."""
     backoff_until: Monotonic | None = None
     reserved_worker: str = ""
     """The worker with a slot reserved for an upcoming launch that cannot be committed early, or empty."""

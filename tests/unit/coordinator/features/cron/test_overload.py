@@ -2,7 +2,9 @@
 
 import pytest
 
-from coordinator.features.cron.model import LaunchState
+from coordinator.features.cron.machine.tables import LAUNCHES
+from coordinator.features.cron.model import CronJobSpec, LaunchState
+from coordinator.features.cron.scheduler.backlog import ROUND_LAUNCHES_MAX
 from coordinator.features.cron.scheduler.controller import DECISIONS_IN_FLIGHT_MAX
 from tests.support.drivers.cron import CronHarness, every_second
 
@@ -15,7 +17,7 @@ def test_a_burst_waits_at_the_leader() -> None:
     harness.heartbeat("w1", slots_free=4)
     harness.hold = True
     harness.advance(60)
-    assert len(harness.held) == DECISIONS_IN_FLIGHT_MAX
+    assert len(harness.held) == 4 + ROUND_LAUNCHES_MAX
     while harness.held:
         harness.release()
     harness.hold = False
@@ -28,6 +30,66 @@ def test_a_burst_waits_at_the_leader() -> None:
         harness.finish(harness.orders[number])
     assert len({order.launch.job_id for order in harness.orders}) == len(harness.orders) == count
     assert not harness.control.problems()
+
+
+def in_a_burst(count: int, *others: CronJobSpec, slots_free: int = 0) -> CronHarness:
+    """Return a leader whose `count` jobs have just become due on one worker. Its proposals are held."""
+    jobs = [every_second(id=f"j{n}", schedule="* * * * *") for n in range(count)]
+    harness = CronHarness(*jobs, *others, workers=("w1",))
+    harness.lead()
+    harness.heartbeat("w1", slots_free=slots_free)
+    harness.hold = True
+    harness.advance(60)
+    return harness
+
+
+def commit_round(harness: CronHarness, *, after_s: float) -> None:
+    """Commit the proposals that are held now."""
+    harness.advance(after_s)
+    for _ in range(len(harness.held)):
+        harness.release()
+
+
+def test_launches_that_have_a_slot_are_committed_at_full_speed() -> None:
+    """Only the number of proposals in flight is bounded."""
+    harness = in_a_burst(DECISIONS_IN_FLIGHT_MAX + 10, slots_free=1_000)
+    assert len(harness.held) == DECISIONS_IN_FLIGHT_MAX
+    commit_round(harness, after_s=0.5)
+    assert len(harness.held) == 10
+
+
+def test_slow_masters_spend_half_of_their_time_on_a_backlog() -> None:
+    """Each round is followed by a rest of its length. That delay does not throttle the launches as late ones."""
+    rounds = 5
+    harness = in_a_burst(rounds * ROUND_LAUNCHES_MAX)
+    for _ in range(rounds):
+        assert len(harness.held) == ROUND_LAUNCHES_MAX
+        commit_round(harness, after_s=1.0)
+        harness.advance(0.99)
+        assert not harness.held
+        harness.advance(0.011)
+    launches = LAUNCHES.of(harness.state).values()
+    assert [launch.reason for launch in launches] == ["waiting for a free worker slot"] * rounds * ROUND_LAUNCHES_MAX
+
+
+def test_an_urgent_job_overtakes_the_backlog() -> None:
+    """It is in the next round, although it became due later."""
+    harness = in_a_burst(
+        3 * ROUND_LAUNCHES_MAX, every_second(id="urgent", schedule="@at 2026-01-01T12:01:01Z", priority_class=0)
+    )
+    commit_round(harness, after_s=1.0)
+    harness.advance(1.01)
+    assert harness.held[0].command.commit_launch.job_id == "urgent"
+
+
+def test_a_new_leader_finds_the_deferred_launches() -> None:
+    """None is lost."""
+    harness = in_a_burst(3 * ROUND_LAUNCHES_MAX)
+    commit_round(harness, after_s=0.1)
+    harness.hold = False
+    harness.lead()
+    harness.advance(1.0)
+    assert len(LAUNCHES.of(harness.state)) == 3 * ROUND_LAUNCHES_MAX
 
 
 def test_a_launch_that_waits_for_a_slot_counts_as_overlap() -> None:
