@@ -82,6 +82,8 @@ from worker_agent.cluster.session.transit import DelayEstimator
 
 PROTOCOL_VERSION = 1
 TIMEOUT_FACTOR_MAX = 8
+HEARTBEAT_STRETCH_MAX = 2.0
+"""The most by which the heartbeat interval grows while the leader is behind with reading heartbeats."""
 
 
 class SessionLease:
@@ -433,13 +435,26 @@ class WorkerSession:
         if now >= self._resend_at:
             self._actions.append(CollectReports(everything=False))
             self._resend_at = _after(now, self._times.resend_s)
+        interval_s = self._heartbeat_interval_s()
         self._sequence += 1
         self._sent[self._sequence] = now
         heartbeat = session_pb2.Heartbeat(sequence=self._sequence, applied_generation=self._applied_generation)
         if (slowdown := self.lateness.slowdown()) > 1:
             heartbeat.metrics.slowdown = slowdown
         self._actions.append(SendHeartbeat(self._stream, heartbeat))
-        self._deadline = _after(now, self._heartbeat_s)
+        self._deadline = _after(now, interval_s)
+
+    def _heartbeat_interval_s(self) -> float:
+        """Return the time from the heartbeat that is about to be sent to the next one.
+
+        A leader that is short of CPU may read heartbeats more slowly than they are sent. Each then waits longer than
+        the last, until its grant comes too late to give a lease. Fewer are sent in that case. The leader's timeouts are
+        longer by its slowdown, so it does not suspect the worker. A silent leader is given up as soon as before.
+        """
+        is_answering = self._sequence_at_last_message == self._sequence
+        if is_answering and len(self._sent) >= self._times.unanswered_max:
+            return self._heartbeat_s * min(self._leader_slowdown, HEARTBEAT_STRETCH_MAX)
+        return self._heartbeat_s
 
     def _on_grant(self, now: Monotonic, grant: session_pb2.LeaseGrant) -> None:
         sequence = grant.heartbeat_sequence

@@ -672,3 +672,17 @@ def test_a_slow_daemon_is_not_left_after_three_heartbeats(who: str) -> None:
     while CloseStream(1) not in driver.wake():
         unanswered += 1
     assert 2 * TIMES.unanswered_max < unanswered <= 4 * TIMES.unanswered_max
+
+
+def test_heartbeats_do_not_pile_up_behind_a_slow_leader() -> None:
+    """A leader that reads two heartbeats in three intervals keeps the worker's session and lease for good."""
+    driver = Driver()
+    driver.open()
+    read_s = 1.5 * HEARTBEAT_S
+    for sequence in range(1, 500):
+        read_at = Monotonic(driver.now + read_s)
+        while driver.step.next_wake is not None and driver.step.next_wake <= read_at:
+            assert CloseStream(1) not in driver.wake()
+        driver.now = read_at
+        driver.say(lease_grant=session_pb2.LeaseGrant(heartbeat_sequence=sequence, slowdown=4))
+        assert driver.session.has_lease(driver.now)
