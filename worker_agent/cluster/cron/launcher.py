@@ -597,7 +597,8 @@ class Launcher:
         """Wait for exit, timeout or a stop request, and record the outcome in `report`."""
         spec = run.dispatch.spec
         ended, stopped = asyncio.create_task(process.wait()), asyncio.create_task(run.stop.wait())
-        lowered = asyncio.create_task(lower_priority_if_crowded(process.process_id, self._tasks))
+        is_backlog = self.waiting > self._settings.launches_max // 2
+        lowered = asyncio.create_task(lower_priority_if_crowded(process.process_id, self._tasks, is_backlog=is_backlog))
         try:
             await asyncio.wait({ended, stopped}, timeout=spec.timeout_s, return_when=asyncio.FIRST_COMPLETED)
             lowered.cancel()

@@ -65,12 +65,15 @@ class StartLimit:
                 await asyncio.sleep(POLL_S)
 
 
-async def lower_priority_if_crowded(process_id: int, runs: Sized) -> None:
-    """Lower a run's priority once it has started and there are more `runs` than CPUs. Cancel this when it exits."""
-    while True:
+async def lower_priority_if_crowded(process_id: int, runs: Sized, *, is_backlog: bool) -> None:
+    """Lower a run's priority when there are more `runs` than CPUs. Cancel this when it exits.
+
+    A run is given time to start first, except in a backlog, where starts alone keep every CPU busy.
+    """
+    if not is_backlog:
         await asyncio.sleep(START_S_MAX)
-        if len(runs) > _cores():
-            break
+    while len(runs) <= _cores():  # noqa: ASYNC110
+        await asyncio.sleep(START_S_MAX)
     await lower_session_priority(process_id)
 
 

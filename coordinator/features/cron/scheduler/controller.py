@@ -78,8 +78,11 @@ REPORT_BATCH_S = 0.1
 A run that starts and ends within this time needs only one command.
 Batching never delays a due launch, or a result that another launch is waiting for.
 """
-RECONCILES_PER_SLICE = 400
-"""Queued jobs reconciled per SLICE_S; about 60 ms if their schedules must be compiled first."""
+RECONCILES_PER_SLICE = 50
+"""Queued jobs reconciled per SLICE_S; about 8 ms if their schedules must be compiled first.
+
+A slice delays the leader's Raft heartbeats, and must stay below an election timeout on a starved machine too.
+"""
 DECISIONS_IN_FLIGHT_MAX = 200
 """Number of uncommitted scheduling proposals at which the scheduler stops taking jobs from its queue.
 

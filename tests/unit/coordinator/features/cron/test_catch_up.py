@@ -211,6 +211,8 @@ def test_catch_up_planning_is_spread_over_steps(
     harness.clock.advance(86_400)
     harness.accept(apply_job=command_pb2.ApplyJob(spec=job_spec_to_proto(minutely("on_time"))))
     harness.clock.advance(65)
+    # The first step sees every job, so that only the planner's own budget bounds the steps.
+    monkeypatch.setattr("coordinator.features.cron.scheduler.controller.RECONCILES_PER_SLICE", jobs + 1)
     looks = counted_looks(monkeypatch, CronCalendar)
     at = Moment(harness.clock.monotonic(), harness.clock.wall_ms())
     harness.lead()
@@ -255,6 +257,7 @@ def test_late_launches_within_the_deadline_are_throttled() -> None:
         harness.clock.advance(gap_s)
         harness.lead(dispatch_timeout_s=1_000.0)
         harness.heartbeat("w1", slots_free=1_000)
+        harness.advance(0.05)  # Time for a few slices of the scheduler's queue, but not for a throttled launch.
         assert len(harness.orders) == at_once
         starts = order_times(harness, 20.5)
         assert len(harness.orders) == 200

@@ -53,6 +53,7 @@ def commit_round(harness: CronHarness, *, after_s: float) -> None:
 def test_launches_that_have_a_slot_are_committed_at_full_speed() -> None:
     """Only the number of proposals in flight is bounded."""
     harness = in_a_burst(DECISIONS_IN_FLIGHT_MAX + 10, slots_free=1_000)
+    harness.advance(0.1)
     assert len(harness.held) == DECISIONS_IN_FLIGHT_MAX
     commit_round(harness, after_s=0.5)
     assert len(harness.held) == 10
